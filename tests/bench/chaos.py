@@ -1,6 +1,7 @@
 """Real relays under a random mix of overlapping faults: is any accepted mail lost or stuck?
 
-    python3 deploy/run.py bench chaos [--queue default|copies|postgres] [--mixed] [--minutes 8] [--seed N] [--rate 4]
+    python3 deploy/run.py bench chaos [--queue default|copies|postgres] [--workers 2] [--events] [--limits] [--mixed]
+                                      [--minutes 8] [--seed N] [--rate 4]
 
 The faults are kill, freeze, orderly stop, one-way and two-way cuts, lost replies, drain, reload, and export with
 import. Disks are lost or restored from a backup only where the storage promises to survive that: with PostgreSQL at any
@@ -8,7 +9,9 @@ time, with copies once every relay has a keeper. The seed decides the mail and t
 
 When the faults are over, held mail is released, as an operator would do. A recipient that got 250 and has then neither
 arrived nor bounced is stuck if a queue lists it, and lost if none does. The exit code is 1 if any is lost or stuck,
-and the folder with logs, queues and `faults.log` is then kept. Needs root, for network namespaces.
+if one that has left has no final event, or if a sender got more than one message for each node beyond its limit (shares
+are rounded up, and a lost disk takes its last counts along). The folder with logs, queues and `faults.log` is then
+kept. Needs root, for network namespaces.
 """
 
 from __future__ import annotations
@@ -28,17 +31,19 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.bench.lab import testbed
+from tests.bench.lab import testbed, traffic
 from tests.bench.lab.cluster import LabError
 from tests.bench.lab.namespaces import Halves, enter, unavailable
-from tests.bench.lab.testbed import DATABASE, OUTSIDE, Relay, Testbed, wait_for
+from tests.bench.lab.testbed import DATABASE, OUTSIDE, Relay, Testbed, send_signal, wait_for
 from tests.bench.lab.traffic import RECIPIENT, Exit, Ledger, build_mail, submit
+from tests.e2e.event_endpoint import EventEndpoint
 from tests.e2e.postgresql import postgresql
 from tests.e2e.releases import RELEASES, unpack_release
 
 WEIGHTS = {"kill": 4, "freeze": 2, "stop": 2, "cut_one_way": 2, "cut": 2, "isolate": 1, "lose_replies": 3}
 WEIGHTS |= {"drain": 2, "reload": 1, "move_queue": 1}
 DISK_WEIGHTS = {"lose_disk": 0.5, "restore_disk": 0.5}
+WORKER_WEIGHTS, EVENT_WEIGHTS = {"kill_worker": 2}, {"refuse_events": 1}
 """Each name is a method of `Faults`."""
 BETWEEN_S = 4.0
 """Mean time from one fault to the next. It is less than their mean duration, so they overlap."""
@@ -65,8 +70,8 @@ class Fault:
 class Faults:
     """Plays random faults on a testbed. Each fault mends what it broke before it ends."""
 
-    def __init__(self, bed: Testbed, queue: str, rng: random.Random) -> None:
-        self._bed, self._queue, self._rng = bed, queue, rng
+    def __init__(self, bed: Testbed, queue: str, endpoint: EventEndpoint | None, rng: random.Random) -> None:
+        self._bed, self._queue, self._endpoint, self._rng = bed, queue, endpoint, rng
         self._running: set[asyncio.Task[None]] = set()
         self._numbers = itertools.count(1)
         self.played: Counter[str] = Counter()
@@ -81,6 +86,8 @@ class Faults:
     async def play(self, seconds: float) -> None:
         """Begin faults for so long, and return when the last has ended."""
         weights = WEIGHTS | (DISK_WEIGHTS if self._queue != "default" else {})
+        weights |= WORKER_WEIGHTS if len(self._bed.nodes) > len(self._bed.relays) else {}
+        weights |= EVENT_WEIGHTS if self._endpoint is not None else {}
         deadline = time.monotonic() + seconds
         async with asyncio.TaskGroup() as group:
             while time.monotonic() < deadline:
@@ -122,10 +129,10 @@ class Faults:
     async def _down(self, relay: Relay, *, orderly: bool) -> AsyncIterator[None]:
         """End a relay's process, and start it again afterwards."""
         relay.busy = True
-        await asyncio.to_thread(relay.server.stop if orderly else relay.server.kill)
+        await asyncio.to_thread(relay.end, orderly=orderly)
         yield
         relay.spawn()
-        await wait_for(lambda: not relay.server.alive or self._bed.calls.call(relay.name, "GetStatus"), START_MAX_S)
+        await wait_for(lambda: not relay.server.alive or self._bed.call(relay, "GetStatus"), START_MAX_S)
         relay.busy = False
 
     # -- the faults ----------------------------------------------------------------------------------------------------
@@ -133,6 +140,21 @@ class Faults:
     async def kill(self, fault: Fault) -> None:
         async with self._down(fault.relay, orderly=False):
             await asyncio.sleep(fault.duration_s)
+
+    async def kill_worker(self, fault: Fault) -> None:
+        """Kill one worker of a relay. Its supervisor starts it again."""
+        relay = fault.relay
+        relay.busy = True
+        send_signal(relay.list_processes()[1:][-1:], signal.SIGKILL)
+        await asyncio.sleep(fault.duration_s)
+        await wait_for(lambda: self._bed.call(relay, "GetStatus"), START_MAX_S)
+        relay.busy = False
+
+    async def refuse_events(self, fault: Fault) -> None:
+        assert self._endpoint is not None
+        self._endpoint.answer = lambda _event: 503
+        await asyncio.sleep(fault.duration_s)
+        self._endpoint.answer = lambda _event: 204
 
     async def stop(self, fault: Fault) -> None:
         """Stop a relay, and take the backup that `restore_disk` uses."""
@@ -143,12 +165,11 @@ class Faults:
             await asyncio.sleep(fault.duration_s)
 
     async def freeze(self, fault: Fault) -> None:
-        relay, process = fault.relay, fault.relay.server.process
-        assert process is not None
+        relay, processes = fault.relay, fault.relay.list_processes()
         relay.busy = True
-        process.send_signal(signal.SIGSTOP)
+        send_signal(processes, signal.SIGSTOP)
         await asyncio.sleep(fault.duration_s)
-        process.send_signal(signal.SIGCONT)
+        send_signal(processes, signal.SIGCONT)
         relay.busy = False
 
     async def cut_one_way(self, fault: Fault) -> None:
@@ -174,16 +195,16 @@ class Faults:
         fault.relay.replies_to_lose = 0
 
     async def drain(self, fault: Fault) -> None:
-        await self._bed.call(fault.relay, "DrainNode")
+        await asyncio.to_thread(self._bed.call, fault.relay, "DrainNode")
         await asyncio.sleep(fault.duration_s)
-        await wait_for(lambda: self._bed.calls.call(fault.relay.name, "UndrainNode"), START_MAX_S)
+        await wait_for(lambda: self._bed.call(fault.relay, "UndrainNode"), START_MAX_S)
 
     async def reload(self, fault: Fault) -> None:
         fault.relay.configure(retry_max_s=5 + int(fault.duration_s))
-        await self._bed.call(fault.relay, "Reload")
+        await asyncio.to_thread(self._bed.call, fault.relay, "Reload")
 
     async def move_queue(self, fault: Fault) -> None:
-        """Export a relay's mail and import it at another, as docs/operations.md describes."""
+        """Export the mail of a relay's last worker and import it at another relay, as docs/operations.md describes."""
         source, target = fault.relay, fault.other
         if target.release and not source.release:  # no release promises to read the files of a later one
             source, target = target, source
@@ -194,7 +215,7 @@ class Faults:
             async with self._down(source, orderly=True):
                 source.configure(copies=1)
         async with self._down(source, orderly=True):
-            exported = await source.run("queue", "export", file)
+            exported = await source.run("queue", "export", "--worker", str(len(source.nodes)), file)
             self.note(f"{source.name}: {exported.stdout}{exported.stderr}".strip())
             source.configure(copies=copies)
         if not file.exists():
@@ -218,16 +239,18 @@ class Faults:
             shutil.rmtree(folder / "data")
             shutil.copytree(folder / "backup", folder / "data")
             await asyncio.sleep(fault.duration_s)
-        await self._bed.call(fault.relay, "UndrainNode")  # the backup may have been taken during a drain
+        await asyncio.to_thread(self._bed.call, fault.relay, "UndrainNode")  # the backup may be from a drain
 
 
-async def send_mail(bed: Testbed, ledger: Ledger, rate: float, rng: random.Random, done: asyncio.Event) -> None:
+async def send_mail(bed: Testbed, ledger: Ledger, options: argparse.Namespace, done: asyncio.Event) -> None:
     """Submit messages to random relays until `done` is set, and wait for the last replies."""
+    rng = random.Random(options.seed)
     async with asyncio.TaskGroup() as group:
         for number in itertools.takewhile(lambda _: not done.is_set(), itertools.count()):
             host = bed.net.host(rng.choice(list(bed.relays)))
-            group.create_task(submit(ledger, host, testbed.SMTP_PORT, *build_mail(number, rng)))
-            await asyncio.sleep(rng.expovariate(rate))
+            sender = traffic.BULK if options.limits and rng.random() < traffic.BULK_SHARE else traffic.SENDER
+            group.create_task(submit(ledger, host, testbed.SMTP_PORT, sender, *build_mail(number, rng)))
+            await asyncio.sleep(rng.expovariate(options.rate))
 
 
 async def list_queued(bed: Testbed, *options: str) -> set[str]:
@@ -240,66 +263,88 @@ async def list_queued(bed: Testbed, *options: str) -> set[str]:
     return {recipient for listed in found for recipient in RECIPIENT.findall(listed.stdout)}
 
 
-async def settle(bed: Testbed, ledger: Ledger) -> set[str]:
-    """Release held mail and wait while missing mail arrives. Return the recipients that were missing and held."""
+def find_unreported(ledger: Ledger, endpoint: EventEndpoint | None) -> set[str]:
+    """Return the accepted recipients that have arrived or bounced, but have no final delivery event."""
+    if endpoint is None:
+        return set()
+    final = {event["data"]["recipient"] for event in endpoint.events[:] if event["type"] in ("relayed", "failed")}
+    return ledger.accepted - ledger.find_missing() - final
+
+
+async def settle(bed: Testbed, ledger: Ledger, endpoint: EventEndpoint | None) -> set[str]:
+    """Release held mail, and wait while missing mail or events arrive. Return the missing recipients that were held."""
+
+    def find_awaited() -> tuple[set[str], set[str]]:
+        return ledger.find_missing(), find_unreported(ledger, endpoint)
+
     held: set[str] = set()
     progress_at = time.monotonic()
-    while (missing := ledger.find_missing()) and time.monotonic() - progress_at < STALL_MAX_S:
-        if await wait_for(lambda: ledger.find_missing() != missing, 20):
+    while any(awaited := find_awaited()) and time.monotonic() - progress_at < STALL_MAX_S:
+        if await wait_for(lambda: find_awaited() != awaited, 20):
             progress_at = time.monotonic()
-        elif found := await list_queued(bed, "--state", "held") & missing:
+        elif (found := await list_queued(bed, "--state", "held") & awaited[0]) or awaited[1]:
             held |= found
             await asyncio.gather(*(relay.run("queue", "release", "--all") for relay in bed.relays.values()))
-    await wait_for(lambda: all(bed.calls.waiting(name) == 0 for name in bed.relays), 20)  # for late duplicates
+    await wait_for(lambda: all(bed.calls.waiting(node) == 0 for node in bed.nodes), 20)  # for late duplicates
     return held
 
 
-async def start(bed: Testbed, host: Exit, database_port: int) -> asyncio.Server:
+async def start(bed: Testbed, host: Exit, database_port: int, endpoint: EventEndpoint | None) -> asyncio.Server:
     """Start the relays, wait until they form a mesh, and return the smart host's server."""
     server = await asyncio.start_server(host.serve, bed.net.host(OUTSIDE), testbed.SMTP_PORT, limit=2**20)
     if database_port:
         await bed.forward(DATABASE, testbed.DATABASE_PORT, ("127.0.0.1", database_port))
     for name, relay in bed.relays.items():
-        await bed.forward(name, testbed.FORWARDED_PORT, (bed.net.host(name), testbed.MESH_PORT))
+        for ahead in range(len(relay.nodes)):
+            await bed.forward(name, testbed.FORWARDED_PORT + ahead, (bed.net.host(name), testbed.MESH_PORT + ahead))
+        if endpoint is not None:
+            await bed.forward(name, endpoint.port, ("127.0.0.1", endpoint.port), loopback=True)
         shutil.copytree(relay.folder / "data", relay.folder / "backup")
         relay.spawn()
-    if not await wait_for(lambda: all(bed.calls.members(name) == len(bed.relays) for name in bed.relays), START_MAX_S):
+    if not await wait_for(lambda: all(bed.calls.members(node) == len(bed.nodes) for node in bed.nodes), START_MAX_S):
         raise LabError("the relays form no mesh")
     return server
 
 
-async def run(bed: Testbed, options: argparse.Namespace, database_port: int) -> bool:
-    """Play one run and print its ledger. Return True if nothing is lost or stuck."""
+async def run(bed: Testbed, options: argparse.Namespace, database_port: int, endpoint: EventEndpoint | None) -> bool:
+    """Play one run and print its ledger. Return True if it has passed."""
     ledger, done = Ledger(), asyncio.Event()
-    host, faults = Exit(ledger), Faults(bed, options.queue, random.Random(f"faults {options.seed}"))
-    with contextlib.closing(bed), contextlib.closing(await start(bed, host, database_port)):
+    host, faults = Exit(ledger), Faults(bed, options.queue, endpoint, random.Random(f"faults {options.seed}"))
+    with contextlib.closing(bed), contextlib.closing(await start(bed, host, database_port, endpoint)):
         async with asyncio.TaskGroup() as group:
             supervisor = group.create_task(faults.supervise())
-            mail = group.create_task(send_mail(bed, ledger, options.rate, random.Random(options.seed), done))
+            mail = group.create_task(send_mail(bed, ledger, options, done))
             await faults.play(options.minutes * 60)
             done.set()
             await mail
             host.defers = False
-            held = await settle(bed, ledger)
-            queued = await list_queued(bed) if ledger.find_missing() else set()
+            held = await settle(bed, ledger, endpoint)
+            queued = await list_queued(bed)
             supervisor.cancel()
         stuck, lost = ledger.find_missing() & queued, ledger.find_missing() - queued
-        for relay in bed.relays.values() if stuck or lost else ():
+        unreported = find_unreported(ledger, endpoint)
+        for relay in bed.relays.values() if queued or lost or unreported else ():
             print((await relay.run("health")).stdout.partition(" | ")[0].strip())
     kinds = ", ".join(f"{kind} {count}" for kind, count in faults.played.most_common())
     print(f"faults: {kinds}; {faults.overlapping} began during another")
     print(
         f"bounced {len(ledger.bounced)}, held and released {len(held)}, changed {ledger.changed},"
-        f" refused but delivered {len(ledger.refused & ledger.arrived.keys())}"
+        f" refused but delivered {len(ledger.refused & ledger.arrived.keys())},"
+        f" second copies left in a queue {len(queued & ledger.arrived.keys())}"
     )
-    print(
-        f"accepted {len(ledger.accepted)}, lost {len(lost)}, doubled {len(ledger.find_doubled())}, stuck {len(stuck)}"
-    )
-    for title, recipients in {"lost": lost, "stuck": stuck, "doubled": ledger.find_doubled()}.items():
+    if endpoint is not None:
+        print(f"events {len(endpoint.events)}, recipients without a final event {len(unreported)}")
+    peak, doubled = ledger.find_bulk_peak(), ledger.find_doubled()
+    if options.limits:
+        print(
+            f"under a limit of {traffic.BULK_PER_MINUTE} a minute: accepted {len(ledger.bulk)}, at most {peak} in one"
+        )
+    print(f"accepted {len(ledger.accepted)}, lost {len(lost)}, doubled {len(doubled)}, stuck {len(stuck)}")
+    for title, recipients in {"lost": lost, "stuck": stuck, "doubled": doubled, "unreported": unreported}.items():
         (bed.folder / f"{title}.txt").write_text("".join(f"{recipient}\n" for recipient in sorted(recipients)))
     if not ledger.accepted:
         raise LabError("no mail was accepted")
-    return not (lost or stuck)
+    return not (lost or stuck or unreported or peak > traffic.BULK_PER_MINUTE + len(bed.nodes))
 
 
 def set_up_and_run(folder: Path, options: argparse.Namespace) -> bool:
@@ -320,19 +365,29 @@ def set_up_and_run(folder: Path, options: argparse.Namespace) -> bool:
             database_port, password = database.port, shutil.copy(database.password_file, folder)
             url = f"postgresql://mesh@{net.host(DATABASE)}:{testbed.DATABASE_PORT}/postgres"
             queue = {"store": url, "store_password_file": password}
-        return asyncio.run(run(Testbed(folder, net, releases, queue), options, database_port))
+        sections, endpoint = traffic.LIMITS if options.limits else "", None
+        if options.events:
+            endpoint = EventEndpoint(folder)
+            endpoint.start()
+            stack.callback(endpoint.stop)
+            sections += endpoint.settings
+        bed = Testbed(folder, net, releases, queue, workers=options.workers, sections=sections)
+        return asyncio.run(run(bed, options, database_port, endpoint))
 
 
 def main() -> int:
     """Run the benchmark and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--queue", choices=("default", "copies", "postgres"), default="default")
+    parser.add_argument("--workers", type=int, choices=(1, 2, 3), default=1, help="processes of each relay")
+    parser.add_argument("--events", action="store_true", help="check that each recipient gets a final delivery event")
+    parser.add_argument("--limits", action="store_true", help="count all mail, and let one sender exceed its limit")
     parser.add_argument("--mixed", action="store_true", help=f"some relays run release {RELEASES[-1]}")
     parser.add_argument("--minutes", type=float, default=8.0, help="time during which faults begin")
     parser.add_argument("--seed", type=int, default=random.randrange(2**32))
     parser.add_argument("--rate", type=float, default=4.0, help="messages a second")
     parser.add_argument("--relays", type=int, choices=(3, 4, 5), default=3)
-    parser.add_argument("--keep", action="store_true", help="keep the folder also if nothing is lost or stuck")
+    parser.add_argument("--keep", action="store_true", help="keep the folder also if the run passes")
     options = parser.parse_args()
     if reason := unavailable():
         sys.exit(f"bench chaos {reason}")

@@ -1,7 +1,8 @@
 """The relays of `bench chaos`, each in a network namespace of its own, with the means to break and mend them.
 
 This process moves into one more namespace, from which it plays clients and smart host. It also forwards the
-connections to each relay's mesh port, so that it can lose replies, and those to the database.
+connections to each relay's mesh port, so that it can lose replies, and those to the database and to the endpoint
+for delivery events.
 """
 
 from __future__ import annotations
@@ -9,25 +10,31 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
+import signal
 import socket
 import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
 from gossip.pki.identity import Authority
+from smtp_edge.config.worker_files import number_file
+from smtp_edge.config.workers import list_workers
 from smtp_edge.tools.demo.cluster import SOURCE_ROOT, DemoProcess, issue_identity
 from smtp_edge.tools.demo.relay_watch import AdminCalls, LogReader
+from tests.bench.lab.account import descendants, is_alive
 from tests.bench.lab.namespaces import Halves, call_inside
 from tests.e2e.releases import from_release
 
 OUTSIDE, DATABASE = "outside", "database"
 """The members of the network that are not relays."""
-SMTP_PORT, GOSSIP_PORT, MESH_PORT, FORWARDED_PORT, DATABASE_PORT = 2525, 7946, 2526, 2527, 5432
+SMTP_PORT, GOSSIP_PORT, MESH_PORT, FORWARDED_PORT, DATABASE_PORT = 2525, 7946, 2600, 2700, 5432
+"""Further workers use the ports that follow those of gossip, of the mesh, and of its forwarder."""
 POLL_S = 0.25
 COMMAND_MAX_S = 300.0
 CONFIGURATION = """\
@@ -35,6 +42,7 @@ CONFIGURATION = """\
 name = "{name}"
 hostname = "{name}.chaos.test"
 data_dir = "data"
+workers = {workers}
 
 [cluster]
 ca = "ca.crt"
@@ -77,6 +85,7 @@ listen = "unix:{folder}/admin.sock"
 [log]
 format = "json"
 
+{sections}
 [queue]
 retry_first_s = 2
 in_doubt_hold_s = 5
@@ -95,11 +104,13 @@ class Relay:
     common: str
     """Its configuration up to the keys in `queue`."""
     queue: dict[str, object]
+    nodes: list[str]
+    """The names of its workers."""
     busy: bool = False
     """A fault has control of its process."""
     replies_to_lose: int = 0
-    keeper: str = ""
-    """The relay that has a copy of all its mail, according to its log."""
+    keepers: dict[str, str] = field(default_factory=dict)
+    """For each of its workers, the node that has a copy of all that worker's mail, according to the log."""
     log: LogReader = field(init=False)
 
     def __post_init__(self) -> None:
@@ -113,19 +124,34 @@ class Relay:
         (self.folder / "node.toml").write_text(self.common + keys)
 
     def has_keeper(self) -> bool:
-        """Return True if its log says that another relay has a copy of all its mail."""
+        """Return True if its log says that other relays have a copy of all its mail."""
         for line in self.log.read():
-            if line.get("event") == "copies.whole":
-                self.keeper = line["keeper"]
-            elif line.get("event") == "copies.no_keeper" and line.get("relay") == self.keeper:
-                self.keeper = ""
-        return bool(self.keeper)
+            event, node = line.get("event"), line.get("node", "")
+            if event == "copies.whole":
+                self.keepers[node] = line["keeper"]
+            elif event == "queue.open" or (event == "copies.no_keeper" and line["relay"] == self.keepers.get(node)):
+                self.keepers.pop(node, None)
+        return all(self.keepers.get(node) for node in self.nodes)
 
     def spawn(self) -> None:
         """Start its process."""
         self.has_keeper()  # skips the lines of the process before
-        self.keeper = ""
+        self.keepers.clear()
         self.server.spawn()
+
+    def list_processes(self) -> list[int]:
+        """Return the id of its process, followed by those of its workers."""
+        return descendants(self.server.process.pid) if self.server.process and self.server.alive else []
+
+    def end(self, *, orderly: bool = False) -> None:
+        """End all its processes, and wait until they are gone."""
+        processes = self.list_processes()
+        if orderly:
+            self.server.stop()
+        send_signal(filter(is_alive, processes), signal.SIGKILL)
+        deadline = time.monotonic() + COMMAND_MAX_S
+        while (self.server.alive or any(map(is_alive, processes))) and time.monotonic() < deadline:
+            time.sleep(POLL_S / 5)
 
     async def run(self, *words: str | Path) -> subprocess.CompletedProcess[str]:
         """Run a command of `smtpmesh` as its operator would."""
@@ -142,26 +168,43 @@ class Relay:
 class Testbed:
     """The relays and their network. The first relay is the only one with the exit `gate`."""
 
-    def __init__(self, folder: Path, net: Halves, releases: dict[str, Path | None], queue: dict[str, object]) -> None:
-        """Write the files of each relay in `releases`. `queue` holds keys of `[queue]` for all of them."""
-        self.folder, self.net = folder, net
+    def __init__(
+        self,
+        folder: Path,
+        net: Halves,
+        releases: dict[str, Path | None],
+        queue: dict[str, object],
+        *,
+        workers: int = 1,
+        sections: str = "",
+    ) -> None:
+        """Write the files of each relay in `releases`. All get the keys `queue` in `[queue]`, and `sections`."""
+        self.folder, self.net, self._workers, self._sections = folder, net, list_workers(workers), sections
         self._blocked: Counter[tuple[str, str]] = Counter()
         self._forwarders: list[asyncio.Server] = []
         authority = Authority.create("chaos", at=datetime.now(UTC))
         self.relays = {name: self._add(name, authority, releases, queue) for name in releases}
-        self.calls = AdminCalls({name: f"unix:{folder / name / 'admin.sock'}" for name in releases})
+        sockets = {
+            worker.name_of(name): f"unix:{number_file(folder / name / 'admin.sock', worker.number)}"
+            for name in releases
+            for worker in self._workers
+        }
+        self.nodes, self.calls = list(sockets), AdminCalls(sockets)
 
     def _add(
         self, name: str, authority: Authority, releases: dict[str, Path | None], queue: dict[str, object]
     ) -> Relay:
         folder, outside = self.folder / name, self.net.host(OUTSIDE)
         (folder / "data").mkdir(mode=0o700, parents=True)
-        issue_identity(authority, folder, name, 1, f"{name}.chaos.test")
+        for worker in self._workers:
+            issue_identity(authority, folder, name, worker.number, f"{name}.chaos.test")
         (folder / "ca.crt").write_bytes(authority.certificate_pem)
         exit_keys = f'host = "{outside}"\nport = {SMTP_PORT}\ntls = "none"'
         common = CONFIGURATION.format(
             name=name,
             folder=folder,
+            workers=len(self._workers),
+            sections=self._sections,
             host=self.net.host(name),
             outside=outside,
             join=json.dumps([f"{self.net.host(other)}:{GOSSIP_PORT}" for other in releases if other != name]),
@@ -174,20 +217,20 @@ class Testbed:
         )
         command = [*self.net.inside(name), *build_command(folder, releases[name], "run")]
         server = DemoProcess(name, command, folder / "log.json")
-        return Relay(name, folder, releases[name], server, common, {"retry_max_s": 10} | queue)
+        nodes = [worker.name_of(name) for worker in self._workers]
+        return Relay(name, folder, releases[name], server, common, {"retry_max_s": 10} | queue, nodes)
 
     def close(self) -> None:
         """Kill the relays and stop forwarding."""
         for relay in self.relays.values():
-            if relay.server.alive:
-                relay.server.kill()
+            relay.end()
         for forwarder in self._forwarders:
             forwarder.close()
         self.calls.close()
 
-    async def call(self, relay: Relay, method: str) -> bool:
-        """Call the admin service of a relay, and return True if it answered."""
-        return await asyncio.to_thread(self.calls.call, relay.name, method) is not None
+    def call(self, relay: Relay, method: str) -> bool:
+        """Call the admin service of each worker of a relay, and return True if all have answered. This blocks."""
+        return None not in [self.calls.call(node, method) for node in relay.nodes]
 
     @contextlib.contextmanager
     def cut(self, pairs: Sequence[tuple[str, str]]) -> Iterator[None]:
@@ -203,15 +246,16 @@ class Testbed:
                 if not self._blocked[pair]:
                     self.net.unblock(*pair)
 
-    async def forward(self, member: str, port: int, target: tuple[str, int]) -> None:
-        """Listen at a member's address, where its cuts apply, and forward each connection to `target`."""
+    async def forward(self, member: str, port: int, target: tuple[str, int], *, loopback: bool = False) -> None:
+        """Listen at a member's address, where its cuts apply, or on its loopback. Forward connections to `target`."""
+        host, source = ("127.0.0.1", None) if loopback else (self.net.host(member), self.relays.get(member))
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with contextlib.suppress(OSError, asyncio.CancelledError), contextlib.closing(writer):
                 replies, requests = await asyncio.open_connection(*target)
-                await asyncio.gather(_pump(reader, requests, None), _pump(replies, writer, self.relays.get(member)))
+                await asyncio.gather(_pump(reader, requests, None), _pump(replies, writer, source))
 
-        listener = call_inside(self.net.space(member), lambda: socket.create_server((self.net.host(member), port)))
+        listener = call_inside(self.net.space(member), lambda: socket.create_server((host, port)))
         self._forwarders.append(await asyncio.start_server(serve, sock=listener))
 
 
@@ -219,6 +263,13 @@ def build_command(folder: Path, release: Path | None, *words: str | Path) -> lis
     """Return the command line of `smtpmesh` for the relay in this folder."""
     command = [sys.executable, "-m", "smtp_edge.cli", *map(str, words), "--config", str(folder / "node.toml")]
     return from_release(release, command) if release else command
+
+
+def send_signal(processes: Iterable[int], number: signal.Signals) -> None:
+    """Send a signal to those of the processes that still exist."""
+    for process in processes:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(process, number)
 
 
 async def wait_for(condition: Callable[[], object], limit_s: float) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 import re
+import time
 import zlib
 from collections import Counter
 from dataclasses import dataclass, field
@@ -20,6 +21,18 @@ from tests.bench.lab.host import DOT, RCPT, Host, Mail
 DOMAINS = ("everywhere.test", "gate.test")
 """Every relay has an exit for the first. Only one has an exit for the second, so its mail is transferred."""
 SENDER = "sender@everywhere.test"
+BULK, BULK_SHARE, BULK_PER_MINUTE = "bulk@everywhere.test", 0.25, 20
+"""With sender limits, this sender offers that share of the mail, which is more than its limit allows."""
+LIMITS = f"""
+[[sender_limit]]
+by = "sender"
+only = ["{BULK}"]
+limits = ["{BULK_PER_MINUTE}/minute"]
+
+[[sender_limit]]
+by = "client"
+limits = ["1000000 recipients/day"]
+"""
 RECIPIENT = re.compile(r"(?:now|late)-\d+-\d@\w+\.test")
 LATE_SHARE = 0.06
 LINE_COUNTS = {3: 80, 300: 17, 2000: 3}
@@ -38,6 +51,13 @@ class Ledger:
     bounced: set[str] = field(default_factory=set)
     changed: int = 0
     """Messages that arrived with a wrong checksum. Their recipients do not count as arrived."""
+    bulk: list[tuple[float, float]] = field(default_factory=list)
+    """For each accepted message of `BULK`, when its session began and when it got 250."""
+
+    def find_bulk_peak(self) -> int:
+        """Return the most messages of `BULK` that were certainly accepted within one minute."""
+        counts = (sum(first <= began and ended <= first + 60 for began, ended in self.bulk) for first, _ in self.bulk)
+        return max(counts, default=0)
 
     def find_missing(self) -> set[str]:
         """Return the accepted recipients that have neither arrived nor bounced."""
@@ -94,15 +114,18 @@ def is_intact(content: bytes) -> bool:
     return checksum == b"%d\r\n.\r\n" % zlib.crc32(body)
 
 
-async def submit(ledger: Ledger, host: str, port: int, recipients: list[str], content: bytes) -> None:
+async def submit(ledger: Ledger, host: str, port: int, sender: str, recipients: list[str], content: bytes) -> None:
     """Offer a message to a relay once, and record the reply."""
     client = aiosmtplib.SMTP(
         hostname=host, port=port, local_hostname="client.test", start_tls=False, timeout=CLIENT_TIMEOUT_S
     )
+    began = time.monotonic()
     try:
         await client.connect()
-        refused, _ = await client.sendmail(SENDER, recipients, content)
+        refused, _ = await client.sendmail(sender, recipients, content)
         ledger.accepted.update(set(recipients) - refused.keys())
+        if sender == BULK:
+            ledger.bulk.append((began, time.monotonic()))
     except aiosmtplib.SMTPDataError:
         ledger.refused.update(recipients)
     except (aiosmtplib.SMTPException, OSError):
