@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 
 from gossip.linkstate import Key, Kind, NodeId, SessionStatus
@@ -15,8 +16,13 @@ class ForgetError(ValueError):
 
 
 def find_forgettable(members: Sequence[MemberStatus], name: str) -> MemberStatus:
-    """Find the absent member with this name or id. Raises ForgetError unless there is exactly one."""
+    """Find the absent member with this name or id. Raises ForgetError unless there is exactly one.
+
+    A whole node id need not be listed, because a relay may still wait for a keeper whose records have expired.
+    """
     found = [member for member in members if name in (member.name, member.node_id)]
+    if not found and re.fullmatch(r"[0-9a-f]{32}", name):
+        return MemberStatus(NodeId(name), name, MemberState.UNREACHABLE, 0)
     if not found:
         raise ForgetError(f"no member is called {name!r}; `smtpmesh nodes` lists them")
     away = [member for member in found if member.state in (MemberState.LEFT, MemberState.UNREACHABLE)]

@@ -13,8 +13,8 @@ them). If a worker dies, the cluster treats it like any other dead relay.
     admin, metrics         the port + K - 1; a Unix socket is in the worker's own data_dir
     limits of the machine  an equal part, rounded up (`SHARED`)
 
-A worker whose number exceeds `count` has been removed from the configuration while its queue still held mail: it
-accepts no clients, drains, and ends when its queue is empty.
+A worker whose number exceeds `count` has been removed from the configuration while it still held mail, or copies of
+other relays' mail: it accepts no clients, drains, and ends when it is empty.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.config.values.section import Section
-from smtp_edge.config.worker_files import move_port, number_file, worker_folder
+from smtp_edge.config.worker_files import find_folders, move_port, number_file, worker_folder
 
 BUFFER_BYTES_MIN = 1024 * 1024
 SHARED: Mapping[str, tuple[str, ...]] = {
@@ -112,10 +112,11 @@ class Worker:
         """Return the data directory of the whole node, given this worker's own data directory."""
         return data_dir if self.number == 1 else data_dir.parent
 
-    def list_certificates(self, own: Path) -> list[Path]:
-        """Return the certificate files of all workers of the node, given this worker's own."""
+    def list_certificates(self, settings: Settings) -> list[Path]:
+        """Return the certificate files of all workers of the node, also of removed ones, given this one's settings."""
+        own, folders = settings.cluster.certificate, find_folders(self.shared_dir(settings.node.data_dir))
         first = own.with_stem(own.stem.removesuffix(f"-{self.number}")) if self.number > 1 else own
-        return [number_file(first, number) for number in range(1, self.count + 1)]
+        return [number_file(first, number) for number in sorted({*range(1, self.count + 1), *folders})]
 
     def _siblings(self, settings: Settings) -> Iterator[str]:
         """Yield the gossip addresses of the node's other worker processes."""

@@ -313,10 +313,10 @@ class Node:
 
     def _build_features(self) -> None:
         """Attach the features. Those with large imports are built only when a configuration asks for them."""
-        node, node_id, count = self.settings.node, self.identity.node_id, self.worker.count
-        siblings = [f"{node.name.rpartition('-')[0]}-{number}" for number in range(1, count + 1)] if count > 1 else []
+        node, node_id = self.settings.node, self.identity.node_id
+        workers = set(self.world.read_node_ids(self.worker.list_certificates(self.settings)))
         self.copies = SecondCopies(
-            Cluster(node_id, self.gossip, siblings),
+            Cluster(node_id, self.gossip, workers),
             self.store,
             self._takeovers,
             name=node.name,
@@ -327,7 +327,6 @@ class Node:
             problems=self.problems,
         )
         # The workers of a machine take each other's stops, whatever `admin.peers` says.
-        workers = set(self.world.read_node_ids(self.worker.list_certificates(self.settings.cluster.certificate)))
         self.senders = SenderControl(
             node.data_dir,
             gossip=self.gossip,

@@ -1,4 +1,4 @@
-"""Finds undelivered mail in the queues of worker processes that were removed by lowering `[node] workers`."""
+"""Finds undelivered mail and second copies at worker processes that were removed by lowering `[node] workers`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.config.worker_files import find_folders
 from smtp_edge.config.workers import Worker
 from smtp_edge.core.queue.folder.remote import count_local_mail, find_remote
+from smtp_edge.features.copies.kept_queue import FOLDER, count_kept
 from smtp_edge.features.postgres.waiting_mail import count_remote_mail
 
 QUEUE = "queue"
@@ -22,7 +23,7 @@ class RetiredQueue:
     worker: Worker
     folder: Path
     count: int
-    """Number of undelivered messages."""
+    """Number of undelivered messages, including the copies that the worker keeps for other relays."""
 
     def __str__(self) -> str:
         what = f"{self.count} message{'s' * (self.count > 1)}"
@@ -33,11 +34,16 @@ def find_stranded(settings: Settings) -> list[RetiredQueue]:
     """Return the removed workers that still hold mail, sorted by number. Nothing on disk is changed."""
     count = settings.node.workers
     found = [
-        RetiredQueue(Worker(number, count), folder, count_mail(folder / QUEUE))
+        RetiredQueue(Worker(number, count), folder, count_left(folder))
         for number, folder in find_folders(settings.node.data_dir).items()
         if number > count
     ]
     return [item for item in found if item.count]
+
+
+def count_left(folder: Path) -> int:
+    """Count the undelivered messages of the worker with this data folder, and its copies of other relays' mail."""
+    return count_mail(folder / QUEUE) + count_kept(folder / FOLDER)
 
 
 def count_mail(directory: Path) -> int:

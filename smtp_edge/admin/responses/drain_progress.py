@@ -21,7 +21,8 @@ HELD = "held"
 
 
 async def read_progress(node: Node) -> pb.GetDrainResponse:
-    """Return the progress of a drain: the mail and client sessions that are left on the node, with reasons."""
+    """Return the progress of a drain: the mail, copies and client sessions that are left on the node, with reasons."""
+    copies = await node.copies.keeper.count_needed()  # first, because a takeover moves copies into the queue
     summary = await node.store.summary()
     oldest = await node.store.list(limit=READ_MAX)
     waiting = sum(item.count for item in summary.classes)
@@ -32,7 +33,8 @@ async def read_progress(node: Node) -> pb.GetDrainResponse:
         node_id=node.identity.node_id,
         node_name=node.settings.node.name,
         drain=convert.convert_order(node.overrides.orders.drain),
-        done=not (waiting or summary.held or summary.corrupt or sessions),
+        done=not (waiting or summary.held or summary.corrupt or sessions or copies),
+        copies=copies,
         waiting=waiting,
         deferred=sum(item.deferred for item in summary.classes),
         held=summary.held,

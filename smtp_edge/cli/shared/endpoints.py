@@ -67,9 +67,9 @@ class NodeLocation:
         yield from range(1, self.workers + 1)
         removed = {number: folder for number, folder in find_folders(self.data_dir).items() if number > self.workers}
         if removed:
-            from smtp_edge.setup.retired_workers import count_mail
+            from smtp_edge.setup.retired_workers import count_left
 
-            yield from (number for number, folder in removed.items() if count_mail(folder / "queue"))
+            yield from (number for number, folder in removed.items() if count_left(folder))
 
 
 def _accepts_connections(path: Path) -> bool:

@@ -75,6 +75,7 @@ def show_progress(answer: Any) -> str:
     words += [f"{answer.in_doubt} in doubt"]
     words += [f"{answer.held} held"] if answer.held else []
     words += [f"{answer.corrupt} damaged"] if answer.corrupt else []
+    words += [f"{answer.copies} kept for other relays"] if answer.copies else []
     words += [f"{count_of(answer.sessions, 'client')} still submitting"] if answer.sessions else []
     return ", ".join(words)
 
@@ -84,6 +85,7 @@ def show_left(answer: Any) -> str:
     lines = [f"class {item.class_id}: {item.waiting} waiting: {reword_routing(item.reason)}" for item in answer.classes]
     lines += [f"{answer.held} held"] if answer.held else []
     lines += [f"{answer.corrupt} damaged: `smtpmesh queue` shows them"] if answer.corrupt else []
+    lines += [f"{answer.copies} kept for other relays: `smtpmesh health` says why they stay"] if answer.copies else []
     lines += [f"{count_of(answer.sessions, 'client')} still submitting"] if answer.sessions else []
     lines += [f"  {it.queue_id} {it.state}{_show_due(it)}: {reword_routing(it.reason)}" for it in answer.deliveries]
     return "\n".join(lines)

@@ -6,7 +6,7 @@ All calls of this package go through `Cluster`, which turns the errors of gRPC i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Container, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Any
 
@@ -79,11 +79,12 @@ class Connection:
 class Cluster:
     """Tells which other relays are reachable, and connects to them. `node_id` is the id of this relay.
 
-    `siblings` names the other worker processes of this machine. They share its disk, so they cannot keep its copies.
+    `machine` has the ids of all workers of this machine, also of removed ones. They share its disk, so they cannot keep
+    its copies.
     """
 
-    def __init__(self, node_id: NodeId, gossip: Gossip, siblings: Sequence[str]) -> None:
-        self.node_id, self._gossip, self._siblings = node_id, gossip, frozenset(siblings)
+    def __init__(self, node_id: NodeId, gossip: Gossip, machine: Iterable[NodeId]) -> None:
+        self.node_id, self._gossip, self.machine = node_id, gossip, sorted({node_id, *machine})
 
     def standing(self) -> Standing:
         """Return which other relays are reachable and which are away, according to gossip."""
@@ -98,15 +99,13 @@ class Cluster:
         info = self._find_info(node)
         return info.zone if info is not None else ""
 
-    def find_candidates(self) -> list[NodeId]:
-        """Return the relays on other machines that could keep copies now."""
+    def find_candidates(self, machine: Container[str]) -> list[NodeId]:
+        """Return the other relays that could keep copies now, except those in `machine`."""
         here = self._gossip.standing().heard_at
         return [
             node.node_id
             for node in self._gossip.snapshot().nodes
-            if node.node_id in here
-            and node.info.name not in self._siblings
-            and not (node.info.draining or node.info.overloaded)
+            if node.node_id in here and node.node_id not in machine and not (node.info.draining or node.info.overloaded)
         ]
 
     @asynccontextmanager

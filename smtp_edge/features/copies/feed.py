@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -20,6 +21,7 @@ import structlog
 
 from gossip.linkstate import NodeId
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.features.copies.capture import Mark, QueueChanges, merge
@@ -84,6 +86,7 @@ class Feed:
         directory: Path,
         record: CopiesRecord,
         cluster: Cluster,
+        problems: Problems,
         *,
         name: str,
         settings: Callable[[], QueueSettings],
@@ -91,12 +94,18 @@ class Feed:
         on_sure: Callable[[], None],
     ) -> None:
         self._store, self._directory, self.record = store, directory, record
-        self._cluster, self._name, self._settings = cluster, name, settings
+        self._cluster, self._problems, self._name, self._settings = cluster, problems, name, settings
         self._on_taken, self._on_sure = on_taken, on_sure
         self._now = asyncio.get_running_loop().time
         self.wanted = settings().copies > 1
         self._owner = Owner(record.keepers, max(ASK_MIN_S, settings().in_doubt_hold_s), self._now())
-        self._owner.surveying = record.session > 0
+        self._owner.surveying = True
+        self._is_new = not record.session
+        """True until the first survey if the queue's id is new. Its mail may then have copies under an earlier id."""
+        self._copied_in = record.session
+        """No keeper has copies from a later session than this."""
+        self._told_alone = set[NodeId]()
+        """The relays that know that the copies up to that session are out of date."""
         self._lineage: list[Mark] = []
         self._serving: NodeId | None = None
         """The relay with which a session for sending copies is open or being opened, or None."""
@@ -148,9 +157,17 @@ class Feed:
         """Return True if new mail must be refused, because it needs a second copy and no relay can keep one."""
         return self._owner.alone and self.defers
 
-    def may_send(self) -> bool:
-        """Return False while another relay may have taken over this relay's mail, or its copies lag far behind."""
-        return self._owner.may_send(self._now())
+    def note_new(self, queue_id: str) -> None:
+        """Record that a message is arriving, so that no other relay can have taken it over yet."""
+        self._owner.note_new(queue_id)
+
+    def owns(self, queue_id: str) -> bool:
+        """Return True if no other relay can have taken over a message."""
+        return not self._owner.is_unsure(self._now(), queue_id)
+
+    def may_send(self, queue_id: str) -> bool:
+        """Return False while another relay may have taken over a message, or the copies lag far behind."""
+        return self._owner.may_send(self._now(), queue_id)
 
     @property
     def asks(self) -> bool:
@@ -193,6 +210,7 @@ class Feed:
             answer.restored = bool(mark and self._lineage and not descends_from(self._lineage, mark))
             if question.unreported or (answer.restored and self._owner.surveying):
                 self._owner.suspect(keeper)
+            answer.unsettled = self.asks or (bool(self._owner.keepers) and not self._owner.whole)
         answer.kept_by_you = keeper in self._owner.keepers
         return answer
 
@@ -230,26 +248,33 @@ class Feed:
 
     async def judge(self) -> None:
         """Check several times a second whether another relay could have taken over the mail. Runs until cancelled."""
-        sure = False
+        waited: tuple[bool, ...] = ()
         while True:
-            now, owner = self._now(), self._owner
+            now, owner, standing = self._now(), self._owner, self._cluster.standing()
             alone = self._settings().copies_takeover == "alone"
-            owner.judge(find_sure_until(self._cluster.standing(), alone=alone), now)
+            others = None if alone else {*standing.heard_at, *standing.away_s}
+            owner.judge(find_sure_until(standing, alone=alone), now, others)
+            self._report_overdue(now)
             owner.check_patience(now)
             if owner.alone:
                 self._confirmed.set()
             if owner.current in owner.unasked and not owner.groups:
                 self.add(QueueChanges())  # its confirmation shows that the keeper has not taken over
-            if owner.may_send(now) and not sure:
+            if waited != (waited := (owner.surveying, owner.may_send(now))) and not owner.surveying:
                 self._on_sure()
-            sure = owner.may_send(now)
             await asyncio.sleep(TICK_S)
 
     async def ask_former(self) -> None:
-        """Ask the relays that kept copies earlier whether they have taken over any mail. Runs until cancelled."""
-        await self._survey()
+        """Ask what was taken over, and tell the other relays while there is no keeper. Runs until cancelled."""
+        owner = self._owner
+        if self._is_new:
+            await self._store.summary()  # it waits until the mail is counted
+            owner.surveying = self._is_new = bool(self._store.entries_count)
         while True:
-            owner = self._owner
+            if owner.alone and owner.keepers:
+                await self._tell_alone()
+            if (owner.surveying or owner.unasked) and not owner.is_cut_off(self._now()):
+                await self._survey()
             for node in list(self._cluster.standing().heard_at):
                 if self.wanted and owner.is_suspected(node) and node != (self._serving or self._choose()):
                     await self._try(node, self._ask_former)
@@ -275,27 +300,48 @@ class Feed:
             await asyncio.sleep(TICK_S if node is None else AGAIN_S if node == self._choose() else 0)
 
     async def _survey(self) -> None:
-        """Ask all relays after a start whether they have copies of this relay's mail.
+        """Ask the reachable relays that have not answered yet what they know of this relay's mail."""
+        owner, standing, asked_at = self._owner, self._cluster.standing(), self._now()
+        asked = await asyncio.gather(*(self._inquire(node) for node in standing.heard_at if node not in owner.answers))
+        all_here = bool(standing.heard_at) and standing.away_s.keys() <= standing.stopped
+        nobody_new = self._cluster.standing().heard_at.keys() <= standing.heard_at.keys()
+        if all(asked) and nobody_new and owner.is_recent(asked_at) and (all_here or standing.age_s >= SURVEY_S):
+            owner.surveying = self._is_new = False
 
-        The saved list of such relays is not enough, because it may have been restored from a backup.
-        """
-        asked, question = set(self._owner.keepers), pb.Question(owner=self._cluster.node_id, queue=self.record.queue)
-        while self._owner.surveying:
-            standing = self._cluster.standing()
-            new = [node for node in standing.heard_at if node not in asked]
-            answers = await asyncio.gather(*(ask(self._cluster, node, question) for node in new))
-            asked.update(new)
-            for node, answer in zip(new, answers, strict=True):
-                if answer is not None and (answer.has_file or answer.session):
-                    self._owner.suspect(node)
-            all_here = bool(standing.heard_at) and standing.away_s.keys() <= standing.stopped
-            if (all_here and not new) or standing.age_s >= SURVEY_S:
-                self._owner.surveying = False
-            elif not new:
-                await asyncio.sleep(TICK_S)
+    async def _inquire(self, node: NodeId) -> bool:
+        """Ask one relay. Returns False if it has mail of an earlier queue of this relay, and has not said which."""
+        asked_at = self._now()
+        answer = await ask(self._cluster, node, pb.Question(owner=self._cluster.node_id, queue=self.record.queue))
+        if answer is None:
+            return True
+        for queue in answer.other_queues if self._is_new else ():
+            if not await self._try(node, partial(self._ask_earlier, queue)):
+                return False
+        self._owner.note_survey(node, map(NodeId, answer.heirs), asked_at)
+        if (answer.has_file or answer.session) and node not in self._owner.keepers:
+            self._owner.suspect(node)
+        return True
+
+    async def _tell_alone(self) -> None:
+        """Tell the reachable relays that changes are no longer copied, so that nobody delivers from the old copies."""
+        news = pb.Question(owner=self._cluster.node_id, queue=self.record.queue, outdated=self._copied_in)
+        untold = [node for node in self._cluster.standing().heard_at if node not in self._told_alone]
+        answers = await asyncio.gather(*(ask(self._cluster, node, news) for node in untold))
+        if news.outdated == self._copied_in:
+            self._told_alone.update(node for node, answer in zip(untold, answers, strict=True) if answer is not None)
+
+    def _report_overdue(self, now: float) -> None:
+        """Show in `health` for which relay the mail waits beyond the usual time, and what the operator can do."""
+        for node, until in self._owner.unasked.items():
+            if now >= until:
+                text = (
+                    f"older mail is not sent, because {self._cluster.name_of(node)} may have taken it over and has not"
+                    f" said so: start that relay, or send the mail, perhaps twice, with `smtpmesh node forget {node}`"
+                )
+                self._problems.report(f"unasked:{node}", text, lasts_s=CHECK_S)
 
     def _choose(self) -> NodeId | None:
-        candidates = rank_keepers(self._cluster.node_id, self._cluster.find_candidates())
+        candidates = rank_keepers(self._cluster.node_id, self._cluster.find_candidates(self._cluster.machine))
         return self._owner.choose(candidates, [node for node in candidates if self._is_preferred(node)], self._now())
 
     def _is_preferred(self, node: NodeId) -> bool:
@@ -323,6 +369,10 @@ class Feed:
     async def _ask_former(self, node: NodeId, connection: Connection) -> None:
         (await self._ask_taken(node, connection)).cancel()
 
+    async def _ask_earlier(self, queue: str, node: NodeId, connection: Connection) -> None:
+        """Give up the mail that a relay has from an earlier queue. Session 0 makes it take over any copies first."""
+        (await self._give_up_taken(queue, 0, node, connection)).cancel()
+
     async def _release(self, node: NodeId, connection: Connection) -> None:
         """Tell a relay that kept copies of this relay's mail to discard them."""
         stream = await self._open(node, connection)
@@ -345,9 +395,14 @@ class Feed:
     async def _ask_taken(self, node: NodeId, connection: Connection) -> Stream:
         """Ask a keeper of copies what it has taken over, and end those messages here. This needs no new file."""
         asked_at = self._now()
-        session = self.record.session = self.record.session + 1
+        self.record.session += 1
+        stream = await self._give_up_taken(self.record.queue, self.record.session, node, connection)
+        self._owner.note_answer(node, asked_at)
+        return stream
+
+    async def _give_up_taken(self, queue: str, session: int, node: NodeId, connection: Connection) -> Stream:
         stream = connection.keep()
-        opening = pb.Opening(queue=self.record.queue, session=session, owner_name=self._name)
+        opening = pb.Opening(queue=queue, session=session, owner_name=self._name, machine=self._cluster.machine)
         opening.lineage.extend(encode_mark(mark) for mark in self._lineage)
         await self._while_there(node, stream.write(pb.Part(opening=opening)))
         taken, more = dict[str, int](), True
@@ -356,11 +411,12 @@ class Feed:
             taken.update(zip(receipt.taken, receipt.adoptions or [1] * len(receipt.taken), strict=True))
             more = receipt.more
         if taken:
-            await self._on_taken(taken, self._cluster.name_of(node))
+            self._owner.note_taken(node)
+            await self._on_taken(taken, receipt.heir or self._cluster.name_of(node))
+            self._owner.note_given_up(node)
         # Sent even if nothing was taken: a keeper of an earlier release does not take over again without it.
         await self._while_there(node, stream.write(pb.Part(number=1, taken_noted=True)))
         await self._while_there(node, stream.read())
-        self._owner.note_answer(node, asked_at)
         return stream
 
     async def _while_there(self, node: NodeId, call: Coroutine[Any, Any, T]) -> T:
@@ -379,6 +435,8 @@ class Feed:
         self._owner.name_keeper(node)
         stream = await self._open(node, connection)
         self._owner.open(node)
+        self._copied_in = self.record.session
+        self._told_alone.clear()
         self._outbox, self._awaits = deque(self._owner.groups), False
         self._news.set()
         self._failure.pop(node, None)
@@ -454,7 +512,7 @@ class Feed:
             if self._owner.is_silent(self._now()):
                 raise KeeperError("it confirms nothing")
             if self._now() >= check_at:
-                check_at, candidates = self._now() + CHECK_S, self._cluster.find_candidates()
+                check_at, candidates = self._now() + CHECK_S, self._cluster.find_candidates(self._cluster.machine)
                 if candidates and node not in candidates:
                     raise KeeperError("it takes no mail now")
 

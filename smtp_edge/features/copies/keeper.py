@@ -1,8 +1,9 @@
 """Stores second copies of other relays' queued mail, and delivers that mail if its relay dies or loses its disk.
 
 Every relay runs such a *keeper*, whatever its own `queue.copies` setting. The copies of each other relay's queue have
-their own file (kept_queue.py) and thread. `health` reports copies that should be taken over but cannot be. This module
-does the I/O; the rules are in states.py.
+their own file (kept_queue.py) and thread. `health` reports copies that should be taken over but cannot be. The same
+files hold what this relay knows as a witness of takeovers by others. This module does the I/O; the rules are in
+states.py.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import sqlite3
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -62,6 +64,8 @@ Its disk may have been replaced.
 """
 IDS_MAX = 50_000
 """The most queue ids in one gRPC message that tells a relay which of its mail was taken over."""
+RECORD_IDS_MAX = 10_000
+"""The most queue ids that a witness of a takeover is told in one call, and that are checked for that in a second."""
 RETIRED_COUNT_MAX = 64
 """The most files that are kept after their copies were taken over or dropped, to answer other relays.
 
@@ -73,6 +77,7 @@ _DISK_ERRORS = (sqlite3.Error, OSError, StoreError)
 _WAITS_FOR = {
     Verdict.AWAIT_MAJORITY: "too few relays confirm that it is dead",
     Verdict.AWAIT_WITNESSES: "they may be out of date, and the relays that would know do not answer",
+    Verdict.AWAIT_OWNER: "it has worked without a keeper, so they are out of date",
 }
 
 
@@ -97,6 +102,9 @@ class Heir(Protocol):
 
     async def wait_copied(self) -> None:
         """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
+
+    async def find_safe(self, queue_ids: Sequence[str]) -> list[str]:
+        """Return those of the messages that would survive the loss of this disk: they have ended, or have a copy."""
 
     def note_takeover(self, state: KeptState, count: int) -> None:
         """Handle the news that this relay has finished taking over `count` messages of the relay named in `state`."""
@@ -128,6 +136,13 @@ class _Shelf:
         """
         self.pause_s = self.ask_at = 0.0
         """`ask_at` is when other relays are next asked about these copies; `pause_s` is the last pause."""
+        self.owner_has_queue = False
+        """True if the owner has shown that it still has this queue, and has been reachable since."""
+        self.machine: Sequence[str] = ()
+        """The ids of the workers of the owner's machine, if it has named them since this relay was started."""
+        self.untold: dict[str, int] | None = None
+        """The messages taken over here that no witness has recorded; None when the witnesses know everything."""
+        self.tell_at = 0.0
 
     async def run(self, function: Callable[..., T], *values: Any) -> T:
         """Call a blocking method of the `KeptQueue` in the thread that is reserved for it."""
@@ -168,6 +183,24 @@ class Keeper:
         states = (shelf.kept.state for shelf in self._shelves.values())
         return sorted(state.owner_name for state in states if state.owner and state.phase is KeeperState.KEEPING)
 
+    async def count_needed(self) -> int:
+        """Count the messages of other relays for which this relay has to stay before it counts as empty.
+
+        These are its copies, and the mail that it took over and no witness has recorded. Copies do not count while
+        their owner has the mail and no other relay could keep them, or one of two relays could never be drained.
+        """
+        count, here = len(self._unopened), self._cluster.standing().heard_at.keys()
+        for shelf in list(self._shelves.values()):
+            can_move = shelf.machine and self._cluster.find_candidates(shelf.machine)
+            if can_move or not (shelf.owner_has_queue and shelf.kept.state.owner in here):
+                try:
+                    count += await shelf.run(shelf.kept.count_copies)
+                except sqlite3.Error:
+                    count += 1
+            if shelf.untold and here - {shelf.kept.state.owner}:
+                count += len(shelf.untold)
+        return count
+
     async def close(self) -> None:
         """Close all files."""
         for shelf in list(self._shelves.values()):
@@ -189,12 +222,14 @@ class Keeper:
                 shelf, taken = await self._open(owner, opening)
             except _DISK_ERRORS:  # there can be no session, but the owner must not send what was taken over
                 if taken := await self._read_taken(owner, opening.queue):
-                    for receipt in await self._report_taken(taken):
+                    for receipt in await self._report_taken(taken, ""):
                         yield receipt
                 raise
-            for receipt in await self._report_taken(taken):
+            for receipt in await self._report_taken(taken, shelf.kept.state.heir_name):
                 yield receipt
             async for part in parts:
+                if part.taken_noted:
+                    shelf.untold = None
                 if number := await shelf.run(shelf.kept.add, opening, part):
                     shelf.current = shelf.current or shelf.kept.state.session == opening.session
                     shelf.ask_at = _now() + QUIET_S
@@ -209,7 +244,7 @@ class Keeper:
             raise RefusedError(f"the copies cannot be stored: {error}") from error
         finally:
             if (found := self._shelves.get(opening.queue)) is not None and found.opening is opening:
-                found.opening, found.pause_s, found.ask_at = None, 0.0, 0.0
+                found.opening, found.pause_s, found.ask_at, found.owner_has_queue = None, 0.0, 0.0, False
 
     async def _open(self, owner: NodeId, opening: pb.Opening) -> tuple[_Shelf, list[tuple[str, int]]]:
         """Begin a session in which `owner` sends copies, after waiting for any takeover of its mail to finish.
@@ -239,6 +274,7 @@ class Keeper:
                     await shelf.run(kept.finish_step, await self._store.find_adopted(step))
                 taken = await shelf.run(kept.open, owner, opening)
                 shelf.opening, shelf.ask_at = opening, _now() + QUIET_S
+                shelf.owner_has_queue, shelf.machine = True, opening.machine
                 self._problems.clear(f"copies:{kept.queue}")
                 await self._remember(shelf, self._cluster.standing())
                 return shelf, list(taken.items())
@@ -253,12 +289,12 @@ class Keeper:
             return []
         return list((await shelf.run(shelf.kept.read_taken)).items())
 
-    async def _report_taken(self, taken: Sequence[tuple[str, int]]) -> list[pb.Receipt]:
-        """Build the gRPC messages that tell a returning relay which of its messages this relay has taken over."""
+    async def _report_taken(self, taken: Sequence[tuple[str, int]], heir: str) -> list[pb.Receipt]:
+        """Build the gRPC messages that tell a returning relay which messages this relay, or `heir`, has taken over."""
         if taken:  # once the owner has given this mail up, it would be on one disk only
             await self._heir.wait_copied()
         pages = (dict(taken[start : start + IDS_MAX]) for start in range(0, len(taken), IDS_MAX))
-        return [*(pb.Receipt(taken=page, adoptions=page.values(), more=True) for page in pages), pb.Receipt()]
+        return [*(pb.Receipt(taken=page, adoptions=page.values(), more=True) for page in pages), pb.Receipt(heir=heir)]
 
     async def _rescue(self, shelf: _Shelf) -> None:
         """Take over the copies of a relay that was restored from a backup, before its older queue overwrites them.
@@ -270,10 +306,11 @@ class Keeper:
         if verdict in _WAITS_FOR:
             raise RefusedError("the keeper has mail that is newer than this queue, and has to take it over first")
 
-    def answer(self, asking: NodeId, question: pb.Question) -> pb.Answer:
-        """Tell another relay whether this one has copies of a given queue, and whether it considers the owner dead.
+    async def answer(self, asking: NodeId, question: pb.Question) -> pb.Answer:
+        """Tell another relay what this one knows of a queue, and whether it considers the owner dead.
 
-        The owner of that queue may be this relay.
+        The owner of that queue may be this relay. News in the question, and the consent to a takeover, are on disk
+        before the answer is given. Raises RefusedError.
         """
         owner = NodeId(question.owner)
         if question.taken:
@@ -281,12 +318,39 @@ class Keeper:
             self._note_heir(owner, self._cluster.name_of(asking), question.taken)
             self._heir.note_heir(owner, asking)
         answer = self._heir.describe_queue(asking, question)
-        answer.away = is_dead(self._cluster.standing(), owner)
-        if question.queue in self._unopened:
-            raise RefusedError("the copies of this queue have not been read yet")
-        if (shelf := self._shelves.get(question.queue)) is not None:
-            answer.has_file, answer.session = True, shelf.kept.state.find_whole(decode_mark(question.mark))
+        answer.away = owner != self._cluster.node_id and is_dead(self._cluster.standing(), owner)
+        has_news = bool(question.record or question.complete or question.outdated)
+        try:
+            if has_news or (asking != owner != self._cluster.node_id and (answer.away or question.taken)):
+                with suppress(*() if has_news else _DISK_ERRORS):  # a full disk must not prevent a takeover
+                    await self._witness(asking, question)
+            with suppress(_RemovedError):
+                await self._describe(await self._find_shelf(question.queue, create=False), question, answer)
+            for queue, shelf in list(self._shelves.items()) if asking == owner else ():
+                kept = shelf.kept
+                is_earlier = queue != question.queue and kept.state.owner == owner
+                if is_earlier and (await shelf.run(kept.has_taken) or await shelf.run(kept.count_copies) > 0):
+                    answer.other_queues.append(queue)
+        except _DISK_ERRORS as error:
+            raise RefusedError(str(error)) from error
         return answer
+
+    async def _witness(self, asking: NodeId, news: pb.Question) -> None:
+        if not _QUEUE.fullmatch(news.queue):
+            raise RefusedError("the question has to name a queue")
+        self._called.set()
+        shelf, name_of = await self._find_shelf(news.queue), self._cluster.name_of
+        await shelf.run(shelf.kept.witness, asking, news, name_of(NodeId(news.owner)), name_of(asking))
+
+    async def _describe(self, shelf: _Shelf, question: pb.Question, answer: pb.Answer) -> None:
+        """Add to an answer what the file of the queue in question says."""
+        has_taken = await shelf.run(shelf.kept.has_taken)
+        state = shelf.kept.state
+        answer.has_file = has_taken or state.phase is not KeeperState.TAKEN or state.session > 0
+        answer.session, answer.outdated = state.find_whole(decode_mark(question.mark)), state.outdated
+        answer.heirs.extend(state.heirs)
+        if has_taken or state.phase is KeeperState.TAKING:
+            answer.heirs.append(self._cluster.node_id)
 
     async def find_transfers(self, request: pb.Transfers) -> pb.Received:
         """Tell a relay that is taking over mail which of the messages it need not deliver. Raises RefusedError.
@@ -295,8 +359,10 @@ class Keeper:
         """
         shelf, mark = self._shelves.get(request.queue), decode_mark(request.mark)
         try:
-            newer = await shelf.run(shelf.kept.find_newer, request.sessions, mark) if shelf is not None else []
-            newer += await self._store.find_adopted(request.adoptions)
+            newer = list(await self._store.find_adopted(request.adoptions))
+            if shelf is not None:
+                newer += await shelf.run(shelf.kept.find_newer, request.sessions, mark)
+                newer += await shelf.run(shelf.kept.find_taken, request.adoptions)
             return pb.Received(queue_ids=await self._store.find_received(request.relays), newer=newer)
         except _DISK_ERRORS as error:
             raise RefusedError(str(error)) from error
@@ -330,6 +396,7 @@ class Keeper:
             self._dead.discard(owner)
             self.taken.pop(self._cluster.name_of(owner), None)
         for shelf in self._shelves.values():
+            shelf.owner_has_queue &= shelf.kept.state.owner in heard
             if shelf.opening is None or shelf.kept.state.owner not in heard:
                 shelf.pause_s = shelf.ask_at = 0.0
 
@@ -339,6 +406,7 @@ class Keeper:
             shelf.current = False
         if not owner or shelf.lock.locked():
             return
+        await self._tell_witnesses(shelf)
         with suppress(sqlite3.OperationalError):  # a full disk must not prevent the verdict
             await self._remember(shelf, standing)
         present = owner in standing.heard_at
@@ -364,29 +432,36 @@ class Keeper:
             members = running if shelf.opening is not None else {*members, state.owner}
         held = state.held and state.phase is KeeperState.TAKING
         if members != set(state.members) or held != state.held:
-            await shelf.run(shelf.kept.remember, tuple(sorted(members)), held)
+            await shelf.run(partial(shelf.kept.remember, members=tuple(sorted(members)), held=held))
 
     async def _judge_present(self, shelf: _Shelf) -> Verdict:
         """Decide what to do with copies whose owner is reachable, by asking whether it has the mail and needs them."""
         kept, question = shelf.kept, _build_question(shelf.kept)
-        question.unreported = kept.state.phase is KeeperState.TAKING or bool(await shelf.run(kept.count_taken))
+        question.unreported = kept.state.phase is KeeperState.TAKING or await shelf.run(kept.has_taken)
         answer = await ask(self._cluster, kept.state.owner, question)
-        if answer is not None and (answer.own_queue != kept.queue or answer.restored):
+        if answer is None:
+            return Verdict.KEEP
+        shelf.owner_has_queue = answer.own_queue == kept.queue and not answer.restored
+        if not shelf.owner_has_queue:
             return await self._judge_orphans(shelf, abandoned=True)
-        if answer is not None and shelf.opening is None:
+        if shelf.opening is None:
             shelf.current = False
-        return Verdict.KEEP if answer is None or answer.kept_by_you or question.unreported else Verdict.DROP
+        if not answer.unsettled and (kept.state.heirs or kept.state.outdated):
+            await shelf.run(partial(kept.remember, heirs=(), outdated=0))
+        return Verdict.KEEP if answer.kept_by_you or question.unreported else Verdict.DROP
 
     async def _judge_orphans(self, shelf: _Shelf, *, abandoned: bool) -> Verdict:
         """Ask the other relays, and decide whether to take over copies whose owner is dead or has lost the mail."""
         state = shelf.kept.state
         if state.phase is not KeeperState.KEEPING:
             return Verdict.TAKE_OVER if state.phase is KeeperState.TAKING else Verdict.KEEP
-        orphans = Orphans(state.owner, shelf.kept.latest, frozenset(state.members), shelf.current, abandoned)
-        others = [node for node in self._cluster.standing().heard_at if node != state.owner]
+        orphans = Orphans(
+            state.owner, shelf.kept.latest, frozenset(state.members), shelf.current, abandoned, state.outdated
+        )
+        others = self._list_others(state.owner)
         answers = await asyncio.gather(*(ask(self._cluster, node, _build_question(shelf.kept)) for node in others))
         votes = {
-            node: Vote(answer.away, answer.session)
+            node: Vote(answer.away, answer.session, answer.outdated)
             for node, answer in zip(others, answers, strict=True)
             if answer is not None
         }
@@ -408,7 +483,8 @@ class Keeper:
         if verdict in (Verdict.TAKE_OVER, Verdict.HOLD):
             await self._take_over(shelf, hold=verdict is Verdict.HOLD)
         elif verdict is Verdict.DROP:
-            if len(kept.state.wholes) > 1 or await shelf.run(kept.count_taken) > 0:
+            state = kept.state
+            if len(state.wholes) > 1 or state.heirs or state.outdated or await shelf.run(kept.has_taken):
                 await shelf.run(kept.retire)
             else:
                 await self._remove(shelf)
@@ -425,16 +501,20 @@ class Keeper:
         shelf.opening = None
         if kept.state.phase is KeeperState.KEEPING:
             await shelf.run(kept.begin_takeover, hold)
-        state = kept.state
+        state, untold = kept.state, await shelf.run(partial(kept.read_taken, by_others=False))
+        shelf.untold = untold
         log.warning("copies.takeover", owner=state.owner_name, held=state.held)
         async with connect_all(self._cluster, self._cluster.standing().heard_at) as others:
             after = ""
             while messages := await shelf.run(kept.read, after):
-                received, newer = await self._find_elsewhere(kept, messages, others)
+                received, newer = await self._find_elsewhere(shelf, messages, others)
                 wanted = [item for item in messages if item.queue_id not in newer]
                 await self._heir.adopt(state, wanted, received)
                 await shelf.run(kept.finish_step, _count_adoptions(wanted), sorted(newer))
                 after, count = messages[-1].queue_id, count + len(wanted)
+                untold.update(_count_adoptions(wanted))
+                if _now() - began >= LOOK_S:  # a short takeover does not wait for the witnesses
+                    await self._tell_witnesses(shelf)
         await shelf.run(kept.retire)
         shelf.current = False
         log.warning("copies.taken_over", owner=state.owner_name, count=count, took_s=round(_now() - began, 3))
@@ -448,14 +528,41 @@ class Keeper:
         with suppress(sqlite3.OperationalError):  # it needs some free space, and only saves space
             await shelf.run(kept.shrink)
 
+    async def _tell_witnesses(self, shelf: _Shelf) -> None:
+        """Have the other relays record what this relay has taken over, in case it is gone when the owner returns.
+
+        The owner gives mail up on the word of a witness, so they are told only of mail that does not need this disk.
+        """
+        untold, state = shelf.untold, shelf.kept.state
+        if untold is None or _now() < shelf.tell_at or not (others := self._list_others(state.owner)):
+            return
+        safe = (await self._heir.find_safe(list(untold)))[:RECORD_IDS_MAX]
+        news = pb.Question(owner=state.owner, queue=shelf.kept.queue, record={key: untold[key] for key in safe})
+        news.complete = len(safe) == len(untold) and state.phase is not KeeperState.TAKING
+        pause_s = LOOK_S if len(safe) == RECORD_IDS_MAX else max(LOOK_S, len(untold) / RECORD_IDS_MAX)
+        if safe or news.complete:
+            answers = await asyncio.gather(*(ask(self._cluster, node, news) for node in others))
+            if all(answer is None for answer in answers):
+                pause_s = PAUSE_MAX_S
+            elif news.complete:
+                shelf.untold = None
+            else:
+                for queue_id in safe:
+                    del untold[queue_id]
+        shelf.tell_at = _now() + pause_s
+
+    def _list_others(self, owner: NodeId) -> list[NodeId]:
+        return [node for node in self._cluster.standing().heard_at if node != owner]
+
     async def _find_elsewhere(
-        self, kept: KeptQueue, messages: Sequence[KeptMessage], others: dict[NodeId, Connection]
+        self, shelf: _Shelf, messages: Sequence[KeptMessage], others: dict[NodeId, Connection]
     ) -> tuple[dict[str, str], set[str]]:
         """Ask the other relays about these messages, and remove the relays that do not answer from `others`.
 
         Returns the transfers that they accepted before the owner died, and the ids of the messages that they have
         taken over already, or of which they have newer copies because the owner was changing its keeper.
         """
+        kept = shelf.kept
         question = pb.Transfers(
             relays={key: count for item in messages for key, count in list_transfers(item.message).items()},
             queue=kept.queue,
@@ -464,7 +571,7 @@ class Keeper:
             adoptions=_count_adoptions(messages),
         )
         answers = await asyncio.gather(*(ask_transfers(connection, question) for connection in others.values()))
-        received, newer = dict[str, str](), set[str]()
+        received, newer = dict[str, str](), set(await shelf.run(kept.find_taken, question.adoptions))
         for node, answer in zip(list(others), answers, strict=True):
             if answer is None:
                 del others[node]
@@ -493,8 +600,9 @@ class Keeper:
                 shelf = self._shelves[queue] = _Shelf(await asyncio.to_thread(KeptQueue, self._folder, queue))
                 self._unopened.discard(queue)
                 self._problems.clear(f"copies:{queue}")
-                if count := await shelf.run(shelf.kept.count_taken):
-                    self._note_heir(shelf.kept.state.owner, self._name, count)
+                if taken := await shelf.run(partial(shelf.kept.read_taken, by_others=False)):
+                    self._note_heir(shelf.kept.state.owner, self._name, len(taken))
+                    shelf.untold = taken
             return self._shelves[queue]
 
     async def _remove(self, shelf: _Shelf) -> None:

@@ -3,7 +3,7 @@
     state       whose queue it is, the session of its latest whole copy, and the `KeeperState`
     fact        the other fields of `KeptState`, as JSON; earlier releases expect four columns in `state`
     message     the entry; once it is taken over its columns are empty, and its id remains for the returning owner
-    taken       the number of adoptions that a message got when it was taken over
+    taken       the number of adoptions that a message got when this relay, or another one, took it over
     piece       the mail data, in pieces
     delivery    the deliveries
     history     the history
@@ -19,7 +19,7 @@ import json
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -47,13 +47,16 @@ CREATE TABLE IF NOT EXISTS delivery (queue_id TEXT NOT NULL, copy INTEGER NOT NU
 CREATE TABLE IF NOT EXISTS history (queue_id TEXT PRIMARY KEY, notes TEXT NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS ended (queue_id TEXT PRIMARY KEY, session INTEGER NOT NULL) WITHOUT ROWID
 """
+FOLDER = "copies"
+"""The folder in `node.data_dir` that holds the second copies of other relays' mail."""
 SUFFIX, DAMAGED_SUFFIX = ".copies", ".damaged"
 STEP_COUNT, STEP_BYTES = 250, 8 * 1024 * 1024
 """A takeover moves mail in batches, which end after `STEP_COUNT` messages or `STEP_BYTES` of mail data."""
 BRANCHES_MAX = 4
 """The most diverging histories of one queue that are remembered. Each restore from a backup can start a new one."""
 
-_FACTS = ("mark", "wholes", "members", "held")
+_FACTS = ("mark", "wholes", "members", "held", "heirs", "heir_name", "outdated")
+_COUNT_COPIES = "SELECT count(*) FROM message WHERE columns != ''"
 _CONTENT = ("piece", "delivery", "history")
 _FILE_SUFFIXES = ("", "-wal", "-shm")
 
@@ -78,6 +81,12 @@ class KeptState:
     """The ids of the other relays at the time of the last session, sorted, except those removed by `node forget`."""
     held: bool = False
     """True if mail from possibly outdated copies was put on hold, and the operator has not dealt with it yet."""
+    heirs: tuple[NodeId, ...] = ()
+    """The other relays that may have taken over mail of the queue, and have not named all of it."""
+    heir_name: str = ""
+    """The name of the other relay that has last named mail which it took over."""
+    outdated: int = 0
+    """The owner has said that the copies up to this session are out of date; 0 if it has not."""
 
     def find_whole(self, mark: Mark | None) -> int:
         """Return the number of the latest session that made a complete copy of the owner's queue, or 0.
@@ -140,7 +149,8 @@ class KeptQueue:
         mark = Mark(*facts["mark"]) if facts.get("mark") else None
         wholes = tuple((number, tuple(Mark(*item) for item in marks)) for number, marks in facts.get("wholes", ()))
         members = tuple(facts.get("members", [owner]))
-        return KeptState(owner, name, session, phase, mark, wholes, members, facts.get("held", False))
+        state = KeptState(owner, name, session, phase, mark, wholes, members, heirs=tuple(facts.get("heirs", ())))
+        return replace(state, **{key: facts[key] for key in ("held", "heir_name", "outdated") if key in facts})
 
     def _find_latest(self) -> int:
         (latest,) = self._connection.execute("SELECT max(session) FROM message").fetchone()
@@ -148,15 +158,20 @@ class KeptQueue:
 
     def count_copies(self) -> int:
         """Count the copies in this file that have not yet been moved into this relay's own queue."""
-        return int(self._connection.execute("SELECT count(*) FROM message WHERE columns != ''").fetchone()[0])
+        return int(self._connection.execute(_COUNT_COPIES).fetchone()[0])
 
-    def read_taken(self) -> dict[str, int]:
-        """Return the messages that this relay has taken over and whose owner has not yet acknowledged that.
+    def read_taken(self, *, by_others: bool = True) -> dict[str, int]:
+        """Return the messages that this relay, or others, have taken over and whose owner has not acknowledged that.
 
         The result maps each queue id to the number of times that the message has been taken over.
         """
         query = "SELECT queue_id, coalesce(adoptions, 1) FROM message LEFT JOIN taken USING (queue_id)"
-        return dict(self._connection.execute(f"{query} WHERE columns = '' ORDER BY queue_id"))
+        own = dict(self._connection.execute(f"{query} WHERE columns = '' ORDER BY queue_id"))
+        return own | dict(self._connection.execute("SELECT * FROM taken")) if by_others else own
+
+    def has_taken(self) -> bool:
+        """Return True if `read_taken` would return any message."""
+        return bool(self._connection.execute("SELECT 1 FROM taken").fetchone() or self.count_taken())
 
     def count_taken(self) -> int:
         """Count the messages that this relay has taken over and whose owner has not yet acknowledged that."""
@@ -199,7 +214,7 @@ class KeptQueue:
             if part.taken_noted:
                 self._connection.execute("DELETE FROM message WHERE columns = ''")
                 self._connection.execute("DELETE FROM taken")
-                self._commit(self.state)
+                self._commit(replace(self.state, heir_name=""))
                 self.latest = self._find_latest()
             else:
                 self._add_changes(opening, part)
@@ -223,7 +238,7 @@ class KeptQueue:
             lineage = decode_lineage(opening.lineage)
             branches = [whole for whole in state.wholes if not descends_from(lineage, whole[1][-1])]
             wholes = (*branches, (session, lineage))[-BRANCHES_MAX:] if lineage else ()
-            state = replace(state, session=session, wholes=wholes)
+            state = replace(state, session=session, wholes=wholes, outdated=0)
         elif state.session != session:
             self._replace("ended", [(queue_id, session) for queue_id in part.ended])
         if part.number:
@@ -237,14 +252,31 @@ class KeptQueue:
         if self._connection.in_transaction:
             self._connection.execute("ROLLBACK")
 
-    def remember(self, members: tuple[NodeId, ...], held: bool) -> None:
-        """Store new values for `state.members` and `state.held`.
+    def remember(self, **facts: Any) -> None:
+        """Store new values for fields of `state`.
 
         Does nothing while a transaction of the owner's changes is open. The caller tries again later.
         """
         if not self._connection.in_transaction:
-            with self._transaction(replace(self.state, members=members, held=held)):
+            with self._transaction(replace(self.state, **facts)):
                 pass
+
+    def witness(self, asking: NodeId, news: pb.Question, owner_name: str, asking_name: str) -> None:
+        """Record that the owner works without a keeper, that `asking` may take over its mail, or what it has taken."""
+        state, heirs = self.state, {*self.state.heirs, asking}
+        if not state.owner:
+            owner = NodeId(news.owner)
+            state = KeptState(owner, owner_name, phase=KeeperState.TAKEN, members=(owner,))
+        if news.outdated:
+            state = replace(state, outdated=news.outdated)
+        else:
+            state = replace(state, heirs=tuple(sorted(heirs - {asking} if news.complete else heirs)))
+        if state == self.state and not news.record:
+            return
+        if news.record or self._connection.in_transaction:  # the owner reads the record when it begins a session
+            self.end_session()
+        with self._transaction(replace(state, heir_name=asking_name) if news.record else state):
+            self._replace("taken", sorted(news.record.items()))
 
     # -- taking over ---------------------------------------------------------------------------------------------------
 
@@ -320,6 +352,16 @@ class KeptQueue:
                 known.update(self._connection.execute(query, some))
         whole = self.state.find_whole(mark)
         return sorted(key for key, session in sessions.items() if max(whole, known.get(key, 0)) > session)
+
+    def find_taken(self, adoptions: Mapping[str, int]) -> list[str]:
+        """Return the ids of the messages that are recorded here with at least the given numbers of takeovers."""
+        found = list[str]()
+        for some in split_rows(list(adoptions)):
+            rows = self._connection.execute(
+                f"SELECT * FROM taken WHERE queue_id IN ({', '.join('?' * len(some))})", some
+            )
+            found += [queue_id for queue_id, count in rows if count >= adoptions[queue_id]]
+        return found
 
     def finish_step(self, taken: Mapping[str, int], left: Sequence[str] = ()) -> None:
         """Record that a batch of copies was moved into this relay's queue, and delete their content from this file.
@@ -400,6 +442,18 @@ class KeptQueue:
 def find_kept(folder: Path, suffix: str = SUFFIX) -> list[str]:
     """Return the ids of the other relays' queues whose copies are in `folder`, in files with the given suffix."""
     return sorted(path.name.removesuffix(suffix) for path in folder.glob(f"*{suffix}"))
+
+
+def count_kept(folder: Path) -> int:
+    """Count the copies in `folder` without changing anything. A file that cannot be read counts as one copy."""
+    count = 0
+    for path in folder.absolute().glob(f"*{SUFFIX}"):
+        try:
+            with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as connection:
+                count += connection.execute(_COUNT_COPIES).fetchone()[0]
+        except sqlite3.Error:
+            count += 1
+    return count
 
 
 def is_damage(error: BaseException) -> bool:

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence, Set
 from dataclasses import dataclass, replace
 
 from gossip.linkstate import NodeId
 from smtp_edge.features.copies.capture import QueueChanges
-from smtp_edge.features.copies.states import OWNER_TRANSITIONS, Event, OwnerState
+from smtp_edge.features.copies.states import OWNER_TRANSITIONS, Event, OwnerState, may_have_taken
 
 PATIENCE_S = 5.0
 """How long SMTP clients are kept waiting while no relay can be found to keep a second copy of their mail."""
@@ -47,8 +47,8 @@ class Group:
 class Owner:
     """The state of a relay whose mail is copied to a keeper.
 
-    `keepers` are the relays that may have copies, newest first. The owner waits up to `hold_s` for an absent keeper to
-    say what it has taken over.
+    `keepers` are the relays that may have copies, newest first. The owner waits for an absent keeper to say what it
+    has taken over. The wait ends after `hold_s` only if the other relays rule out a takeover.
     """
 
     def __init__(self, keepers: Sequence[NodeId], hold_s: float, now: float) -> None:
@@ -59,15 +59,21 @@ class Owner:
         self.groups: deque[Group] = deque()
         """The commits that the keeper has not confirmed yet, oldest first."""
         self.surveying = False
-        """True after a start, until the other relays have said whether they have copies.
+        """True after a start or a loss of contact, until the other relays have said what they know of this queue.
 
-        They are asked because a list of keepers that was restored from a backup may be incomplete.
+        All are asked, because a keeper may have lost its disk, and a restored list of keepers may be incomplete.
         """
+        self.answers: dict[NodeId, Set[NodeId]] = {}
+        """For each relay that has answered since then, the relays that it names as possible heirs of this queue."""
+        self._new = set[str]()
+        """The queue ids of mail that has arrived since then while a keeper is awaited. Nobody has taken it over."""
         self.unasked = dict.fromkeys(keepers, math.inf)
         """The relays that may have taken over this relay's mail and have yet to say so, each with a deadline.
 
         The deadline is infinite until this relay is in contact with the cluster again.
         """
+        self._reporting = set[NodeId]()
+        """The relays that have named mail as taken over which this relay has not been able to give up yet."""
         self._suspected = set[NodeId]()
         self._number = self._ends = 0
         self._waiting: deque[tuple[int, Callable[[bool], None]]] = deque()
@@ -87,36 +93,73 @@ class Owner:
 
     # -- may mail be sent? ---------------------------------------------------------------------------------------------
 
-    def may_send(self, now: float) -> bool:
-        """Return True if this relay may attempt deliveries without risking many duplicates.
+    def may_send(self, now: float, queue_id: str = "") -> bool:
+        """Return True if this relay may attempt a message, or by default any, without risking many duplicates.
 
         That requires that no other relay can have taken over the mail, and that the keeper of the copies is not far
         behind in learning which messages have ended.
         """
-        return not self.is_unsure(now) and (self._ends < ENDS_MAX or now - self._confirmed_at < FRESH_S)
+        return not self.is_unsure(now, queue_id) and (self._ends < ENDS_MAX or now - self._confirmed_at < FRESH_S)
 
-    def is_unsure(self, now: float) -> bool:
-        """Return True if another relay may have taken over this relay's mail and has not yet said whether it did."""
-        return self.surveying or bool(self.unasked) or (now >= self._sure_until and bool(self.keepers))
+    def is_unsure(self, now: float, queue_id: str = "") -> bool:
+        """Return True if another relay may have taken over a message, or by default any, and has not said so."""
+        return self.surveying or self.is_cut_off(now) or (bool(self.unasked) and queue_id not in self._new)
 
-    def judge(self, sure_until: float, now: float) -> None:
+    def is_cut_off(self, now: float) -> bool:
+        """Return True if another relay may be taking over this relay's mail right now."""
+        return now >= self._sure_until and bool(self.keepers)
+
+    def judge(self, sure_until: float, now: float, others: Set[NodeId] | None = None) -> None:
         """Record `sure_until`, the time until which no majority can consider this relay dead.
 
         Once that time has passed, all relays with copies have to be asked whether they took over the mail. Call this
-        several times a second.
+        several times a second. `others` are all other members of the cluster, who have to rule out a takeover by a
+        keeper that does not answer. With None the operator prefers duplicates to waiting.
         """
         if now >= sure_until or now >= self._sure_until > -math.inf:
             self._unsure_at = now
             self.unasked = dict.fromkeys(self.keepers, math.inf)
+            self.surveying = self.surveying or bool(self.keepers)
+            self.answers.clear()
+            self._new.clear()
         self._sure_until = sure_until
         if now >= sure_until:
             return
         for node, until in list(self.unasked.items()):
             if until == math.inf:
                 self.unasked[node] = now + self._hold_s
-            elif now >= until:
+            elif now >= until and not self._must_answer(node, others):
                 del self.unasked[node]
+        if not self.unasked:
+            self._new.clear()
         self._release_former()
+
+    def _must_answer(self, node: NodeId, others: Set[NodeId] | None) -> bool:
+        return node in self._reporting or (others is not None and may_have_taken(node, self.answers, others))
+
+    def note_new(self, queue_id: str) -> None:
+        """Record that a message has just arrived, so that it need not wait for the answer of an absent keeper."""
+        if self.unasked and self._unsure_at < self._sure_until:
+            self._new.add(queue_id)
+
+    def note_survey(self, node: NodeId, heirs: Iterable[NodeId], asked_at: float) -> None:
+        """Record which relays `node` names as possible heirs, unless a takeover was possible after `asked_at`."""
+        if self.is_recent(asked_at):
+            self.answers[node] = frozenset(heirs)
+
+    def note_taken(self, node: NodeId) -> None:
+        """Record that `node` has named mail that was taken over. The wait for it lasts until `note_given_up`."""
+        self._reporting.add(node)
+
+    def note_given_up(self, node: NodeId) -> None:
+        """Record that the mail which `node` has named has ended here, even if `node` cannot store that."""
+        self._reporting.discard(node)
+        if node in self.answers:
+            self.answers[node] -= {node}
+
+    def is_recent(self, asked_at: float) -> bool:
+        """Return True if no takeover can have begun after `asked_at`."""
+        return asked_at >= self._unsure_at or not self.keepers
 
     def suspect(self, node: NodeId) -> None:
         """Record that a relay may have taken over mail and must be asked.

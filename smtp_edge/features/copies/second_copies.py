@@ -27,14 +27,11 @@ from smtp_edge.envelope import MailData
 from smtp_edge.features.copies.cluster import Cluster, ask_transfers, connect_all
 from smtp_edge.features.copies.feed import Feed
 from smtp_edge.features.copies.keeper import Keeper
-from smtp_edge.features.copies.kept_queue import KeptMessage, KeptState
+from smtp_edge.features.copies.kept_queue import FOLDER, KeptMessage, KeptState
 from smtp_edge.features.copies.record import CopiesRecord
 from smtp_edge.features.copies.status import CopiesStatus
 from smtp_edge.features.copies.store import CopiedStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
-
-FOLDER = "copies"
-"""The folder in `node.data_dir` that holds the second copies of other relays' mail."""
 
 
 class SecondCopies:
@@ -68,6 +65,7 @@ class SecondCopies:
                 data_dir / "queue",
                 record,
                 cluster,
+                problems,
                 name=name,
                 settings=settings,
                 on_taken=self._give_up,
@@ -147,6 +145,13 @@ class SecondCopies:
         """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
         if self.feed is not None and self._store.entries_count:
             await self.feed.wait_copied()
+
+    async def find_safe(self, queue_ids: Sequence[str]) -> list[str]:
+        """Return those of the messages that would survive the loss of this disk: they have ended, or have a copy."""
+        if self.feed is not None and self.feed.keeper and await self.feed.confirm() and self.feed.keeper:
+            return list(queue_ids)
+        waiting = await self._store.find_waiting(queue_ids)
+        return [queue_id for queue_id in queue_ids if queue_id not in waiting]
 
     def note_takeover(self, state: KeptState, count: int) -> None:
         """Tell the observer that a takeover by this relay has ended."""

@@ -41,7 +41,7 @@ class CopiesService(pb_grpc.CopiesServicer):
     async def Ask(self, request: pb.Question, context: Context) -> pb.Answer:
         """Tell the caller whether this relay has copies of a given queue, and whether it considers the owner dead."""
         try:
-            return self._keeper.answer(await self._gossip.identify(context), request)
+            return await self._keeper.answer(await self._gossip.identify(context), request)
         except RefusedError as error:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
             raise

@@ -6,6 +6,9 @@ A keeper takes over when a majority of the relays considers the owner dead. The 
 could be such a majority: when the last message that enough other relays have acknowledged is `SURE_S` old. Each relay
 measures time on its own monotonic clock, and `SURE_S` is shorter than the silence that precedes a death.
 
+All other relays are *witnesses*. Each records that it has agreed to a takeover before it says so, later which messages
+were taken, and also that an owner works without a keeper. An owner that was away asks them all.
+
 Two counters order what different relays know about a queue. The *session* counts how often the owner has opened a
 stream to any keeper. A restored backup repeats old session numbers, so the *lineage* says whether one state of the
 queue descends from another: it lists the owner's starts, each with the number of messages stored during that start.
@@ -112,6 +115,17 @@ def find_sure_until(standing: Standing, *, alone: bool) -> float:
     return times[needed - 1] + SURE_S if len(times) >= needed else -math.inf
 
 
+def may_have_taken(keeper: NodeId, answers: Mapping[NodeId, Set[NodeId]], others: Set[NodeId]) -> bool:
+    """Return True unless the other relays rule out that `keeper` has taken over mail which the owner does not know of.
+
+    `answers` has for each of the `others` that has answered the relays that it names as possible heirs. A takeover
+    needs a majority, so one of its witnesses has answered if more relays have answered than are silent.
+    """
+    if keeper in answers:
+        return keeper in answers[keeper]
+    return any(keeper in heirs for heirs in answers.values()) or len(answers) <= len(others - {keeper, *answers})
+
+
 def rank_keepers(owner: NodeId, candidates: Iterable[NodeId]) -> list[NodeId]:
     """Sort the relays that could keep copies of the mail of `owner` by a hash of both ids (rendezvous hashing).
 
@@ -144,6 +158,8 @@ class Verdict(enum.Enum):
     AWAIT_MAJORITY = enum.auto()
     AWAIT_WITNESSES = enum.auto()
     """The copies may be obsolete, and the relays that would know do not answer."""
+    AWAIT_OWNER = enum.auto()
+    """The copies are out of date, and their owner may return with its queue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +173,8 @@ class Vote:
 
     A copy of a queue that was restored from a backup older than the asking keeper's copies does not count.
     """
+    outdated: int = 0
+    """The owner has told the answering relay that the copies up to this session are out of date; 0 if it has not."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +200,8 @@ class Orphans:
     abandoned: bool
     """True if the owner will never send this mail: its disk is new or restored, or an operator has removed the relay.
     """
+    outdated: int = 0
+    """The owner has told this keeper that the copies up to this session are out of date; 0 if it has not."""
 
 
 def is_dead(standing: Standing, node: NodeId) -> bool:
@@ -207,6 +227,9 @@ def judge_orphans(orphans: Orphans, votes: Mapping[NodeId, Vote], standing: Stan
     members = standing.members + len(orphans.members - known)
     if not (orphans.abandoned or alone or 2 * (1 + sum(vote.away for vote in votes.values())) > members):
         return Verdict.AWAIT_MAJORITY
+    outdated = max([orphans.outdated, *(vote.outdated for vote in votes.values())])
+    if outdated >= orphans.session > 0 and not alone:
+        return Verdict.HOLD if orphans.abandoned else Verdict.AWAIT_OWNER
     silent = known.union(orphans.members).difference(votes, [orphans.owner])
     if orphans.current or alone or (votes and not silent):
         return Verdict.TAKE_OVER

@@ -66,8 +66,14 @@ class CopyFeed(Protocol):
     def asks(self) -> bool:
         """True while another relay may have taken over this relay's mail and has not yet said whether it did."""
 
-    def may_send(self) -> bool:
-        """Return True if no other relay can have taken over the stored mail, and its copies are nearly up to date."""
+    def note_new(self, queue_id: str) -> None:
+        """Record that a message is arriving, so that no other relay can have taken it over yet."""
+
+    def owns(self, queue_id: str) -> bool:
+        """Return True if no other relay can have taken over a message."""
+
+    def may_send(self, queue_id: str) -> bool:
+        """Return True if no other relay can have taken over a message, and the copies are nearly up to date."""
 
     async def confirm(self) -> bool:
         """Wait a few seconds for the keeper of the copies to confirm all changes so far.
@@ -131,6 +137,7 @@ class CopiedStore(SQLiteStore):
         """
         if self.feed.refuses():
             raise StoreError("no other relay is there to keep a copy (queue.copies_missing)")
+        self.feed.note_new(new.entry.queue_id)
         revocable = self.feed.defers and not accept_token
         # A claim keeps the dispatcher from sending a message that may yet be refused.
         reserved = revocable and not claim and all(item.state is DeliveryState.QUEUED for item in new.deliveries)
@@ -172,10 +179,10 @@ class CopiedStore(SQLiteStore):
         return super().takes_mail and not self.feed.refuses()
 
     def owns(self, queue_id: str) -> bool:
-        return not self.feed.asks or self._is_passing(queue_id)
+        return self.feed.owns(queue_id) or self._is_passing(queue_id)
 
     def may_attempt(self, queue_id: str) -> bool:
-        return self.feed.may_send() or self._is_passing(queue_id)
+        return self.feed.may_send(queue_id) or self._is_passing(queue_id)
 
     async def confirm_changes(self) -> None:
         if not await self.feed.confirm() or self.feed.asks:

@@ -17,8 +17,7 @@ from smtp_edge.core.queue.classify import UNROUTABLE
 from smtp_edge.core.queue.entry import Claim, DeliveryState
 from smtp_edge.core.queue.sql.read import list_deliveries
 from smtp_edge.core.queue.sql.rows import FINAL_STATES
-from smtp_edge.features.copies.kept_queue import SUFFIX
-from smtp_edge.features.copies.second_copies import FOLDER
+from smtp_edge.features.copies.kept_queue import FOLDER, SUFFIX
 from smtp_edge.simulation.machine.disk import Disk
 from smtp_edge.simulation.smtp.message import Parcel, read_bounced
 

@@ -3543,6 +3543,7 @@ class GetDrainResponse(_message.Message):
     SESSIONS_FIELD_NUMBER: _builtins.int
     CLASSES_FIELD_NUMBER: _builtins.int
     DELIVERIES_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_name: _builtins.str
     done: _builtins.bool
@@ -3560,6 +3561,8 @@ class GetDrainResponse(_message.Message):
     """of the oldest thousand deliveries"""
     sessions: _builtins.int
     """clients that have a transaction open"""
+    copies: _builtins.int
+    """messages of other relays that still need this node as their keeper or heir"""
     @_builtins.property
     def drain(self) -> Global___Order:
         """absent: the node does not drain"""
@@ -3586,10 +3589,11 @@ class GetDrainResponse(_message.Message):
         sessions: _builtins.int = ...,
         classes: _abc.Iterable[Global___LeftClass] | None = ...,
         deliveries: _abc.Iterable[Global___LeftDelivery] | None = ...,
+        copies: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["drain", b"drain"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["classes", b"classes", "corrupt", b"corrupt", "deferred", b"deferred", "deliveries", b"deliveries", "done", b"done", "drain", b"drain", "held", b"held", "in_doubt", b"in_doubt", "in_flight", b"in_flight", "node_id", b"node_id", "node_name", b"node_name", "sessions", b"sessions", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["classes", b"classes", "copies", b"copies", "corrupt", b"corrupt", "deferred", b"deferred", "deliveries", b"deliveries", "done", b"done", "drain", b"drain", "held", b"held", "in_doubt", b"in_doubt", "in_flight", b"in_flight", "node_id", b"node_id", "node_name", b"node_name", "sessions", b"sessions", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -90,6 +90,7 @@ class Opening(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     OWNER_NAME_FIELD_NUMBER: _builtins.int
     LINEAGE_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     """id of the queue: another one after the loss of a disk"""
     session: _builtins.int
@@ -99,6 +100,10 @@ class Opening(_message.Message):
     def lineage(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mark]:
         """the last mark of each recent start, oldest first; empty from earlier releases"""
 
+    @_builtins.property
+    def machine(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """node ids of all workers of the owner's machine; empty from earlier releases"""
+
     def __init__(
         self,
         *,
@@ -106,10 +111,11 @@ class Opening(_message.Message):
         session: _builtins.int = ...,
         owner_name: _builtins.str = ...,
         lineage: _abc.Iterable[Global___Mark] | None = ...,
+        machine: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lineage", b"lineage", "owner_name", b"owner_name", "queue", b"queue", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lineage", b"lineage", "machine", b"machine", "owner_name", b"owner_name", "queue", b"queue", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -255,10 +261,13 @@ class Receipt(_message.Message):
     TAKEN_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     ADOPTIONS_FIELD_NUMBER: _builtins.int
+    HEIR_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """of the group that is on disk; 0: the answer to the opening, perhaps in several receipts"""
     more: _builtins.bool
     """another receipt with the same number follows"""
+    heir: _builtins.str
+    """name of the relay that has the taken messages, if the answering one is only a witness"""
     @_builtins.property
     def taken(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """in an answer to the opening: messages that the keeper has taken over"""
@@ -274,10 +283,11 @@ class Receipt(_message.Message):
         taken: _abc.Iterable[_builtins.str] | None = ...,
         more: _builtins.bool = ...,
         adoptions: _abc.Iterable[_builtins.int] | None = ...,
+        heir: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adoptions", b"adoptions", "more", b"more", "number", b"number", "taken", b"taken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adoptions", b"adoptions", "heir", b"heir", "more", b"more", "number", b"number", "taken", b"taken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -287,11 +297,34 @@ Global___Receipt: _TypeAlias = Receipt  # noqa: Y015
 class Question(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RecordEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     OWNER_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
     TAKEN_FIELD_NUMBER: _builtins.int
     MARK_FIELD_NUMBER: _builtins.int
     UNREPORTED_FIELD_NUMBER: _builtins.int
+    RECORD_FIELD_NUMBER: _builtins.int
+    COMPLETE_FIELD_NUMBER: _builtins.int
+    OUTDATED_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     """node id"""
     queue: _builtins.str
@@ -299,9 +332,17 @@ class Question(_message.Message):
     """the asking relay has taken over so many messages of the owner; no question then"""
     unreported: _builtins.bool
     """to the owner: the asking relay has taken over mail that the owner has not given up"""
+    complete: _builtins.bool
+    """to a witness: it has now been told all that the asking relay has taken over"""
+    outdated: _builtins.int
+    """from the owner: it works without a keeper, so copies up to this session are out of date"""
     @_builtins.property
     def mark(self) -> Global___Mark:
         """of the asking relay's copies"""
+
+    @_builtins.property
+    def record(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """to a witness: queue id -> adoptions of messages that the asking relay has taken over"""
 
     def __init__(
         self,
@@ -311,10 +352,13 @@ class Question(_message.Message):
         taken: _builtins.int = ...,
         mark: Global___Mark | None = ...,
         unreported: _builtins.bool = ...,
+        record: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        complete: _builtins.bool = ...,
+        outdated: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark", "owner", b"owner", "queue", b"queue", "taken", b"taken", "unreported", b"unreported"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "mark", b"mark", "outdated", b"outdated", "owner", b"owner", "queue", b"queue", "record", b"record", "taken", b"taken", "unreported", b"unreported"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -482,6 +526,10 @@ class Answer(_message.Message):
     KEPT_BY_YOU_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
     HAS_FILE_FIELD_NUMBER: _builtins.int
+    HEIRS_FIELD_NUMBER: _builtins.int
+    OUTDATED_FIELD_NUMBER: _builtins.int
+    OTHER_QUEUES_FIELD_NUMBER: _builtins.int
+    UNSETTLED_FIELD_NUMBER: _builtins.int
     away: _builtins.bool
     """the answering relay considers the owner dead"""
     session: _builtins.int
@@ -493,7 +541,19 @@ class Answer(_message.Message):
     restored: _builtins.bool
     """from the owner: its queue does not descend from the mark in the question"""
     has_file: _builtins.bool
-    """the answering relay has copies of the queue, or has taken it over"""
+    """the answering relay has copies of the queue, or knows which of its mail was taken over"""
+    outdated: _builtins.int
+    """the owner has said that copies up to this session are out of date"""
+    unsettled: _builtins.bool
+    """from the owner: it still needs what witnesses have recorded"""
+    @_builtins.property
+    def heirs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """node ids of relays that may have taken over mail which only they can name"""
+
+    @_builtins.property
+    def other_queues(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """to the owner: its earlier queues of which mail is here, or was taken over"""
+
     def __init__(
         self,
         *,
@@ -503,10 +563,14 @@ class Answer(_message.Message):
         kept_by_you: _builtins.bool = ...,
         restored: _builtins.bool = ...,
         has_file: _builtins.bool = ...,
+        heirs: _abc.Iterable[_builtins.str] | None = ...,
+        outdated: _builtins.int = ...,
+        other_queues: _abc.Iterable[_builtins.str] | None = ...,
+        unsettled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["away", b"away", "has_file", b"has_file", "kept_by_you", b"kept_by_you", "own_queue", b"own_queue", "restored", b"restored", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["away", b"away", "has_file", b"has_file", "heirs", b"heirs", "kept_by_you", b"kept_by_you", "other_queues", b"other_queues", "outdated", b"outdated", "own_queue", b"own_queue", "restored", b"restored", "session", b"session", "unsettled", b"unsettled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -67,6 +67,7 @@ from smtp_edge.core.queue.sql.transfer import (
     decode_data,
     find_adopted,
     find_received,
+    find_waiting,
     read_messages,
 )
 from smtp_edge.core.queue.tally import Tally
@@ -495,6 +496,10 @@ class DatabaseStore:
         `transfers` is a result of `transfer.list_transfers`.
         """
         return await self._ask(lambda connection: find_received(connection, transfers))
+
+    async def find_waiting(self, queue_ids: Sequence[str]) -> set[str]:
+        """Return those of the given messages that have not ended."""
+        return await self._ask(lambda connection: find_waiting(connection, queue_ids))
 
     async def find_adopted(self, adoptions: Mapping[str, int]) -> dict[str, int]:
         """Return those of the given messages that this relay has already taken over, even if they have ended since.

@@ -160,7 +160,7 @@ class AddMessages(Change[frozenset[str]]):
         """
         ids = [message["entry"]["queue_id"] for message, _ in self.messages]
         documents = dict(_select(connection, "queue_id, document FROM entry", ids))
-        waiting = {row[0] for row in _select(connection, "queue_id FROM body", ids)}  # in PostgreSQL: at any relay
+        waiting = find_waiting(connection, ids)
         new = []
         for queue_id, (message, data) in zip(ids, self.messages, strict=True):
             document, adoptions = documents.get(queue_id), count_adoptions(message) + 1
@@ -181,6 +181,11 @@ def _select(connection: Connection, columns_from_table: str, queue_ids: Sequence
     for some in split_rows(queue_ids):
         marks = ", ".join("?" * len(some))
         yield from connection.execute(f"SELECT {columns_from_table} WHERE queue_id IN ({marks})", some).fetchall()
+
+
+def find_waiting(connection: Connection, queue_ids: Sequence[str]) -> set[str]:
+    """Return those of the given messages that have not ended. In PostgreSQL they may wait at any relay."""
+    return {row[0] for row in _select(connection, "queue_id FROM body", queue_ids)}
 
 
 def _give_back(delivery: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,14 +10,17 @@ from typing import Any
 
 import pytest
 
+from gossip.linkstate import NodeId
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import list_keys, parse_section
 from smtp_edge.config.worker_files import find_folders, move_port
 from smtp_edge.config.workers import SHARED, Worker, list_workers, share
 from smtp_edge.core.queue.sql.rows import SCHEMA, SCHEMA_VERSION
+from smtp_edge.features.copies.kept_queue import KeptQueue
 from smtp_edge.setup.preflight import find_problems, find_warnings
 from smtp_edge.setup.retired_workers import count_mail, find_stranded
+from smtpmesh.copies.v1 import copies_pb2
 from tests.unit.smtp_edge.admin.views import make_identity
 
 WHOLE: dict[str, Any] = {
@@ -329,6 +332,24 @@ def test_mail_of_a_worker_that_is_no_more_is_found(tmp_path: Path) -> None:
     (item,) = find_stranded(settings(node={"name": "a", "workers": 2, "data_dir": tmp_path}))
     assert (item.worker, item.count) == (Worker(3, 2), 2)
     assert str(item) == f"{tmp_path}/worker-3 holds 2 messages of worker 3, and workers = 2"
+
+
+def test_a_removed_worker_that_keeps_copies_is_not_empty(tmp_path: Path) -> None:
+    (tmp_path / "worker-2").mkdir()
+    kept, opening = KeptQueue(tmp_path / "worker-2" / "copies", "q"), copies_pb2.Opening(session=1)
+    kept.open(NodeId("owner"), opening)
+    kept.add(opening, copies_pb2.Part(number=1, messages=[copies_pb2.Message(queue_id="m", columns="{}")]))
+    kept.close()
+    (item,) = find_stranded(settings(node={"name": "a", "data_dir": tmp_path}))
+    assert (item.worker, item.count) == (Worker(2, 1), 1)
+
+
+@pytest.mark.parametrize("number", [1, 3])
+def test_removed_workers_belong_to_the_machine(tmp_path: Path, number: int) -> None:
+    (tmp_path / "worker-3").mkdir()
+    node = settings(node={"name": "a", "data_dir": tmp_path}, cluster={"certificate": tmp_path / "node.crt"})
+    worker = Worker(number, 1)
+    assert worker.list_certificates(worker.derive(node)) == [tmp_path / "node.crt", tmp_path / "node-3.crt"]
 
 
 def test_check_config_says_what_becomes_of_it(tmp_path: Path) -> None:

@@ -6,22 +6,23 @@ The only smart host defers all mail until a test calls `deliver`, so the mail of
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from smtp_edge.admin.responses.drain_progress import read_progress
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.features.copies import kept_queue
 from smtp_edge.features.copies.cluster import Cluster
-from smtp_edge.features.copies.kept_queue import SUFFIX, KeptQueue
-from smtp_edge.features.copies.record import CopiesRecord
-from smtp_edge.features.copies.second_copies import FOLDER, SecondCopies
+from smtp_edge.features.copies.kept_queue import FOLDER, SUFFIX, KeptQueue
+from smtp_edge.features.copies.record import FILE, CopiesRecord
+from smtp_edge.features.copies.second_copies import SecondCopies
 from smtp_edge.node.node import Node
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.machine.disk import Backup, DiskFault
@@ -95,6 +96,30 @@ class Site:
         self.mesh._runner.spawn(self.relays["a"].call(remove))
         self.until(lambda: bool(answers))
         return answers[0]
+
+    def call(self, name: str, work: Callable[[Node], Awaitable[Any]]) -> Any:
+        """Run `work` in the process of a relay, and return its result."""
+        answers = list[Any]()
+
+        async def note(node: Node) -> None:
+            answers.append(await work(node))
+
+        self.mesh._runner.spawn(self.relays[name].call(note))
+        self.until(lambda: bool(answers))
+        return answers[0]
+
+    def stop_keeping(self, name: str) -> None:
+        """Make a relay keep no more copies, so that an heir has the only copy of what it takes over."""
+        self.mesh.drain(name)
+        self.mesh.run(1)
+        self.mesh.restart(name)
+        self.mesh.run(8)
+
+    def forget(self, name: str, *, at: str) -> None:
+        async def forget(node: Node) -> None:
+            node.gossip.forget(self.relays[name].node_id)
+
+        self.call(at, forget)
 
     def deliver(self) -> list[int]:
         """Let the smart host accept mail, and return how often each accepted message has arrived in the end."""
@@ -275,6 +300,110 @@ def test_a_keeper_opens_no_session_with_an_owner_that_it_considers_dead(build, m
     assert set(opened) == {site.relays["b"].node_id}
 
 
+# -- witnesses ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("owner", ["killed", "frozen"])
+@pytest.mark.parametrize("then", ["left", "new disk"])
+def test_a_returning_owner_learns_from_a_witness_what_a_lost_heir_took_over(build, owner, then) -> None:
+    site = build()
+    heir = site.keeper_of("a")
+    (witness,) = site.others("a", heir)
+    site.send()
+    if owner == "killed":
+        site.mesh.kill("a")
+    else:
+        site.mesh.freeze("a", 30)
+    assert site.deliver() == [1]
+    site.mesh.restart(witness)
+    if then == "left":
+        site.relays[heir].stop()
+    else:
+        site.start_with(heir, None)
+    site.mesh.run(5)
+    if owner == "killed":
+        site.mesh.restart("a")
+    site.mesh.run(10)
+    assert (site.deliver(), site.waiting("a"), site.problems("a")) == ([1], [], "")
+
+
+def test_a_witness_is_not_told_of_mail_that_only_the_heir_has(build) -> None:
+    site = build()
+    heir = site.keeper_of("a")
+    site.send()
+    site.stop_keeping(*site.others("a", heir))
+    site.mesh.kill("a")
+    site.until(lambda: site.waiting(heir))
+    site.mesh.run(5)
+    site.start_with(heir, None)
+    site.mesh.restart("a")
+    assert site.deliver() == [1]
+
+
+@pytest.mark.parametrize("way_out", ["returns", "is forgotten"])
+def test_mail_that_an_absent_keeper_may_have_taken_waits_until_the_operator_acts(build, way_out) -> None:
+    site = build()
+    heir = site.keeper_of("a")
+    site.send()
+    site.stop_keeping(*site.others("a", heir))
+    site.mesh.kill("a")
+    site.until(lambda: site.waiting(heir))
+    site.mesh.kill(heir)
+    site.mesh.restart("a")
+    assert site.deliver() == [0]
+    assert f"`smtpmesh node forget {site.relays[heir].node_id}`" in site.problems("a")
+    site.mesh.load("a", 10, since=site.mesh.now, until=site.mesh.now + 0.55, even=True)
+    assert site.deliver() == [0, 1], "new mail does not wait"
+    if way_out == "returns":
+        site.mesh.restart(heir)
+    else:
+        site.forget(heir, at="a")
+    assert (site.deliver(), site.problems("a")) == ([1], "")
+
+
+def test_a_dead_keeper_is_not_waited_for_if_the_others_have_agreed_to_no_takeover(build) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    site.send()
+    site.mesh.kill(keeper)
+    site.mesh.restart("a")
+    assert (site.deliver(), site.problems("a")) == ([1], "")
+
+
+def test_a_keeper_that_gossip_no_longer_knows_can_be_forgotten(build) -> None:
+    site = build("ab")
+    site.send()
+    site.mesh.kill("b")
+    site.mesh.restart("a")
+    assert site.deliver() == [0]
+    site.forget("b", at="a")
+    assert site.deliver() == [1]
+
+
+# -- drains ------------------------------------------------------------------------------------------------------------
+
+
+def test_a_keeper_is_not_drained_while_it_has_the_only_copies(build) -> None:
+    site = build("ab")
+    site.send()
+    site.mesh.drain("b")
+    site.mesh.run(5)
+    assert site.call("b", read_progress).done, "the owner has the mail, and no other relay could keep the copies"
+    site.mesh.destroy("a")
+    site.mesh.run(10)
+    progress = site.call("b", read_progress)
+    assert (progress.done, progress.copies) == (False, 5)
+
+
+def test_a_keeper_is_drained_when_its_copies_have_moved(build) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    site.send()
+    site.mesh.drain(keeper)
+    site.until(lambda: site.call(keeper, read_progress).done)
+    assert site.relays["a"].node.copies.status().keeper == site.others("a", keeper)[0]
+
+
 # -- restored backups --------------------------------------------------------------------------------------------------
 
 
@@ -309,6 +438,16 @@ def test_a_restored_relay_also_asks_a_keeper_that_its_backup_does_not_name(build
     assert site.mesh.doubled == 0
 
 
+def test_a_backup_from_before_the_copies_gives_up_what_the_keeper_has(build) -> None:
+    site = build()
+    site.send()
+    site.mesh.kill("a")
+    (site.relays["a"].disk.folder / "queue" / FILE).unlink()
+    site.mesh.restart("a")
+    site.mesh.run(10)
+    assert site.deliver() == [1]
+
+
 # -- old copies --------------------------------------------------------------------------------------------------------
 
 
@@ -329,6 +468,28 @@ def test_a_former_keeper_does_not_send_what_was_removed_while_it_was_away(build,
     site.mesh.restart(former)
     assert site.deliver() == [0]
     assert (site.relays[former].read_copies(), site.waiting(former), site.problems(former)) == (set(), [], "")
+
+
+@pytest.mark.parametrize("told", ["keeper", "witness"])
+def test_copies_are_not_delivered_after_their_owner_has_worked_without_a_keeper(build, told) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    site.send()
+    for name in site.others("a"):
+        site.mesh.drain(name)
+    site.mesh.run(1)
+    site.mesh.kill(keeper)
+    if told == "keeper":
+        site.mesh.restart(keeper)
+    assert site.deliver() == [1]
+    site.mesh.kill("a")
+    site.mesh.restart(keeper)
+    site.mesh.run(20)
+    assert (site.deliver(), site.waiting(keeper)) == ([1], [])
+    assert "it has worked without a keeper" in site.problems(keeper)
+    site.forget("a", at=keeper)
+    site.mesh.run(35)
+    assert site.waiting(keeper) == ["held"] * 5
 
 
 def test_old_copies_that_nobody_can_vouch_for_are_held(build) -> None:

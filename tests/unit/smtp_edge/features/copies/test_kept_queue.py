@@ -57,7 +57,7 @@ class Keeper:
         self.directory, self.changes = folder / "queue", list[QueueChanges]()
         self.opening, self.lineage = build_opening(1), list[Mark]()
         self.kept = open_kept(folder / "copies", self.opening)
-        self.answer, self.refusing, self.defers = True, False, False
+        self.answer, self.refusing, self.defers, self.asks = True, False, False, False
 
     def begin(self, lineage: list[Mark]) -> None:
         self.lineage = lineage
@@ -71,7 +71,13 @@ class Keeper:
     def refuses(self) -> bool:
         return self.refusing
 
-    def may_send(self) -> bool:
+    def note_new(self, queue_id: str) -> None:
+        pass
+
+    def owns(self, queue_id: str) -> bool:
+        return not self.asks
+
+    def may_send(self, queue_id: str) -> bool:
         return True
 
     async def read(self) -> list[KeptMessage]:
@@ -382,5 +388,5 @@ async def test_while_another_relay_may_have_taken_over_only_passing_mail_is_its_
     await store.put(stored)
     assert store.begin(passing) is not None
     for asks in (False, True):
-        monkeypatch.setattr(store.feed, "asks", asks, raising=False)
+        monkeypatch.setattr(store.feed, "asks", asks)
         assert (store.owns(stored.entry.queue_id), store.owns(passing.entry.queue_id)) == (not asks, True)

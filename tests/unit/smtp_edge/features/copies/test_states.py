@@ -20,6 +20,7 @@ from smtp_edge.features.copies.states import (
     find_sure_until,
     is_dead,
     judge_orphans,
+    may_have_taken,
 )
 
 A, B, C, D, E = (NodeId(name) for name in "ABCDE")
@@ -109,9 +110,27 @@ def test_a_keeper_that_cannot_be_asked_stops_the_sending_only_once() -> None:
     owner, may_send = Owner([], 30, now=0), []
     for now in (0, 30, 31):
         owner.suspect(B)
-        owner.judge(math.inf, now)
+        owner.judge(math.inf, now, {B, C})
+        owner.note_survey(C, (), now)
         may_send.append(owner.may_send(now))
     assert may_send == [False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("answers", "others", "possible"),
+    [
+        ({}, "B", True),
+        ({B: ""}, "B", False),
+        ({B: "B"}, "B", True),
+        ({C: ""}, "BC", False),
+        ({C: "B"}, "BC", True),
+        ({B: "", C: "B"}, "BC", False),
+        ({C: ""}, "BCD", True),
+        ({C: "", D: ""}, "BCDE", False),
+    ],
+)
+def test_a_takeover_is_ruled_out_by_the_keeper_or_by_most_witnesses(answers, others, possible) -> None:
+    assert may_have_taken(B, {node: set(heirs) for node, heirs in answers.items()}, set(others)) is possible
 
 
 def test_a_keeper_that_the_operator_has_forgotten_is_not_waited_for() -> None:
