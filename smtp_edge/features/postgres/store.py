@@ -374,19 +374,25 @@ class PostgresStore(DatabaseStore, FileOwner):
     # -- files and threads ---------------------------------------------------------------------------------------------
 
     def _find_file(self, name: str) -> Path:
-        """Return the path of a spool file, after restoring the file from the database if this machine lacks it."""
+        """Return the path of a spool file, after restoring the file from the database if this machine lacks it.
+
+        Raises OSError if the local disk has no room for it.
+        """
         path = self._spool / name
         if path.exists():
             return path
         part = self._spool / INCOMING / uuid.uuid4().hex
-        with contextlib.closing(self._connect()) as connection, part.open("xb") as file:
-            number = 0
-            while row := connection.execute(
-                "SELECT content FROM chunk WHERE spool = ? AND number = ?", (name, number)
-            ).fetchone():
-                file.write(row[0])
-                number += 1
-        part.rename(path)
+        try:
+            with contextlib.closing(self._connect()) as connection, part.open("xb") as file:
+                number = 0
+                while row := connection.execute(
+                    "SELECT content FROM chunk WHERE spool = ? AND number = ?", (name, number)
+                ).fetchone():
+                    file.write(row[0])
+                    number += 1
+            part.rename(path)
+        finally:
+            part.unlink(missing_ok=True)
         return path
 
     async def _ask(self, query: Callable[[Connection], T]) -> T:

@@ -91,6 +91,8 @@ class PostgresWriter(GroupCommitWriter):
         """True from when a commit is refused because others declared this relay dead, until it has its queue back."""
         self._began_at: float | None = None
         """The time at which the current batch began, or None between batches."""
+        self._unanswered: Sequence[Job[Any]] = ()
+        """The jobs of the last batch whose COMMIT may have been sent."""
         self.stale = False
         """True while claims in memory may belong to other relays.
 
@@ -111,7 +113,9 @@ class PostgresWriter(GroupCommitWriter):
             async with within(PUT_WAIT_S):
                 return await super().submit(change)
         except TimeoutError:
-            raise (self.fault.error if self.fault is not None else StoreError("the queue's database is slow")) from None
+            error = self.fault.error if self.fault is not None else StoreError("the queue's database is slow")
+            was_sent = any(job.change is change for job in self._unanswered)
+            raise (StoreDoubt(str(error)) if was_sent else error) from None
 
     # -- on the thread -------------------------------------------------------------------------------------------------
 
@@ -133,7 +137,7 @@ class PostgresWriter(GroupCommitWriter):
                 if doubtful is None or not self._was_committed(connection):
                     doubtful = None
                     self._demand_own(connection)
-                    batch = [job for job in batch if not job.future.cancelled()]
+                    batch = self._unanswered = [job for job in batch if not job.future.cancelled()]
                     doubtful = self._execute(connection, batch)
                     self._finish(connection)
                 results = self._with_warnings(doubtful)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import structlog
 
@@ -34,6 +34,8 @@ from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sql.wait_rows import decode_delivery
 
 log = structlog.get_logger()
+
+NO_ROOM_PAUSE = timedelta(minutes=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +98,9 @@ def _claim_rows(
             except CorruptRow as error:
                 set_aside(connection, totals, row.queue_id, row.copy, str(error))
                 continue
+            except OSError as error:
+                _put_off(connection, totals, row, at, error)
+                continue
             keys.append((row.queue_id, row.copy))
             totals.add(row.class_id, row.received_at, row.state, CLAIMED)
             claims.append(Claim(as_sent(entry, delivery), delivery, row.token + 1))
@@ -107,6 +112,16 @@ def _claim_rows(
                 (CLAIMED, by.incarnation, to_us(at), *values),
             )
     return claims
+
+
+def _put_off(connection: Connection, totals: TotalsChanges, row: DeliveryRow, at: datetime, error: OSError) -> None:
+    """Defer a delivery whose file cannot be restored from a shared database, so that other mail can leave."""
+    log.error("queue.file_not_restored", queue_id=row.queue_id, reason=error.strerror)
+    connection.execute(
+        "UPDATE delivery SET state = ?, due_at = ? WHERE queue_id = ? AND copy = ?",
+        (DEFERRED, to_us(at + NO_ROOM_PAUSE), row.queue_id, row.copy),
+    )
+    totals.add(row.class_id, row.received_at, row.state, DEFERRED)
 
 
 class _Entries:

@@ -7,15 +7,18 @@ import contextlib
 import itertools
 import math
 import shutil
+import threading
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
 from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFaultKind
+from smtp_edge.base.storage.spool import create_directories
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.sql import read as sql_read
@@ -181,6 +184,50 @@ async def test_repeated_transfers_in_one_set_store_one(store: PostgresStore) -> 
 
 
 # -- the machine -------------------------------------------------------------------------------------------------------
+
+
+async def test_large_mail_for_which_the_local_disk_has_no_room_does_not_hold_up_the_rest(
+    server: PostgreSQL, name: str, tmp_path: Path
+) -> None:
+    store = build_store(server, name, tmp_path)
+    await store.open()
+    large, small = build_new(data=await spooled(tmp_path, 700_000)), build_new()
+    for new in (large, small):
+        await store.put(new, claim=False)
+    shutil.rmtree(tmp_path / "spool")  # no file can be restored there now
+    assert [claim.entry.queue_id for claim in await store.claim(10, AT)] == [small.entry.queue_id]
+    assert await store.claim(10, AT) == []
+    create_directories(tmp_path)
+    (claim,) = await store.claim(10, AT + timedelta(minutes=1))
+    await store.settle([build_end(claim)])
+    await store.close()
+
+
+async def test_a_client_that_gives_up_during_its_commit_is_told_of_the_doubt(
+    server: PostgreSQL, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = build_store(server, name, tmp_path)
+    await store.open()
+    began, go_on, finish = threading.Event(), threading.Event(), postgres_writer.PostgresWriter._finish
+
+    def finish_late(writer: postgres_writer.PostgresWriter, connection: Any) -> None:
+        began.set()
+        go_on.wait(LIMIT_S)
+        finish(writer, connection)
+
+    deadlines = list[asyncio.Timeout]()
+    monkeypatch.setattr(postgres_writer, "within", lambda _: deadlines.append(asyncio.timeout(None)) or deadlines[-1])
+    monkeypatch.setattr(postgres_writer.PostgresWriter, "_finish", finish_late)
+    first = asyncio.create_task(store.put(build_new(), claim=False))
+    await asyncio.to_thread(began.wait, LIMIT_S)
+    second = asyncio.create_task(store.put(build_new(), claim=False))
+    await asyncio.sleep(0)
+    for deadline in deadlines:
+        deadline.reschedule(0)
+    errors = await asyncio.gather(first, second, return_exceptions=True)
+    go_on.set()
+    assert [type(error) for error in errors] == [StoreDoubt, StoreError]
+    await store.close()
 
 
 async def test_mail_of_any_size_survives_the_loss_of_the_machine(server: PostgreSQL, name: str, tmp_path: Path) -> None:
