@@ -30,8 +30,9 @@ from smtp_edge.base.monitoring.logs import configure_logs
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import to_us
 from smtp_edge.core.queue.queue_ids import QueueIds
-from smtp_edge.core.queue.sql.finding.refusals import RecordRefusals
-from smtp_edge.core.queue.sql.finding.tallies import SaveCounts
+from smtp_edge.core.queue.sql.changes import Call
+from smtp_edge.core.queue.sql.finding import tallies
+from smtp_edge.core.queue.sql.finding.refusals import record
 from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, NOTE_COLUMNS, insert_into
 from smtp_edge.core.queue.sql.rows import DELIVERY_NAMES, Row, encode_entry
 from smtp_edge.core.queue.sql.store import DatabaseStore
@@ -128,12 +129,12 @@ async def add_refusals_and_counts(store: DatabaseStore, now: datetime) -> None:
             )
             for number in range(first, first + 5000)
         }
-        await store._commit(RecordRefusals(refusals, "", count))
+        await store._commit(Call(record, refusals, "", count))
     for number in range(96):
         quarter = Quarter((int(now.timestamp()) // QUARTER_S - number) * QUARTER_S, number)
         for ranking in ("senders", "recipients", "bounce_reasons", "deferral_reasons", "refusal_reasons"):
             quarter.rank(ranking, [f"name{number}-{rank}@example{rank}.org" for rank in range(200)])
-        await store._commit(SaveCounts({(quarter.start_s, "bench"): quarter.summarise()}))
+        await store._commit(Call(tallies.save, {(quarter.start_s, "bench"): quarter.summarise()}))
 
 
 async def prepare(directory: Path, settings: QueueSettings, words: argparse.Namespace, now: datetime) -> None:

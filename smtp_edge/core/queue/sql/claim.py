@@ -9,7 +9,9 @@ from datetime import datetime, timedelta
 import structlog
 
 from smtp_edge.core.queue.entry import Claim, DeliveryState, EarlyMark, Key, QueueEntry, as_sent, to_us
+from smtp_edge.core.queue.fair_share import FairShare
 from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.pick import SearchMarks, pick
 from smtp_edge.core.queue.sql.rows import (
     BODY_COLUMNS,
     BODY_WIDTH,
@@ -44,6 +46,19 @@ class Claimant:
 
     incarnation: str
     find_file: FindFile
+
+
+def claim_next(
+    connection: Connection,
+    totals: TotalsChanges,
+    limit: int,
+    at: datetime,
+    shares: FairShare | None,
+    by: Claimant,
+    marks: SearchMarks,
+) -> list[Claim]:
+    """Claim the deliveries whose turn it is. `marks` lets the search continue where the last one stopped."""
+    return claim(connection, totals, pick(connection, limit, at, shares, marks), at, by)
 
 
 def claim(
@@ -189,7 +204,7 @@ def void_claims(connection: Connection, at: datetime, offers: Mapping[Key, str])
     ).rowcount
 
 
-def wake(connection: Connection, class_id: str, at: datetime, limit: int) -> int:
+def wake(connection: Connection, _totals: TotalsChanges, class_id: str, at: datetime, limit: int) -> int:
     """Make up to `limit` deferred deliveries of a class due at `at`, soonest first."""
     return connection.execute(
         "UPDATE delivery SET due_at = :at WHERE (queue_id, copy) IN (SELECT queue_id, copy FROM delivery"

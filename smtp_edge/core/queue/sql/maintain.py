@@ -31,6 +31,13 @@ from smtp_edge.core.queue.sql.wait_rows import WAIT_NAMES
 
 
 def apply(
+    connection: Connection, totals: TotalsChanges, decided: Sequence[OperatorDecision], incarnation: str, at: datetime
+) -> list[bool]:
+    """Carry out an operator's orders, and return for each whether it was applied."""
+    return [_apply_one(connection, totals, decision, incarnation, at) for decision in decided]
+
+
+def _apply_one(
     connection: Connection, totals: TotalsChanges, decision: OperatorDecision, incarnation: str, at: datetime
 ) -> bool:
     """Carry out an operator's order for a delivery.
@@ -102,6 +109,13 @@ PART_COLUMNS = ", ".join(("received_at", "attempts", "last_hop", "delay_notified
 
 
 def regroup(
+    connection: Connection, totals: TotalsChanges, items: Sequence[Reclassification], incarnation: str, at: datetime
+) -> int:
+    """Move deliveries to other classes after a change of the routes, and return how many were moved."""
+    return sum(_regroup_one(connection, totals, item, incarnation, at) for item in items)
+
+
+def _regroup_one(
     connection: Connection, totals: TotalsChanges, item: Reclassification, incarnation: str, at: datetime
 ) -> bool:
     """Give a delivery new classes after a change of the routes. Return False if it has changed since this was planned.

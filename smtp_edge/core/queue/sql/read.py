@@ -5,12 +5,12 @@ Lists omit rows that cannot be decoded; these are counted and logged when they a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import contextlib
+from collections.abc import Sequence
 from datetime import datetime
-from itertools import islice
 
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, Key, MessageHistory, NewEntry, as_sent
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, NewEntry, as_sent
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.insert import accept_key, find_transfers
 from smtp_edge.core.queue.sql.moved import count_moved
@@ -19,7 +19,6 @@ from smtp_edge.core.queue.sql.rows import (
     DELIVERY_COLUMNS,
     ENTRY_COLUMNS,
     ENTRY_WIDTH,
-    UNCLAIMED,
     CorruptRow,
     DeliveryRow,
     FindFile,
@@ -59,27 +58,13 @@ def list_deliveries(
         " ORDER BY d.queue_id, d.copy LIMIT ?",
         (*values, limit),
     )
-    return list(_decode_claims(cursor, find_file))
-
-
-def _decode_claims(rows: Iterable[Row], find_file: FindFile) -> Iterator[Claim]:
-    for row in rows:
-        try:
+    found = []
+    for row in cursor:
+        with contextlib.suppress(CorruptRow):
             entry = decode_entry(row[:ENTRY_WIDTH], None, find_file)
             delivery = decode_delivery(DeliveryRow(*row[ENTRY_WIDTH:]))
-            yield Claim(as_sent(entry, delivery), delivery, 0)
-        except CorruptRow:  # counted and logged when it is claimed
-            continue
-
-
-def page(connection: Connection, after: Key, limit: int, find_file: FindFile) -> list[Claim]:
-    """Return the unclaimed deliveries after a given one, without mail data, in the order of their ids."""
-    cursor = connection.execute(
-        f"SELECT {ENTRY_COLUMNS}, {DELIVERY_COLUMNS} FROM delivery d JOIN entry e USING (queue_id)"
-        " WHERE (d.queue_id, d.copy) > (?, ?) AND d.state IN (?, ?, ?) ORDER BY d.queue_id, d.copy",
-        (*after, *UNCLAIMED),
-    )
-    return list(islice(_decode_claims(cursor, find_file), limit))
+            found.append(Claim(as_sent(entry, delivery), delivery, 0))
+    return found
 
 
 def history(connection: Connection, name: str, find_file: FindFile) -> MessageHistory | None:

@@ -10,11 +10,10 @@ the start did with restored mail. Releases that do not know the table leave it a
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from smtp_edge.core.queue.entry import RestoredMail
-from smtp_edge.core.queue.sql.changes import Change
+from smtp_edge.core.queue.sql.changes import Call, Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.queue_memo import RUNS_MAX, QueueMemo, Run, WaitingList, list_waiting
 from smtp_edge.core.queue.sql.rows import FINAL_STATES, decode_recipients
@@ -64,7 +63,7 @@ class QueueRuns:
 
     async def begin(self, number: int, restored: RestoredMail | None = None) -> None:
         """Record a start of the node under a random `number`, and what it did with mail restored from a backup."""
-        await self._commit(BeginRun(number, restored or RestoredMail()))
+        await self._commit(Call(_begin_run, number, restored or RestoredMail()))
 
     async def find_restored(self) -> RestoredMail | None:
         """Return what was done with the mail after the last restore, or None if there was no restore."""
@@ -79,32 +78,20 @@ class QueueRuns:
 
         The count of memos in the database is incremented first, so that every earlier backup has a lower count.
         """
-        await self._commit(CountMemo())
+        await self._commit(Call(_count_memo))
         return QueueMemo(await self.read(), await self.read_waiting())
 
 
-@dataclass(frozen=True, slots=True)
-class BeginRun(Change[None]):
-    """Record a new start of the node in the table `run`."""
-
-    number: int
-    restored: RestoredMail
-
-    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
-        restored = self.restored
-        connection.execute(TABLE)
-        connection.execute(
-            "INSERT INTO run (number, memos, ended, waiting, held) VALUES (?, 0, ?, ?, ?)",
-            (self.number, restored.ended, restored.waiting, restored.held),
-        )
+def _begin_run(connection: Connection, _totals: TotalsChanges, number: int, restored: RestoredMail) -> None:
+    connection.execute(TABLE)
+    connection.execute(
+        "INSERT INTO run (number, memos, ended, waiting, held) VALUES (?, 0, ?, ?, ?)",
+        (number, restored.ended, restored.waiting, restored.held),
+    )
 
 
-@dataclass(frozen=True, slots=True)
-class CountMemo(Change[None]):
-    """Increment the number of queue summaries (memos) that the node has written since its current start."""
-
-    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
-        connection.execute("UPDATE run SET memos = memos + 1 WHERE position = (SELECT max(position) FROM run)")
+def _count_memo(connection: Connection, _totals: TotalsChanges) -> None:
+    connection.execute("UPDATE run SET memos = memos + 1 WHERE position = (SELECT max(position) FROM run)")
 
 
 def _has_mail(connection: Connection) -> bool:

@@ -49,15 +49,18 @@ from smtp_edge.core.queue.entry import (
 )
 from smtp_edge.core.queue.fair_share import FairShare
 from smtp_edge.core.queue.selection import FIRST, Damaged, SearchPage, SearchPosition, SelectedPage, Selection
-from smtp_edge.core.queue.sql import changes, requests
+from smtp_edge.core.queue.sql import changes, maintain, requests
+from smtp_edge.core.queue.sql import claim as sql_claim
 from smtp_edge.core.queue.sql import read as sql_read
 from smtp_edge.core.queue.sql import search as sql_search
+from smtp_edge.core.queue.sql.changes import Call, Claiming
 from smtp_edge.core.queue.sql.claim import Claimant
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.finder import MailFinder
 from smtp_edge.core.queue.sql.group_commit import GroupCommitWriter
 from smtp_edge.core.queue.sql.peer_offers import PeerOffers
 from smtp_edge.core.queue.sql.pick import SearchMarks
+from smtp_edge.core.queue.sql.rows import UNCLAIMED
 from smtp_edge.core.queue.sql.runs import QueueRuns
 from smtp_edge.core.queue.sql.totals import Totals, TotalsChanges
 from smtp_edge.core.queue.sql.transfer import (
@@ -100,7 +103,7 @@ class DatabaseStore:
         self._directory = directory.absolute()
         self._spool = self._directory / SPOOL
         self._settings, self._incarnation, self._clock, self._offers = settings, incarnation, clock, offers
-        self._search_marks = SearchMarks()
+        self._marks = SearchMarks()
         self._totals = Totals()
         self._puts_pending = 0
         self._writer: GroupCommitWriter | None = None
@@ -332,14 +335,14 @@ class DatabaseStore:
 
         Each sender's oldest mail comes first. `shares` limits the deliveries of each class and sender.
         """
-        return await self._commit(changes.ClaimNext(limit, now_at, shares, self._claimant, self._search_marks))
+        return await self._commit(Claiming(sql_claim.claim_next, limit, now_at, shares, self._claimant, self._marks))
 
     async def claim_these(self, keys: Sequence[Key], now_at: datetime) -> list[Claim]:
         """Claim the given deliveries if they are queued or deferred, even if they are not due.
 
         A delivery that is not due keeps the time of its next attempt.
         """
-        return await self._commit(changes.ClaimThese(keys, now_at, self._claimant))
+        return await self._commit(Claiming(sql_claim.claim, keys, now_at, self._claimant))
 
     async def claim_early(
         self, class_id: str, limit: int, now_at: datetime, *, after: EarlyMark | None = None
@@ -349,7 +352,7 @@ class DatabaseStore:
         They keep the time of their next attempt: if they are released unchanged, or the process dies, they are deferred
         as before.
         """
-        return await self._commit(changes.ClaimEarly(class_id, limit, now_at, after, self._claimant))
+        return await self._commit(Claiming(sql_claim.claim_early, class_id, limit, now_at, after, self._claimant))
 
     @property
     def _claimant(self) -> Claimant:
@@ -442,7 +445,7 @@ class DatabaseStore:
         """Change the classes of deliveries, or split them. Deferred ones become due. Returns how many were changed."""
         if self._cut is not None:
             await self._cut.store(item.queue_id for item in items)
-        return await self._commit(changes.Reclassify(items, self._incarnation, self._clock()))
+        return await self._commit(Call(maintain.regroup, items, self._incarnation, self._clock()))
 
     async def wake(self, class_ids: Sequence[str], now_at: datetime) -> int:
         """Make deferred deliveries of these classes due now (a next hop came back). Returns how many."""
@@ -450,21 +453,21 @@ class DatabaseStore:
         for class_id in class_ids:
             step = STEP_COUNT_MAX
             while step == STEP_COUNT_MAX:
-                step = await self._commit(changes.Wake(class_id, now_at, STEP_COUNT_MAX))
+                step = await self._commit(Call(sql_claim.wake, class_id, now_at, STEP_COUNT_MAX))
                 woken += step
         return woken
 
     async def change(self, decided: Sequence[OperatorDecision]) -> list[bool]:
         """Carry out an operator's orders. The result is False for each delivery that has changed since it was found."""
-        return await self._commit(changes.Decide(decided, self._incarnation, self._clock()))
+        return await self._commit(Call(maintain.apply, decided, self._incarnation, self._clock()))
 
     async def retry_corrupt(self, queue_ids: Sequence[str], note: HistoryNote) -> int:
         """Queue the damaged deliveries of these messages again; returns how many."""
-        return await self._commit(changes.RetryCorrupt(queue_ids, note))
+        return await self._commit(Call(maintain.retry_corrupt, queue_ids, note))
 
     async def discard_corrupt(self, queue_ids: Sequence[str], note: HistoryNote) -> int:
         """Give up the damaged deliveries of these messages; returns how many."""
-        return await self._commit(changes.DiscardCorrupt(queue_ids, note))
+        return await self._commit(Call(maintain.discard_corrupt, queue_ids, note))
 
     async def prune(self, now_at: datetime) -> int:
         """Forget finished messages and transfer tokens after their retention; returns how many rows were removed."""
@@ -472,7 +475,7 @@ class DatabaseStore:
         keys_before, from_us = now_at - timedelta(seconds=requests.KEPT_S), 0
         for _ in range(PRUNE_STEPS_MAX):
             excess = max(0, self._totals.finished - self._settings.history_max)
-            step = changes.PruneHistory(before, excess, STEP_COUNT_MAX, keys_before, from_us)
+            step = Call(maintain.prune, before, excess, STEP_COUNT_MAX, keys_before, from_us)
             entries, rows, from_us = await self._commit(step)
             removed += rows
             if entries < STEP_COUNT_MAX:
@@ -577,7 +580,9 @@ class DatabaseStore:
 
         To read all of them, begin each page after the last delivery of the previous one until a page is empty.
         """
-        return await self._ask(lambda connection: sql_read.page(connection, after, limit, self._find_file))
+        unclaimed = Selection(states=tuple(map(DeliveryState, UNCLAIMED)))
+        page = await self.find(unclaimed, limit, after=SearchPosition(*after))
+        return [replace(claim, token=0) for claim in page.found]
 
     async def list(self, *, states: Sequence[DeliveryState] = (), class_id: str = "", limit: int = 100) -> list[Claim]:
         """Return deliveries for display, by default all that are not final. Their mail data has only its size."""

@@ -23,7 +23,7 @@ from smtp_edge.core.queue.query import Query, Status
 from smtp_edge.core.queue.queue_ids import QueueIds, first_id_at, read_time
 from smtp_edge.core.queue.refusal_buffer import RefusalBuffer
 from smtp_edge.core.queue.selection import END
-from smtp_edge.core.queue.sql.changes import Change
+from smtp_edge.core.queue.sql.changes import Call, Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding import index, messages, refusals, tallies
 from smtp_edge.core.queue.sql.finding.index import Span
@@ -222,7 +222,7 @@ class MailFinder:
             for quarter in changed:
                 quarter.changed = False
             try:
-                await self._commit(tallies.SaveCounts(counts))
+                await self._commit(Call(tallies.save, counts))
             except StoreError:
                 for quarter in changed:
                     quarter.changed = True
@@ -233,7 +233,7 @@ class MailFinder:
 
     async def _save_refusals(self) -> None:
         if self._is_writable() and (unwritten := self._refusals.take()):
-            await self._commit(refusals.RecordRefusals(unwritten, "", self._settings().refusals_max))
+            await self._commit(Call(refusals.record, unwritten, "", self._settings().refusals_max))
 
     async def extend_index(self, blocks_max: int) -> int:
         """Add up to `blocks_max` blocks of new messages to the index, and return how many were added."""
@@ -252,12 +252,12 @@ class MailFinder:
         settings = self._settings()
         if await self._read(refusals.find_oldest):
             before_id = first_id_at(now_at - timedelta(seconds=settings.history_s))
-            change = refusals.RecordRefusals({}, before_id, settings.refusals_max)
+            change = Call(refusals.record, {}, before_id, settings.refusals_max)
             while await self._commit(change) == refusals.DELETED_MAX:
                 pass
         before_s, oldest_s = int(now_at.timestamp() - settings.report_s), await self._read(tallies.find_oldest)
         if oldest_s is not None and oldest_s + QUARTER_S < before_s:
-            await self._commit(tallies.SaveCounts({}, before_s - QUARTER_S))
+            await self._commit(Call(tallies.save, {}, before_s - QUARTER_S))
         first_id: str | None = ""
         settled_id, doubts_count = first_id_at(self._clock() - SETTLED), self._doubts_count
         async with self._indexing:

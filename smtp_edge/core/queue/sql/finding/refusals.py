@@ -7,12 +7,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 import msgspec
 
 from smtp_edge.core.queue.query import Field, Query, Searchable, list_values
-from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.index import BLOCK_ENTRIES, Span
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, fetch, join_words
@@ -78,24 +76,21 @@ def _decode(rows: Sequence[Row]) -> list[FoundRefusal]:
     return found
 
 
-@dataclass(frozen=True, slots=True)
-class RecordRefusals(Change[int]):
-    """Store refusals, and delete the oldest ones. The result is the number deleted, which is at most `DELETED_MAX`."""
+def record(
+    connection: Connection, _totals: TotalsChanges, refusals: Mapping[str, RefusedMail], before_id: str, count_max: int
+) -> int:
+    """Store refusals, and delete those below `before_id` or beyond `count_max`.
 
-    refusals: Mapping[str, RefusedMail]
-    before_id: str
-    """Refusals with lower ids are too old to be kept."""
-    count_max: int
-
-    def apply(self, connection: Connection, totals: TotalsChanges) -> int:
-        rows = [_build_row(queue_id, refused) for queue_id, refused in self.refusals.items()]
-        insert_all(connection, insert_into("refusal", "queue_id, words, document"), rows)
-        excess = connection.execute(
-            "SELECT queue_id FROM refusal ORDER BY queue_id DESC LIMIT 1 OFFSET ?", (self.count_max,)
-        ).fetchone()
-        oldest = "SELECT queue_id FROM refusal WHERE queue_id <= ? ORDER BY queue_id LIMIT ?"
-        last_id = max(self.before_id, excess[0] if excess else "")
-        return connection.execute(f"DELETE FROM refusal WHERE queue_id IN ({oldest})", (last_id, DELETED_MAX)).rowcount
+    Return the number deleted, which is at most `DELETED_MAX`.
+    """
+    rows = [_build_row(queue_id, refused) for queue_id, refused in refusals.items()]
+    insert_all(connection, insert_into("refusal", "queue_id, words, document"), rows)
+    excess = connection.execute(
+        "SELECT queue_id FROM refusal ORDER BY queue_id DESC LIMIT 1 OFFSET ?", (count_max,)
+    ).fetchone()
+    oldest = "SELECT queue_id FROM refusal WHERE queue_id <= ? ORDER BY queue_id LIMIT ?"
+    last_id = max(before_id, excess[0] if excess else "")
+    return connection.execute(f"DELETE FROM refusal WHERE queue_id IN ({oldest})", (last_id, DELETED_MAX)).rowcount
 
 
 def _build_row(queue_id: str, refused: RefusedMail) -> Row:

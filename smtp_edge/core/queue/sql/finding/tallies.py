@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 import msgspec
 
-from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.tables import fetch
 from smtp_edge.core.queue.sql.rows import to_json
@@ -38,18 +36,11 @@ def find_oldest(connection: Connection) -> int | None:
     return start_s
 
 
-@dataclass(frozen=True, slots=True)
-class SaveCounts(Change[None]):
+def save(connection: Connection, _totals: TotalsChanges, counts: Mapping[Part, Counts], before_s: int = 0) -> None:
     """Store counts in place of their earlier versions, and delete those of periods that began before `before_s`."""
-
-    counts: Mapping[Part, Counts]
-    before_s: int = 0
-
-    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
-        for part, counts in self.counts.items():
-            connection.execute(
-                "INSERT INTO tally VALUES (?, ?, ?)"
-                " ON CONFLICT (start_s, part) DO UPDATE SET document = excluded.document",
-                (*part, to_json(counts)),
-            )
-        connection.execute("DELETE FROM tally WHERE start_s < ?", (self.before_s,))
+    for part, counted in counts.items():
+        connection.execute(
+            "INSERT INTO tally VALUES (?, ?, ?) ON CONFLICT (start_s, part) DO UPDATE SET document = excluded.document",
+            (*part, to_json(counted)),
+        )
+    connection.execute("DELETE FROM tally WHERE start_s < ?", (before_s,))
