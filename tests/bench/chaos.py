@@ -9,9 +9,9 @@ time, with copies once every relay has a keeper. The seed decides the mail and t
 
 When the faults are over, held mail is released, as an operator would do. A recipient that got 250 and has then neither
 arrived nor bounced is stuck if a queue lists it, and lost if none does. The exit code is 1 if any is lost or stuck,
-if one that has left has no final event, or if a sender got more than one message for each node beyond its limit (shares
-are rounded up, and a lost disk takes its last counts along). The folder with logs, queues and `faults.log` is then
-kept. Needs root, for network namespaces.
+if one that has left has no final event, if a relay logs a bug, or if a sender got more than one message for each node
+beyond its limit (shares are rounded up, and a lost disk takes its last counts along). The folder with logs, queues and
+`faults.log` is then kept. Needs root, for network namespaces.
 """
 
 from __future__ import annotations
@@ -334,6 +334,8 @@ async def run(bed: Testbed, options: argparse.Namespace, database_port: int, end
     )
     if endpoint is not None:
         print(f"events {len(endpoint.events)}, recipients without a final event {len(unreported)}")
+    if bugs := Counter(f"{name} {event}" for name, relay in bed.relays.items() for event in relay.list_bugs()):
+        print(f"bugs in the logs: {dict(bugs)}")
     peak, doubled = ledger.find_bulk_peak(), ledger.find_doubled()
     if options.limits:
         print(
@@ -344,7 +346,7 @@ async def run(bed: Testbed, options: argparse.Namespace, database_port: int, end
         (bed.folder / f"{title}.txt").write_text("".join(f"{recipient}\n" for recipient in sorted(recipients)))
     if not ledger.accepted:
         raise LabError("no mail was accepted")
-    return not (lost or stuck or unreported or peak > traffic.BULK_PER_MINUTE + len(bed.nodes))
+    return not (lost or stuck or unreported or bugs or peak > traffic.BULK_PER_MINUTE + len(bed.nodes))
 
 
 def set_up_and_run(folder: Path, options: argparse.Namespace) -> bool:

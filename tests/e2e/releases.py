@@ -39,6 +39,8 @@ def unpack_release(commit: str) -> Path | None:
 
 
 def from_release(root: Path, command: Sequence[str]) -> list[str]:
-    """Change a command `python -m MODULE ...` so that it runs the release that is unpacked in `root`."""
-    python, *words = command
-    return ["env", f"PYTHONPATH={root}:{root}/proto", python, "-P", *words]
+    """Change a command `python -m MODULE ...` so that it runs the release that is unpacked in `root`.
+
+    Its workers inherit the variables, so that they do not import this checkout from the current folder either.
+    """
+    return ["env", f"PYTHONPATH={root}:{root}/proto", "PYTHONSAFEPATH=1", *command]

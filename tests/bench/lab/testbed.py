@@ -139,6 +139,11 @@ class Relay:
         self.keepers.clear()
         self.server.spawn()
 
+    def list_bugs(self) -> list[str]:
+        """Return the event of each line in its log that reports an exception in its own code."""
+        events = (str(line.get("event")) for line in LogReader(self.name, self.server.log).read())
+        return [event for event in events if event.endswith(".bug") or event == "task.failed"]
+
     def list_processes(self) -> list[int]:
         """Return the id of its process, followed by those of its workers."""
         return descendants(self.server.process.pid) if self.server.process and self.server.alive else []
