@@ -163,7 +163,8 @@ async def test_a_stop_holds_mail_everywhere_and_resume_releases_only_that(folder
 
 async def test_commands_count_only_what_leaves_and_no_stop_is_forgotten_with_its_mail(folder: Path) -> None:
     host = Provider()
-    async with three_relays(folder, host, '[[sender_limit]]\nlimits = ["1/day"]\naction = "hold"\n') as cluster:
+    limit = '[[sender_limit]]\nonly = ["bob"]\nlimits = ["1/day"]\naction = "hold"\n'
+    async with three_relays(folder, host, limit) as cluster:
         a, b, c = cluster.relays.values()
         await send(b, "bob", 3)
         await run(a, "sender", "stop", "bob")
