@@ -258,6 +258,16 @@ class Candidate:
 
 
 @dataclass(frozen=True, slots=True)
+class Ban:
+    """The next hops that a message may not use, because it carries a stricter policy than its class has here."""
+
+    hops: tuple[str, ...]
+    words: Obstacle
+    total: bool
+    """True if no exit of the class is left, at any relay."""
+
+
+@dataclass(frozen=True, slots=True)
 class Pin:
     """The operator's order: all mail of a class goes to one hop, and waits while that is down."""
 

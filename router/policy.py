@@ -85,10 +85,15 @@ class RoutePolicy:
             return PolicyRefusal(f"size above {self.above_bytes} bytes", f"it takes at most {terms.size_bytes_max}")
         return None
 
-    def refuse_relay(self, tags: Collection[str]) -> PolicyRefusal | None:
-        """Return why the policy excludes another relay with these tags, or None if it is allowed."""
+    def refuse_relay(self, tags: Collection[str], *, transit: bool = True) -> PolicyRefusal | None:
+        """Return why another relay may not get the mail by a transfer, as a copy or by a takeover; None if it may.
+
+        `tags` and `transit` are the settings of that relay.
+        """
         if not self.transit:
             return PolicyRefusal("transit no", "it is another relay")
+        if not transit:
+            return PolicyRefusal("mesh.transit no", "it carries no mail for other relays")
         return self._refuse_tags(tags)
 
     def combine(self, other: RoutePolicy) -> RoutePolicy:

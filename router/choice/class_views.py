@@ -18,13 +18,14 @@ from router.choice.class_paths import ClassPaths
 from router.choice.class_view import ClassView
 from router.choice.forwarding import ForwardingRule
 from router.choice.held_exits import HeldExits
-from router.decision import Hop, HopKind, Pin
+from router.decision import Ban, Hop, HopKind, Pin
 from router.links.adjacency import PER_LINK_S, Adjacency
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import Arc, Topology, by_ends, measured_arcs
 from router.planning.ways import Search
-from router.policy import ANY_WAY, DIRECT_PREFIX, DestinationClass, PolicyRefusal, RoutePolicy, RouteTable
+from router.policy import ANY_WAY, DIRECT_PREFIX, DestinationClass, PolicyRefusal, RoutePolicy, RouteTable, Terms
 from router.reading import About
+from router.waiting import Obstacle, WaitReason
 
 CLOSED_WEIGHT = math.inf, False
 """The routing weight that is recorded for a link that is out of use.
@@ -233,6 +234,35 @@ class ClassViews:
     def closed_to(self, policy: RoutePolicy = ANY_WAY) -> frozenset[str]:
         """Return the other relays that take no mail with this policy from their peers."""
         return self.topology.closed_to(policy) - {self._node_id}
+
+    def find_ban(self, class_id: str, carried: RoutePolicy, now: float, *, ordered: bool = False) -> Ban | None:
+        """Return what a message's own policy forbids beyond that of its class, or None if it asks for no more.
+
+        Relays whose exits for the class are all excluded are forbidden too, unless an operator has `ordered` the hop.
+        """
+        wanted = self.find_class(class_id)
+        policy = wanted.policy.combine(replace(carried, above_bytes=0))
+        if policy == wanted.policy.combine(ANY_WAY):
+            return None
+
+        def refuse(hop: Hop, terms: Terms) -> PolicyRefusal | None:  # to MX hosts, only the route's TLS is enforced
+            return policy.refuse_exit(replace(terms, tls=wanted.policy.tls_min) if hop.kind is HopKind.MX else terms)
+
+        own = [it for hop in (*wanted.exits, *wanted.fallbacks) if (it := self._adjacency.get(Hop.parse(hop)))]
+        hops = {edge.hop.id: refusal for edge in own if (refusal := refuse(edge.hop, edge.terms))}
+        has_exit, relays = len(hops) < len(own), self.topology.refused_relays(policy)
+        search = self._search(self._read_peers(now)[1], self.closed_to(policy))
+        allowed = {
+            arc.origin
+            for arc in self._exits_elsewhere(replace(wanted, policy=policy))
+            if search.reaches(arc.origin)
+            and (arc.hop.kind is not HopKind.MX or policy.tls_min == wanted.policy.tls_min)
+        }
+        dead_ends = set() if ordered else {arc.origin for arc in self._exits_elsewhere(wanted)} - allowed
+        barred = {*hops, *(Hop(HopKind.PEER, relay).id for relay in (*relays, *dead_ends))}
+        reason = next(iter(hops.values()), "no exit is allowed")
+        words = Obstacle(f"its route here does not meet the policy that it carries ({reason})", WaitReason.POLICY)
+        return Ban(tuple(sorted(barred)), words, total=bool(wanted.exits) and not (has_exit or allowed or ordered))
 
     def _exits_elsewhere(self, wanted: DestinationClass) -> list[Arc]:
         return [arc for arc in self.topology.exits_of(wanted) if arc.origin != self._node_id]

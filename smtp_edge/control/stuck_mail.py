@@ -29,6 +29,10 @@ PAUSE_PER_DELIVERY_S = 0.01
 
 CAUSES = {
     Stuck.FAILURES: "held after repeated failures (`smtpmesh queue --state held`)",
+    Stuck.POLICY: (
+        "wait because of the policy of their first route (add that route here, or see `smtpmesh queue move` and"
+        " `release`)"
+    ),
     Stuck.NO_EXIT: "cannot reach an exit that takes them",
     Stuck.EXITS_REFUSE: "wait because every exit refuses them",
     Stuck.REFUSED: "wait although they were refused with 5yz",
@@ -39,7 +43,7 @@ CAUSES = {
         "are held because they came from old copies, and may have been sent or removed (`smtpmesh queue --state held`)"
     ),
 }
-CRITICAL = frozenset({Stuck.FAILURES, Stuck.NO_EXIT, Stuck.EXITS_REFUSE, Stuck.ADDRESS_BLOCKED})
+CRITICAL = frozenset({Stuck.FAILURES, Stuck.POLICY, Stuck.NO_EXIT, Stuck.EXITS_REFUSE, Stuck.ADDRESS_BLOCKED})
 
 
 async def watch_stuck_mail(context: Context) -> None:

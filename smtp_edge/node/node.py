@@ -323,6 +323,7 @@ class Node:
             data_dir=node.data_dir,
             record=self._copies_record,
             settings=lambda: self.settings.queue,
+            routes=lambda: self.table,
             clock=self.world.clock,
             problems=self.problems,
         )

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Protocol
 
 from gossip.linkstate import NodeId
 from gossip.status import EventKind, GossipEvent
 from gossip.transport.local_member import Gossip
-from router.policy import RouteTable
+from router.policy import PolicyRefusal, RouteTable
+from smtp_edge.config.settings import Settings
 from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.queue.classify import choose_policy
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.ownership import FindReceived, OwnershipObserver
+from smtp_edge.core.queue.sql.wait_rows import decode_policy
 from smtp_edge.node.events import EventFeed
 
 LOST = frozenset({EventKind.SESSION_DOWN, EventKind.NODE_UNREACHABLE})
@@ -32,6 +36,7 @@ class Parts(Protocol):
     events: EventFeed
     gossip: Gossip
     overrides: Overrides
+    settings: Settings
     table: RouteTable
 
 
@@ -44,6 +49,13 @@ class Takeovers(OwnershipObserver):
     def wants_mail(self) -> bool:
         """Return whether this relay may take over a dead relay's mail. A draining relay would only pass it on."""
         return not self._parts.overrides.draining
+
+    def refuse_mail(self, class_id: str, policy: str | None) -> PolicyRefusal | None:
+        """Check this relay against the policy of a delivery, or of the route here if the delivery carries none."""
+        settings, wanted = self._parts.settings, choose_policy(self._parts.table.find_class(class_id))
+        with suppress(ValueError):  # a damaged row is counted and logged when it is claimed
+            wanted = wanted if policy is None else decode_policy(policy)
+        return wanted.refuse_relay(settings.node.tags, transit=settings.mesh.transit)
 
     def taken_over(self, relay: str, count: int, *, done: bool) -> None:
         """Count the mail that this relay has taken over from a dead relay, and begin to deliver it."""

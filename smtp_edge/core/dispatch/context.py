@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Protocol
 
-from router.decision import Hop, Room, RouteQuery
+from router.decision import Ban, Hop, Room, RouteQuery
 from router.policy import RouteTable
 from router.refusals import Evidence, ExitRecord, Refusal
 from smtp_edge.base.monitoring.counters import Counters
@@ -71,6 +71,10 @@ class AttemptObserver(Protocol):
 
         Set `returned` if the message has come back from other relays. Their working exits then count as tried.
         """
+        ...
+
+    def find_ban(self, waiting: WaitingDelivery) -> Ban | None:
+        """Return the hops that the policy which a delivery carries forbids, or None if its class sees to that."""
         ...
 
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeAlias
 
 from gossip.linkstate import NodeId
+from router.policy import PolicyRefusal
 from smtp_edge.core.queue.entry import Claim
 
 FindReceived: TypeAlias = Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]
@@ -24,6 +25,13 @@ class OwnershipObserver:
     def wants_mail(self) -> bool:
         """Return False if this relay must not take over any mail now."""
         return True
+
+    def refuse_mail(self, class_id: str, policy: str | None) -> PolicyRefusal | None:
+        """Return why this relay may not deliver a dead relay's delivery, or None if it may. Any thread may call this.
+
+        The arguments are the delivery's columns. `policy` is None if its release does not store one.
+        """
+        return None
 
     def taken_over(self, relay: str, count: int, *, done: bool) -> None:
         """Note that this relay has taken over `count` messages of a dead relay.

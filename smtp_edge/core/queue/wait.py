@@ -44,6 +44,8 @@ class Holder(enum.StrEnum):
     """The queue was restored from a backup or repaired, so the message may have been delivered since."""
     OLD_COPY = "old copy"
     """The message comes from a second copy whose owner may have sent or removed it."""
+    POLICY = "policy"
+    """This relay has taken the message over, although the policy of its route excludes this relay."""
     FAILURES = "failures"
     """This node's own code or a sink has failed on the delivery too often."""
     CRASHES = "crashes"
@@ -116,6 +118,7 @@ class Stuck(enum.StrEnum):
     NOT = ""
     FAILURES = "failures"
     OLD_COPY = "old copy"
+    POLICY = "policy"
     NO_EXIT = "no exit"
     EXITS_REFUSE = "exits refuse"
     ADDRESS_BLOCKED = "address blocked"
@@ -167,8 +170,12 @@ class Wait:
             holders = {hold.holder for hold in self.holds}
             if Holder.FAILURES in holders:
                 return Stuck.FAILURES
+            if Holder.POLICY in holders:
+                return Stuck.POLICY
             return Stuck.OLD_COPY if Holder.OLD_COPY in holders else Stuck.NOT
         note, reason = self.refusal, self.reason
+        if reason is WaitReason.POLICY:
+            return Stuck.POLICY
         if self.needs_exit or reason is WaitReason.TOO_MANY_HOPS:
             return Stuck.NO_EXIT
         if reason is WaitReason.EXITS_REFUSE or (note is not None and note.reading.about is About.ACCOUNT):

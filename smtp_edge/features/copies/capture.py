@@ -14,16 +14,18 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from sqlite3 import Connection
 from typing import Any, NamedTuple
 
+from router.policy import ANY_WAY, RoutePolicy
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection as AnyConnection
 from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, NOTE_COLUMNS
 from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, DELIVERY_NAMES, FINAL_STATES
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import decode_policy
 
 STARTS_MAX = 256
 """The most starts of the relay that the history of its queue lists.
@@ -45,6 +47,8 @@ CAPTURE = (
     "CREATE TEMP TRIGGER touched_state AFTER UPDATE OF state, class_id, recipients ON main.delivery"
     f" WHEN NEW.state NOT IN ('{CLAIMED}', '{CORRUPT}')"
     " BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, NEW.copy); END",
+    "CREATE TEMP TRIGGER touched_policy AFTER UPDATE OF policy ON main.delivery WHEN NEW.policy != OLD.policy"
+    f" BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, {WHOLE}); END",
     "CREATE TEMP TRIGGER touched_part AFTER INSERT ON main.delivery"
     f" WHEN NEW.copy > 0 AND NEW.state NOT IN ({_FINAL})"
     " BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, NEW.copy); END",
@@ -128,6 +132,32 @@ def merge(commits: Iterable[QueueChanges]) -> QueueChanges:
         whole, missed = whole or changes.whole, missed or changes.missed
     left = [(queue_id, copy, columns) for queue_id, copies in deliveries.items() for copy, columns in copies.items()]
     return QueueChanges(list(messages.values()), left, list(histories.items()), list(ended), whole, missed)
+
+
+def leave_out(changes: QueueChanges, tags: Collection[str], left_out: set[str]) -> QueueChanges:
+    """Return the changes without the messages whose policy excludes a keeper with these tags, and end those there.
+
+    `left_out` holds the queue ids of the waiting messages that the keeper did not get, and is brought up to date.
+    """
+    refused = {key for key, _, columns in changes.deliveries if _read_policy(columns).refuse_relay(tags)}
+    if not (refused or left_out):
+        return changes
+    left_out.difference_update(changes.ended, (message.queue_id for message in changes.messages))
+    left_out.update(refused)
+    return replace(
+        changes,
+        messages=[message for message in changes.messages if message.queue_id not in left_out],
+        deliveries=[row for row in changes.deliveries if row[0] not in left_out],
+        histories=[row for row in changes.histories if row[0] not in left_out],
+        ended=[*changes.ended, *sorted(refused)],
+    )
+
+
+def _read_policy(columns: str) -> RoutePolicy:
+    try:
+        return ANY_WAY if '"policy":""' in columns else decode_policy(json.loads(columns)["policy"])
+    except ValueError:  # a damaged row is counted and logged when it is claimed
+        return ANY_WAY
 
 
 def begin_capture(connection: Connection) -> None:

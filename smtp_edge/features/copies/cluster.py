@@ -99,6 +99,16 @@ class Cluster:
         info = self._find_info(node)
         return info.zone if info is not None else ""
 
+    def tags_of(self, node: NodeId) -> tuple[str, ...]:
+        """Return the tags of a relay; none if it is unknown."""
+        info = self._find_info(node)
+        return info.tags if info is not None else ()
+
+    def has_transit(self, node: NodeId) -> bool:
+        """Return True if a relay carries mail for other relays."""
+        info = self._find_info(node)
+        return info is not None and not info.no_transit
+
     def find_candidates(self, machine: Container[str]) -> list[NodeId]:
         """Return the other relays that could keep copies now, except those in `machine`."""
         here = self._gossip.standing().heard_at

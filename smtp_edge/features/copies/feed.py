@@ -20,16 +20,17 @@ from typing import Any, TypeVar
 import structlog
 
 from gossip.linkstate import NodeId
+from router.policy import RouteTable
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.features.copies.capture import Mark, QueueChanges, merge
+from smtp_edge.features.copies.capture import Mark, QueueChanges, leave_out, merge
 from smtp_edge.features.copies.cluster import Cluster, Connection, Stream, ask
 from smtp_edge.features.copies.owner import Group, Owner
 from smtp_edge.features.copies.parts import build_parts, decode_mark, encode_mark
 from smtp_edge.features.copies.record import CopiesRecord
-from smtp_edge.features.copies.states import descends_from, find_sure_until, rank_keepers
+from smtp_edge.features.copies.states import Flaws, descends_from, find_sure_until, rank_keepers
 from smtp_edge.features.copies.store import CopiedStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
@@ -62,7 +63,7 @@ OPEN_S = 60.0
 CHECK_S = 2.0
 """The time between two checks whether a different relay should keep the second copies of this relay's mail."""
 MOVE_PAUSE_MAX_S = 3600.0
-"""The longest pause between two attempts to move the copies to a relay in the preferred zone.
+"""The longest pause between two attempts to move the copies to a better keeper.
 
 Each move copies all waiting mail, so the pause doubles after each one.
 """
@@ -90,12 +91,13 @@ class Feed:
         *,
         name: str,
         settings: Callable[[], QueueSettings],
+        routes: Callable[[], RouteTable],
         on_taken: Callable[[Mapping[str, int], str], Awaitable[None]],
         on_sure: Callable[[], None],
     ) -> None:
         self._store, self._directory, self.record = store, directory, record
         self._cluster, self._problems, self._name, self._settings = cluster, problems, name, settings
-        self._on_taken, self._on_sure = on_taken, on_sure
+        self._routes, self._on_taken, self._on_sure = routes, on_taken, on_sure
         self._now = asyncio.get_running_loop().time
         self.wanted = settings().copies > 1
         self._owner = Owner(record.keepers, max(ASK_MIN_S, settings().in_doubt_hold_s), self._now())
@@ -110,6 +112,8 @@ class Feed:
         self._serving: NodeId | None = None
         """The relay with which a session for sending copies is open or being opened, or None."""
         self._outbox: deque[Group] = deque()
+        self._left_out = set[str]()
+        """The queue ids of the waiting messages whose policy excludes the keeper, so that they have no copy."""
         self._awaits = False
         """True while the keeper has not confirmed the last batch of changes. Later commits are merged into the next."""
         self._news, self._confirmed = asyncio.Event(), asyncio.Event()
@@ -156,6 +160,10 @@ class Feed:
     def refuses(self) -> bool:
         """Return True if new mail must be refused, because it needs a second copy and no relay can keep one."""
         return self._owner.alone and self.defers
+
+    def is_left_out(self, queue_id: str) -> bool:
+        """Return True if a message has no copy, because its policy excludes the keeper."""
+        return queue_id in self._left_out
 
     def note_new(self, queue_id: str) -> None:
         """Record that a message is arriving, so that no other relay can have taken it over yet."""
@@ -342,11 +350,13 @@ class Feed:
 
     def _choose(self) -> NodeId | None:
         candidates = rank_keepers(self._cluster.node_id, self._cluster.find_candidates(self._cluster.machine))
-        return self._owner.choose(candidates, [node for node in candidates if self._is_preferred(node)], self._now())
+        return self._owner.choose(candidates, self._find_flaws, self._now())
 
-    def _is_preferred(self, node: NodeId) -> bool:
-        same = self._cluster.zone_of(node) == self._cluster.zone_of(self._cluster.node_id)
-        return same == (self._settings().copies_zone == "same")
+    def _find_flaws(self, node: NodeId) -> Flaws:
+        cluster, tags = self._cluster, self._cluster.tags_of(node)
+        same = cluster.zone_of(node) == cluster.zone_of(cluster.node_id)
+        refusing = [rule for rule in self._routes().rules if rule.policy.transit and rule.policy.refuse_relay(tags)]
+        return Flaws(not cluster.has_transit(node), len(refusing), same != (self._settings().copies_zone == "same"))
 
     async def _try(self, node: NodeId, work: Callable[[NodeId, Connection], Awaitable[None]]) -> bool:
         """Connect to a relay and run `work` on the connection. Returns False after a failure.
@@ -431,19 +441,21 @@ class Feed:
         return task.result()
 
     async def _hold_session(self, node: NodeId, connection: Connection) -> None:
-        """Send changes to a keeper until the session fails, or a relay in the preferred zone can replace it."""
+        """Send changes to a keeper until the session fails, or a better keeper can replace it."""
         self._owner.name_keeper(node)
         stream = await self._open(node, connection)
         self._owner.open(node)
         self._copied_in = self.record.session
         self._told_alone.clear()
+        self._left_out.clear()
         self._outbox, self._awaits = deque(self._owner.groups), False
         self._news.set()
         self._failure.pop(node, None)
         log.info("copies.session", keeper=self._cluster.name_of(node))
         # Not a TaskGroup: in Python 3.11 a failed one leaves its parent task marked as cancelled, and the next time-out
         # in that task then raises CancelledError.
-        works = self._send(stream), self._receive(node, stream), self._settle_in(node), self._watch(node)
+        tags = self._cluster.tags_of(node)
+        works = self._send(stream, tags), self._receive(node, stream), self._settle_in(node), self._watch(node, tags)
         tasks = [asyncio.create_task(work) for work in works]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -454,7 +466,7 @@ class Feed:
             stream.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _send(self, stream: Stream) -> None:
+    async def _send(self, stream: Stream, tags: Sequence[str]) -> None:
         while True:
             while self._outbox and not self._awaits:
                 groups, self._outbox = self._outbox, deque()
@@ -465,7 +477,7 @@ class Feed:
                         group.changes = replace(group.changes, missed=False)  # the next session copies all mail
                 if changes.missed:
                     raise StoreError("changes of the queue could not be read")
-                self._awaits = True
+                self._awaits, changes = True, leave_out(changes, tags, self._left_out)
                 async for part in build_parts(groups[-1].number, changes, self._directory / "spool"):
                     await stream.write(part)
             self._news.clear()
@@ -480,12 +492,12 @@ class Feed:
             self._news.set()
 
     async def _settle_in(self, node: NodeId) -> None:
-        """Copy all waiting mail to `node`, and return when a relay in the preferred zone should replace `node`."""
+        """Copy all waiting mail to `node`, and return when a better keeper should replace `node`."""
         await self._copy_waiting()
-        if self._is_preferred(node):
+        if not any(self._find_flaws(node)):
             self._move_pause_s = CHECK_S
         await asyncio.sleep(self._move_pause_s)
-        while self._is_preferred(node) or (best := self._choose()) is None or not self._is_preferred(best):  # noqa: ASYNC110
+        while (best := self._choose()) is None or self._find_flaws(best) >= self._find_flaws(node):  # noqa: ASYNC110
             await asyncio.sleep(CHECK_S)
         self._move_pause_s = min(2 * self._move_pause_s, MOVE_PAUSE_MAX_S)
 
@@ -500,11 +512,11 @@ class Feed:
         self._owner.note_whole()
         log.info("copies.whole", keeper=self.keeper)
 
-    async def _watch(self, node: NodeId) -> None:
+    async def _watch(self, node: NodeId, tags: Sequence[str]) -> None:
         """Monitor the keeper of the copies, and raise KeeperError when it should be replaced.
 
         That is when it stops confirming changes, or when it is away, draining or overloaded and another relay is
-        available.
+        available, or when it no longer has the `tags` by which its mail was chosen.
         """
         check_at = self._now() + CHECK_S
         while True:
@@ -515,6 +527,11 @@ class Feed:
                 check_at, candidates = self._now() + CHECK_S, self._cluster.find_candidates(self._cluster.machine)
                 if candidates and node not in candidates:
                     raise KeeperError("it takes no mail now")
+                if node in candidates and self._cluster.tags_of(node) != tags:
+                    raise KeeperError("its tags have changed")
+                if self._left_out:
+                    text = f"{len(self._left_out)} messages have no second copy: their routes exclude the keeper"
+                    self._problems.report("left out", text, critical=False, lasts_s=2 * CHECK_S)
 
     @property
     def _mark(self) -> Mark | None:

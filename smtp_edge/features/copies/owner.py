@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 
 from gossip.linkstate import NodeId
 from smtp_edge.features.copies.capture import QueueChanges
-from smtp_edge.features.copies.states import OWNER_TRANSITIONS, Event, OwnerState, may_have_taken
+from smtp_edge.features.copies.states import OWNER_TRANSITIONS, Event, Flaws, OwnerState, may_have_taken
 
 PATIENCE_S = 5.0
 """How long SMTP clients are kept waiting while no relay can be found to keep a second copy of their mail."""
@@ -194,16 +194,14 @@ class Owner:
 
     # -- the keeper ----------------------------------------------------------------------------------------------------
 
-    def choose(self, ranked: Sequence[NodeId], preferred: Container[NodeId], now: float) -> NodeId | None:
+    def choose(self, ranked: Sequence[NodeId], flaws: Callable[[NodeId], Flaws], now: float) -> NodeId | None:
         """Choose the relay that is to keep the copies from `ranked`. Returns None if `ranked` is empty.
 
-        The criteria are, in this order: it has not failed lately, it is in `preferred`, it already has copies, and it
-        comes early in `ranked`.
+        The criteria are, in this order: it has not failed lately, it has the least `flaws`, it already has copies, and
+        it comes early in `ranked`.
         """
         order = [*(node for node in self.keepers if node in ranked), *ranked]
-        return min(
-            order, key=lambda node: (max(now, self._avoided.get(node, now)), node not in preferred), default=None
-        )
+        return min(order, key=lambda node: (max(now, self._avoided.get(node, now)), flaws(node)), default=None)
 
     def name_keeper(self, node: NodeId) -> None:
         """Record that a relay may have copies from now on."""

@@ -10,8 +10,10 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 from gossip.linkstate import NodeId
+from router.policy import RouteTable
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.background import BackgroundTasks
@@ -19,9 +21,8 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import HistoryNote
 from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
-from smtp_edge.core.queue.sql.transfer import Message
 from smtp_edge.core.queue.sql.wait_rows import add_hold
-from smtp_edge.core.queue.wait import FROM_OLD_COPY
+from smtp_edge.core.queue.wait import FROM_OLD_COPY, Hold, Holder
 from smtp_edge.core.queue.wait_text import GONE
 from smtp_edge.envelope import MailData
 from smtp_edge.features.copies.cluster import Cluster, ask_transfers, connect_all
@@ -38,7 +39,8 @@ class SecondCopies:
     """Keeps copies of other relays' mail, and has this relay's mail copied. Build it before the store is opened.
 
     If this relay's mail has or had copies, `store` is a `CopiedStore` and `record` is required. `settings` returns the
-    current settings, and `clock` the time for lines of history. This class implements `Heir` for its `Keeper`.
+    current settings, `routes` the current routes, and `clock` the time for lines of history. This class implements
+    `Heir` for its `Keeper`.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class SecondCopies:
         data_dir: Path,
         record: CopiesRecord | None,
         settings: Callable[[], QueueSettings],
+        routes: Callable[[], RouteTable],
         clock: Callable[[], datetime],
         problems: Problems,
     ) -> None:
@@ -68,6 +71,7 @@ class SecondCopies:
                 problems,
                 name=name,
                 settings=settings,
+                routes=routes,
                 on_taken=self._give_up,
                 on_sure=observer.resume_sending,
             )
@@ -126,11 +130,11 @@ class SecondCopies:
         return pb.Answer(own_queue=self._record.queue if self._record is not None else "")
 
     async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], received: Mapping[str, str]) -> None:
-        """Add messages of another relay to the queue, and have them delivered unless `state.held` is set."""
+        """Add messages of another relay to the queue, and have them delivered unless they need a hold."""
         detail = f"from {state.owner_name}{', and held: the copy may be out of date' if state.held else ''}"
         found = [
             (
-                _hold(item.message) if state.held else item.message,
+                {**item.message, "delivery": [self._hold(row, state) for row in item.message["delivery"]]},
                 MailData(len(item.content), item.content, header=item.content[: item.header_bytes]),
             )
             for item in messages
@@ -141,6 +145,12 @@ class SecondCopies:
         if self.feed is not None:
             await self.feed.wait_room()
 
+    def _hold(self, row: Mapping[str, Any], state: KeptState) -> Mapping[str, Any]:
+        """Return a delivery with the holds that it needs: its copy may be old, or its policy may exclude this relay."""
+        if refusal := self._observer.refuse_mail(row["class_id"], row.get("policy")):
+            row = add_hold(row, Hold(Holder.POLICY, words=f"taken over by a relay that may not send it ({refusal})"))
+        return add_hold(row, FROM_OLD_COPY) if state.held else row
+
     async def wait_copied(self) -> None:
         """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
         if self.feed is not None and self._store.entries_count:
@@ -149,7 +159,7 @@ class SecondCopies:
     async def find_safe(self, queue_ids: Sequence[str]) -> list[str]:
         """Return those of the messages that would survive the loss of this disk: they have ended, or have a copy."""
         if self.feed is not None and self.feed.keeper and await self.feed.confirm() and self.feed.keeper:
-            return list(queue_ids)
+            return [queue_id for queue_id in queue_ids if not self.feed.is_left_out(queue_id)]
         waiting = await self._store.find_waiting(queue_ids)
         return [queue_id for queue_id in queue_ids if queue_id not in waiting]
 
@@ -172,8 +182,3 @@ class SecondCopies:
             return {key: f"{queue_id} by {name}" for key, queue_id in answer.queue_ids.items()} if answer else {}
 
         self._observer.resolve_doubts(owner, find_received)
-
-
-def _hold(message: Message) -> Message:
-    """Return a message with all its open deliveries held."""
-    return {**message, "delivery": [add_hold(item, FROM_OLD_COPY) for item in message["delivery"]]}

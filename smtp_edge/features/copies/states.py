@@ -21,6 +21,7 @@ import hashlib
 import math
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from gossip.linkstate import NodeId
 from gossip.status import Standing
@@ -124,6 +125,17 @@ def may_have_taken(keeper: NodeId, answers: Mapping[NodeId, Set[NodeId]], others
     if keeper in answers:
         return keeper in answers[keeper]
     return any(keeper in heirs for heirs in answers.values()) or len(answers) <= len(others - {keeper, *answers})
+
+
+class Flaws(NamedTuple):
+    """What speaks against a relay as the keeper, most serious first."""
+
+    no_transit: bool = False
+    """It carries no mail for other relays, so it would hold what it takes over."""
+    routes: int = 0
+    """The number of routes whose tags exclude it. Their mail would get no copy."""
+    zone: bool = False
+    """It is not in the preferred zone."""
 
 
 def rank_keepers(owner: NodeId, candidates: Iterable[NodeId]) -> list[NodeId]:

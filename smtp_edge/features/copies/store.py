@@ -66,6 +66,9 @@ class CopyFeed(Protocol):
     def asks(self) -> bool:
         """True while another relay may have taken over this relay's mail and has not yet said whether it did."""
 
+    def is_left_out(self, queue_id: str) -> bool:
+        """Return True if a message has no copy, because its policy excludes the keeper."""
+
     def note_new(self, queue_id: str) -> None:
         """Record that a message is arriving, so that no other relay can have taken it over yet."""
 
@@ -143,7 +146,7 @@ class CopiedStore(SQLiteStore):
         reserved = revocable and not claim and all(item.state is DeliveryState.QUEUED for item in new.deliveries)
         stored = await super()._keep(new, accept_token=accept_token, claim=claim or reserved)
         try:
-            if not await self.feed.wait_kept() and self.feed.defers:
+            if not await self._wait_copy(new) and self.feed.defers:
                 if not (revocable and await self._withdraw(new.entry.queue_id)):
                     raise StoreDoubt(NO_COPY)
                 raise StoreError(NO_COPY)
@@ -160,6 +163,12 @@ class CopiedStore(SQLiteStore):
             ]
         )
         return Stored()
+
+    async def _wait_copy(self, new: NewEntry) -> bool:
+        """Return False if a message gets no copy. Mail that may never leave this relay does not need one."""
+        if not await self.feed.wait_kept():
+            return False
+        return not (self.feed.is_left_out(new.entry.queue_id) and all(it.policy.transit for it in new.deliveries))
 
     async def find_request(self, key_digest: str) -> KnownRequest | None:
         """Return an earlier HTTP request. Its message may have stayed without a required copy, so wait for the copy."""

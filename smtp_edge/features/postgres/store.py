@@ -34,7 +34,7 @@ from smtp_edge.base.storage.errors import StoreError, StoreFaultKind, StoreInUse
 from smtp_edge.base.storage.spool import INCOMING, create_directories, remove_orphans, translate_os_error
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.config.text_files import TextFileError, read_password
-from smtp_edge.core.queue.entry import Claim, HistoryNote
+from smtp_edge.core.queue.entry import Claim, HistoryNote, KnownRequest
 from smtp_edge.core.queue.folder.layout import DATABASE, DirectoryLock
 from smtp_edge.core.queue.folder.remote import RemoteQueue, count_local_mail
 from smtp_edge.core.queue.ownership import OwnershipObserver
@@ -60,7 +60,15 @@ from smtp_edge.features.postgres.connection import (
 )
 from smtp_edge.features.postgres.lease import PostgresLease, create_shared_tables, register
 from smtp_edge.features.postgres.sets import PostgresSets
-from smtp_edge.features.postgres.takeover import HoldStopped, Remainder, TakeOver, find_owner, find_received, regain
+from smtp_edge.features.postgres.takeover import (
+    HoldStopped,
+    Remainder,
+    TakeOver,
+    find_owner,
+    find_received,
+    find_request,
+    regain,
+)
 from smtp_edge.features.postgres.writer import BY_INDEX, PostgresWriter
 
 log = structlog.get_logger()
@@ -124,6 +132,8 @@ class PostgresStore(DatabaseStore, FileOwner):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._takeovers: dict[str, asyncio.Task[None]] = {}
         """The running takeovers, by the name of the dead relay."""
+        self._left_before = set[str]()
+        """The dead relays of whose mail the last takeover has left some because of its policy."""
         self._reader: PostgresConnection | None = None
         self._reading = ThreadPoolExecutor(1, "queue-reader")
 
@@ -307,6 +317,9 @@ class PostgresStore(DatabaseStore, FileOwner):
         """Return the transfers that any relay of this database has received, with their queue ids there."""
         return await self._ask(lambda connection: find_received(connection, transfers))
 
+    async def find_request(self, key_digest: str) -> KnownRequest | None:
+        return await self._ask(lambda connection: find_request(connection, key_digest))
+
     async def hold_stopped_relays(self, note: HistoryNote) -> int:
         return await self._commit(HoldStopped(self._name, note))
 
@@ -338,20 +351,29 @@ class PostgresStore(DatabaseStore, FileOwner):
         At the end its queue is searched again from the beginning, for messages that other relays had locked but not
         taken.
         """
-        count, after = 0, ""
+        count, count_before, after, refusal = 0, 0, "", None
         try:
             while self._totals.entries < self._settings.entries_max and self.on_ownership.wants_mail():
-                step = await self._commit(TakeOver(relay, self._name, after, self._clock()))
+                step = await self._commit(
+                    TakeOver(relay, self._name, after, self._clock(), self.on_ownership.refuse_mail)
+                )
                 if step.count:
                     self._expect_repeats()
                     self.finder.doubt_index()
                     self.on_ownership.taken_over(relay, step.count, done=False)
-                elif not after:
+                count, after, refusal = count + step.count, step.last, step.refusal or refusal
+                if not after and count_before == (count_before := count):
                     break
-                count, after = count + step.count, step.last
         except StoreError as error:
             log.error("queue.takeover_failed", relay=relay, reason=str(error))
             self.on_ownership.failed(f"takeover:{relay}", f"the mail of {relay} cannot be taken over: {error}")
+        if refusal is None:
+            self._left_before.discard(relay)
+        elif relay in self._left_before:  # the other relays have had time to take it
+            text = f"mail of {relay} is not taken over ({refusal}): start a relay that may, or any under its name"
+            self.on_ownership.failed(f"policy:{relay}", text)
+        else:
+            self._left_before.add(relay)
         if count:
             log.warning("queue.taken_over", relay=relay, messages=count)
             self.on_ownership.taken_over(relay, count, done=True)

@@ -2,7 +2,8 @@
 
 The relays that are left share the mail: each takes the oldest messages that no other one is taking, some at a time. A
 message moves whole, with its deliveries and history, in one transaction of the relay that takes it. Its mail data stays
-where it is, in tables that all relays share, so that large messages take no longer.
+where it is, in tables that all relays share, so that large messages take no longer. A relay leaves the
+messages whose policy excludes it.
 
 A delivery that the dead relay had claimed may have been sent. If it went to a relay with a queue in this database, that
 one has the token of the transfer, and the delivery ends here. Otherwise it is sent again, and its history says so.
@@ -10,15 +11,17 @@ one has the token of the transfer, and the delivery ends here. Otherwise it is s
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, TypeAlias
 
 import psycopg
 
-from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, Key, to_us
+from router.policy import PolicyRefusal
+from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, Key, KnownRequest, to_us
 from smtp_edge.core.queue.sql import read as sql_read
+from smtp_edge.core.queue.sql import requests
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.custody import read_custody
@@ -34,6 +37,7 @@ from smtp_edge.core.queue.sql.rows import (
     DEFERRED,
     DELIVERY_DEFAULTS,
     DELIVERY_NAMES,
+    FINAL_STATES,
     HELD,
     QUEUED,
     SCHEMA_VERSION,
@@ -69,7 +73,9 @@ class TakenOver:
     count: int = 0
     """The number of messages that were moved."""
     last: str = ""
-    """The queue id after which the next batch of the takeover begins."""
+    """The queue id after which the next batch of the takeover begins; empty if there was no message left."""
+    refusal: PolicyRefusal | None = None
+    """Why this relay has left a message of the batch, if it has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +86,8 @@ class TakeOver(Change[TakenOver]):
     heir: str
     after: str
     at: datetime
+    refuse: Callable[[str, str | None], PolicyRefusal | None]
+    """The heir's `OwnershipObserver.refuse_mail`."""
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> TakenOver:
         assert isinstance(connection, PostgresConnection)
@@ -92,6 +100,10 @@ class TakeOver(Change[TakenOver]):
         sizes = _pick(cursor, source, self.after) if dead is not None else {}
         if dead is None or not sizes:
             return TakenOver()
+        last, refused = max(sizes), self._find_refused(cursor, source, list(sizes))
+        refusal = next(iter(refused.values()), None)
+        if not (sizes := {queue_id: size for queue_id, size in sizes.items() if queue_id not in refused}):
+            return TakenOver(0, last, refusal)
         doubts = _find_doubts(cursor, source, list(sizes))
         # The heir has the history of a message that it once exported. Only one relay can have the mail data.
         history = cursor.execute("SELECT queue_id FROM entry WHERE queue_id = ANY(%s)", (list(sizes),)).fetchall()
@@ -105,7 +117,17 @@ class TakeOver(Change[TakenOver]):
         totals.bytes_stored += sum(sizes.values())
         for key, relay in _find_transferred(cursor, doubts, dead[0]).items():
             _end(connection, totals, key, relay, self.at)
-        return TakenOver(len(sizes), max(sizes))
+        return TakenOver(len(sizes), last, refusal)
+
+    def _find_refused(self, cursor: Cursor, source: str, queue_ids: list[str]) -> dict[str, PolicyRefusal]:
+        """Return the messages whose policy excludes the heir. The table of an earlier release lacks that column."""
+        rows = cursor.execute(
+            f"SELECT class_id, to_jsonb(d) ->> 'policy', array_agg(queue_id) FROM {source}.delivery d"
+            " WHERE queue_id = ANY(%s) AND state != ALL(%s) GROUP BY 1, 2",
+            (queue_ids, [str(state) for state in FINAL_STATES]),
+        )
+        found = [(self.refuse(class_id, policy), some) for class_id, policy, some in rows]
+        return {queue_id: refusal for refusal, some in found if refusal is not None for queue_id in some}
 
     def _move(self, cursor: Cursor, source: str, queue_ids: list[str]) -> None:
         """Move the messages with one statement, which returns the class, time and state of each delivery.
@@ -216,6 +238,12 @@ def _find_accepted(cursor: Cursor, relays: Sequence[str], keys: list[str]) -> li
         for name in relays
     ]
     return cursor.execute(" UNION ALL ".join(selects), {"keys": keys}).fetchall() if keys and relays else []
+
+
+def find_request(connection: Connection, key_digest: str) -> KnownRequest | None:
+    """Return the HTTP request with this key from the queue of any relay, because a takeover moves the key."""
+    tables = [f"{quote(name)}.entry" for name in connection.execute(QUEUES).fetchone()[0]]
+    return requests.find_request(connection, key_digest, tables)
 
 
 def find_owner(connection: Connection, queue_id: str) -> str:

@@ -21,6 +21,7 @@ from router.decision import (
     NO_CHANGES,
     PEER,
     AttemptOutcome,
+    Ban,
     Hop,
     HopKind,
     HopState,
@@ -382,6 +383,11 @@ class RoutingShell:
         if returned:
             tried.update(*(view.beyond.get(relay, ()) for relay in waiting.claim.entry.trace))
         return not tried.issuperset(map(Hop.parse, view.wanted.exits))
+
+    def find_ban(self, waiting: WaitingDelivery) -> Ban | None:
+        """Return the hops that the policy which a delivery carries forbids, or None if its class sees to that."""
+        policy = waiting.claim.delivery.policy
+        return self._engine.views.find_ban(waiting.queue_key[0], policy, self._now(), ordered=bool(waiting.only))
 
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         """Return True if a usable exit other than `hop` is known to accept a message of this size."""

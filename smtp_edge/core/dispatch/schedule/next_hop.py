@@ -15,19 +15,19 @@ OVERDUE_S = 3.5
 """Mail that has waited in memory for this long is overdue. A relay takes about a second's worth from its neighbours."""
 
 
-def find_constraints(waiting: WaitingDelivery, now: float) -> Constraints:
+def find_constraints(waiting: WaitingDelivery, now: float, banned: tuple[str, ...] = ()) -> Constraints:
     """Return what restricts the next hop of a delivery: visited relays, and hops to avoid or to prefer.
 
     A delivery that was deferred because of the relays it has visited, or because of their number, may visit any relay
     again. Drains and takeovers can leave such mail far from its exit. Each new round waits for a retry, and the
-    receiver's limit on Received fields bounds the number of rounds.
+    receiver's limit on Received fields bounds the number of rounds. The hops in `banned` are avoided too.
     """
     claim = waiting.claim
     if waiting.fresh:
-        return claim.entry.trace, (), (), ""
+        return claim.entry.trace, banned, (), ""
     wait = claim.delivery.wait
     again = wait.may_return or wait.needs_exit or wait.reason in (WaitReason.EVERY_WAY_BACK, WaitReason.TOO_MANY_HOPS)
-    avoid = tuple([hop for hop, (until, _) in waiting.avoid.items() if now < until])
+    avoid = tuple([hop for hop, (until, _) in waiting.avoid.items() if now < until]) + banned
     return () if again else claim.entry.trace, avoid, (*waiting.refused_by, *waiting.unable), waiting.hop_in_doubt(now)
 
 

@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import islice
 
 import structlog
 
 from router.decision import MX, PEER, Hop
+from router.policy import ANY_WAY
 from smtp_edge.config.routes import find_classes
 from smtp_edge.core.dispatch.class_queues import (
     Attempt,
@@ -206,7 +208,8 @@ class Scheduler:
         """
         context = self._context
         now = context.now()
-        constraints = find_constraints(waiting, now)
+        ban = None if waiting.claim.delivery.policy is ANY_WAY else context.observer.find_ban(waiting)
+        constraints = find_constraints(waiting, now, ban.hops if ban else ())
         if choice is None:
             choice = None if waiting.only else queue.answers.get(constraints)
             if waiting.fresh and isinstance(choice, Blocked):
@@ -215,7 +218,12 @@ class Scheduler:
                 queue.blocked = NOT_SURE
                 queue.set_aside(waiting)
                 return False
+            if ban and ban.total:
+                choice = Unreachable(ban.words)
             choice = choice or self._chooser.choose(queue, waiting, constraints)
+        if ban and isinstance(choice, Send):  # pins, orders and route sinks do not heed the hops to avoid
+            hops = tuple(hop for hop in choice.route.hops if hop.hop not in ban.hops)
+            choice = Send(replace(choice.route, hops=hops)) if hops else Unreachable(ban.words)
         if isinstance(choice, Send):
             target = choose_free(waiting, choice.route, context.target_of, self.attempts.count_room, now)
             if isinstance(target, str):
@@ -276,6 +284,7 @@ class Scheduler:
             free = self.attempts.count_room(target)
             for other in islice(queue.waiting, 1, min(count, free)):
                 alike = other.fresh and other.claim.entry.trace == first.claim.entry.trace
+                alike = alike and other.claim.delivery.policy == first.claim.delivery.policy
                 if not (alike and context.store.may_attempt(other.key[0])):
                     break
                 burst.append(other)

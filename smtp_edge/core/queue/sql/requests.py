@@ -7,6 +7,8 @@ owner, the digit 0, and a digest of the request. The digit lets one range find a
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from smtp_edge.core.queue.entry import KnownRequest
 from smtp_edge.core.queue.sql.connection import Connection
 
@@ -21,10 +23,9 @@ def build_token(key_digest: str, request_digest: str) -> str:
     return f"{PREFIX}{key_digest}0{request_digest}"
 
 
-def find_request(connection: Connection, key_digest: str) -> KnownRequest | None:
-    """Return the request that was accepted with this key, or None."""
-    row = connection.execute(
-        "SELECT accept_key, queue_id FROM entry WHERE accept_key >= ? AND accept_key < ?",
-        (f"{PREFIX}{key_digest}0", f"{PREFIX}{key_digest}1"),
-    ).fetchone()
+def find_request(connection: Connection, key_digest: str, tables: Sequence[str] = ("entry",)) -> KnownRequest | None:
+    """Return the request that was accepted with this key, or None. One statement reads all `tables` of entries."""
+    selects = [f"SELECT accept_key, queue_id FROM {it} WHERE accept_key >= ? AND accept_key < ?" for it in tables]
+    bounds = f"{PREFIX}{key_digest}0", f"{PREFIX}{key_digest}1"
+    row = connection.execute(" UNION ALL ".join(selects), bounds * len(tables)).fetchone()
     return None if row is None else KnownRequest(row[0].partition(" ")[0], row[1])

@@ -16,6 +16,7 @@ import json
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -88,6 +89,12 @@ def decode_holds(text: str) -> tuple[Hold, ...]:
     return tuple(Hold(Holder(holder), name, words) for holder, name, words in json.loads(text)) if text else ()
 
 
+@lru_cache(maxsize=256)
+def decode_policy(text: str) -> RoutePolicy:
+    """Decode the column `policy`. Raises ValueError."""
+    return msgspec.json.decode(text, type=RoutePolicy) if text else ANY_WAY
+
+
 def decode_wait(row: DeliveryRow) -> Wait:
     """Decode why a delivery waits, whichever release has written its row. Raises ValueError or TypeError."""
     held = row.state == HELD
@@ -123,7 +130,7 @@ def decode_delivery(row: DeliveryRow) -> QueuedDelivery:
             transfer_token=row.transfer_token,
             priority=Priority(row.priority),
             lane=row.lane,
-            policy=msgspec.json.decode(row.policy, type=RoutePolicy) if row.policy else ANY_WAY,
+            policy=decode_policy(row.policy) if row.policy else ANY_WAY,
         )
     except UNREADABLE as error:
         raise CorruptRow(f"delivery {row.queue_id}/{row.copy}: {describe_error(error)}") from error

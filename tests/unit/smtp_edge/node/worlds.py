@@ -83,6 +83,9 @@ class Observer:
     def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
         return self.alternative and not waiting.refused_by
 
+    def find_ban(self, waiting: WaitingDelivery) -> None:
+        return None
+
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         return False
 

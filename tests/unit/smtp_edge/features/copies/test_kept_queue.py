@@ -71,6 +71,9 @@ class Keeper:
     def refuses(self) -> bool:
         return self.refusing
 
+    def is_left_out(self, queue_id: str) -> bool:
+        return False
+
     def note_new(self, queue_id: str) -> None:
         pass
 

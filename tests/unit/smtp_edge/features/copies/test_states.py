@@ -14,6 +14,7 @@ from smtp_edge.features.copies.states import (
     AWAY_S,
     STOPPED_S,
     SURE_S,
+    Flaws,
     Orphans,
     Verdict,
     Vote,
@@ -101,9 +102,13 @@ def test_the_next_keeper_is_not_told_that_it_has_all_mail_when_the_last_one_was_
 
 def test_a_keeper_in_the_preferred_zone_is_chosen_unless_it_has_just_failed() -> None:
     owner = Owner([C], 30, now=0)
-    assert (owner.choose([B, C, D], [], now=0), owner.choose([B, C, D], [D], now=0)) == (C, D)
+
+    def only_d(node: NodeId) -> Flaws:
+        return Flaws(zone=node != D)
+
+    assert (owner.choose([B, C, D], lambda _: Flaws(), now=0), owner.choose([B, C, D], only_d, now=0)) == (C, D)
     owner.avoid(D, now=0)
-    assert (owner.choose([B, C, D], [D], now=29), owner.choose([B, C, D], [D], now=30)) == (C, D)
+    assert (owner.choose([B, C, D], only_d, now=29), owner.choose([B, C, D], only_d, now=30)) == (C, D)
 
 
 def test_a_keeper_that_cannot_be_asked_stops_the_sending_only_once() -> None:

@@ -12,14 +12,17 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
+from router.policy import PolicyRefusal, RoutePolicy
 from router.priority import Priority
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import Claim, HistoryNote
 from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.sql import read as sql_read
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
+from smtp_edge.core.queue.sql.requests import build_token
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import Totals
+from smtp_edge.core.queue.sql.wait_rows import decode_policy
 from smtp_edge.features.postgres.heartbeats import DEAD_S, GAP_S, Heartbeats
 from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new
@@ -63,6 +66,9 @@ class Observer(OwnershipObserver):
     def taken_over(self, relay: str, count: int, *, done: bool) -> None:
         if done:
             self.taken[relay] = count
+
+    def refuse_mail(self, class_id: str, policy: str | None) -> PolicyRefusal | None:
+        return decode_policy(policy or "").refuse_relay(())
 
     def failed(self, key: str, reason: str) -> None:
         self.failures[key] = reason
@@ -110,6 +116,31 @@ def count_rows(server: PostgreSQL, store: DatabaseStore, name: str) -> Totals:
     totals.begin(sql_read.count_everything(connection))
     connection.close()
     return totals
+
+
+@pytest.mark.peer("initdb")
+async def test_a_relay_leaves_mail_whose_policy_excludes_it_and_says_so(start: Start, monkeypatch) -> None:
+    monkeypatch.setattr("smtp_edge.features.postgres.takeover.STEP_COUNT", 2)
+    monkeypatch.setattr("smtp_edge.features.postgres.lease.AGAIN_S", 0.5)
+    dead, heir = await start("mx1"), await start("mx2")
+    for tags in (("eu",), ("eu",), (), ("eu",), ()):
+        new = build_new()
+        await dead.put(replace(new, deliveries=(new.deliveries[0].but(policy=RoutePolicy(tags)),)), claim=False)
+    await dead.close()
+    await until(lambda: "policy:mx1" in heir.on_ownership.failures)
+    assert heir.entries_count == 2
+    assert (await (await start("mx1")).summary()).classes[0].count == 3
+
+
+@pytest.mark.peer("initdb")
+async def test_a_relay_knows_the_key_of_a_request_whose_message_was_taken_over(start: Start) -> None:
+    dead, heir, new = await start("mx1"), await start("mx2"), build_new()
+    await dead.put(new, accept_token=build_token("ab", "cd"), claim=False)
+    await dead.close()
+    await until(lambda: heir.entries_count == 1)
+    back = await start("mx1")
+    assert (await back.find_request("ab")).queue_id == new.entry.queue_id
+    assert await back.find_request("ac") is None
 
 
 @pytest.mark.peer("initdb")

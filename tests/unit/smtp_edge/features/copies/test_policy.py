@@ -1,0 +1,100 @@
+"""Copies and takeovers obey the policy that a message carries. The relays are simulated, and read a node.toml each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from smtp_edge.simulation import Mesh
+from smtp_edge.simulation.smtp.host import HostReply
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:the simulation of . leaves out")]
+
+EU, NO_TRANSIT = 'tags = ["eu"]', "[mesh]\ntransit = false"
+EU_ROUTE = 'via = ["out"]\nrequire_tags = ["eu"]'
+HOSTS = """
+[[smart_host]]
+name = "out"
+host = "out.example"
+tags = ["eu"]
+[[smart_host]]
+name = "plain"
+host = "plain.example"
+tls = "none"
+[[smart_host]]
+name = "safe"
+host = "safe.example"
+tls = "encrypted"
+"""
+
+
+@pytest.fixture
+def build(tmp_path: Path) -> Iterator[Callable[..., Mesh]]:
+    """Builds relays from the last lines of `[node]` and of their route, and has five messages wait at `a`."""
+    mesh = Mesh(sample_s=0)
+
+    def build(queue: str = "", **relays: tuple[str, str]) -> Mesh:
+        for name, (node, route) in relays.items():
+            (path := tmp_path / f"{name}.toml").write_text(
+                f'[node]\nname = "{name}"\n{node}\n[queue]\ncopies = 2\ncut_through = false\nretry_first_s = 5\n'
+                f'retry_max_s = 5\n{queue}\n{HOSTS}[[route]]\nname = "all"\ndomains = ["*"]\n{route}\n'
+            )
+            mesh.node(path)
+        for host in ("out", "safe"):
+            mesh.answer(host, HostReply(450))
+        mesh.run(10)
+        mesh.load("a", 10, since=mesh.now, until=mesh.now + 0.55, even=True)
+        return mesh.run(4)
+
+    with mesh:
+        yield build
+
+
+def find_keepers(mesh: Mesh) -> list[str]:
+    return [name for name, relay in mesh.relays.items() if relay.read_copies()]
+
+
+def list_problems(mesh: Mesh, name: str) -> str:
+    return "; ".join(problem.text for problem in mesh.relays[name].node.problems.current())
+
+
+@pytest.mark.parametrize("flaw", ["", f"{EU}\n{NO_TRANSIT}"])
+def test_a_relay_that_may_carry_the_mail_is_a_better_keeper_than_one_in_another_zone(build, flaw) -> None:
+    mesh = build(a=(EU, EU_ROUTE), b=(EU, EU_ROUTE), c=(f'zone = "far"\n{flaw}', EU_ROUTE))
+    assert mesh.relays["a"].node.copies.status().keeper == "b"
+    assert "c" not in find_keepers(mesh)
+
+
+@pytest.mark.parametrize("route", [EU_ROUTE, 'via = ["out"]\ntransit = false'])
+def test_mail_gets_no_copy_at_a_keeper_that_its_policy_excludes(build, route) -> None:
+    mesh = build(a=(EU, route), b=("", route))
+    assert (mesh.accepted, find_keepers(mesh)) == (5, [])
+    assert "5 messages have no second copy" in list_problems(mesh, "a")
+    mesh.answer("out")
+    assert (mesh.run(20).delivered, list_problems(mesh, "a")) == (5, "")
+
+
+@pytest.mark.parametrize(("route", "accepted"), [(EU_ROUTE, 0), ('via = ["out"]\ntransit = false', 5)])
+def test_mail_that_needs_a_copy_is_refused_unless_it_may_never_have_one(build, route, accepted) -> None:
+    assert build('copies_missing = "defer"', a=(EU, route), b=("", route)).accepted == accepted
+
+
+def test_a_keeper_without_transit_holds_what_it_takes_over(build) -> None:
+    mesh = build('copies_takeover = "alone"', a=(EU, EU_ROUTE), b=(f"{EU}\n{NO_TRANSIT}", EU_ROUTE))
+    mesh.destroy("a")
+    mesh.answer("out")
+    assert (mesh.run(20).delivered, mesh.held) == (0, 5)
+    assert "5 wait because of the policy" in list_problems(mesh, "b")
+
+
+@pytest.mark.parametrize(("via", "delivered"), [('["plain"]', 0), ('["plain", "safe"]', 5)])
+def test_mail_that_is_taken_over_keeps_its_tls_rule(build, via, delivered) -> None:
+    strict, lax = 'via = ["safe"]\ntls_min = "encrypted"', f"via = {via}"
+    mesh = build(a=("", strict), b=("", lax), c=("", lax))
+    mesh.destroy("a")
+    mesh.answer("safe")
+    mesh.run(30)
+    assert (mesh.delivered, mesh.queued, mesh.shares().get("plain", 0)) == (delivered, 5 - delivered, 0)
+    assert ("tls_min encrypted" in list_problems(mesh, "b") + list_problems(mesh, "c")) is not bool(delivered)
