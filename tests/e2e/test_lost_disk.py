@@ -20,6 +20,10 @@ def submit(relay: Relay, numbers: range) -> None:
     assert {send(relay, MAIL % (number, number))[0] for number in numbers} == {250}
 
 
+def list_ids(relay: Relay) -> set[str]:
+    return {item["queue_id"] for item in list_deliveries(relay, "--local")}
+
+
 def count_events(cluster: Cluster, event: str) -> int:
     return sum(len(events(relay.server.log, event)) for relay in cluster.relays.values())
 
@@ -39,6 +43,7 @@ def test_another_relay_delivers_the_mail_of_one_that_died(folder: Path) -> None:
         cluster.restart(relay.name)
         wait_until(lambda: len(events(relay.server.log, "copies.whole")) == 2, LIMIT_S, "it has a keeper again")
         submit(relay, range(20, 40))
+        own = list_ids(relay)
         cluster.kill(relay.name)
         wait_until(lambda: count_events(cluster, "copies.taken_over") == 2, LIMIT_S, "its keeper takes over")
         others = [other for other in cluster.relays.values() if other is not relay]
@@ -48,7 +53,8 @@ def test_another_relay_delivers_the_mail_of_one_that_died(folder: Path) -> None:
         cluster.restart(relay.name)
         wait_until(lambda: len(events(relay.server.log, "copies.whole")) == 3, LIMIT_S, "it has a keeper")
         # The new keeper may be another relay than the one that took over, which is asked as soon as it is heard.
-        wait_until(lambda: not list_deliveries(relay), LIMIT_S, "it gives up what was taken over")
+        # The heir may meanwhile transfer mail to the relay, which then has it under another queue id.
+        wait_until(lambda: not own & list_ids(relay), LIMIT_S, "it gives up what was taken over")
         cluster.restart("smart host K")
         wait_until(lambda: len({item.message_id for item in cluster.arrivals()}) == 40, LIMIT_S, "all mail arrives")
         assert set(Counter(item.message_id for item in cluster.arrivals()).values()) == {1}
