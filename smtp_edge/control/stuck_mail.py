@@ -40,7 +40,8 @@ CAUSES = {
     Stuck.SINK_FAILED: "wait because a sink failed",
     Stuck.ENDPOINT_REFUSED: "wait because their HTTP endpoint refuses them",
     Stuck.OLD_COPY: (
-        "are held because they came from old copies, and may have been sent or removed (`smtpmesh queue --state held`)"
+        "are held because they came from old copies or an heir was lost, and may have been sent or removed (release or"
+        " remove them: `smtpmesh queue --state held`)"
     ),
 }
 CRITICAL = frozenset({Stuck.FAILURES, Stuck.POLICY, Stuck.NO_EXIT, Stuck.EXITS_REFUSE, Stuck.ADDRESS_BLOCKED})

@@ -13,12 +13,16 @@ from router.policy import PolicyRefusal, RouteTable
 from smtp_edge.config.settings import Settings
 from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
 from smtp_edge.control.overrides import Overrides
+from smtp_edge.control.queue_commands import PAGE, QueueCommands, QueueOrder
+from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.queue.classify import choose_policy
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.ownership import FindReceived, OwnershipObserver
+from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.wait_rows import decode_policy
+from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.node.events import EventFeed
 
 LOST = frozenset({EventKind.SESSION_DOWN, EventKind.NODE_UNREACHABLE})
@@ -36,6 +40,7 @@ class Parts(Protocol):
     events: EventFeed
     gossip: Gossip
     overrides: Overrides
+    queue_commands: QueueCommands
     settings: Settings
     table: RouteTable
 
@@ -93,6 +98,15 @@ class Takeovers(OwnershipObserver):
     def failed(self, key: str, reason: str) -> None:
         """Show a failed takeover in `smtpmesh health`, until it has not been reported again for a while."""
         self._parts.context.problems.report(key, reason, lasts_s=FAILURE_SHOWN_S)
+
+    async def hold_unknown(self, relay: str) -> None:
+        hold = Hold(Holder.OLD_COPY, words=f"{relay} may have taken it over, and has lost its record of that")
+        order = QueueOrder(OrderAction.HOLD, Selection(), "copies", str(hold), hold=hold)
+        after: SearchPosition | None = FIRST
+        while after is not None:
+            page = await self._parts.context.store.find(order.selection, PAGE, after=after)
+            await self._parts.queue_commands.apply(order, page.found)
+            after = page.after
 
     def resume_sending(self) -> None:
         """Wake the dispatcher, because the queue allows delivery attempts again after a pause."""

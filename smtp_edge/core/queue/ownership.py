@@ -48,6 +48,9 @@ class OwnershipObserver:
         `lost` returns True for each claim whose message another relay has taken over.
         """
 
+    async def hold_unknown(self, relay: str) -> None:
+        """Hold all mail, because `relay` may have taken it over and has lost its record of that. Raises StoreError."""
+
     def resume_sending(self) -> None:
         """Resume deliveries, which were paused while another relay might have taken over the mail."""
 

@@ -43,7 +43,7 @@ class Holder(enum.StrEnum):
     RESTORE = "restore"
     """The queue was restored from a backup or repaired, so the message may have been delivered since."""
     OLD_COPY = "old copy"
-    """The message comes from a second copy whose owner may have sent or removed it."""
+    """The message comes from a second copy whose owner may have sent or removed it, or an heir may have sent it."""
     POLICY = "policy"
     """This relay has taken the message over, although the policy of its route excludes this relay."""
     FAILURES = "failures"

@@ -78,7 +78,8 @@ class Feed:
 
     With `queue.copies = 1` it only asks the former keepers what they have taken over, and has them discard their
     copies. `on_taken` is called with the messages that a keeper has taken over (queue id -> number of adoptions) and
-    the keeper's name, and must give them up. `on_sure` is called when mail may be sent again.
+    the keeper's name, and must give them up. `on_unknown` is called with the name of a keeper that no longer knows what
+    it has taken over, and must hold all mail. `on_sure` is called when mail may be sent again.
     """
 
     def __init__(
@@ -93,11 +94,12 @@ class Feed:
         settings: Callable[[], QueueSettings],
         routes: Callable[[], RouteTable],
         on_taken: Callable[[Mapping[str, int], str], Awaitable[None]],
+        on_unknown: Callable[[str], Awaitable[None]],
         on_sure: Callable[[], None],
     ) -> None:
         self._store, self._directory, self.record = store, directory, record
         self._cluster, self._problems, self._name, self._settings = cluster, problems, name, settings
-        self._routes, self._on_taken, self._on_sure = routes, on_taken, on_sure
+        self._routes, self._on_taken, self._on_unknown, self._on_sure = routes, on_taken, on_unknown, on_sure
         self._now = asyncio.get_running_loop().time
         self.wanted = settings().copies > 1
         self._owner = Owner(record.keepers, max(ASK_MIN_S, settings().in_doubt_hold_s), self._now())
@@ -283,6 +285,10 @@ class Feed:
                 await self._tell_alone()
             if (owner.surveying or owner.unasked) and not owner.is_cut_off(self._now()):
                 await self._survey()
+            for node in owner.find_lost_heirs():
+                with contextlib.suppress(StoreError):  # `health` shows it, and no mail is sent until it succeeds
+                    await self._on_unknown(self._cluster.name_of(node))
+                    owner.blank.discard(node)
             for node in list(self._cluster.standing().heard_at):
                 if self.wanted and owner.is_suspected(node) and node != (self._serving or self._choose()):
                     await self._try(node, self._ask_former)
@@ -326,7 +332,9 @@ class Feed:
             if not await self._try(node, partial(self._ask_earlier, queue)):
                 return False
         self._owner.note_survey(node, map(NodeId, answer.heirs), asked_at)
-        if (answer.has_file or answer.session) and node not in self._owner.keepers:
+        if not (answer.has_file or answer.session):
+            self._owner.note_blank(node)
+        elif node not in self._owner.keepers:
             self._owner.suspect(node)
         return True
 
@@ -420,6 +428,8 @@ class Feed:
             receipt = await self._while_there(node, stream.read())
             taken.update(zip(receipt.taken, receipt.adoptions or [1] * len(receipt.taken), strict=True))
             more = receipt.more
+        if receipt.blank and queue == self.record.queue:
+            self._owner.note_blank(node)
         if taken:
             self._owner.note_taken(node)
             await self._on_taken(taken, receipt.heir or self._cluster.name_of(node))

@@ -217,6 +217,7 @@ class Keeper:
         opening = (await anext(parts, pb.Part())).opening
         if not _QUEUE.fullmatch(opening.queue):
             raise RefusedError("the first part has to name a queue")
+        blank = opening.queue not in self._shelves and opening.queue not in self._unopened
         try:
             try:
                 shelf, taken = await self._open(owner, opening)
@@ -226,6 +227,7 @@ class Keeper:
                         yield receipt
                 raise
             for receipt in await self._report_taken(taken, shelf.kept.state.heir_name):
+                receipt.blank = blank
                 yield receipt
             async for part in parts:
                 if part.taken_noted:

@@ -72,6 +72,8 @@ class Owner:
 
         The deadline is infinite until this relay is in contact with the cluster again.
         """
+        self.blank = set[NodeId]()
+        """The keepers that knew nothing of this queue when they were asked, as after the loss of their disk."""
         self._reporting = set[NodeId]()
         """The relays that have named mail as taken over which this relay has not been able to give up yet."""
         self._suspected = set[NodeId]()
@@ -103,7 +105,18 @@ class Owner:
 
     def is_unsure(self, now: float, queue_id: str = "") -> bool:
         """Return True if another relay may have taken over a message, or by default any, and has not said so."""
-        return self.surveying or self.is_cut_off(now) or (bool(self.unasked) and queue_id not in self._new)
+        if self.surveying or self.is_cut_off(now) or (self.blank and self.find_lost_heirs()):
+            return True
+        return bool(self.unasked) and queue_id not in self._new
+
+    def find_lost_heirs(self) -> set[NodeId]:
+        """Return the keepers that may have taken over mail according to a witness, and no longer know which."""
+        return {node for heirs in self.answers.values() for node in self.blank & heirs}
+
+    def note_blank(self, node: NodeId) -> None:
+        """Record that a relay knows nothing of this queue. That matters only if its answer is awaited."""
+        if node in self.unasked:
+            self.blank.add(node)
 
     def is_cut_off(self, now: float) -> bool:
         """Return True if another relay may be taking over this relay's mail right now."""
@@ -132,6 +145,8 @@ class Owner:
                 del self.unasked[node]
         if not self.unasked:
             self._new.clear()
+        if not self.is_unsure(now):
+            self.blank.clear()
         self._release_former()
 
     def _must_answer(self, node: NodeId, others: Set[NodeId] | None) -> bool:

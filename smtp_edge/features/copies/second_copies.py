@@ -73,6 +73,7 @@ class SecondCopies:
                 settings=settings,
                 routes=routes,
                 on_taken=self._give_up,
+                on_unknown=observer.hold_unknown,
                 on_sure=observer.resume_sending,
             )
         self._tasks = BackgroundTasks()

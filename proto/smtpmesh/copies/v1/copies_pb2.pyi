@@ -262,12 +262,15 @@ class Receipt(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     ADOPTIONS_FIELD_NUMBER: _builtins.int
     HEIR_FIELD_NUMBER: _builtins.int
+    BLANK_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """of the group that is on disk; 0: the answer to the opening, perhaps in several receipts"""
     more: _builtins.bool
     """another receipt with the same number follows"""
     heir: _builtins.str
     """name of the relay that has the taken messages, if the answering one is only a witness"""
+    blank: _builtins.bool
+    """in an answer to the opening: the keeper knew nothing of this queue before"""
     @_builtins.property
     def taken(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """in an answer to the opening: messages that the keeper has taken over"""
@@ -284,10 +287,11 @@ class Receipt(_message.Message):
         more: _builtins.bool = ...,
         adoptions: _abc.Iterable[_builtins.int] | None = ...,
         heir: _builtins.str = ...,
+        blank: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adoptions", b"adoptions", "heir", b"heir", "more", b"more", "number", b"number", "taken", b"taken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adoptions", b"adoptions", "blank", b"blank", "heir", b"heir", "more", b"more", "number", b"number", "taken", b"taken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -327,7 +327,8 @@ def test_a_returning_owner_learns_from_a_witness_what_a_lost_heir_took_over(buil
     assert (site.deliver(), site.waiting("a"), site.problems("a")) == ([1], [], "")
 
 
-def test_a_witness_is_not_told_of_mail_that_only_the_heir_has(build) -> None:
+@pytest.mark.parametrize("back_first", ["heir", "owner"])
+def test_mail_is_held_if_its_heir_had_the_only_copy_and_has_lost_its_disk(build, back_first) -> None:
     site = build()
     heir = site.keeper_of("a")
     site.send()
@@ -335,9 +336,17 @@ def test_a_witness_is_not_told_of_mail_that_only_the_heir_has(build) -> None:
     site.mesh.kill("a")
     site.until(lambda: site.waiting(heir))
     site.mesh.run(5)
+    site.mesh.kill(heir)
+    if back_first == "owner":
+        site.mesh.restart("a")
+        site.mesh.run(15)
     site.start_with(heir, None)
-    site.mesh.restart("a")
-    assert site.deliver() == [1]
+    if back_first == "heir":
+        site.mesh.restart("a")
+    assert (site.deliver(), site.waiting("a")) == ([0], ["held"] * 5)
+    assert f"{heir} may have taken it over, and has lost its record" in site.problems("a")
+    site.mesh.release("a")
+    assert (site.deliver(), site.problems("a")) == ([1], "")
 
 
 @pytest.mark.parametrize("way_out", ["returns", "is forgotten"])
