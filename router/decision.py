@@ -125,7 +125,7 @@ class Room:
     pause_s: float = 0.0
     """If `count` is 0, the time after which there will be room for one message."""
     wait_s: float = 0.0
-    """How long the relay needs to pass on the mail of the class that waits there."""
+    """How long the relay needs to pass on the mail of the class that waits there, plus its quickest exit's latency."""
 
 
 @value
@@ -341,7 +341,7 @@ class Decision:
     cluster_mps: float = 0.0
     """How many messages of the class all relays have, and how many their exits accept in a second."""
     awaited: tuple[Hop, ...] = ()
-    """If the message waits for a free slot or for room, the exits by which it can leave."""
+    """If the message or a backlog waits for a free slot or for room, the exits by which it can leave."""
 
     @property
     def site(self) -> str:

@@ -387,7 +387,7 @@ class RoutingEngine:
         for _ in range(count) if hop.kind is MX else ():
             self.sites.begin(hop, recipients, now)
         self._adjacency.use(edge)
-        self._rooms.begin(hop, class_id, source, count, now)
+        self._rooms.begin(edge, class_id, source, count, now)
 
     def record(self, outcome: AttemptOutcome, class_id: str, now: float) -> RoutingChanges:
         """Record the outcome of an attempt or a probe."""

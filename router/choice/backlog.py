@@ -126,12 +126,15 @@ class Backlogs:
                 known = node.load, {item.class_id: item for item in node.load.classes}
             self._loads[node.node_id] = known
 
-    def find_total(self, class_id: str, now: float) -> tuple[int, float]:
-        """Return the cluster's backlog of a class, and the messages a second that its exits accept."""
+    def find_total(self, class_id: str, now: float, *, alone: bool = False) -> tuple[int, float]:
+        """Return the cluster's backlog of a class, and the messages a second that its exits accept.
+
+        With `alone`, only this node counts, because its mail cannot go to the others.
+        """
         if class_id not in self._totals:
             loads = [classes[class_id] for _, classes in self._loads.values() if class_id in classes]
             self._totals[class_id] = sum(it.backlog_count for it in loads), sum(it.exit_mmps for it in loads) / 1000
-        count, mps = self._totals[class_id]
+        count, mps = (0, 0.0) if alone else self._totals[class_id]
         return count + self._own.get(class_id, 0), mps + self.flows.get(class_id, NO_FLOW).delivered.read(now)
 
     def load(self, now: float) -> tuple[ClassLoad, ...]:

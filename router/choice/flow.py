@@ -7,7 +7,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 RATE_TAU_S = 1.5
-"""The time constant of the rates at which mail leaves a relay."""
+"""The time constant of the rates at which mail leaves a relay, unless the next hop needs longer for each message."""
 IDLE_MPS = 0.01
 """A lower rate counts as 0."""
 FIRST_ROOM, TOLD_KEPT_S = 2, 3.0
@@ -23,14 +23,17 @@ class Rate:
 
     mps: float = 0.0
     at: float = -math.inf
+    tau_s: float = RATE_TAU_S
 
-    def add(self, count: int, now: float) -> None:
-        """Count some messages."""
-        self.mps, self.at = self.mps * math.exp((self.at - now) / RATE_TAU_S) + count / RATE_TAU_S, now
+    def add(self, count: int, now: float, latency_s: float = 0.0) -> None:
+        """Count some messages. The average covers at least `latency_s`, because a slow hop takes mail in spurts."""
+        faded_mps = self.mps * math.exp((self.at - now) / self.tau_s)
+        self.tau_s = latency_s if RATE_TAU_S < latency_s < math.inf else RATE_TAU_S
+        self.mps, self.at = faded_mps + count / self.tau_s, now
 
     def read(self, now: float) -> float:
         """Return the rate."""
-        mps = self.mps * math.exp((self.at - now) / RATE_TAU_S)
+        mps = self.mps * math.exp((self.at - now) / self.tau_s)
         return mps if mps > IDLE_MPS else 0.0
 
 

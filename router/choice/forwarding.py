@@ -99,6 +99,8 @@ class ForwardingRule:
         if bound <= WAY_LENGTH_MIN:
             return own, PLANNED
         ways, rule = self.find_ways(query, view)
+        if own is not None and own.defers and not own.stalled:
+            ways = [way for way in ways if way.exits != {own.hop}]
         found = self._choose_way(query, view, ways, bound, now) if ways else None
         if found is not None:
             return found, rule

@@ -24,6 +24,8 @@ HORIZON_S = 1.0
 """Waiting mail for this long keeps a relay busy while its reply travels to the sender and more mail comes back."""
 PAUSE_MAX_S, PAUSE_RATE_MIN_MPS = 10.0, 0.5
 """The longest pause of a sender that has no room, and the lowest rate from which the pause is computed."""
+FIRST_PAUSE_S = 1.5
+"""The longest pause until the first reply, which may show that the waiting mail leaves all at once."""
 LEFT_SHARE, LEFT_MIN_S, LEFT_MAX_S = 0.8, 1.5, 3600.0
 """The share of the cluster's time for a class within which an exit must finish its mail, and its bounds."""
 INSIDE_MIN_S, INSIDE_MAX_S, INSIDE_BASELINES = 1.0, 3.0, 2.0
@@ -31,8 +33,8 @@ INSIDE_MIN_S, INSIDE_MAX_S, INSIDE_BASELINES = 1.0, 3.0, 2.0
 
 Mail that waits inside a host can take no other path, and urgent mail cannot overtake it.
 """
-INSIDE_LATENCIES = 1.6
-"""A slow host may always need this multiple of its least latency, so that its link can grow from one message to two."""
+INSIDE_LATENCIES = 3.0
+"""A slow host may always need this multiple of its least latency, so that a new window can triple in each round."""
 BUSY_S = 5.0
 """A neighbour that needs longer than this for its waiting mail has a backlog of its own."""
 
@@ -84,6 +86,8 @@ class Rooms:
         flow = self._backlogs.flow(class_id)
         passed_mps = flow.passed[trace[-1], urgent].read(now)
         count, pause_s = _find_room(1.5 + passed_mps * HORIZON_S - waiting, max(passed_mps, PAUSE_RATE_MIN_MPS))
+        if flow.inflight and not flow.leaving_mps(now):
+            pause_s = min(pause_s, FIRST_PAUSE_S)
         if flow.inflight and len(view.wanted.exits) > 1 and not view.find_ways(trace):
             exits = [edge for edge in view.find_exits(trace) if edge.usable and edge in view.carrying()]
             if mps := sum([edge.speed_mps(now) for edge in exits]):
@@ -93,18 +97,19 @@ class Rooms:
                 )
                 count, pause_s = min(count, fewer), max(pause_s, longer_s)
         wait_s = self._backlogs.count_waiting(class_id) / (flow.leaving_mps(now) + 1)
+        wait_s += min([edge.latency.typical or 0.0 for edge in view.exits if edge.usable], default=0.0)
         return Room(self._backlogs.here(class_id), count, pause_s, wait_s)
 
     # -- recording -----------------------------------------------------------------------------------------------------
 
-    def begin(self, hop: Hop, class_id: str, source: Neighbour, count: int, now: float) -> None:
+    def begin(self, edge: MeasuredLink, class_id: str, source: Neighbour, count: int, now: float) -> None:
         """Record that attempts begin for messages from a neighbour. Its node id is empty for the mail of clients."""
         flow = self._backlogs.flows.get(class_id) or self._backlogs.flow(class_id)
         flow.inflight += count
         if source[0]:
-            flow.passed[source].add(count, now)
-        if hop.kind is PEER:
-            flow.offers[hop.name, source[1]].inflight += count
+            flow.passed[source].add(count, now, edge.latency.least_s)
+        if edge.hop.kind is PEER:
+            flow.offers[edge.hop.name, source[1]].inflight += count
 
     def end(
         self, hop: Hop, class_id: str, count: int, accepted: int, room: Room | None, now: float, *, urgent: bool

@@ -57,10 +57,13 @@ class Explanations:
         ages_s: dict[str, float] = {node.node_id: node.load_age_s for node in self.views.snapshot.nodes}
         ways = {way.edge.hop: way for way in forwarding.find_ways(query, view)[0]}
         case = Case(query, view, no_transit, chosen, rule, forwarding.hops_max, now, ways, pin, tags, ages_s)
-        exits = {edge.hop for edge in view.carrying() if edge.usable}.union(*(way.exits for way in ways.values()))
+        exits = {edge.hop for edge in view.carrying() if edge.usable and edge.capacity_mps(now)}
+        exits = exits.union(*(way.exits for way in ways.values()))
         candidates = explain_candidates(case, self._edges_for(view, now), forwarding, self.backlogs)
         if query.class_id in self.views.refusals.held_classes:
             candidates = tuple(self._name_refusal(candidate, query.class_id, now) for candidate in candidates)
+        is_short = 0 < sum(it.room for it in candidates) < self.backlogs.count_waiting(query.class_id)
+        waits = pin is None and (is_short if chosen is not None else find_reason(rule) in IN_LINE)
         return Decision(
             query.class_id,
             chosen.hop if chosen is not None else None,
@@ -74,8 +77,8 @@ class Explanations:
             view.blocked,
             forwarding.draining,
             pin,
-            *self.backlogs.find_total(query.class_id, now),
-            tuple(sorted(exits, key=lambda hop: hop.id)) if pin is None and find_reason(rule) in IN_LINE else (),
+            *self.backlogs.find_total(query.class_id, now, alone=not view.neighbours),
+            tuple(sorted(exits, key=lambda hop: hop.id)) if waits else (),
         )
 
     def _edges_for(self, view: ClassView, now: float) -> Iterable[MeasuredLink]:

@@ -41,6 +41,8 @@ Light traffic says nothing about how much a link could carry.
 SPEED_TAU_S, SPEED_WEIGHT_MIN = 2.0, 0.05
 """The time constant of a link's speed, and the least weight of one sample in it."""
 SPEED_FIRST_MPS = 4.0
+SPEED_SPAN = 1.25
+"""A sample of a link's speed covers this many latencies, so that it includes the previous spurt of replies."""
 DELAY_TAU_S = 6.0
 """The time constant of the mean delay. It hides the noise of single messages, and forgets trouble in half a minute."""
 DELAY_SCALE_S, DELAY_EXPONENT = 0.1, 3
@@ -231,8 +233,8 @@ class Capacity:
 class Speed:
     """Estimates the messages a second that a link finishes while it has work.
 
-    Each reply gives a sample: the messages that were accepted while it was awaited, divided by its latency. A fixed
-    interval would not do, because a slow host that several relays share answers each of them in spurts.
+    Each reply gives a sample: the rate at which messages were accepted since shortly before it began. A fixed interval
+    would not do, because slow hosts answer in spurts.
     """
 
     mps: float = SPEED_FIRST_MPS
@@ -244,14 +246,15 @@ class Speed:
 
     def observe(self, latency_s: float, count: int, now: float) -> None:
         """Record that `count` messages were accepted after this mean latency."""
-        replies, latency_s = self._replies, latency_s if latency_s > TYPICAL_MIN_S else TYPICAL_MIN_S
+        replies, span_s = self._replies, SPEED_SPAN * (latency_s if latency_s > TYPICAL_MIN_S else TYPICAL_MIN_S)
         passed_s = now - replies[-1][0] if replies else math.inf
-        while replies and replies[0][0] <= now - latency_s:
+        while replies and replies[0][0] <= now - span_s:
             self._count -= replies.popleft()[1]
         replies.append((now, count))
         self._count += count
         self._samples = self._samples * math.exp(-passed_s / SPEED_TAU_S) + 1
-        self.mps += (self._count / latency_s - self.mps) * max(SPEED_WEIGHT_MIN, 1 / self._samples)
+        sample_mps = max(SPEED_SPAN, self._count - 0.5) / span_s  # the span ends at a reply, which counts half
+        self.mps += (sample_mps - self.mps) * max(SPEED_WEIGHT_MIN, 1 / self._samples)
 
 
 @dataclass(slots=True)

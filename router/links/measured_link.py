@@ -156,6 +156,8 @@ class MeasuredLink:
 
     Each successful probe doubles it, since the hop is then slow rather than dead.
     """
+    defers: bool = False
+    """Whether the last failed attempt was deferred by the host, which another relay's link to it would not avoid."""
     is_insecure: bool = False
     """Whether the last attempt failed because the hop did not meet the TLS policy."""
     probing: bool = False
@@ -537,8 +539,10 @@ class MeasuredLink:
             self._estimate_accepted((outcome.latency_s,), now)
         elif outcome.kind is OutcomeKind.MESSAGE_REFUSED and _is_own_deferral(outcome.reading):
             self.reliability.observe(False, now)
+            self.defers = True
         elif outcome.kind not in NO_EVIDENCE:
             self.reliability.observe(False, now)
+            self.defers = False
             if not outcome.probe:
                 self.delay.observe(FAILURE_S, now, failed=True)
             if outcome.began >= self.breaker.trial_at:

@@ -245,7 +245,8 @@ class Topology:
         links = [edge["link"] for edge in self.graph.succ.get(relay, {}).values() if edge["arc"] is not None]
         exits = [link for link in links if class_id in link.classes]
         used = exits or sorted(links, key=lambda link: link.capacity_mmps)[-1:]
-        return sum(it.capacity_mmps for it in used) / 1000, max((it.latency_us for it in used), default=0) / 1e6
+        mps = sum(it.sustained_mmps or it.capacity_mmps for it in used) / 1000
+        return mps, max((it.latency_us for it in used), default=0) / 1e6
 
     def view(self, wanted: DestinationClass | None, closed: Collection[str]) -> nx.DiGraph[str]:
         """Return a filtered view with only the links that may carry mail of a class now; of any class if it is None.

@@ -103,7 +103,7 @@ def find_share(hop: Any) -> float:
 def describe_backlog(route: Any) -> str:
     """Say at which exits the mail of a class waits for room, and when it will be through. The text may be empty."""
     count, mps, exits = route.cluster_backlog, route.cluster_mps, ", ".join(map(name_hop, route.awaited))
-    if not count:
+    if not count or (exits and not route.backlog):
         return exits and f"new mail would wait for room at {exits}"
     if mps < ESTIMATE_MIN_MPS:
         return exits and f"mail waits for room at {exits}; too little is being delivered for an estimate"

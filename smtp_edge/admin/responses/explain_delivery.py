@@ -76,7 +76,7 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
     answer = "; ".join([answer, *fates])
     reason = pb.DeliveryReason(delivery=shown, answer=answer, next=following)
     if context.decision is not None:
-        row = RouteRow(delivery.class_id, (), context.decision, 0)
+        row = RouteRow(delivery.class_id, (), context.decision, 1)  # at least this delivery waits
         reason.site = context.decision.site
         reason.route.CopyFrom(convert.convert_row(row))
         reason.needs.extend(describe_need(candidate) for candidate in context.decision.candidates)

@@ -72,4 +72,10 @@ THROUGH = "the cluster's present backlog of 6000 will be through in about 5 minu
 def test_a_backlog_has_an_estimate_only_while_it_moves(verdict: str, count: int, mps: float, shown: str) -> None:
     awaited = ["host:a", "mx:example.org"] if verdict == "no-room" else []
     route = pb.RouteEntry(awaited=awaited, cluster_backlog=count, cluster_mps=mps, next_hops=[{"verdict": verdict}])
+    route.backlog = count
     assert describe_backlog(route) == shown
+
+
+def test_a_relay_without_mail_of_a_class_does_not_say_that_mail_waits() -> None:
+    route = pb.RouteEntry(awaited=["host:a"], cluster_backlog=1)
+    assert describe_backlog(route) == "new mail would wait for room at a"

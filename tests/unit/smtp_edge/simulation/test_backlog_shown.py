@@ -44,7 +44,9 @@ def ask(mesh: Mesh, call: str, request: object) -> Any:
 def test_routes_explain_why_and_the_console_name_the_exits_and_the_time(burst: Mesh) -> None:
     routes = ask(burst, "GetRoutes", pb.GetRoutesRequest())
     explained = ask(burst, "Explain", pb.ExplainRequest(address="ann@example.org"))
-    last = max(claim.entry.queue_id for claim in burst.relays["a"].unfinished())
+    relay = burst.relays["a"]
+    newest = sorted(relay.unfinished(), key=lambda claim: int(claim.entry.envelope.envid.rpartition("-")[2]))[-1]
+    last = newest.entry.queue_id
     (why,) = ask(burst, "Why", pb.WhyRequest(queue_id=last)).deliveries
     assert why.next.startswith(f"it is sent as soon as a next hop can take it; {WAITS}")
     for text in show_routes(routes), show_explanation(explained), why.next, str(_convert_route(routes.routes[0], {})):

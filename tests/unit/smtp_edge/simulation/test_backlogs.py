@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.simulation import Mesh
+from smtp_edge.simulation import HostReply, Mesh
 
 pytestmark = [pytest.mark.slow, pytest.mark.mesh(sample_s=0)]
 
@@ -124,3 +124,33 @@ def test_the_backlog_of_one_relay_does_not_shut_out_the_mail_of_another(mesh: Me
     mesh.run(17)
     assert mesh.queued > 50
     assert mesh.delay_s(95, 4, 14) < 3
+
+
+@pytest.mark.parametrize(
+    ("here", "there"), [(["quick"], ["slow"]), ([], ["slow"]), (["quick", "slow"], [])], ids=["beside", "alone", "own"]
+)
+def test_a_host_whose_replies_come_late_and_together_is_used_fully(mesh: Mesh, here: list, there: list) -> None:
+    mesh.host("quick", capacity_mps=2)
+    mesh.host("slow", capacity_mps=200, reply_delay_s=4, reply_spread=0, connections_max=20)
+    mesh.relay("a", exits=here)
+    mesh.relay("b", exits=there)
+    send_burst(mesh, "a", 400)
+    before = len(mesh.run(20).ledger.by_host["slow"])
+    assert len(mesh.run(24).ledger.by_host["slow"]) - before > 100  # 120 are possible
+
+
+def test_light_mail_avoids_a_relay_whose_host_answers_slowly(mesh: Mesh) -> None:
+    add_relays(mesh, a=0, b=20)
+    mesh.host("slow", reply_delay_s=5)
+    mesh.relay("c", exits=["slow"])
+    mesh.load("a", rate_mps=2, even=True)
+    before = mesh.run(15).taken("a", "c")
+    assert mesh.run(30).taken("a", "c") - before <= 7
+
+
+def test_a_host_that_defers_mail_is_not_approached_through_another_relay(mesh: Mesh) -> None:
+    mesh.host("provider", replies=[HostReply(451, "mail", text="local error in processing")])
+    mesh.relay("a", exits=["provider"])
+    mesh.relay("b", exits=["provider"])
+    mesh.load("a", rate_mps=2, even=True)
+    assert mesh.run(10).taken("a", "b") == 0
