@@ -1,7 +1,4 @@
-"""Defines the values that the router takes and returns: next hops, results of attempts, queries and decisions.
-
-A `Decision` holds everything that the forwarding rule looked at, so it can be replayed.
-"""
+"""Defines the values that the router takes and returns: next hops, results of attempts, queries and decisions."""
 
 from __future__ import annotations
 
@@ -199,7 +196,7 @@ class CandidateVerdict(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One possible next hop of a message, with all values by which the forwarding rule judged it.
+    """One possible next hop of a message, with its measurements and the verdict of the forwarding rule.
 
     A value of None is not known.
     """
@@ -229,23 +226,9 @@ class Candidate:
     cost: int
     reason: str
     """A short phrase for operators that says why the hop was or was not chosen."""
-    serves: bool = True
-    """True if the hop is an exit of the class, or a relay that accepts mail and reaches an exit without this node."""
     usable: bool = True
     """True if the state of the link allows mail to be sent over it."""
-    awaits_probe: bool = False
-    """True if nothing has succeeded on the link since it was down, so that a probe is sent before any message."""
     free_slots: int = 0
-    free_slots_in_panic: int = 0
-    """How many more transactions could begin if the throttling of suspect and flapping links were lifted.
-
-    It is lifted when most exits of the class are suspect or down.
-    """
-    stride: float = 0.0
-    """The load-balancing score of an exit: recently sent messages divided by its weight, plus its configured cost.
-
-    Among the exits with a free slot, the one with the lowest score gets the message.
-    """
     flow_share: float | None = None
     """The part of the class's recent mail, from 0 to 1, that this hop has taken; None if there was none.
 
@@ -311,9 +294,6 @@ class RouteQuery:
     """Whether the message has waited here for several seconds, so that it may leave the path on which it has come."""
 
 
-NO_QUERY = RouteQuery("")
-
-
 @dataclass(frozen=True, slots=True)
 class Decision:
     """The routing decision for one message. If `chosen` is None, the message waits."""
@@ -326,15 +306,6 @@ class Decision:
     view: str
     """The root hash of the link-state database on which the decision was based."""
     now: float
-    query: RouteQuery = NO_QUERY
-    node_id: str = ""
-    hops_max: int = 0
-    blocked: str = ""
-    """The policy rule that forbids an otherwise usable path, such as `policy: require_tags eu`; empty if none does."""
-    draining: bool = False
-    """True if this relay was being drained, so that it handed mail to any relay with a path, whatever the backlog
-    there.
-    """
     pin: Pin | None = None
     """The operator's order to send all mail of the class to one hop, if one was in force for this decision."""
     cluster_backlog: int = 0

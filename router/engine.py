@@ -153,11 +153,6 @@ class RoutingEngine:
         self._forwarding.draining = draining
         self.views.forget()
 
-    @property
-    def pins(self) -> Mapping[str, Pin]:
-        """The operator's orders to send all mail of a class to one hop, by class id. Some may have expired."""
-        return self.views.pins
-
     # -- news ----------------------------------------------------------------------------------------------------------
 
     def apply(self, snapshot: Snapshot, now: float) -> RoutingChanges:

@@ -94,12 +94,8 @@ def _build(
         share=edge.plan_weight(now) / planned_total if planned_total else 0.0,
         cost=edge.cost,
         reason=reason,
-        serves=(edge.exit and edge in case.view.exits) or (rank is not None and not edge.exit),
         usable=edge.usable,
-        awaits_probe=edge.awaits_probe,
         free_slots=edge.free_slots(now),
-        free_slots_in_panic=edge.free_slots(now, panic=True),
-        stride=edge.stride(now),
         flow_share=_find_flow_share(backlogs, class_id, edge, now),
         tags=edge.terms.tags if edge.exit else case.peer_tags.get(edge.hop.name, ()),
     )

@@ -63,11 +63,6 @@ class Forecast:
     stranded: tuple[str, ...]
     """The node ids of the relays that get mail from clients but would have no path to an exit."""
 
-    @property
-    def waiting_mps(self) -> float:
-        """The rate at which undelivered mail would pile up, in messages a second."""
-        return max(0.0, self.offered_mps - self.delivered_mps)
-
     def share(self, hop: Hop) -> float:
         """Return a hop's share of the delivered mail, from 0 to 1."""
         found = sum(item.delivered_mps for item in self.exits if item.hop == hop)

@@ -85,7 +85,7 @@ class Topology:
     It computes each relay's rank (distance from an exit), and which links a route's policy allows.
     """
 
-    def __init__(self, snapshot: Snapshot | None = None) -> None:
+    def __init__(self) -> None:
         self.graph: nx.DiGraph[str] = nx.DiGraph()
         """The graph of relays, exits and destination classes. Only `Topology.update` may change it.
 
@@ -111,10 +111,6 @@ class Topology:
         Classes whose mail leaves from the same relays share an entry, which matters when thousands of domains get
         direct delivery.
         """
-        if snapshot is not None:
-            self.update(snapshot)
-        while self.behind:
-            self.update(self.snapshot)
 
     # -- changes -------------------------------------------------------------------------------------------------------
 

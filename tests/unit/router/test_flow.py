@@ -32,7 +32,11 @@ CHAIN = [arc("r", "peer:s"), arc("s", "host:a", 2), arc("s", "peer:r"), arc("t",
 
 
 def graph_of(*records: NodeRecord) -> Topology:
-    return Topology(Snapshot("r", records))
+    topology = Topology()
+    topology.update(Snapshot("r", records))
+    while topology.behind:
+        topology.update(topology.snapshot)
+    return topology
 
 
 def ranks(arcs: list[Arc], **named: Any) -> dict[str, float]:
@@ -154,7 +158,7 @@ def test_the_graph_depends_on_the_database_and_not_on_its_history(seed: int) -> 
     for _ in range(40):
         snapshot = random_database(rng)
         topology.update(snapshot)
-        fresh = Topology(snapshot)
+        fresh = graph_of(*snapshot.nodes)
         assert topology.graph.adj == fresh.graph.adj
         assert topology.graph.nodes == fresh.graph.nodes
         for wanted in (A, DestinationClass("mx:example.org", ("mx:example.org",))):

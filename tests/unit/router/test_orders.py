@@ -228,7 +228,7 @@ def test_a_pin_ends_by_itself_and_held_mail_is_asked_for_again() -> None:
     assert not engine.on_timer(49.0)
     over = engine.on_timer(50.0)
     assert (over.routes_changed, over.woken) == (True, (CLASS,))
-    assert engine.pins == {}
+    assert engine.views.pins == {}
 
 
 def test_a_pin_that_is_taken_back_is_over_at_once() -> None:
@@ -288,6 +288,7 @@ def test_a_pin_may_not_break_the_policy_of_the_route() -> None:
 @pytest.mark.slow
 def test_the_terms_of_decisions_under_orders_lead_to_the_same_choice() -> None:
     decisions: list[Decision] = []
+    handing_over: set[bool] = set()
     for seed in range(60 if FULL else 30):
         mesh = DivergentMesh(random.Random(seed), decisions.append)
         for relay, engine in enumerate(mesh.engines):
@@ -304,13 +305,14 @@ def test_the_terms_of_decisions_under_orders_lead_to_the_same_choice() -> None:
             trace = tuple(node_id(n + 1) for n in range(mesh.count) if mesh.rng.random() < 0.3 and n != relay)
             queries = [RouteQuery(CLASS, trace, peers_only=early) for early in (True, False)]
             decisions += [engine.decide(query, mesh.now) for query in queries]
+            handing_over |= {engine.draining for it in decisions[-2:] if it.rule == "shortest path with room"}
         for _ in range(2):
             mesh.walk(Tally())
     assert len(decisions) > 500
     assert all(it.chosen == it.pin.hop for it in decisions if it.rule == "pinned")
     rules = {decision.rule for decision in decisions}
     assert {"pinned", "hold: pinned, its hop takes nothing", "hold: pinned, no slot", "step back"} <= rules, rules
-    assert {decision.draining for decision in decisions if decision.rule == "shortest path with room"} == {True, False}
+    assert handing_over == {True, False}
 
 
 def test_orders_are_recorded_and_replayed() -> None:

@@ -55,7 +55,11 @@ def meet(engine: RoutingEngine, *others: NodeRecord) -> None:
 def ways(engine: RoutingEngine, class_id: str = CLASS) -> list[str]:
     """Where mail of the class may go at all."""
     decision = engine.decide(RouteQuery(class_id), 0.0)
-    return sorted(item.hop.id for item in decision.candidates if item.serves)
+    view = engine.view(class_id, 0.0)
+    peers = [
+        item.hop for item in decision.candidates if item.rank_there is not None and item.hop.id.startswith("peer:")
+    ]
+    return sorted(hop.id for hop in (*peers, *(edge.hop for edge in view.exits)))
 
 
 def verdict(engine: RoutingEngine, hop: Hop, class_id: str = CLASS) -> tuple[CandidateVerdict, str]:

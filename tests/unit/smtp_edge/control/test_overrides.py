@@ -108,7 +108,7 @@ async def test_all_orders_are_back_after_a_restart(tmp_path: Path) -> None:
     assert after.overrides.orders == before.overrides.orders
     assert after.drains == [(True, True)]
     assert after.engine.state_of(A) is HopState.DRAINING
-    assert after.engine.pins["default"].until == pytest.approx(500.0)
+    assert after.engine.views.pins["default"].until == pytest.approx(500.0)
     assert after.told == []
 
 
@@ -117,7 +117,7 @@ async def test_a_pin_that_ended_while_the_node_was_down_stays_over(tmp_path: Pat
     await before.overrides.pin("default", B, 600, "root")
     after = Desk(tmp_path, at=START + timedelta(seconds=601))
     await after.overrides.restore()
-    assert after.engine.pins == {}
+    assert after.engine.views.pins == {}
     task = asyncio.create_task(after.overrides.run())
     await until(lambda: load_orders(after.path) == StoredOverrides())
     task.cancel()
@@ -149,7 +149,7 @@ async def test_orders_follow_a_configuration_that_changes(tmp_path: Path) -> Non
     desk.engine.reconfigure([RouteRule("default", ("*",), ("a",))], [ExitHop(A, "a")], desk.time, anew=[A])
     await desk.overrides.adapt(["a"])
     assert desk.engine.state_of(A) is HopState.DRAINING  # another machine now, and the order is about the name
-    assert desk.engine.pins == {}
+    assert desk.engine.views.pins == {}
     assert load_orders(desk.path) == desk.overrides.orders
     assert (list(desk.overrides.orders.hosts), desk.overrides.orders.pins) == (["a"], {})
     assert desk.told[-2:] == [
@@ -190,10 +190,10 @@ async def test_a_pin_is_changed_by_another_and_taken_back(tmp_path: Path) -> Non
     await desk.overrides.pin("default", A, 60, "root")
     pin = await desk.overrides.pin("default", B, 7200, "sue")
     assert (pin.hop, pin.until_at, pin.by) == ("host:b", START + timedelta(hours=2), "sue")
-    assert {class_id: found.hop for class_id, found in desk.engine.pins.items()} == {"default": B}
+    assert {class_id: found.hop for class_id, found in desk.engine.views.pins.items()} == {"default": B}
     assert await desk.overrides.unpin("default", "sue")
     assert not await desk.overrides.unpin("default", "sue")
-    assert desk.engine.pins == {}
+    assert desk.engine.views.pins == {}
     assert desk.told == [
         "default is pinned to host:a until 2026-03-01 12:01:00Z (by root)",
         "default is pinned to host:b until 2026-03-01 14:00:00Z (by sue)",
@@ -223,7 +223,7 @@ async def test_a_pin_ends_by_itself(tmp_path: Path) -> None:
     await until(lambda: desk.overrides.orders == StoredOverrides())
     await until(lambda: len(desk.told) == 3)
     assert desk.told[-1] == "the pin of default has ended (by time)"
-    assert desk.engine.pins == {}
+    assert desk.engine.views.pins == {}
     assert load_orders(desk.path) == StoredOverrides()
     task.cancel()
 
@@ -241,7 +241,7 @@ async def test_a_pin_ends_also_when_the_disk_is_full(tmp_path: Path, monkeypatch
     desk.pass_time(61)
     task = asyncio.create_task(desk.overrides.run())
     await until(lambda: desk.overrides.orders == StoredOverrides())
-    assert desk.engine.pins == {}
+    assert desk.engine.views.pins == {}
     task.cancel()
 
 
