@@ -364,9 +364,3 @@ class SessionStatus:
     node_id: NodeId
     address: str
     up: bool
-    since_s: float
-    """Seconds in this state."""
-    heard_s: float | None
-    """Seconds since the last frame was received; None if none was."""
-    reason: str = ""
-    """Why the session is down."""

@@ -103,7 +103,6 @@ class Member:
     """A node whose certificate an authority of the cluster signed."""
 
     node_id: NodeId
-    cluster: str
     name: str
     certificate_der: bytes
     key: ec.EllipticCurvePublicKey
@@ -169,15 +168,16 @@ class TrustBundle:
             raise IdentityError("the certificate's key is not ECDSA")
         node_id = _check_names(certificate, self.cluster)
         not_after = min(certificate.not_valid_after_utc, max(ends))
-        return Member(node_id, self.cluster, common_name(certificate), certificate_der, key, not_after)
+        return Member(node_id, common_name(certificate), certificate_der, key, not_after)
 
-    def check_issued(self, certificate_der: bytes) -> None:
-        """Raise IdentityError unless one of these authorities signed the certificate. Expiry is not checked."""
+    def check_issued(self, certificate_der: bytes) -> x509.Certificate:
+        """Parse a certificate. Raises IdentityError unless one of these authorities signed it; expiry is ignored."""
         try:
             certificate = x509.load_der_x509_certificate(certificate_der)
         except MALFORMED as error:
             raise IdentityError("the certificate cannot be read") from error
         self.issuers(certificate)
+        return certificate
 
     def issuers(self, certificate: x509.Certificate) -> list[x509.Certificate]:
         """Return the authorities that signed a certificate, which are several if an authority was renewed.
@@ -295,11 +295,7 @@ class Authority:
 
         Raises IdentityError if the old one is not of this cluster, because signing it would admit a stranger.
         """
-        try:
-            certificate = x509.load_der_x509_certificate(certificate_der)
-        except MALFORMED as error:
-            raise IdentityError("the certificate cannot be read") from error
-        self.trust.issuers(certificate)
+        certificate = self.trust.check_issued(certificate_der)
         _check_names(certificate, self.cluster)
         key = certificate.public_key()
         if not isinstance(key, ec.EllipticCurvePublicKey):
@@ -451,9 +447,7 @@ class Identity:
 
         The caller must check with `member` that it has reached the right node.
         """
-        context = self._context(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname = False
-        return context
+        return self._context(ssl.PROTOCOL_TLS_CLIENT)
 
     def _context(self, protocol: int) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)

@@ -45,19 +45,19 @@ class MemberView:
         """The state of each member, and the time at which the member entered that state."""
         self._certificate_names: dict[NodeId, str] = {}
         """The name in the certificate of each peer with an open stream, by node id."""
-        self._lost: dict[NodeId, tuple[float, str]] = {}
+        self._lost: set[NodeId] = set()
         self.is_duplicate = False
         """Whether peers refuse this node because another machine uses its key."""
 
     def record_stream(self, peer: NodeId, name: str) -> None:
         """Record that a stream with a peer has opened. `name` is the name in the peer's certificate."""
         self._certificate_names[peer] = name
-        self._lost.pop(peer, None)
+        self._lost.discard(peer)
 
-    def record_lost(self, peer: NodeId, now: float, reason: str) -> None:
+    def record_lost(self, peer: NodeId) -> None:
         """Record that the stream with a peer has closed."""
         self._certificate_names.pop(peer, None)
-        self._lost[peer] = (now, reason)
+        self._lost.add(peer)
 
     def record_change(self, node: NodeId, now: float) -> None:
         """Update the recorded state of a node, or delete it if the node is no longer a member."""
@@ -83,19 +83,15 @@ class MemberView:
         lost = self._lost_members.by_node.get(node)
         return lost.epoch if lost is not None else 0
 
-    def sessions(self, now: float) -> tuple[SessionStatus, ...]:
+    def sessions(self) -> tuple[SessionStatus, ...]:
         """Return the session status of every known peer, including those without a session."""
         peers = {*self._certificate_names, *self._lost, *self.known_peers()}
-        return tuple(self._session_status(node, now) for node in sorted(peers))
+        return tuple(map(self._session_status, sorted(peers)))
 
-    def _session_status(self, node: NodeId, now: float) -> SessionStatus:
+    def _session_status(self, node: NodeId) -> SessionStatus:
         info = self._machine.database.info(node)
         address = info.gossip_address if info is not None else ""
-        session = self._machine.session(node)
-        if session is not None:
-            return SessionStatus(node, address, True, now - session.since, now - session.silence.heard_at)
-        lost_at, reason = self._lost.get(node, (self._began_at, "no session yet"))
-        return SessionStatus(node, address, False, now - lost_at, None, reason)
+        return SessionStatus(node, address, self._machine.session(node) is not None)
 
     def standing(self, now: float) -> Standing:
         """Return which members are known to hear this node and which are away, for decisions that need a majority."""

@@ -40,7 +40,6 @@ class PeerStream:
     peer: NodeId
     name: str
     """The name in the peer's certificate."""
-    address: str
     dialled: bool
     """True if this node opened the stream."""
     not_after: datetime
@@ -121,7 +120,7 @@ async def open_stream(
     async with open_channel(identity, member.node_id, address) as channel:
         async with asyncio.timeout(timeout_s):
             await channel.channel_ready()
-        stream = PeerStream(member.node_id, member.name, address, dialled=True, not_after=member.not_after)
+        stream = PeerStream(member.node_id, member.name, dialled=True, not_after=member.not_after)
         call = pb_grpc.GossipStub(channel).Session(stream.frames(), metadata=((INSTANCE_KEY, str(instance)),))
         try:
             frames = aiter(call)

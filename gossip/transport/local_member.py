@@ -103,7 +103,7 @@ class Gossip:
 
     def sessions(self) -> tuple[SessionStatus, ...]:
         """Return the session status of every known peer, including those without a session."""
-        return self._view.sessions(self._now())
+        return self._view.sessions()
 
     def members(self) -> tuple[MemberStatus, ...]:
         """Return the status of every member, as this node sees it."""

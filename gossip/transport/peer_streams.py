@@ -130,9 +130,7 @@ class PeerStreams(pb_grpc.GossipServicer):
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "not a member of this cluster")
             return
         instance = read_instance(context.invocation_metadata())
-        stream = PeerStream(
-            member.node_id, member.name, context.peer(), dialled=False, not_after=member.not_after, instance=instance
-        )
+        stream = PeerStream(member.node_id, member.name, dialled=False, not_after=member.not_after, instance=instance)
         if not self._adopt(stream):
             if member.node_id in self.duplicates.duplicated(time.monotonic()):
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "another machine uses the key of this node")
@@ -342,7 +340,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         if not self._is_current(stream):
             return
         del self.by_peer[stream.peer]
-        self._view.record_lost(stream.peer, time.monotonic(), reason)
+        self._view.record_lost(stream.peer)
         if not self.stopping:
             now = time.monotonic()
             self._act(self._machine.on_session_lost(stream.peer, now, int(time.time()), reason))
@@ -353,7 +351,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         """Close the stream with a peer, because the gossip state machine has ended the session."""
         stream = self.by_peer.pop(peer, None)
         if stream is not None:
-            self._view.record_lost(peer, time.monotonic(), reason)
+            self._view.record_lost(peer)
             stream.close(reason)
 
     def end_expired(self) -> None:

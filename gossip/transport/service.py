@@ -190,8 +190,8 @@ class GossipService(Gossip):
         host, _, port_wanted = self._settings.listen.rpartition(":")
         try:
             port = self._server.add_secure_port(self._settings.listen, credentials)
-        except RuntimeError as error:
-            raise GossipError(f"cannot listen on {self._settings.listen}: is the port {port_wanted} in use?") from error
+        except RuntimeError:
+            port = 0
         if port == 0:
             raise GossipError(f"cannot listen on {self._settings.listen}: is the port {port_wanted} in use?")
         await self._server.start()

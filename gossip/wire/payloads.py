@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from dataclasses import asdict
 
 from gossip.linkstate import (
     DISTANCE_MAX,
@@ -69,7 +70,7 @@ def encode_payload(body: pb.Body, payload: Payload, certificate: bytes) -> None:
     """Put a payload into a record's body. `certificate` is used only for a NODE record."""
     match payload:
         case NodeInfo():
-            body.node.CopyFrom(_encode_node(payload, certificate))
+            body.node.CopyFrom(pb.NodePayload(certificate=certificate, **asdict(payload)))
         case Links():
             body.links.links.extend(_encode_link(link) for link in payload.links)
         case Load():
@@ -141,28 +142,6 @@ def decode_payload(message: pb.Body, kind: int) -> tuple[Payload, bytes]:
     raise WireError("payload does not fit the kind")
 
 
-def _encode_node(info: NodeInfo, certificate: bytes) -> pb.NodePayload:
-    return pb.NodePayload(
-        certificate=certificate,
-        name=info.name,
-        gossip_address=info.gossip_address,
-        mesh_address=info.mesh_address,
-        zone=info.zone,
-        software=info.software,
-        draining=info.draining,
-        overloaded=info.overloaded,
-        no_transit=info.no_transit,
-        direct_mx=info.direct_mx,
-        routes_digest=info.routes_digest,
-        tags=info.tags,
-        admin_address=info.admin_address,
-        sinks_digest=info.sinks_digest,
-        left=info.left,
-        mx_sources=info.mx_sources,
-        receives_at=info.receives_at,
-    )
-
-
 def _decode_node(message: pb.NodePayload) -> NodeInfo:
     return NodeInfo(
         name=_text(message.name),
@@ -186,7 +165,7 @@ def _decode_node(message: pb.NodePayload) -> NodeInfo:
 
 def _encode_link(link: LinkState) -> pb.LinkPayload:
     return pb.LinkPayload(
-        revealed=None if link.revealed == NO_LIMITS else _encode_revealed(link.revealed),
+        revealed=None if link.revealed == NO_LIMITS else pb.RevealedLimitsPayload(**asdict(link.revealed)),
         refusals=[pb.ClassRefusalPayload(class_id=it.class_id, about=it.about, reply=it.reply) for it in link.refusals],
         hop=link.hop,
         status=int(link.status),
@@ -202,14 +181,6 @@ def _encode_link(link: LinkState) -> pb.LinkPayload:
         tls=int(link.tls),
         size_bytes_max=link.size_bytes_max,
         sustained_mmps=link.sustained_mmps,
-    )
-
-
-def _encode_revealed(limits: RevealedLimits) -> pb.RevealedLimitsPayload:
-    return pb.RevealedLimitsPayload(
-        rate_milli=limits.rate_milli,
-        connections_max=limits.connections_max,
-        recipients_max=limits.recipients_max,
     )
 
 

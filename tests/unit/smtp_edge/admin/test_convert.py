@@ -141,7 +141,7 @@ MEMBER = MemberStatus(
 
 
 def test_a_node_keeps_what_it_says_of_itself_and_how_it_is_seen() -> None:
-    session = SessionStatus(NODE.node_id, "192.0.2.2:1", True, 1, 1)
+    session = SessionStatus(NODE.node_id, "192.0.2.2:1", True)
     names = {"c" * 32: "relay-c"}
     message = convert.convert_node(
         NODE, MEMBER, session=session, routes_digest="digest", sinks_digest="", names=names, at=NOW

@@ -182,8 +182,8 @@ class FakeView(NodeWithFakes):
 
     def sessions(self) -> tuple[SessionStatus, ...]:
         return (
-            SessionStatus(PEER, self.peer_address, True, 60, 0.2),
-            SessionStatus(OTHER, self.peer_address, False, 40, 40, "connection refused"),
+            SessionStatus(PEER, self.peer_address, True),
+            SessionStatus(OTHER, self.peer_address, False),
         )
 
     def members(self) -> tuple[MemberStatus, ...]:
