@@ -26,9 +26,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from types import TracebackType
 
-from gossip.pki.identity import Authority
+from gossip.pki.identity import Authority, write_new
 from smtp_edge.admin.client.grpc_target import open_target
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.tools.demo.ledger import Arrival, Kill, read_arrivals
@@ -213,7 +212,8 @@ class Cluster:
         self._settings, self._workers = settings, workers
         self.kills: list[Kill] = []
         directory.mkdir(parents=True, exist_ok=True)
-        self.authority = _create_authority(directory)
+        self.authority = Authority.create(CLUSTER_NAME, at=datetime.now(UTC))
+        self.authority.save(directory / "ca.crt", directory / "ca.key")
         self.hosts = {plan.name: self._plan_host(plan) for plan in hosts}
         self.relays: dict[str, Relay] = {}
         for letter in relays:
@@ -233,7 +233,8 @@ class Cluster:
         for number in range(1, self._workers + 1):
             issue_identity(issuer, folder, name.replace(" ", "-").lower(), number, relay_hostname(letter))
         (folder / "ca.crt").write_bytes(issuer.certificate_pem)
-        server = DemoProcess(name, _run_command(folder), folder / "log.json")
+        command = [sys.executable, "-m", "smtp_edge.cli", "run", "--config", str(folder / "node.toml")]
+        server = DemoProcess(name, command, folder / "log.json")
         relay = Relay(name, letter, folder, ports, server, self._workers)
         relay.config.write_text(self._configuration(relay), encoding="utf-8")
         self.relays[name] = relay
@@ -269,9 +270,7 @@ class Cluster:
         return port
 
     def _configuration(self, relay: Relay) -> str:
-        exits = {
-            plan.letter.lower(): host.port for host in self.hosts.values() for plan in [host.plan]
-        } | self._external
+        exits = {host.plan.letter.lower(): host.port for host in self.hosts.values()} | self._external
         join = [f"127.0.0.1:{other.ports['gossip']}" for other in self.relays.values()]
         parts = [
             CONFIGURATION.format(
@@ -369,9 +368,7 @@ class Cluster:
     def __enter__(self) -> Cluster:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.stop()
 
     # -- for submitters and ledgers ------------------------------------------------------------------------------------
@@ -452,22 +449,7 @@ def issue_identity(authority: Authority, folder: Path, name: str, number: int, h
         name if number == 1 else f"{name}-{number}", hosts=[hostname], at=datetime.now(UTC)
     )
     number_file(folder / "node.crt", number).write_bytes(certificate)
-    _write_private(number_file(folder / "node.key", number), key)
-
-
-def _create_authority(directory: Path) -> Authority:
-    authority = Authority.create(CLUSTER_NAME, at=datetime.now(UTC))
-    authority.save(directory / "ca.crt", directory / "ca.key")
-    return authority
-
-
-def _write_private(path: Path, secret: bytes) -> None:
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(secret)
-
-
-def _run_command(folder: Path) -> list[str]:
-    return [sys.executable, "-m", "smtp_edge.cli", "run", "--config", str(folder / "node.toml")]
+    write_new(number_file(folder / "node.key", number), key, mode=0o600)
 
 
 def _die_with_parent() -> list[str]:

@@ -239,7 +239,7 @@ class Story:
     def _say_routes(self, relay: str) -> None:
         view = self._calls.view(relay)
         if view is not None:
-            for line in describe_routes(view):
+            for line in describe_routes(relay, view):
                 self._screen.say(line)
 
     def _elapsed_s(self) -> float:

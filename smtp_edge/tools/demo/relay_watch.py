@@ -25,29 +25,6 @@ UNUSABLE = frozenset({"down", "half-open"})
 """The states in which a next hop gets no ordinary mail. A half-open hop gets only single trial messages."""
 
 
-@dataclass(frozen=True, slots=True)
-class HopView:
-    """One next hop in one relay's routing table."""
-
-    hop: str
-    label: str
-    state: str
-    verdict: str
-    capacity_mps: float
-    latency_s: float | None
-    window: int
-    inflight: int
-
-
-@dataclass(frozen=True, slots=True)
-class RelayView:
-    """A snapshot of one relay: the backlog and the next hops of its first route, from the admin service."""
-
-    relay: str
-    backlog: int
-    hops: tuple[HopView, ...]
-
-
 class AdminCalls:
     """Makes blocking admin calls to several relays, from any thread. A failed call returns None."""
 
@@ -56,7 +33,7 @@ class AdminCalls:
 
         from smtpmesh.admin.v1 import admin_pb2, admin_pb2_grpc
 
-        self._grpc, self._messages, self._service = grpc, admin_pb2, admin_pb2_grpc
+        self._grpc, self._messages = grpc, admin_pb2
         self._addresses = dict(addresses)
         self._stubs: dict[str, Any] = {}
         self._channels = contextlib.ExitStack()
@@ -74,19 +51,14 @@ class AdminCalls:
         except self._grpc.RpcError:
             return None
 
-    def view(self, relay: str) -> RelayView | None:
-        """Return the routing table of a relay, or None if it does not answer."""
+    def view(self, relay: str) -> Any | None:
+        """Return the first row (a `RouteEntry`) of a relay's routing table, or None if it does not answer."""
         if (routes := self.call(relay, "GetRoutes")) is None:
             return None
-        entry = routes.routes[0] if routes.routes else None
-        return RelayView(
-            relay=relay,
-            backlog=entry.backlog if entry else 0,
-            hops=tuple(_hop_view(hop) for hop in entry.next_hops) if entry else (),
-        )
+        return routes.routes[0] if routes.routes else self._messages.RouteEntry()
 
-    def views(self) -> dict[str, RelayView | None]:
-        """Return the routing table of every relay by name, with None for those that do not answer."""
+    def views(self) -> dict[str, Any | None]:
+        """Return the `view` of every relay by name, with None for those that do not answer."""
         return {relay: self.view(relay) for relay in self._addresses}
 
     def state(self, relay: str, hop: str) -> str | None:
@@ -108,19 +80,6 @@ class AdminCalls:
     def close(self) -> None:
         """Close all channels."""
         self._channels.close()
-
-
-def _hop_view(hop: Any) -> HopView:
-    return HopView(
-        hop=hop.hop,
-        label=hop.label,
-        state=hop.state,
-        verdict=hop.verdict,
-        capacity_mps=hop.capacity_mps,
-        latency_s=hop.latency_s if hop.HasField("latency_s") else None,
-        window=hop.window,
-        inflight=hop.inflight,
-    )
 
 
 class DownWatch:

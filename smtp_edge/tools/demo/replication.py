@@ -208,10 +208,8 @@ def _configure(relay: Relay, role: str) -> None:
     relay.config.write_text(text + role, encoding="utf-8")
 
 
-@contextmanager
-def _connect(path: Path) -> Iterator[sqlite3.Connection]:
-    with closing(sqlite3.connect(path, LOCK_S, isolation_level=None)) as connection:
-        yield connection
+def _connect(path: Path) -> closing[sqlite3.Connection]:
+    return closing(sqlite3.connect(path, LOCK_S, isolation_level=None))
 
 
 class Scene:

@@ -8,9 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, TextIO
-
-from smtp_edge.tools.demo.relay_watch import HopView, RelayView
+from typing import TYPE_CHECKING, Any, TextIO
 
 if TYPE_CHECKING:
     from rich.live import Live
@@ -28,32 +26,15 @@ class DemoSnapshot:
     recent_shares: Mapping[str, float]
     """Each smart host's share of the mail that arrived since the previous snapshot."""
     recent_mps: float
-    relays: Mapping[str, RelayView | None]
-
-
-class Screen(Protocol):
-    """The interface through which a demo prints its narration and displays the state of the cluster."""
-
-    period_s: float
-    """The number of seconds between two updates of the display."""
-
-    def say(self, text: str) -> None:
-        """Print a line."""
-        ...
-
-    def show(self, moment: DemoSnapshot) -> None:
-        """Display a snapshot of the cluster."""
-        ...
-
-    def close(self) -> None:
-        """Restore the terminal to its normal state."""
-        ...
+    relays: Mapping[str, Any | None]
+    """The first row of each relay's routing table, or None if the relay does not answer."""
 
 
 class PlainScreen:
     """A screen that prints plain lines, without colours or cursor movement."""
 
     period_s = 3.0
+    """The number of seconds between two updates of the display."""
 
     def __init__(self, out: TextIO) -> None:
         self._out = out
@@ -97,6 +78,9 @@ class LiveScreen:
         self._live.stop()
 
 
+Screen = PlainScreen | LiveScreen
+
+
 def choose_screen(json_output: bool) -> Screen:
     """Return a live screen for a terminal, or else a plain one. With `json_output` it writes to standard error."""
     if json_output:
@@ -116,15 +100,15 @@ def describe_moment(moment: DemoSnapshot) -> str:
     )
 
 
-def describe_routes(view: RelayView) -> list[str]:
+def describe_routes(relay: str, view: Any) -> list[str]:
     """Format a relay's routing table as lines of text."""
-    lines = [f"    routing table of {view.relay} (smtpmesh routes): {view.backlog} waiting"]
+    lines = [f"    routing table of {relay} (smtpmesh routes): {view.backlog} waiting"]
     lines.append(f"    {'next hop':<10} {'state':<10} {'verdict':<10} {'capacity':>9} {'latency':>8} {'window':>7}")
-    return lines + ["    " + " ".join(_cells(hop)) for hop in view.hops]
+    return lines + ["    " + " ".join(_cells(hop)) for hop in view.next_hops]
 
 
-def _cells(hop: HopView) -> tuple[str, ...]:
-    latency = "-" if hop.latency_s is None else f"{hop.latency_s * 1000:.0f} ms"
+def _cells(hop: Any) -> tuple[str, ...]:
+    latency = f"{hop.latency_s * 1000:.0f} ms" if hop.HasField("latency_s") else "-"
     return (
         f"{hop.label[:10]:<10}",
         f"{hop.state:<10}",
@@ -146,7 +130,7 @@ def build_table(moment: DemoSnapshot) -> Table:
         if view is None:
             table.add_row(relay, "-", "no answer", style="red")
             continue
-        for index, hop in enumerate(view.hops):
+        for index, hop in enumerate(view.next_hops):
             first = (relay, str(view.backlog)) if index == 0 else ("", "")
             style = {"down": "red", "half-open": "yellow", "suspect": "yellow"}.get(hop.state, "")
             table.add_row(*first, *_cells(hop), style=style)

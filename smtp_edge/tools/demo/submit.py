@@ -13,7 +13,7 @@ import random
 import smtplib
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
 from smtp_edge.tools.demo.ledger import Submission
@@ -215,8 +215,3 @@ def stuff(message: bytes) -> bytes:
     if stuffed.startswith(b"."):
         stuffed = b"." + stuffed
     return stuffed + (b".\r\n" if stuffed.endswith(b"\r\n") else b"\r\n.\r\n")
-
-
-def unanswered(submissions: Sequence[Submission]) -> list[str]:
-    """Return the ids of the messages that no relay answered with 250."""
-    return [submission.message_id for submission in submissions if submission.accepted_at is None]

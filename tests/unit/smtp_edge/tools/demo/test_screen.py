@@ -2,12 +2,12 @@
 
 import io
 
-from smtp_edge.tools.demo.relay_watch import HopView, RelayView
 from smtp_edge.tools.demo.screen import DemoSnapshot, PlainScreen, build_table, describe_moment, describe_routes
+from smtpmesh.admin.v1.admin_pb2 import NextHop, RouteEntry
 
-HOP = HopView("host:c", "c", "up", "chosen", 80.0, 0.052, 8, 5)
-DOWN = HopView("host:a", "a", "down", "edge-down", 20.0, None, 4, 0)
-VIEW = RelayView("relay A", 3, (HOP, DOWN))
+HOP = NextHop(label="c", state="up", verdict="chosen", capacity_mps=80.0, latency_s=0.052, window=8, inflight=5)
+DOWN = NextHop(label="a", state="down", verdict="edge-down", capacity_mps=20.0, window=4)
+VIEW = RouteEntry(backlog=3, next_hops=(HOP, DOWN))
 MOMENT = DemoSnapshot(
     elapsed_s=6.0,
     offered_mps=110.0,
@@ -26,7 +26,7 @@ def test_a_moment_is_one_line() -> None:
 
 
 def test_a_routing_table_in_plain_text() -> None:
-    assert describe_routes(VIEW) == [
+    assert describe_routes("relay A", VIEW) == [
         "    routing table of relay A (smtpmesh routes): 3 waiting",
         "    next hop   state      verdict     capacity  latency  window",
         "    c          up         chosen          80/s    52 ms   5/8  ",
