@@ -22,7 +22,7 @@ from smtp_edge.auth.backends import load_authenticator
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import UsersFile
 from smtp_edge.config.load import find_hostname
-from smtp_edge.config.sections.listeners import AuthSettings, ListenerSettings
+from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.settings import OutboundSettings, QueueSettings, Settings, SinkSettings, SmartHostSettings
 from smtp_edge.config.text_files import TextFileError, explain_blanks, explain_pem, read_password
 from smtp_edge.config.values.problem import Problem
@@ -128,7 +128,10 @@ def _find(settings: Settings, warnings: list[str]) -> Iterator[Problem]:
         except (ValueError, OSError) as error:
             yield Problem(f"access[{number}]", str(error))
     for number, auth in enumerate(settings.auth):
-        yield from _check_auth(number, auth)
+        try:
+            load_authenticator(auth)
+        except AuthError as error:
+            yield Problem(f"auth[{number}]", str(error))
     for number, host in enumerate(settings.smart_host):
         yield from _check_smart_host(f"smart_host[{number}]", host)
     for number, table in enumerate(settings.tls):
@@ -144,29 +147,17 @@ def _check_listener(key: str, listener: ListenerSettings, warnings: list[str]) -
             ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(listener.certificate, listener.key)
         except (OSError, ssl.SSLError) as error:
             yield Problem(f"{key}.certificate", _explain_pair(listener.certificate, listener.key, error))
-    if listener.auth_users is not None:
-        try:
-            UsersFile(listener.auth_users)
-        except AuthError as error:
-            yield Problem(f"{key}.auth_users", str(error))
-
-    if listener.senders is not None:
-        try:
-            SenderMap.load(listener.senders)
-        except AuthError as error:
-            yield Problem(f"{key}.senders", str(error))
+    for name, load in (("auth_users", UsersFile), ("senders", SenderMap.load)):
+        if (path := getattr(listener, name)) is not None:
+            try:
+                load(path)
+            except AuthError as error:
+                yield Problem(f"{key}.{name}", str(error))
     if listener.uses_tables:
         try:
             warnings += RelayPolicy(listener).list_file_warnings()
         except (ValueError, OSError) as error:
             yield Problem(key, str(error))
-
-
-def _check_auth(number: int, section: AuthSettings) -> Iterator[Problem]:
-    try:
-        load_authenticator(section)
-    except AuthError as error:
-        yield Problem(f"auth[{number}]", str(error))
 
 
 def _explain_pair(certificate: Path, key: Path | None, error: OSError) -> str:

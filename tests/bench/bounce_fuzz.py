@@ -22,7 +22,7 @@ AT = datetime(2026, 3, 2, tzinfo=UTC)
 def one_input(data: bytes) -> None:
     """Check that the bounce is a well-formed report that every server accepts, with and without the whole message."""
     from smtp_edge.base.smtp.conversion import Capabilities
-    from smtp_edge.base.smtp.dot_stuffing import is_stuffed, stuff, unstuff
+    from smtp_edge.base.smtp.dot_stuffing import DotStuffing, is_stuffed, unstuff
     from smtp_edge.core.dispatch.dsn import Reporter, build_dsn
     from smtp_edge.core.queue.entry import QueueEntry, RecipientAction, RecipientResult
     from smtp_edge.envelope import HEADER_KEPT_MAX, Envelope, MailData, Recipient
@@ -30,7 +30,7 @@ def one_input(data: bytes) -> None:
 
     *texts, message = [*stretch(data).split(b"|", 3), b"", b"", b""][:4]
     reply, envid, orcpt = (text.decode("utf-8", "replace") for text in texts)
-    stuffed = stuff(message + b"\r\n")
+    stuffed = DotStuffing().feed(message + b"\r\n")
     header = b"".join(stuffed.partition(b"\r\n\r\n")[:2])[:HEADER_KEPT_MAX]
     utf8 = len(data) % 4 == 0
     recipient = Recipient("bört@exit.example", orcpt=orcpt)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
+from dataclasses import asdict
 from typing import Any
 
 from smtp_edge.admin.calls.handler import FAILED_PRECONDITION, changes, reads
@@ -77,10 +78,4 @@ async def _answer(order: Coroutine[Any, Any, SenderResult]) -> pb.SenderOrderRes
         done = await order
     except StoreError as error:
         raise CallError(str(error), FAILED_PRECONDITION) from error
-    return pb.SenderOrderResult(
-        name=done.name,
-        changed=done.changed,
-        deliveries=done.deliveries,
-        missing=done.missing,
-        still_held=done.still_held,
-    )
+    return pb.SenderOrderResult(**asdict(done))

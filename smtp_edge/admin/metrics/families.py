@@ -127,10 +127,8 @@ def _build_relay(counters: Counters) -> Iterator[Metric]:
 
 def _build_senders(counters: Counters) -> Iterator[Metric]:
     text = "Times that mail was deferred, refused or held because its sender was above a limit."
-    family = CounterMetricFamily("smtpmesh_sender_above_limit", text, labels=["action"])
-    for action in ("defer", "refuse", "hold"):
-        family.add_metric([action], counters.above_limit[action])
-    yield family
+    actions = {action: counters.above_limit[action] for action in ("defer", "refuse", "hold")}
+    yield _counters("smtpmesh_sender_above_limit", text, "action", actions)
     text = "Deliveries that are held because their sender was above a limit."
     yield _gauge("smtpmesh_sender_held_deliveries", text, counters.held_above_limit)
     yield _gauge("smtpmesh_senders_stopped", "Senders that an operator has stopped.", counters.senders_stopped)

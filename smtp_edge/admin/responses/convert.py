@@ -35,13 +35,12 @@ from smtp_edge.setup.reload import ActiveConfiguration
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 T = TypeVar("T")
-
 STATES = {0: "unknown", 1: "up", 2: "suspect", 3: "half-open", 4: "down", 5: "draining"}
 
 
 def convert_candidate(candidate: Candidate) -> pb.NextHop:
     """Convert the router's assessment of one possible next hop, including its score, to a protobuf message."""
-    message = pb.NextHop(
+    return pb.NextHop(
         hop=candidate.hop.id,
         label=candidate.label,
         verdict=candidate.verdict.value,
@@ -60,18 +59,12 @@ def convert_candidate(candidate: Candidate) -> pb.NextHop:
         state=candidate.state.value,
         cost=candidate.cost,
         site=candidate.site,
+        backlog_age_s=candidate.backlog_age_s,
+        rank_here=candidate.rank_here,
+        rank_there=candidate.rank_there,
+        latency_s=candidate.latency_s,
+        plan_share=candidate.flow_share,
     )
-    if candidate.backlog_age_s is not None:
-        message.backlog_age_s = candidate.backlog_age_s
-    if candidate.rank_here is not None:
-        message.rank_here = candidate.rank_here
-    if candidate.rank_there is not None:
-        message.rank_there = candidate.rank_there
-    if candidate.latency_s is not None:
-        message.latency_s = candidate.latency_s
-    if candidate.flow_share is not None:
-        message.plan_share = candidate.flow_share
-    return message
 
 
 def convert_limits(links: Iterable[MeasuredLink]) -> Iterator[pb.ExitLimit]:

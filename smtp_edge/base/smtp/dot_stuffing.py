@@ -9,11 +9,6 @@ DOT_LINE = b"\r\n."
 """The start of a line that begins with a dot. Most data has none, which `rfind` shows faster than `find` or `count`."""
 
 
-def stuff(whole: bytes) -> bytes:
-    """Double each dot that begins a line of complete mail data."""
-    return DotStuffing().feed(whole) if whole.startswith(b".") or whole.rfind(DOT_LINE) >= 0 else whole
-
-
 def is_stuffed(whole: bytes) -> bool:
     """Return True if mail data ends in CRLF and has no line that DATA would take for its end."""
     return whole.endswith(b"\r\n") and not whole.startswith(b".\r\n") and whole.rfind(b"\r\n.\r\n") < 0

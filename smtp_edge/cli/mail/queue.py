@@ -158,7 +158,7 @@ def why(queue_id: str, config: Path, admin: str | None, as_json: bool) -> None:
 
 
 def _show_queue(config: Path, admin: str | None, as_json: bool, limit: int, **selection: Any) -> None:
-    request = {"selection": _build_selection((), **selection), "limit": limit, "recipients_max": 0 if as_json else 1}
+    request = {"selection": _build_selection(**selection), "limit": limit, "recipients_max": 0 if as_json else 1}
 
     def ask(client: Any) -> Any:
         found = list_queue(client, request)
@@ -212,25 +212,9 @@ def _show_found(
     report_failures(answers)
 
 
-def _build_selection(
-    queue_ids: tuple[str, ...],
-    *,
-    class_ids: tuple[str, ...],
-    domains: tuple[str, ...],
-    senders: tuple[str, ...],
-    states: tuple[str, ...],
-    older: float | None,
-    newer: float | None,
-) -> dict[str, Any]:
-    return {
-        "queue_ids": list(queue_ids),
-        "class_ids": list(class_ids),
-        "domains": list(domains),
-        "senders": list(senders),
-        "states": list(states),
-        "older_s": older or 0.0,
-        "younger_s": newer or 0.0,
-    }
+def _build_selection(older: float | None, newer: float | None, **lists: tuple[str, ...]) -> dict[str, Any]:
+    """Return the admin API's `Selection` for the values of the options in `SELECTION`, and for any `queue_ids`."""
+    return {name: list(values) for name, values in lists.items()} | {"older_s": older or 0.0, "younger_s": newer or 0.0}
 
 
 @queue_group.command("repair")
@@ -376,7 +360,7 @@ def _change(
 ) -> None:
     request: dict[str, Any] = {
         "action": action,
-        "selection": _build_selection(queue_ids, **selection),
+        "selection": _build_selection(queue_ids=queue_ids, **selection),
         "all": everything,
         "reason": reason,
         **(extra or {}),

@@ -30,7 +30,7 @@ from smtp_edge.cli.shared.common import (
     EXIT_NOT_DONE,
     Duration,
     fail,
-    to_json,
+    to_dict,
     to_json_object,
 )
 from smtp_edge.cli.watch.status_text import show_left, show_progress
@@ -74,7 +74,7 @@ def drain_node(wait: bool, timeout: float, until_restart: bool, config: Path, ad
         if not found.HasField("drain"):
             fail(f"{found.node_name} is no longer draining: somebody ended the drain", EXIT_NOT_DONE)
         if as_json:
-            click.echo(to_json(found))
+            click.echo(to_json_object(to_dict(found)))
         if not found.done:
             left = "" if as_json else f"; this is left:\n{show_left(found)}"
             fail(f"{found.node_name} is not drained after {timeout:.0f} s{left}", EXIT_NOT_DONE)

@@ -177,7 +177,7 @@ def show_answers(answers: list[NodeAnswer], as_json: bool, render: Renderer, *, 
     exit_on_failure(answers)
 
 
-def combine_json(answers: Sequence[NodeAnswer], convert: Callable[[Any], dict[str, Any]] = to_dict) -> dict[str, Any]:
+def combine_json(answers: Sequence[NodeAnswer]) -> dict[str, Any]:
     """Return the JSON object for the answers of several nodes.
 
     `workers` holds the answers of this machine by name. If it has one worker, or only one other node was asked, that
@@ -185,10 +185,10 @@ def combine_json(answers: Sequence[NodeAnswer], convert: Callable[[Any], dict[st
     """
     own = [answer for answer in answers if answer.local]
     only = own or answers
-    whole = dict(convert(only[0].value)) if len(only) == 1 and only[0].value is not None else {}
+    whole = to_dict(only[0].value) if len(only) == 1 and only[0].value is not None else {}
     if any(answer.worker for answer in own):
-        whole["workers"] = {answer.worker: convert(answer.value) for answer in own if answer.value is not None}
-    return whole | describe_cluster(answers, convert)
+        whole["workers"] = {answer.worker: to_dict(answer.value) for answer in own if answer.value is not None}
+    return whole | describe_cluster(answers)
 
 
 def describe_cluster(

@@ -184,11 +184,6 @@ def warnings_only() -> Iterator[None]:
         structlog.configure(**before)
 
 
-def to_json(answer: Message) -> str:
-    """Format an answer of the admin service as indented JSON, with the field names of the API."""
-    return json.dumps(to_dict(answer), indent=2, ensure_ascii=False)
-
-
 def to_json_object(values: Mapping[str, Any]) -> str:
     """Format a mapping as indented JSON."""
     return json.dumps(values, indent=2, ensure_ascii=False)

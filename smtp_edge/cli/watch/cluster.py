@@ -7,6 +7,7 @@ import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +34,7 @@ NAME_WIDTH = 12
 @click.option("--wide", is_flag=True, help="Show ids, zones, tags and addresses too.")
 def nodes(config: Path, admin: str | None, as_json: bool, wide: bool) -> None:
     """List the nodes of the cluster, as this node sees them."""
-    show_one(config, admin, as_json, "ListNodes", {}, show_nodes_wide if wide else show_nodes)
+    show_one(config, admin, as_json, "ListNodes", {}, partial(show_nodes, wide=wide))
 
 
 @click.group()
@@ -96,27 +97,22 @@ def _report_start(name: str) -> None:
     click.echo(f"watching {name}; press Ctrl-C to stop", err=True)
 
 
-def show_nodes(answer: Any) -> str:
-    """Format the cluster's nodes as a table, which fits into 120 columns if the names are short."""
-    return _show_nodes(answer, (), [() for _ in answer.nodes])
+def show_nodes(answer: Any, *, wide: bool = False) -> str:
+    """Format the cluster's nodes as a table, which fits into 120 columns if the names are short.
 
-
-def show_nodes_wide(answer: Any) -> str:
-    """Format the cluster's nodes as a table with extra columns for ids, zones, tags and addresses."""
-    more = [
-        (node.node_id, node.zone, ",".join(node.tags) or "-", node.gossip_address, node.mesh_address)
-        for node in answer.nodes
-    ]
-    return _show_nodes(answer, ("id", "zone", "tags", "gossip", "mesh"), more)
-
-
-def _show_nodes(answer: Any, more_head: Sequence[str], more: Sequence[Sequence[str]]) -> str:
+    `wide` adds columns for ids, zones, tags and addresses.
+    """
+    more_head = ("id", "zone", "tags", "gossip", "mesh") if wide else ()
     rows = [
         (
             node.name,
             node.state,
             duration(node.since_s),
-            *extra,
+            *(
+                (node.node_id, node.zone, ",".join(node.tags) or "-", node.gossip_address, node.mesh_address)
+                if wide
+                else ()
+            ),
             node.software.removeprefix("smtpmesh/") or "-",
             (answer.database_root if node.self else node.root)[:ROOT_SHOWN] or "-",
             {True: "yes", False: "no"}[node.in_sync] if node.HasField("in_sync") else "-",
@@ -126,7 +122,7 @@ def _show_nodes(answer: Any, more_head: Sequence[str], more: Sequence[Sequence[s
             sum(item.count for item in omit_events(node.waiting or node.backlogs)),
             _names(node.sources),
         )
-        for node, extra in zip(answer.nodes, more, strict=True)
+        for node in answer.nodes
     ]
     head = (
         "name", "state", "since", *more_head, "version", "database",
@@ -134,7 +130,7 @@ def _show_nodes(answer: Any, more_head: Sequence[str], more: Sequence[Sequence[s
     )  # fmt: skip
     notes = [wrap(f"{node.name}: {note}") for node in answer.nodes if (note := _note(node))]
     return "\n".join(
-        [table(head, rows, fit=not more_head), "", *notes, *([""] if notes else []), f"database {answer.database_root}"]
+        [table(head, rows, fit=not wide), "", *notes, *([""] if notes else []), f"database {answer.database_root}"]
     )
 
 

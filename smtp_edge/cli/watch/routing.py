@@ -10,8 +10,7 @@ from typing import Any
 import click
 
 from smtp_edge.admin.wording import describe_backlog, find_share, name_hop, reword_routing
-from smtp_edge.cli.shared.all_nodes import NODE, show_one
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, JSON
+from smtp_edge.cli.shared.all_nodes import CALL_ONE, show_one
 from smtp_edge.cli.shared.tables import duration, latency, percent, table, wrap
 from smtp_edge.cli.watch.what_if import Rate, Slow, show_what_if
 
@@ -46,10 +45,7 @@ SAMPLES_MEASURED = 10
     help="Print the graph of relays, exits and usable links in this format instead of the table.",
 )
 @click.option("--wide", is_flag=True, help="Also show the figures from which the router computes its choice.")
-@NODE
-@CONFIG
-@ADMIN
-@JSON
+@CALL_ONE
 def routes(class_id: str, graph_format: str | None, wide: bool, config: Path, admin: str | None, as_json: bool) -> None:
     """Show the routing table, with reasons for each next hop.
 
@@ -64,10 +60,7 @@ def routes(class_id: str, graph_format: str | None, wide: bool, config: Path, ad
 
 
 @click.command()
-@NODE
-@CONFIG
-@ADMIN
-@JSON
+@CALL_ONE
 def links(config: Path, admin: str | None, as_json: bool) -> None:
     """Show the measured quality of every node's links."""
     show_one(config, admin, as_json, "ListLinks", {}, show_links)
@@ -88,10 +81,7 @@ def links(config: Path, admin: str | None, as_json: bool) -> None:
 @click.option("--user", default="", metavar="USER", help="User who submits the message; some routes depend on it.")
 @click.option("--listener", default="", metavar="NAME", help="Listener on which the message is submitted.")
 @click.option("--header", multiple=True, metavar="FIELD", help="A header field, as 'Name: value'. Can be repeated.")
-@NODE
-@CONFIG
-@ADMIN
-@JSON
+@CALL_ONE
 def explain(
     address: str,
     trace: tuple[str, ...],
@@ -128,10 +118,7 @@ def explain(
     help="A node to which clients submit. Can be repeated. [default: as now; with --load, all nodes equally]",
 )
 @click.option("--class", "class_id", default="", metavar="CLASS", help="Only this class of mail.")
-@NODE
-@CONFIG
-@ADMIN
-@JSON
+@CALL_ONE
 def what_if(
     down: tuple[str, ...],
     slow: tuple[tuple[str, float], ...],

@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from smtp_edge.admin.wording import name_hop
+from smtp_edge.cli.shared.tables import table
 
 PER_S = "/s"
 ASSUMED = "Capacities are those measured so far: an exit that was never fully loaded may take more."
@@ -73,8 +74,7 @@ def _show_class(item: Any) -> str:
     rows += [(name_hop(hop), _show_exit(now.get(hop)), _show_exit(then.get(hop))) for hop in sorted({*now, *then})]
     now, then = ({_pair(move): f"{move.mps:.1f}" for move in part.transfers} for part in (item.now, item.then))
     rows += [(pair, now.get(pair, "-"), then.get(pair, "-")) for pair in sorted({*now, *then})]
-    widths = [max(len(row[column]) for row in rows) for column in range(3)]
-    lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
+    lines = [table(rows[0], rows[1:], fit=False)]
     if item.then.stranded:
         lines.append(f"no exit left: mail of {', '.join(_name(node) for node in item.then.stranded)} waits")
     return "\n".join(lines)

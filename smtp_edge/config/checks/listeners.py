@@ -7,6 +7,7 @@ from functools import lru_cache
 
 from router.patterns import ADDRESSES, DOMAINS, EVERYTHING, PatternSet
 from smtp_edge.config.access_conditions import AccessConditions
+from smtp_edge.config.routes import lets_clients_relay
 from smtp_edge.config.sections.listeners import AccessSettings, AuthSettings, LimitsSettings, ListenerSettings
 from smtp_edge.config.values.endpoints import IMPLICIT_TLS_PORT, Endpoint
 from smtp_edge.config.values.problem import Problem, suggest
@@ -55,7 +56,7 @@ def find_warnings(
     closed = {
         item.name: PatternSet.parse(DOMAINS, item.relay_domains)
         for item in listeners
-        if not (_may_relay(item) or item.uses_tables)
+        if not (lets_clients_relay(item) or item.uses_tables)
     }
     for number, rule in enumerate(rules):
         yield from _warn_exceptions(f"access[{number}]", rule)
@@ -221,7 +222,3 @@ def _warn_permit(
         if not any(closed[name].matches(pattern.rpartition("@")[2]) for name in concerned):
             yield f"{key} permits {pattern}, but does not allow relaying: the domain is not in relay_domains"
             return
-
-
-def _may_relay(listener: ListenerSettings) -> bool:
-    return bool(listener.allow_networks or listener.auth or listener.auth_users)

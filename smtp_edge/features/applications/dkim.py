@@ -17,7 +17,6 @@ from collections.abc import AsyncIterable, Callable, Sequence
 from pathlib import Path
 from typing import Literal
 
-import structlog
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.padding import PKCS1v15
@@ -29,8 +28,6 @@ from smtp_edge.features.applications.authres.body_hash import BodyHash, BodyHash
 from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.message.fields import Field
 from smtp_edge.sinks.message.mailboxes import find_mailboxes
-
-log = structlog.get_logger()
 
 SIGNED = (
     *("from", "reply-to", "subject", "to", "cc"),

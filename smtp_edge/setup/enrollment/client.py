@@ -30,7 +30,6 @@ class Admission:
     """The certificates and settings that a new node receives from the certificate authority when it joins."""
 
     name: str
-    cluster: str
     certificates: Sequence[bytes]
     """A certificate in PEM format for each public key that the node sent, which is one for each worker process."""
     ca: bytes
@@ -121,7 +120,6 @@ def _read_admission(answer: Mapping[str, Any], keys: Sequence[bytes], at: dateti
         raise InvitationError("the authority did not sign every key; nothing was written")
     return Admission(
         name=str(answer["name"]),
-        cluster=bundle.cluster,
         certificates=certificates,
         ca=bundle.pem,
         join=answer["join"],

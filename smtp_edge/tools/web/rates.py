@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping
 
 Key = tuple[str, str, str, str]
@@ -40,8 +40,7 @@ class Rates:
     def read(self) -> dict[Key, float]:
         """Return the rate in messages per second of each counter that grew within the last `WINDOW_S`."""
         total_s = sum(length_s for _, length_s, _ in self._steps)
-        counts: dict[Key, int] = {}
+        counts = Counter[Key]()
         for _, _, grown in self._steps:
-            for key, count in grown.items():
-                counts[key] = counts.get(key, 0) + count
+            counts.update(grown)
         return {key: count / total_s for key, count in counts.items()}

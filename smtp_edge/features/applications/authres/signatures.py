@@ -49,7 +49,6 @@ RSA_BITS_MAX = 4096  # larger keys are too slow; RFC 8301 section 3.2 requires s
 RSA_EXPONENT_BITS_MAX = 64
 """The longest public exponent of an RSA key that is accepted. Longer ones make verification too slow."""
 _BLANKS = re.compile(rb"\s{%d}" % BLANKS_MAX)
-_ALGORITHMS = (b"rsa-sha256", b"ed25519-sha256")
 Hashes = Mapping[BodyHashParameters, BodyDigest]
 
 

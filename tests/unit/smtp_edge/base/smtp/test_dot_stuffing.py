@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from smtp_edge.base.smtp.dot_stuffing import DotCount, DotStuffing, Unstuff, is_stuffed, stuff, unstuff
+from smtp_edge.base.smtp.dot_stuffing import DotCount, DotStuffing, Unstuff, is_stuffed, unstuff
 
 PAIRS = [
     (b"", b""),
@@ -23,7 +23,7 @@ def cut_everywhere(data):
 
 @pytest.mark.parametrize(("plain", "stuffed"), PAIRS)
 def test_a_whole_message_is_stuffed_and_unstuffed(plain, stuffed):
-    assert (stuff(plain), unstuff(stuffed)) == (stuffed, plain)
+    assert (DotStuffing().feed(plain), unstuff(stuffed)) == (stuffed, plain)
 
 
 @pytest.mark.parametrize(("plain", "stuffed"), PAIRS)

@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from smtp_edge.base.smtp.conversion import SEVEN_BIT, convert_message
-from smtp_edge.base.smtp.dot_stuffing import stuff, unstuff
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing, unstuff
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Envelope, MailData
@@ -227,7 +227,7 @@ async def test_the_signature_survives_a_host_that_needs_conversion(tmp_path: Pat
     if event == "submitted":
         signed = (await ask(sink, mail)).content
     else:
-        data = MailData(len(stuff(mail)), inline=stuff(mail))
+        data = MailData(len(DotStuffing().feed(mail)), inline=DotStuffing().feed(mail))
         edited = await edit_inline(SinkChain([Binding("dkim", sink)]), Envelope("", ()), data)
         signed = unstuff(edited.inline or b"")
     arrived = convert_message(signed, SEVEN_BIT).content

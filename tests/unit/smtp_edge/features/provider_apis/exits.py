@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from router.limits.limit import Limit
-from smtp_edge.base.smtp.dot_stuffing import stuff
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.dispatch.routing.routing_shell import DeliveryTargets
@@ -54,7 +54,7 @@ class Exit:
 
     async def send(self, content: bytes, *to: str, envelope: dict[str, Any] | None = None, **job: Any) -> AttemptResult:
         """Make one attempt. `envelope` and `job` are further fields of the Envelope and of the DeliveryJob."""
-        stuffed = stuff(content)
+        stuffed = DotStuffing().feed(content)
         data = MailData(len(stuffed), inline=stuffed, header=stuffed.partition(b"\r\n\r\n")[0])
         addressed = Envelope("app@example.org", tuple(map(Recipient, to)), **envelope or {})
         return await send_and_wait(self.client, self.target, DeliveryJob("q1", addressed, data, **job))

@@ -16,7 +16,7 @@ import pytest
 from msgspec import structs
 from structlog.testing import capture_logs
 
-from gossip.pki.identity import Authority, Identity, new_key, node_id_of
+from gossip.pki.identity import Authority, Identity, TrustBundle, new_key, node_id_of
 from gossip.pki.revocation_files import build_text
 from smtp_edge.config.settings import ClusterSettings
 from smtp_edge.config.values.endpoints import Endpoint
@@ -88,7 +88,7 @@ def test_a_new_node_gets_a_certificate_for_its_own_key(tmp_path: Path) -> None:
 
     async def talk(address: str) -> None:
         found = await join(token(address), keys=keys)
-        assert (found.name, found.cluster) == ("mx4", "east")
+        assert (found.name, TrustBundle(found.ca).cluster) == ("mx4", "east")
         assert (found.join, found.renew_at, found.inheritance) == (PART.join, PART.renew_at, PART.inheritance)
         own = [Identity(found.ca, pem, key) for pem, (key, _) in zip(found.certificates, keys, strict=True)]
         assert [identity.name for identity in own] == ["mx4-1", "mx4-2"]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.base.smtp.dot_stuffing import stuff
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing
 from smtp_edge.core.send.attempt import DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.connector import SmtpConnection
 from smtp_edge.core.send.transaction.dialogue import LargeBody, MessageEnd, Step, dialogue
@@ -50,7 +50,7 @@ def test_a_single_bdat_that_begins_with_a_dot_is_unstuffed() -> None:
 
 @pytest.mark.parametrize(("content", "stuffed"), [(b".\r\n", b"..\r\n"), (b".a\r\nb\r\n", b"..a\r\nb\r\n")])
 def test_a_dot_at_the_very_start_is_doubled_when_no_other_line_has_one(content: bytes, stuffed: bytes) -> None:
-    assert stuff(content) == stuffed
+    assert DotStuffing().feed(content) == stuffed
 
 
 def test_an_eager_transaction_is_one_write() -> None:
