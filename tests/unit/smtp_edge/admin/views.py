@@ -31,7 +31,7 @@ from gossip.linkstate import (
 from gossip.pki.expiry import CertificateEnd
 from gossip.pki.identity import Authority, Identity
 from gossip.protocol.member_view import find_forgettable
-from gossip.status import GossipStats, MemberState, MemberStatus
+from gossip.status import GossipStats, MemberState, MemberStatus, Standing
 from gossip.transport.server_certificates import ServerCertificates
 from router.policy import RouteRule
 from smtp_edge.admin.server.server import AdminServer
@@ -185,6 +185,9 @@ class FakeView(NodeWithFakes):
             SessionStatus(PEER, self.peer_address, True),
             SessionStatus(OTHER, self.peer_address, False),
         )
+
+    def standing(self) -> Standing:
+        return Standing()
 
     def members(self) -> tuple[MemberStatus, ...]:
         own = self.identity.node_id
