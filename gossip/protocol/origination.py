@@ -131,7 +131,7 @@ class LocalRecords:
     pending_since: float = 0.0
     urgency: Urgency = Urgency.REFRESH
     returned: bool = False
-    """Whether the content that waits to be issued reports that a link has recovered, which makes it urgent."""
+    """Whether the content that waits to be issued reports that a link or the node takes mail again, which is urgent."""
     issued: tuple[Payload, ...] = ()
 
     def latest(self) -> tuple[Payload, ...]:
@@ -220,7 +220,9 @@ class Origination:
                 local.pending_since = now
             local.pending = wanted
             local.urgency = max(_urgency(local.issued, wanted), Urgency.RECOVER if calm else Urgency.WITHDRAW)
-            local.returned = is_return(_links(local.issued), _links(wanted))
+            local.returned = is_return(_links(local.issued), _links(wanted)) or _is_closed(local.issued) > _is_closed(
+                wanted
+            )
         return [text for _, texts in fitted for text in texts]
 
     def issue_due(self, now: float, wall: int) -> list[Record]:
@@ -365,6 +367,10 @@ def _urgency(before: tuple[Payload, ...], after: tuple[Payload, ...]) -> Urgency
             worse = known is not None and (info.draining, info.overloaded) > (known.draining, known.overloaded)
             return Urgency.DEGRADE if worse else Urgency.RECOVER
     return Urgency.RECOVER
+
+
+def _is_closed(payloads: tuple[Payload, ...]) -> bool:
+    return any(isinstance(item, NodeInfo) and (item.draining or item.overloaded) for item in payloads)
 
 
 def _links(payloads: tuple[Payload, ...]) -> list[LinkState]:
