@@ -35,6 +35,10 @@ class StoreDoubt(StoreError):
     """
 
 
+class StoreUncopied(StoreDoubt):
+    """A message was stored and stays in the queue, but did not get the second copy that it requires."""
+
+
 class NextHopRefusal(StoreError):
     """The next hop refuses the message while its client waits: the client gets the refusal and keeps the message."""
 

@@ -21,6 +21,8 @@ BATCH_MAX = 50
 """Most deliveries that are loaded from disk in one transaction, which blocks other writes for some milliseconds."""
 IDLE_S = 30.0
 """The store is checked for due mail at least this often, even when nothing has signalled that there is any."""
+WAITING_S = 10.0
+"""It is checked at least this often while mail is deferred, because the clock may have been wrong at the last check."""
 DRY_S = 1.0
 """The shortest pause before the store is checked for due mail again, after a check that could load none.
 
@@ -118,7 +120,7 @@ class ClaimFetcher:
         delay_s = None if due_at is None else max(0.0, (due_at - self._clock()).total_seconds())
         if delay_s is not None:
             delay_s = max(delay_s, DRY_S if self._dry else LOOKS_APART_S)
-        limit_s = IDLE_S if delay_s is None else min(delay_s, IDLE_S)
+        limit_s = IDLE_S if delay_s is None else min(delay_s, WAITING_S)
         self._asleep_until = self._clock() + timedelta(seconds=limit_s)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):

@@ -35,7 +35,7 @@ import structlog
 
 from router.value import value
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError
+from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreUncopied
 from smtp_edge.core.queue.entry import IS_RELAYED, Claim, DeliveryState, Key, NewEntry, Settlement, claim_fresh
 
 log = structlog.get_logger()
@@ -330,6 +330,11 @@ class CutThrough:
         if message.kept is not None:
             await _wait_stored(message.kept)
         if message.stage is CutThroughStage.STORED:
+            return False
+        if isinstance(message.error, StoreUncopied):  # it is in the queue, so the outcome has to be stored too
+            self._end(message, CutThroughStage.STORED)
+            self.transfers.discard(message.accept_token)
+            message.tell(False if relayed else message.error)
             return False
         if passes or relayed:  # a client that got 4yz would send the message again
             if settlement.reports:

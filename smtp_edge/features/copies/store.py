@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import structlog
 
-from smtp_edge.base.storage.errors import StoreDoubt, StoreError
+from smtp_edge.base.storage.errors import StoreError, StoreUncopied
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, KnownRequest, NewEntry, Settlement, Stored
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
@@ -148,10 +148,10 @@ class CopiedStore(SQLiteStore):
         try:
             if not await self._wait_copy(new) and self.feed.defers:
                 if not (revocable and await self._withdraw(new.entry.queue_id)):
-                    raise StoreDoubt(NO_COPY)
+                    raise StoreUncopied(NO_COPY)
                 raise StoreError(NO_COPY)
-        except (StoreDoubt, asyncio.CancelledError):
-            if stored.claims:
+        except (StoreUncopied, asyncio.CancelledError):
+            if stored.claims and not self._is_passing(new.entry.queue_id):  # otherwise its attempt is still running
                 self._give_back(stored.claims)
             raise
         if not reserved:
@@ -185,7 +185,7 @@ class CopiedStore(SQLiteStore):
 
     @property
     def takes_mail(self) -> bool:
-        return super().takes_mail and not self.feed.refuses()
+        return super().takes_mail and not self.feed.defers  # the keeper can be lost at any moment
 
     def owns(self, queue_id: str) -> bool:
         return self.feed.owns(queue_id) or self._is_passing(queue_id)

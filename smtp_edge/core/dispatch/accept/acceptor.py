@@ -265,7 +265,10 @@ class QueueAcceptor:
     async def _refuse_for(self, error: Exception, message: ReceivedMessage, ticket: Ticket) -> Reply:
         """Return the reply after an error, and give the message up unless it may have been stored nevertheless."""
         reply = _explain(error)
-        return reply if isinstance(error, StoreDoubt) else await self._give_up(message, ticket, reply)
+        if not isinstance(error, StoreDoubt):
+            return await self._give_up(message, ticket, reply)
+        self._dispatcher.note_unclaimed()
+        return reply
 
     def _may_be_claimed(self, message: ReceivedMessage, groups: Groups) -> bool:
         """Return True if the message is neither held nor deferred, and there is room for it in memory."""

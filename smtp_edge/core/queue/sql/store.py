@@ -309,7 +309,7 @@ class DatabaseStore:
 
     @property
     def takes_mail(self) -> bool:
-        """False while it is known that a new message could not be stored."""
+        """False if a new message may be refused: while the store fails, and always if it requires a second copy."""
         return self.trouble is None
 
     def end_cut_through(self, queue_id: str) -> None:

@@ -83,3 +83,29 @@ def test_a_backup_or_a_pin_may_leave_a_host_idle(mesh: Mesh, backup: bool) -> No
     mesh.load("a", rate_mps=40, since=1, until=2, even=True)
     watch(mesh)
     assert mesh.shares() == {"main": 1, "spare": 0}
+
+
+def test_deferred_mail_is_retried_after_a_clock_was_wrong_for_a_moment(mesh: Mesh) -> None:
+    mesh.host("s1", greylist_s=1)
+    mesh.relay("a", exits=["s1"])
+    mesh.send("a", "ann@example.org", at=0)
+    due_at = mesh.run(2.5).relays["a"].unfinished()[0].delivery.next_attempt_at
+    assert due_at is not None
+    relay = mesh.relays["a"]
+    mesh.run((due_at - relay.wall()).total_seconds() - 1)
+    relay.wall_offset_s = -600  # between two looks of the relay at its clock
+    relay.node.dispatcher.note_unclaimed()
+    mesh.run(0.01)
+    relay.wall_offset_s = 0
+    assert mesh.run(11).delivered == 1
+
+
+def test_a_relay_that_was_often_drained_is_used_again_at_once(mesh: Mesh) -> None:
+    mesh.host("s1")
+    mesh.relay("a")
+    mesh.relay("b", exits=["s1"])
+    for at in (0, 10, 20):
+        mesh.drain("b", at=at)
+        mesh.undrain("b", at=at + 6)
+    mesh.send("a", "ann@example.org", at=27)
+    assert mesh.run(29).delivered == 1

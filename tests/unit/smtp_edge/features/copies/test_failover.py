@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from smtp_edge.admin.responses.drain_progress import read_progress
 from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.config.settings import QueueSettings
 from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.queue.selection import Selection
@@ -583,3 +584,13 @@ def test_copies_move_to_the_preferred_zone_whenever_it_has_a_relay(build, monkey
     other = site.keeper_of("a", unless="c")
     site.mesh.restart("c")
     assert site.keeper_of("a", unless=other) == "c"
+
+
+def test_mail_for_several_recipients_is_not_sent_before_it_has_the_copy_that_it_requires() -> None:
+    with Mesh(queue=QueueSettings(copies=2, copies_missing="defer")) as mesh:
+        mesh.host("s1", replies=[HostReply(450, recipient="late@*")])
+        mesh.relay("a", exits=["s1"])
+        mesh.relay("b")
+        mesh.kill("b", at=1)
+        mesh.send("a", ["ann@example.org", "late@example.org"], at=2)  # while a still looks for another keeper
+        assert (mesh.run(9).accepted, mesh.delivered) == (0, 0)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.smtp.host import HostReply
 
@@ -100,3 +101,14 @@ def test_mail_that_is_taken_over_keeps_its_tls_rule(build, via, delivered) -> No
     mesh.run(30)
     assert (mesh.delivered, mesh.queued, mesh.shares().get("plain", 0)) == (delivered, 5 - delivered, 0)
     assert ("tls_min encrypted" in list_problems(mesh, "b") + list_problems(mesh, "c")) is not bool(delivered)
+
+
+@pytest.mark.parametrize("cut_through", [True, False])
+def test_a_transfer_that_gets_no_copy_is_sent_once_and_without_delay(cut_through: bool) -> None:
+    with Mesh(queue=QueueSettings(copies=2, copies_missing="defer", cut_through=cut_through)) as mesh:
+        mesh.host("s1", tags=["eu"], reply_delay_s=0.3, reply_spread=0)
+        mesh.relay("a", exits=["s1"], tags=["eu"])
+        mesh.relay("b")  # its own mail gets a copy at a, whose mail gets none
+        mesh.route("eu", require_tags=["eu"])
+        mesh.send("b", "ann@example.org", at=1)
+        assert (mesh.run(8).delivered, mesh.doubled, mesh.queued) == (1, 0, 0)
