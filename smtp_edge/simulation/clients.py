@@ -10,7 +10,6 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 
 from smtp_edge.envelope import ReceivedMessage
-from smtp_edge.reply import Reply
 from smtp_edge.simulation.faults.audit import Audit
 from smtp_edge.simulation.ledger import Ledger
 from smtp_edge.simulation.relay import SimulatedRelay
@@ -127,18 +126,14 @@ async def submit(
 
     Each item of `relays` has the workers of a relay, of which any running one may get the connection.
     """
-    replies: list[Reply | None] = []
-    parcels = read_parcels(message.envelope, message.data)
     for workers in relays:
-        if alive := [worker for worker in workers if worker.alive]:
-            relay = alive[zlib.crc32(message.envelope.envid.encode()) % len(alive)]
-            replies.append(reply := await relay.accept(message))
+        if alive := [worker for worker in workers if worker.alive and not worker.worker.retiring]:
+            offer = audit.record_offer(alive[zlib.crc32(message.envelope.envid.encode()) % len(alive)], message)
+            audit.record_answer(offer, reply := await offer.relay.accept(message))
+            if reply is not None and reply.positive:
+                ledger.accepted[message.envelope.envid] = now
+                return
             if reply is not None and not reply.transient:
                 break
-            if relay.disk.fault is not None and relay.settings.queue.copies_missing == "defer":
-                audit.record_doubtful(parcels)  # the relay may be unable to remove what it had stored before the fault
-    audit.record_submission(parcels, replies)
-    if replies and replies[-1] is not None and replies[-1].positive:
-        ledger.accepted[message.envelope.envid] = now
-    else:
-        ledger.refused += 1
+    audit.record_failure(read_parcels(message.envelope, message.data))
+    ledger.refused += 1

@@ -64,7 +64,8 @@ from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.node.node import Node
 from smtp_edge.simulation.clients import DOMAIN, ClientLoad, LoadGenerator, Rate, submit
-from smtp_edge.simulation.faults.audit import Audit
+from smtp_edge.simulation.faults.audit import Audit, Tally
+from smtp_edge.simulation.faults.history import FaultHistory
 from smtp_edge.simulation.faults.injector import FaultInjector
 from smtp_edge.simulation.faults.player import FaultPlayer
 from smtp_edge.simulation.faults.rerouting import RerouteTime, RerouteTimer
@@ -74,7 +75,7 @@ from smtp_edge.simulation.gossip.network import Network
 from smtp_edge.simulation.gossip.world import GossipWorld
 from smtp_edge.simulation.health import check_health
 from smtp_edge.simulation.ledger import Endpoint, Ledger
-from smtp_edge.simulation.machine.disk import COMMIT_S, create_root
+from smtp_edge.simulation.machine.disk import COMMIT_S, Disk, create_root
 from smtp_edge.simulation.relay import OPERATOR, SimulatedRelay
 from smtp_edge.simulation.runner import Runner
 from smtp_edge.simulation.settings import QUEUE, adapt
@@ -166,8 +167,10 @@ class Mesh:
             events=EventSettings(url="https://events.test" if delivery_events else ""),
         )
         """The settings of the relays that have no configuration file. Declarations add sections to them."""
-        self._declared: list[NodeSettings] = []
+        self._declared: list[Settings] = []
         """The relays that have no configuration file."""
+        self._only_at: dict[str, tuple[str, ...]] = {}
+        """For each route that not all relays have, the relays that have it."""
         self._loads: list[ClientLoad] = []
         self._checks: list[Callable[[], object]] = []
         """Checks that have to wait for the first run, because they concern names that may be declared later."""
@@ -177,7 +180,8 @@ class Mesh:
         self._plan: list[tuple[float, Callable[[], None]]] = []
         self._runner = Runner(logs=logs)
         self._began, self._commit_s = 0.0, commit_s
-        self._audit = Audit(self.relays, self.ledger, lambda: self.now)
+        self._history = FaultHistory(lambda: self.now)
+        self._audit = Audit(self._topology, self.relays, self.ledger, self._history)
         self._clients: list[asyncio.Task[None]] = []
         self.failures_to_come: list[str] = []
         """The failures that are planned and have not happened yet."""
@@ -206,6 +210,7 @@ class Mesh:
         cost: int = 0,
         connections_max: int | None = None,
         backup: bool = False,
+        tls: Literal["opportunistic", "encrypted"] = "opportunistic",
     ) -> None:
         """Declare a smart host that accepts `capacity_mps` messages a second from all relays together.
 
@@ -213,7 +218,7 @@ class Mesh:
         relays together keep to `messages_per_minute`, and the host answers 450 beyond it; 0 means no limit. For a limit
         that the relays do not know, use a reply with `beyond_per_minute`. `replies` says what the host refuses, until
         `answer` changes that. `reply_delay_s` is the time from the final dot to its reply. `cost`, `backup`,
-        `connections_max`, `tags` and `size_bytes_max` are those of `[[smart_host]]` in a node's configuration.
+        `connections_max`, `tags`, `tls` and `size_bytes_max` are those of `[[smart_host]]` in a node's configuration.
 
         The times for a message (`reply_delay_s`, and 1 / `capacity_mps`) are means. `reply_spread` is the standard
         deviation of their logarithm; with 0, all messages take equally long.
@@ -253,6 +258,7 @@ class Mesh:
             host=f"{name}.test",
             cost=cost,
             backup=backup,
+            tls=tls,
             messages_per_minute=messages_per_minute,
             limits=known,
             tags=tuple(tags),
@@ -304,16 +310,26 @@ class Mesh:
         self._add("site", SiteSettings(name, server.host_names, known))
         self._check_when_built(lambda: self._set_blocks(name, _names(blocks)))
 
-    def relay(self, name: str, exits: Sequence[str] = (), *, tags: Sequence[str] = (), workers: int = 1) -> None:
+    def relay(
+        self,
+        name: str,
+        exits: Sequence[str] = (),
+        *,
+        tags: Sequence[str] = (),
+        workers: int = 1,
+        zone: str = "default",
+        transit: bool = True,
+    ) -> None:
         """Declare a relay, and the smart hosts that it can reach.
 
         Several `workers` are processes named `NAME-1`, `NAME-2` and so on, and `name` then stands for all of them.
+        `tags` and `zone` are those of `[node]`, and `transit` is that of `[mesh]`.
         """
         self._check_not_built()
         check_number(workers, f"workers of {name}", 1, WORKERS_MAX)
-        node = NodeSettings(name, tags=tuple(tags), workers=workers)
-        self._topology.add_relay(Settings(node), _names(exits))
-        self._declared.append(node)
+        node = NodeSettings(name, tags=tuple(tags), workers=workers, zone=zone)
+        self._declared.append(Settings(node, mesh=replace(self._shared.mesh, transit=transit)))
+        self._topology.add_relay(self._declared[-1], _names(exits))
 
     def node(self, path: str | Path) -> str:
         """Declare a relay with the settings of a `node.toml`, whose certificates need not exist, and return its name.
@@ -342,17 +358,24 @@ class Mesh:
         require_tags: Sequence[str] = (),
         forbid_tags: Sequence[str] = (),
         transit: bool = True,
+        tls_min: Literal["none", "encrypted", "verified"] = "none",
+        priority: Literal["high", "normal", "low"] | None = None,
+        relays: Sequence[str] = (),
     ) -> None:
         """Declare a class of destinations, whose exits are the hosts in `via` or else all hosts.
 
         With `mx` first in `via`, its mail goes directly to MX hosts (see `mx`), and the hosts after it are fallbacks.
         The first route that matches is used. Without any route, there is one class that leaves by every host.
-        `require_tags`, `forbid_tags` and `transit` are those of `[[route]]` in a node's configuration.
+        If `relays` are named, only they have the route. The other arguments are those of `[[route]]` in node.toml.
         """
         self._check_not_built()
         if name in [route.name for route in self._shared.route]:
             raise MeshError(f"there is a route {name!r} already: give the domains of both to one")
         route = RouteSettings(_names(via), name, tuple(domain.lower() for domain in _names(domains)), transit=transit)
+        route = replace(route, tls_min=tls_min, priority=priority)
+        if relays:
+            self._only_at[name] = _names(relays)
+            self._check_when_built(lambda: list(map(self._topology.check_relay, self._only_at[name])))
         self._add("route", replace(route, require_tags=tuple(require_tags), forbid_tags=tuple(forbid_tags)))
 
     def sender_limit(self, limits: Sequence[str], **keys: Any) -> None:
@@ -431,21 +454,31 @@ class Mesh:
             self._start_load(load)
 
     def send(
-        self, relay: str, recipients: Sequence[str], *, size_bytes: int = 0, at: float | None = None, sender: str = ""
+        self,
+        relay: str,
+        recipients: Sequence[str],
+        *,
+        size_bytes: int = 0,
+        at: float | None = None,
+        sender: str = "",
+        user: str = "",
+        fallback: Sequence[str] = (),
     ) -> None:
-        """Let a client submit one message for one or more recipients. Without `sender`, it gets one of its own."""
+        """Let a client submit one message for one or more recipients. The other arguments are those of `load`."""
+        relays = (relay, *_names(fallback))
         to = [recipients] if isinstance(recipients, str) else list(recipients)
         if not to or (at is not None and not self.now <= at + ROUNDING_S):
             raise MeshError("a message needs a recipient, and a time that has not passed")
-        loads = [ClientLoad((relay,), 1.0, "", address, 0.0, math.inf, size_bytes, False) for address in to]
+        loads = [ClientLoad(relays, 1.0, "", address, 0.0, math.inf, size_bytes, False) for address in to]
         for load in loads:
             self._check_when_built(partial(self._check_load, load))
 
         def act() -> None:
             self.ledger.offered += 1
             name = f"{relay}-{self.ledger.offered}"
-            message = build_message(name, sender or f"{name}@client.test", to, build_data(size_bytes))
-            self._runner.spawn(submit(message, [self._list_workers(relay)], self.ledger, self._audit, self.now))
+            message = build_message(name, sender or f"{name}@client.test", to, build_data(size_bytes), user)
+            workers = [self._list_workers(each) for each in relays]
+            self._runner.spawn(submit(message, workers, self.ledger, self._audit, self.now))
 
         self._schedule(at, act)
 
@@ -581,6 +614,7 @@ class Mesh:
 
     def release(self, relay: str, *, at: float | None = None) -> None:
         """Release the held mail of a relay, as `smtpmesh queue release --all` does."""
+        self._audit.rules.limits_apply = False
         self._order(relay, at, partial(_order_all, OrderAction.RELEASE), f"release the mail at {relay}")
 
     def stop_sender(self, relay: str, sender: str, *, at: float | None = None) -> None:
@@ -645,7 +679,7 @@ class Mesh:
         kinds: Iterable[str] = (),
         only: Collection[int] | None = None,
     ) -> Mesh:
-        """Run under `count` random faults that the seed chooses, and check that no mail is lost, stranded or doubled.
+        """Run under `count` random faults that the seed chooses, and check the delivery guarantees.
 
         The faults begin within `duration_s` and overlap. When the last one has ended, the loads stop and the mesh runs
         until its queues are empty. `kinds` names the kinds of faults to use; by default the seed chooses a few. `only`
@@ -655,17 +689,16 @@ class Mesh:
         check_number(duration_s, "duration_s", high=1e9, above=True)
         self.run(0)
         rng, span = random.Random(f"faults {self._seed} {self.now:.3f}"), (self.now, self.now + duration_s)
-        faults = draw_faults(rng, count, span, list(self.relays), list(self._topology.hosts), parse_kinds(kinds))
+        machines = {relay.machine: self._topology.expand(relay.machine) for relay in self.relays.values()}
+        faults = draw_faults(rng, count, span, machines, list(self._topology.hosts), parse_kinds(kinds))
         self.played = [fault for fault in faults if only is None or fault.number in only]
-        self._reroutes.enabled = False
-        player = FaultPlayer(
-            self._topology, self.relays, self._faults, self._audit, now=lambda: self.now, note=self._note_event
-        )
+        self._reroutes.enabled, self._audit.is_watching = False, True
+        player = FaultPlayer(self._topology, self.relays, self._faults, self._audit, self._history, self._note_event)
         try:
             self._runner.run(player.play(self.played, until=span[1]))
             for task in self._clients:
                 task.cancel()
-            self._runner.run(player.settle())
+            self._runner.run(player.settle(self._endpoint))
         except Exception as error:
             error.add_note(f"seed {self._seed}, with these faults:\n{describe_schedule(self.played)}")
             raise
@@ -745,6 +778,11 @@ class Mesh:
     def delivery_events(self) -> list[dict[str, Any]]:
         """The delivery events that the endpoint has accepted, each as the JSON object that it has received."""
         return self._endpoint.events
+
+    @property
+    def excused(self) -> Tally:
+        """How many recipients the faults have excused from each check. `str()` of it is a table."""
+        return self._audit.tally()
 
     @property
     def lost(self) -> int:
@@ -940,11 +978,15 @@ class Mesh:
         if direct and not any("*" in mx.domains for mx in topology.mx.values()):
             self.mx(OTHER_MX)
             topology.mx[OTHER_MX].host_names = ()
-        for node in self._declared:
-            exits = topology.relays[topology.expand(node.name)[0]].exits
+        for own in self._declared:
+            name = own.node.name
+            exits = topology.relays[topology.expand(name)[0]].exits
             known = tuple(replace(host, elsewhere=host.name not in exits) for host in hosts.values())
-            settings = add_event_route(replace(self._shared, node=node, route=routes, smart_host=known))
-            topology.configure(adapt(settings, self._endpoint))
+            here = tuple(route for route in routes if name in self._only_at.get(route.name, (name,)))
+            settings = add_event_route(
+                replace(self._shared, node=own.node, mesh=own.mesh, route=here, smart_host=known)
+            )
+            topology.configure(adapt(settings, self._endpoint, warn=False))
 
     def _record_arrival(self, host: str, job: DeliveryJob) -> None:
         name = read_name(job.envelope, job.data)
@@ -968,15 +1010,15 @@ class Mesh:
         )
         self._root = create_root()
         for plan in plans:
-            relay = SimulatedRelay(plan, environment, Path(self._root.name), random.Random(self._rng.getrandbits(64)))
-            relay.disk.commit_s = self._commit_s
+            disk = Disk(Path(self._root.name), self._commit_s)
+            relay = SimulatedRelay(plan, environment, disk, random.Random(self._rng.getrandbits(64)))
             self.relays[plan.name] = environment.machines[plan.node_id] = relay
             self._topology.servers[relay.server.hop.id] = relay.server
         spawn = self._runner.spawn
         self._reroutes = reroutes = RerouteTimer(
             self.relays, self.rerouted, self._leaving, now=lambda: self.now, spawn=spawn
         )
-        self._faults = FaultInjector(self._topology, self.relays, self._clock, reroutes, self._audit)
+        self._faults = FaultInjector(self._topology, self.relays, self._clock, reroutes, self._audit, self._history)
         for relay in self.relays.values():
             relay.start()
         await asyncio.sleep(WARM_UP_S)
@@ -1003,7 +1045,7 @@ class Mesh:
 
     def _drain(self, draining: bool, name: str) -> None:
         if name in self.relays:
-            self.relays[name].drain(draining)
+            self._faults.drain(name, draining)
         order = Overrides.drain_host if draining else Overrides.undrain_host
         for relay in self.relays.values():
             if name in relay.exits:
@@ -1028,7 +1070,6 @@ class Mesh:
     def _note_event(self, text: str) -> None:
         self.events.append((self.now, text))
         self._bound = None
-        self._audit.record_fault()
 
     def _at(self, at: float | None, act: Callable[[], object], text: str, *, fails: bool = False) -> None:
         """Schedule `act` for the time `at`, or for now if that is None, and show it as `text` in the timeline.

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TypeVar, cast
 
 from msgspec.structs import replace
@@ -21,12 +22,18 @@ from msgspec.structs import replace
 from gossip.linkstate import LinkState, NodeId
 from router.decision import Hop, HopKind, HopState
 from router.engine import RoutingEngine
+from router.policy import RouteTable
+from smtp_edge.admin.responses.drain_progress import read_progress
 from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.diff import hold_back
 from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings
+from smtp_edge.config.worker_files import worker_folder
+from smtp_edge.config.workers import Worker
 from smtp_edge.control.overrides import OrderError
+from smtp_edge.control.overrides_file import OrdersError
 from smtp_edge.control.queue_commands import QueueOrderError
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.send.attempt import DeliveryJob
@@ -35,9 +42,10 @@ from smtp_edge.features.senders.stops import StopError
 from smtp_edge.node.errors import NodeError
 from smtp_edge.node.node import Node
 from smtp_edge.reply import DRAINED, Reply
+from smtp_edge.setup.retired_workers import find_stranded
 from smtp_edge.simulation.machine.calls import Channel, Listener
-from smtp_edge.simulation.machine.contents import StoredParcel, read_claims, read_copies, read_queue
-from smtp_edge.simulation.machine.disk import Backup, Disk
+from smtp_edge.simulation.machine.contents import Content, StoredParcel, read_claims, read_copies, read_queue
+from smtp_edge.simulation.machine.disk import Disk
 from smtp_edge.simulation.machine.gossip import MachineGossip
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 from smtp_edge.simulation.machine.process import Process
@@ -51,10 +59,10 @@ from smtp_edge.simulation.world import Environment, build_world
 T = TypeVar("T")
 WALL_AT = datetime(2026, 1, 1, tzinfo=UTC)
 OPERATOR = "simulation"
-SLOW_COMMIT_S = 0.05
-"""A simulated disk whose commits take at least this long is not expected to record deliveries in time."""
 RESTART_S = 1.0
-"""The time after which a service manager repeats a start that has failed."""
+"""The time after which a service manager repeats a start that has failed, and an operator an order."""
+EMPTY_CHECK_S = 1.0
+"""The time between two checks whether a worker that was removed from the configuration can end."""
 SESSIONS_GRACE_S = 5.0
 """How long an orderly stop waits for the replies that clients and peers still expect."""
 
@@ -65,12 +73,12 @@ class SimulatedRelay:
     This object outlives the relay's simulated process, so its methods can also be called while the relay is down.
     """
 
-    def __init__(self, plan: RelayPlan, environment: Environment, root: Path, rng: random.Random) -> None:
+    def __init__(self, plan: RelayPlan, environment: Environment, disk: Disk, rng: random.Random) -> None:
         self.node_id, self.name, self.exits, self.address = plan.node_id, plan.name, plan.exits, plan.address
-        self._plan, self._environment, self._rng = plan, environment, rng
+        self.machine, self.worker, self._environment, self._rng = plan.machine, plan.worker, environment, rng
         self.settings = plan.settings
         """The configuration that the next process starts with."""
-        self.disk = Disk(root)
+        self.disk = disk
         self.wall_offset_s = 0.0
         self.firewalled: set[NodeId] = set()
         """The relays to which this one cannot open a connection."""
@@ -87,38 +95,38 @@ class SimulatedRelay:
         """True while the relay's process has finished starting and has not begun to stop."""
         self.silent = False
         """True while the simulated machine is switched off, so that packets to it get no answer."""
-        self.had_keeper = False
-        """True if another relay had copies of all waiting mail when the last process ended or began to stop."""
-        self.memo = b""
-        """The last summary of its waiting mail that the relay has written for its neighbours to keep."""
-        self.can_leave_memos = True
-        """False if a fault kept the last process from updating the summaries of its queue before it ended."""
         self.node: Node
         """The node of the current process, or of the last one if the relay is down."""
         self.process: Process
         self.running = False
         """True while there is a process, which may be starting, stopping or frozen."""
+        self.ended_at = 0.0
+        """When the last process ended."""
         self._counters: list[Counters] = []
         self._orders: deque[Callable[[Node], Awaitable[object]]] = deque()
         self._stopping = False
         self._calls = 0
-        self._ended_at = 0.0
+        self._table = plan.settings, build_table(plan.settings)
         self._capacity_errors: dict[str, float] = {}
-        self._last_contents: tuple[list[StoredParcel], set[Parcel], list[Claim]] | None = None
+        self._last_contents: tuple[list[StoredParcel], list[Claim]] | None = None
 
     # -- the process ---------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start a process, unless one is running. The relay is `alive` a few virtual milliseconds later."""
-        if not self.running:
+        """Start a process, unless one is running. The relay is `alive` a few virtual milliseconds later.
+
+        A worker that was removed from the configuration is started only if the supervisor would find mail on its disk.
+        """
+        if self.running:
+            return
+        self.silent = self.server.silent = self._stopping = False
+        if not self.worker.retiring or self._is_stranded():
             self.process, self.running = self._create_process(), True
-            self.silent = self.server.silent = self._stopping = False
             self.process.call_now(self._build_node)
 
     def stop(self) -> None:
         """Begin an orderly stop, as SIGTERM does. A process that has not finished its start is killed."""
         if self.alive:
-            self.had_keeper = self.has_keeper
             self.alive, self.server.refusing, self._stopping = False, True, True
             self.process.spawn(self._stop(self.node, self.process))
         elif not self._stopping:
@@ -128,9 +136,7 @@ class SimulatedRelay:
         """End the process at once, as `kill -9` does. Its connections are reset."""
         if not self.running:
             return
-        self.had_keeper = self.has_keeper
-        self._ended_at = self.now()
-        self.can_leave_memos = self.alive and self._is_well() and self.node.store.trouble is None
+        self.ended_at = self.now()
         self.running, self.alive, self.server.refusing, self.server.silent = False, False, True, self.silent
         self.server.break_connections()
         self.gossip.end()
@@ -154,14 +160,15 @@ class SimulatedRelay:
         self.server.silent = True
         process.call_soon(self._answer_again, process)
 
-    def replace_disk(self, backup: Backup | None = None) -> None:
-        """Replace the disk of the stopped relay with `backup`, or with an empty disk."""
-        self.disk.replace(backup)
-        self.had_keeper = False
+    def set_workers(self, count: int) -> None:
+        """Change `[node] workers` for the next start."""
+        self.worker = Worker(self.worker.number, count)
+        node = replace(self.settings.node, name=self.worker.name_of(self.machine), workers=count)
+        self.settings = replace(self.settings, node=node)
 
     def close(self) -> None:
         """End the process, and remember what is on the disk, which is about to be removed."""
-        self._last_contents = self.read_queue(), self.read_copies(), self.unfinished()
+        self._last_contents = self.read_disk(), self.unfinished()
         self.kill()
         self.disk.close()
 
@@ -223,9 +230,16 @@ class SimulatedRelay:
             mesh=replace(settings.mesh, advertise=self.address),
         )
 
+    def _is_stranded(self) -> bool:
+        with TemporaryDirectory(dir=self.disk.folder.parent) as data_dir:
+            worker_folder(Path(data_dir), self.worker.number).symlink_to(self.disk.folder)
+            return bool(
+                find_stranded(replace(self.settings, node=replace(self.settings.node, data_dir=Path(data_dir))))
+            )
+
     def _build_node(self) -> None:
         world = build_world(self, self._environment, random.Random(self._rng.getrandbits(64)), self.recordings)
-        self.node = Node(self._locate(self.settings), world, self._plan.worker)
+        self.node = Node(self._locate(self.settings), world, self.worker)
         self._counters.append(self.node.counters)
         self.process.spawn(self._start(self.node, self.process))
 
@@ -246,6 +260,10 @@ class SimulatedRelay:
         await self._obey(node, process)
         if not process.ended:
             self.alive, self.server.refusing = True, False
+        while node.worker.retiring and self.alive and not process.ended:
+            if (await read_progress(node)).done and not process.ended:
+                self.stop()
+            await asyncio.sleep(EMPTY_CHECK_S)
 
     async def _stop(self, node: Node, process: Process) -> None:
         until = self.now() + SESSIONS_GRACE_S
@@ -271,20 +289,28 @@ class SimulatedRelay:
 
     def drain(self, draining: bool) -> None:
         """Begin or end a drain, in which the relay refuses mail and hands its queue to peers."""
-        self.order(lambda node: (node.overrides.drain_node if draining else node.overrides.undrain_node)(OPERATOR))
+
+        async def drain(node: Node) -> None:
+            if not node.worker.retiring:  # such a worker drains anyway
+                await (node.overrides.drain_node if draining else node.overrides.undrain_node)(OPERATOR)
+
+        self.order(drain)
 
     def reload(self, settings: Settings) -> None:
         """Change the configuration, as `smtpmesh reload` does. What needs a restart takes effect at the next one."""
         self.settings = settings
-        self.order(lambda node: node.reconfigure(hold_back(node.settings, self._locate(settings))))
+        self.order(lambda node: node.reconfigure(hold_back(node.settings, self._locate(self.settings))))
 
     async def _obey(self, node: Node, process: Process) -> None:
         while self._orders and not self._stopping and not process.ended:
             try:
                 await self._orders[0](node)
-            except (OrderError, QueueOrderError, StopError, StoreError) as error:
+            except (OrderError, OrdersError, QueueOrderError, StopError, StoreError) as error:
                 if self._stopping:
                     return
+                if self.disk.fault is not None:
+                    await asyncio.sleep(RESTART_S)
+                    continue
                 raise MeshError(f"{self.name} has refused an order: {error}") from error
             if not process.ended:  # otherwise the next process repeats the order
                 self._orders.popleft()
@@ -340,54 +366,32 @@ class SimulatedRelay:
         return Counters(**{name: sum(getattr(it, name) for it in self._counters) for name in names})
 
     @property
-    def has_keeper(self) -> bool:
-        """True if another relay has copies of all waiting mail. For a stopped relay, this is its last known state."""
-        if self._stopping or self.listener is None:
-            return self.had_keeper
-        feed = self.node.copies.feed
-        return feed is not None and bool(feed.keeper)
-
-    @property
-    def last_ran_at(self) -> float:
-        """The current time, or the time at which the last process ended."""
-        return self.now() if self.running else self._ended_at
-
-    @property
-    def can_record(self) -> bool:
-        """True if the relay could promptly store that a delivery has ended, on its disk and in all second copies."""
-        if not self.running or not self._is_well() or self.node.store.trouble is not None:
-            return False
-        if (feed := self.node.copies.feed) is None:
-            return True
-        network, here = self._environment.clock.world.network, self.node_id
-        keepers = [self._environment.machines[node] for node in feed.record.keepers]
-        return self.has_keeper and all(
-            isinstance(keeper, SimulatedRelay)
-            and keeper.alive
-            and keeper.node_id not in self.firewalled
-            and keeper._is_well()
-            and not (network.blocked(here, keeper.node_id) or network.blocked(keeper.node_id, here))
-            for keeper in keepers
-        )
-
-    def _is_well(self) -> bool:
-        return self.disk.fault is None and self.disk.commit_s < SLOW_COMMIT_S and not self.process.frozen
+    def table(self) -> RouteTable:
+        """The routes of the configuration."""
+        if self._table[0] is not self.settings:
+            self._table = self.settings, build_table(self.settings)
+        return self._table[1]
 
     def edge_state(self, hop: str) -> HopState | None:
         """Return the state of the link to a next hop as the engine sees it, or None if there is no such link."""
         return self.engine.state_of(Hop.parse(hop))
 
+    def read_disk(self) -> list[StoredParcel]:
+        """Return the mail, bounces and events that are in the queue or among the copies."""
+        return read_queue(self.disk) + read_copies(self.disk) if self._last_contents is None else self._last_contents[0]
+
     def read_queue(self) -> list[StoredParcel]:
-        """Return the mail that waits in the queue."""
-        return read_queue(self.disk) if self._last_contents is None else self._last_contents[0]
+        """Return the mail and the bounces that wait in the queue."""
+        items = read_queue(self.disk) if self._last_contents is None else self._last_contents[0]
+        return [item for item in items if not item.is_copy and item.content is not Content.EVENT]
 
     def read_copies(self) -> set[Parcel]:
         """Return the mail of other relays of which this one keeps copies."""
-        return read_copies(self.disk) if self._last_contents is None else self._last_contents[1]
+        return {item.parcel for item in self.read_disk() if item.is_copy and item.content is not Content.EVENT}
 
     def unfinished(self) -> list[Claim]:
         """Return the stored deliveries that are not final."""
-        return read_claims(self.disk) if self._last_contents is None else self._last_contents[2]
+        return read_claims(self.disk) if self._last_contents is None else self._last_contents[1]
 
     def inflight(self, hop: str) -> int:
         """Return the number of transactions under way with a next hop."""

@@ -6,7 +6,7 @@ import traceback
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
-from smtp_edge.simulation.faults.audit import InvariantError
+from smtp_edge.simulation.faults.audit import InvariantError, Tally
 from smtp_edge.simulation.faults.schedule import Fault, describe_schedule
 from smtp_edge.simulation.mesh import Mesh
 from smtp_edge.simulation.topology import MeshError
@@ -25,6 +25,7 @@ class Trial:
     accepted: int
     doubled: int
     takeovers: int
+    excused: Tally
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +60,7 @@ class Experiment:
         if show is not None and not broken:
             show(mesh)
         takeovers = sum(relay.counters.takeovers for relay in mesh.relays.values())
-        return Trial(tuple(mesh.played), broken, reason, mesh.accepted, mesh.doubled, takeovers)
+        return Trial(tuple(mesh.played), broken, reason, mesh.accepted, mesh.doubled, takeovers, mesh.excused)
 
     def shrink(self, failed: Trial) -> Trial:
         """Return a run that breaks the same invariant, and in which no single fault can be left out."""

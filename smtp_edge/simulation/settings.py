@@ -20,10 +20,10 @@ LEFT_OUT = ("[limits]", "[[access]]", "[[auth]]", "[[oauth]]", "[[tls]]", "[dns]
 PLAIN_TLS = ("none", "opportunistic")
 
 
-def adapt(settings: Settings, endpoint: Endpoint) -> Settings:
+def adapt(settings: Settings, endpoint: Endpoint, *, warn: bool = True) -> Settings:
     """Return settings that need no file, socket or other program, with a warning if that leaves something out."""
     node, defaults = settings.node, Settings(settings.node)
-    if left_out := list(find_left_out(settings)):
+    if warn and (left_out := list(find_left_out(settings))):
         warnings.warn(f"the simulation of {node.name} leaves out {'; '.join(left_out)}", stacklevel=3)
     names = (*(section.strip("[]") for section in LEFT_OUT), "cluster", "gossip", "metrics", "log")
     sink = SinkSettings(use=EVENT_SINK, name=EVENTS_CLASS, with_={"endpoint": endpoint})

@@ -25,6 +25,7 @@ from typing import Any
 
 import structlog
 
+from smtp_edge.simulation.faults.audit import Tally
 from smtp_edge.simulation.gossip.world import BEGIN_S
 from smtp_edge.simulation.mesh import WARM_UP_S
 from smtp_edge.simulation.search import Trial, describe_failure
@@ -58,15 +59,17 @@ def report(seed: int, trial: Trial, *, shrink: bool) -> None:
 
 def run_search(arguments: argparse.Namespace) -> bool:
     """Search, and print the totals. Returns True if no invariant was broken."""
-    totals, kinds, broken = Counter[str](), Counter[str](), Counter[str]()
+    totals, kinds, broken, excused = Counter[str](), Counter[str](), Counter[str](), Tally()
     for seed, trial in search(arguments.first, arguments.seeds, arguments.minutes, arguments.processes):
         totals.update(seeds=1, accepted=trial.accepted, doubled=trial.doubled, takeovers=trial.takeovers)
+        excused += trial.excused
         kinds.update(fault.kind for fault in trial.faults)
         if trial.broken:
             broken[trial.broken] += 1
             report(seed, trial, shrink=broken.total() <= arguments.shrink)
     print(f"{totals['seeds']} seeds, {kinds.total()} faults: {', '.join(f'{n} {k}' for k, n in sorted(kinds.items()))}")
     print(f"{totals['accepted']} messages accepted, {totals['takeovers']} takeovers")
+    print(excused)
     print(f"invariants broken: {', '.join(f'{count} {name}' for name, count in broken.items()) or 'none'}")
     return not broken
 

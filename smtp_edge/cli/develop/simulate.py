@@ -17,6 +17,7 @@ from smtp_edge.cli.watch.what_if import Rate
 
 if TYPE_CHECKING:
     from smtp_edge.simulation import Mesh
+    from smtp_edge.simulation.faults.audit import Tally
     from smtp_edge.simulation.scenario import MeshFile
     from smtp_edge.simulation.search import Experiment
 
@@ -61,7 +62,7 @@ EXIT_BAD_CONFIGURATION = 78
     "--random-faults",
     type=click.IntRange(1, 10_000),
     metavar="COUNT",
-    help="Inject this many random, overlapping faults, and check that no mail is lost, stuck or duplicated.",
+    help="Inject this many random, overlapping faults, check the delivery guarantees, and list the excuses.",
 )
 @click.option("--kinds", metavar="KIND,...", help="With --random-faults: use only these kinds, such as kill,cut.")
 @click.option("--seeds", type=click.IntRange(min=1), help="With --random-faults: try this many seeds. [default: 1]")
@@ -107,6 +108,7 @@ def simulate(
 
     from smtp_edge.config.load import ConfigurationError
     from smtp_edge.simulation import MeshError
+    from smtp_edge.simulation.faults.audit import Tally
     from smtp_edge.simulation.plot import check_plots
     from smtp_edge.simulation.scenario import ScenarioFile, build, load_mesh, load_scenario
     from smtp_edge.simulation.search import Experiment
@@ -130,20 +132,23 @@ def simulate(
         words = [str(mesh or write or "MESH"), *(["--scenario", str(scenario)] if scenario else [])]
         words += ["--duration", f"{duration_s:g}", "--random-faults", str(random_faults)]
         command = shlex.join(["smtpmesh", "simulate", *words, *(["--kinds", kinds] if kinds else [])])
+        excused = Tally()
         for number in range(first, first + (seeds or 1)):
             make = partial(build, topology, story, seed=number)
             experiment = Experiment(make, random_faults, duration_s, kinds.split(",") if kinds else ())
-            _play(experiment, number, only, command, show if seeds in (None, 1) else None)
+            excused += _play(experiment, number, only, command, show if seeds in (None, 1) else None)
+        click.echo(str(excused), err=as_json)
     except (ConfigurationError, MeshError) as error:
         fail(str(error), EXIT_BAD_CONFIGURATION)
 
 
 def _play(
     experiment: Experiment, seed: int, only: str | None, command: str, show: Callable[[Mesh], None] | None
-) -> None:
+) -> Tally:
     """Run one simulation with the random faults that `seed` generates, or with those whose numbers `only` lists.
 
     If the run breaks a delivery guarantee, print a reduced list of faults that still breaks the guarantee, and exit.
+    Otherwise return what the faults have excused.
     """
     from smtp_edge.simulation.search import describe_failure
 
@@ -153,6 +158,7 @@ def _play(
         fail(f"{text}\nthis is a bug in smtpmesh", EXIT_NOT_DONE)
     if show is None:
         click.echo(f"seed {seed}: {len(trial.faults)} faults, {trial.accepted} messages, no guarantee broken")
+    return trial.excused
 
 
 def _show(mesh: Mesh, *, plots: tuple[Path, ...], title: str, as_json: bool) -> None:

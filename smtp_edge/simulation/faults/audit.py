@@ -1,40 +1,42 @@
-"""The invariants of custody, checked from outside the relays: by what clients and hosts saw, and by the disks.
+"""Checks the promises of docs/delivery-guarantees.md from outside the relays: by the network, and by the disks.
 
-1. Every recipient that got 250 has reached a host, has bounced, was removed by an operator, or is on a disk. The only
-   exception is mail on a lost disk that the chosen storage does not promise to survive.
-2. A relay says that it already has a message only if the message is still somewhere else than in the sender's entry.
-3. When the faults have ended, all mail is delivered, or held for the operator.
-4. Only mail that was in flight at a fault arrives twice, or arrives although it was refused or removed.
-   The exceptions are those that docs/delivery-guarantees.md lists, and each has a `record_` method here.
-5. No decision compares wall clocks. This has no check of its own: the others have to hold when clocks are set.
-6. Mail never strands. `stranding.py` checks this.
+    lost       every recipient that got 250 has reached a host, has bounced, was removed, or is on a disk
+    uncopied   with `copies = 2`, waiting mail is on the disks of two machines
+    doubled    mail arrives once, and not at all if it was refused or removed, or while it is held
+    rule       mail keeps to the tags, `transit` and `tls_min` of its route, to stops and to moves (`rules.py`)
+    limit      senders get neither more nor less than their limits (`rules.py`)
+    stuck      when the faults have ended, all mail is delivered, or held for a reason
+    silent     `health` is not OK at a relay whose mail waits for the operator
+    event      each recipient has its final delivery event
+    stranded   due mail does not wait while it has a path (`stranding.py`)
+
+`excuses.py` has the exceptions. The checks ask no relay what it believes, and they also hold when clocks are set.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 
 from router.decision import Hop, HopKind
-from smtp_edge.core.queue.entry import DeliveryState
+from smtp_edge.core.queue.wait import Holder
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
+from smtp_edge.envelope import ReceivedMessage
 from smtp_edge.reply import Reply
-from smtp_edge.simulation.ledger import Ledger
+from smtp_edge.simulation.faults.excuses import ORDERED, SENDING_S, Disks, Ending, Excuse, Excuses
+from smtp_edge.simulation.faults.history import FaultHistory
+from smtp_edge.simulation.faults.rules import Offer, Rules
+from smtp_edge.simulation.ledger import Endpoint, Ledger
+from smtp_edge.simulation.machine.contents import FINAL_EVENTS, Content, StoredParcel
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.smtp.message import Parcel, is_report, read_parcels
+from smtp_edge.simulation.topology import Topology
 
-IN_FLIGHT_S = 1.0
-"""A message may arrive twice if a fault occurs within this time after a relay has sent it on.
-
-The relay needs some commits to record that the message was sent.
-"""
-MEMO_S = 3.0
-"""A message that was sent on within this time before a backup was restored may arrive twice.
-
-The restored relay learns which mail has ended from summaries of its queue that its neighbours keep, and these are
-written only about once a second.
-"""
 REPEAT = "already have it"
+SAMPLE_S = 0.1
+"""The shortest time between two looks at the disks when a relay answers 250, which bounds their cost under load."""
 
 
 class InvariantError(AssertionError):
@@ -46,234 +48,341 @@ class InvariantError(AssertionError):
         """A short name for what was broken."""
 
 
+@dataclass(frozen=True, slots=True)
+class Tally:
+    """How many recipients were checked, and how many had an excuse. The tallies of several runs can be added."""
+
+    recipients: int = 0
+    may_repeat: int = 0
+    """The recipients whose mail could have arrived twice without a violation."""
+    granted: Counter[Excuse] = field(default_factory=Counter)
+    needed: Counter[Excuse] = field(default_factory=Counter)
+    """For each excuse, the recipients that had it, and whose mail was really lost, doubled or held."""
+
+    def __add__(self, other: Tally) -> Tally:
+        counts = self.recipients + other.recipients, self.may_repeat + other.may_repeat
+        return Tally(*counts, self.granted + other.granted, self.needed + other.needed)
+
+    def __str__(self) -> str:
+        share = self.may_repeat / max(1, self.recipients)
+        lines = [f"{self.may_repeat} of {self.recipients} recipients ({share:.1%}) had an excuse for arriving twice"]
+        lines += ["excused  needed  may be  because (bound)"] * bool(self.granted)
+        for it in filter(self.granted.__contains__, Excuse):
+            lines.append(f"{self.granted[it]:7} {self.needed[it]:7}  {it.effect:6}  {it.cause} ({it.bound})")
+        return "\n".join(lines)
+
+
 class Audit:
-    """Tracks each message and recipient (a parcel) in a simulated mesh, to check that none is lost or duplicated.
+    """Tracks each message and recipient (a parcel) in a simulated mesh.
 
     It implements `AttemptWatcher`, and keeps the `Ledger` up to date.
     """
 
-    def __init__(self, relays: Mapping[str, SimulatedRelay], ledger: Ledger, now: Callable[[], float]) -> None:
-        self._relays, self.ledger, self._now = relays, ledger, now
-        self._by_id: dict[str, SimulatedRelay] = {}
+    def __init__(
+        self, topology: Topology, relays: Mapping[str, SimulatedRelay], ledger: Ledger, history: FaultHistory
+    ) -> None:
+        self._topology, self._relays, self.ledger, self._now = topology, relays, ledger, history.now
+        self.rules = Rules(topology, relays, history)
+        self.excuses = Excuses(relays, history, self.rules)
+        self.is_watching = False
+        """True once random faults are played. Until then, no time is spent on checks of single transactions."""
         self.open: set[Parcel] = set()
-        """The parcels (a message and one recipient) that got 250 and are not yet delivered, bounced or removed."""
-        self.exported: Counter[Parcel] = Counter()
-        """The parcels (a message and one recipient) in export files that have not been imported yet."""
-        self.restored: dict[object, set[Parcel]] = {}
-        """For each restored backup, the mail in it whose fate no other relay knew.
-
-        Such mail may arrive a second time.
-        """
+        """The parcels that got 250 and are not yet delivered, bounced or removed."""
+        self.in_hand: Counter[Parcel] = Counter()
+        """The parcels that an operator is removing, or has exported and not yet imported."""
         self.deferred_at: dict[Parcel, float] = {}
-        """For each message and recipient, the time at which a smart host last answered it with 4yz."""
+        """For each parcel, the time at which a smart host last answered it with 4yz."""
+        self.held: set[Parcel] = set()
+        """The parcels that `queue hold` has confirmed, until the operator begins to release them."""
+        self._by_id: dict[str, SimulatedRelay] = {}
+        self._offered: set[Parcel] = set()
+        self._accepted: set[Parcel] = set()
         self._arrivals: Counter[Parcel] = Counter()
-        self._ended: set[Parcel] = set()
+        self._ended: dict[Parcel, Ending] = {}
         self._unwanted: dict[Parcel, str] = {}
-        """The mail that must not reach a smart host, because it was refused or removed, each with that reason."""
-        self._suspects: dict[Parcel, str] = {}
-        """The mail that arrived twice, or although it was refused or removed, each with the reason.
-
-        That breaks an invariant unless the mail turns out to have been in flight during a fault.
-        """
-        self._in_flight: set[Parcel] = set()
-        self._on_lost_disk: set[Parcel] = set()
-        self._forfeit: set[Parcel] = set()
-        """The mail that may disappear without that being a bug, such as mail that an operator asked to remove."""
-        self._handed_on: dict[str, deque[tuple[float, list[Parcel]]]] = defaultdict(deque)
+        """The parcels that must not reach a host, because they were refused or removed, each with that reason."""
+        self._surplus: dict[Parcel, list[str]] = {}
+        """For each parcel, what was wrong with each of its arrivals that needs an excuse."""
+        self._sample_at = 0.0
         self._broken: InvariantError | None = None
 
-    # -- what clients, hosts and operators see -------------------------------------------------------------------------
+    # -- what clients and operators see --------------------------------------------------------------------------------
 
-    def record_submission(self, parcels: list[Parcel], replies: list[Reply | None]) -> None:
-        """Record the result of a client's attempt to submit a message, so that its delivery can be checked later.
+    def record_offer(self, relay: SimulatedRelay, message: ReceivedMessage) -> Offer:
+        """Record that a client begins to submit a message to a relay."""
+        offer = Offer(relay, relay.table, message, self._now())
+        self.rules.offers[message.envelope.envid].append(offer)
+        return offer
 
-        `parcels` has one item for each recipient of the message. `replies` has the final reply of each relay that the
-        client tried, in order, or None where the reply was lost. If the last reply is positive, the message must be
-        delivered; otherwise it must not be. A lost reply excuses an unexpected delivery.
-        """
-        if None in replies:
-            self._in_flight.update(parcels)
-        if replies and replies[-1] is not None and replies[-1].positive:
+    def record_answer(self, offer: Offer, reply: Reply | None) -> None:
+        """Record the reply to a client, or None if the relay died first."""
+        offer.reply, offer.answered_at = reply, self._now()
+        parcels = read_parcels(offer.message.envelope, offer.message.data)
+        self._offered.update(parcels)
+        if reply is None:
+            self.excuses.grant(Excuse.CLIENT_REPLY, parcels)
+        elif reply.positive:
+            self._accepted.update(parcels)
             self.open.update(parcel for parcel in parcels if parcel not in self._ended)
-            return
+            self._note_acceptance(offer.relay, parcels)
+        else:
+            self.excuses.record_refusal(offer.relay, parcels, offer.at, is_peer=False)
+            if self.is_watching:
+                self._report("limit", self.rules.check_refusal(offer))
+
+    def record_failure(self, parcels: Sequence[Parcel]) -> None:
+        """Record that no relay has answered 250 for a message, so that it must not be delivered."""
         for parcel in parcels:
-            self._unwanted[parcel] = "its client got a refusal"
+            self._unwanted[parcel] = "its client got no 250"
             if parcel in self._arrivals:
-                self._suspects[parcel] = self._unwanted[parcel]
+                self._surplus.setdefault(parcel, []).append(self._unwanted[parcel])
 
-    def record_order(self, parcels: list[Parcel]) -> None:
-        """Record that an operator has asked to remove this mail, so that it does not count as lost if it disappears."""
-        self._forfeit.update(parcels)
-        self.ledger.removed.update(parcel.name for parcel in parcels)
+    def record_hold(self, relay: SimulatedRelay, items: Iterable[StoredParcel]) -> None:
+        """Record that `queue hold` has reported success."""
+        for item in items:
+            self.held.add(item.parcel)
+            self.excuses.record_void_doubts(queue_id=item.queue_id)
+            self.excuses.record_ending(Ending(relay, item.queue_id, self._now(), is_hold=True), [item.parcel])
 
-    def record_doubtful(self, parcels: list[Parcel]) -> None:
-        """Record that moving this mail between relays was interrupted, so that it may be delivered twice."""
-        self._in_flight.update(parcels)
+    @contextmanager
+    def removing(self, relay: SimulatedRelay, items: Sequence[StoredParcel]) -> Iterator[set[tuple[str, int]]]:
+        """Record that an operator removes mail during the block, which adds the confirmed deliveries to the set.
 
-    def record_removal(self, relay: SimulatedRelay, parcels: list[Parcel]) -> None:
-        """Record that `queue remove` has reported success."""
-        self._end(parcels)
-        self._note_handed_on(relay, parcels)
-        self._unwanted.update(dict.fromkeys(parcels, "an operator had removed it"))
+        Mail that is gone without a confirmation has ended too, but may still arrive.
+        """
+        confirmed, parcels = set[tuple[str, int]](), [item.parcel for item in items]
+        self.in_hand.update(parcels)
+        yield confirmed
+        self.in_hand.subtract(parcels)
+        left = {item.parcel for item in relay.read_queue()}
+        for item in (item for item in items if item.parcel not in left):
+            self.ledger.removed.add(item.parcel.name)
+            self.excuses.record_void_doubts(queue_id=item.queue_id)
+            self._end(Ending(relay, item.queue_id, self._now()), [item.parcel])
+            if (item.queue_id, item.copy) in confirmed:
+                self._unwanted[item.parcel] = "an operator had removed it"
 
-    def count_attempt(self) -> None:
-        """Count an attempt that begins."""
+    # -- what next hops see --------------------------------------------------------------------------------------------
+
+    def record_attempt(self, client: str, hop: Hop, job: DeliveryJob) -> None:
+        """Record an attempt that begins."""
         self.ledger.attempts += 1
+        if hop.kind is HopKind.PEER:
+            self.excuses.record_transfer(job.queue_id, self._find_relay(hop.name))
+        if self.is_watching and not is_report(job.envelope):
+            for parcel in read_parcels(job.envelope, job.data):
+                text = self.rules.check_attempt(self._find_relay(client), hop, job.queue_id, parcel)
+                self._report("rule", text, [parcel])
 
     def record_reply(self, client: str, hop: Hop, job: DeliveryJob, reply: Reply) -> None:
         """Record that a next hop has accepted a message."""
         parcels, sender = read_parcels(job.envelope, job.data), self._find_relay(client)
-        self._note_handed_on(sender, parcels)
+        ending = Ending(sender, job.queue_id, self._now())
         if job.transfer is not None:
+            peer = self._find_relay(hop.name)
             self.ledger.transferred(job.transfer.trace, hop.name)
+            self.excuses.record_ending(ending, parcels)
+            self.excuses.record_answer(job.queue_id, peer)
             if REPEAT in reply.text:
-                self._check_repeat(sender, self._find_relay(hop.name), job.queue_id, parcels)
+                self._check_repeat(sender, peer, job.queue_id, parcels)
+            else:
+                self._note_acceptance(peer, parcels)
             return
-        self._end(parcels)
+        self._end(ending, parcels)
         for parcel in () if is_report(job.envelope) else parcels:
             self._arrivals[parcel] += 1
-            if self._arrivals[parcel] > 1 or parcel in self._unwanted:
-                self._suspects[parcel] = self._unwanted.get(parcel, "it had arrived before")
+            reason = "an operator held it" if parcel in self.held else self._unwanted.get(parcel)
+            if reason or self._arrivals[parcel] > 1:
+                self._surplus.setdefault(parcel, []).append(reason or "it had arrived before")
 
     def record_refusals(self, client: str, hop: Hop, job: DeliveryJob, result: AttemptResult) -> None:
         """Record the negative replies of a next hop."""
-        if hop.kind is HopKind.PEER:
-            peer = self._find_relay(hop.name)
-            defers = peer.settings.queue.copies_missing == "defer"
-            if result.after_dot and defers and not peer.can_record:
-                self._in_flight.update(read_parcels(job.envelope, job.data))  # a peer keeps what it could not copy
-            return
         parcels = read_parcels(job.envelope, job.data)
+        if hop.kind is HopKind.PEER:
+            if result.after_dot and not is_report(job.envelope):
+                self.excuses.record_refusal(self._find_relay(hop.name), parcels, self._now() - SENDING_S, is_peer=True)
+            return
         replies = result.replies if result.replies and not is_report(job.envelope) else [result.reply] * len(parcels)
         for parcel, reply in zip(parcels, replies, strict=False):
             if reply is not None and not reply.positive:
                 self.deferred_at[parcel] = self._now()
                 if is_report(job.envelope) and not reply.transient:  # a bounce that bounces is dropped
-                    self._end([parcel])
+                    self._end(Ending(self._find_relay(client), job.queue_id, self._now()), [parcel])
 
-    def record_doubt(self, hop: Hop, job: DeliveryJob) -> None:
+    def record_doubt(self, client: str, hop: Hop, job: DeliveryJob) -> None:
         """Record that the reply to a final dot was lost."""
-        parcels = read_parcels(job.envelope, job.data)
-        self._in_flight.update(parcels)
-        if hop.kind is not HopKind.PEER and parcels:
-            self.ledger.unanswered[parcels[0].name] += 1
+        parcels, sender = read_parcels(job.envelope, job.data), self._find_relay(client)
+        if hop.kind is not HopKind.PEER:
+            self.ledger.unanswered.update(parcel.name for parcel in parcels[:1])
+        if is_report(job.envelope):
+            return
+        ending = Ending(sender, job.queue_id, self._now())
+        if hop.kind is HopKind.PEER:
+            peer = self._find_relay(hop.name)
+            is_lossy = self._topology.link(sender.name, peer.name).lost_replies > 0
+            self.excuses.record_doubt(ending, peer, parcels, is_lossy=is_lossy)
+        else:
+            self.excuses.grant(Excuse.HOST_REPLY, parcels)
 
     # -- faults --------------------------------------------------------------------------------------------------------
 
-    def record_fault(self) -> None:
-        """Record that a fault is being injected now, so that the duplicates it may cause do not count as bugs.
-
-        Every message that any relay has sent on in about the last second is allowed to arrive twice, because the relay
-        may not have stored that fact yet.
-        """
-        for relay in self._relays.values():
-            self._in_flight |= self.list_handed_on(relay, IN_FLIGHT_S + 4 * relay.disk.commit_s)
-
-    def record_cut_off(self, relay: SimulatedRelay) -> None:
-        """Record that `relay` has lost a link to another relay, so that the duplicates it may cause are excused.
-
-        With `copies_takeover = "alone"` such a relay delivers the copies that it keeps. Their owner, if it still
-        reaches a third relay, goes on delivering the same mail.
-        """
-        if relay.settings.queue.copies_takeover == "alone" and len(self._relays) > 2:
-            self._in_flight |= relay.read_copies()
-
-    def record_unreachable_keeper(self, owner: SimulatedRelay, keeper: SimulatedRelay) -> None:
-        """Record that `owner` has tried to reach `keeper` for so long that it sends its mail without asking.
-
-        If the keeper has taken over any mail, the mail that the owner still has may therefore arrive twice.
-        """
-        if keeper.counters.messages_taken_over:
-            self._in_flight |= {item.parcel for item in owner.read_queue()}
+    def look(self) -> Disks:
+        """Read all disks, grant the excuses that are due, and return the contents."""
+        disks = {relay: relay.read_disk() for relay in self._relays.values()}
+        self.excuses.look(disks)
+        return disks
 
     def record_lost_disk(self, relay: SimulatedRelay) -> None:
-        """Record that the disk of a relay is about to be replaced."""
-        queue, copies = {item.parcel for item in relay.read_queue()}, relay.read_copies()
-        self.ledger.destroyed.update(parcel.name for parcel in queue | copies)
-        self._forfeit |= (queue | copies) & self._on_lost_disk
-        if not relay.has_keeper:
-            self._forfeit |= queue
-        self._on_lost_disk |= queue | copies
-        if relay.counters.takeovers or relay.counters.messages_taken_over:  # only this disk could tell their owner
-            self._in_flight |= queue | self.list_handed_on(relay, float("inf"))
-
-    def list_handed_on(self, relay: SimulatedRelay, within_s: float) -> set[Parcel]:
-        """Return the mail that `relay` has sent to a next hop in the last `within_s` seconds in which it ran."""
-        found, since = set[Parcel](), relay.last_ran_at - within_s
-        for at, parcels in reversed(self._handed_on[relay.name]):
-            if at < since:
-                break
-            found.update(parcels)
-        return found
-
-    def _note_handed_on(self, relay: SimulatedRelay, parcels: list[Parcel]) -> None:
-        self._handed_on[relay.name].append((relay.now(), parcels))
-        if not relay.can_record:
-            self._in_flight.update(parcels)
+        """Record that the disk of a relay is about to be destroyed."""
+        items = list(self.look()[relay])
+        self.ledger.destroyed.update(item.parcel.name for item in items if item.content is not Content.EVENT)
+        unwritten = (parcel for parcel, ending in self._ended.items() if ending.relay is relay)
+        if relay.settings.events.url:  # the event of mail that has just left may not be on the disk yet
+            items += [StoredParcel(self._find_event(parcel), "", 0, Content.EVENT) for parcel in unwritten]
+        self.excuses.record_lost_disk(relay, items)
 
     # -- checks --------------------------------------------------------------------------------------------------------
 
-    def check(self) -> None:
-        """Raise InvariantError if accepted mail was lost, wrongly confirmed as a repeat, or delivered without excuse.
-
-        Delivering a message twice, or after it was refused or removed, is excused only if it was in flight during a
-        fault.
-        """
+    def check(self) -> Disks:
+        """Raise InvariantError if a promise was broken that holds at all times. Return the contents of the disks."""
+        disks = self.look()
+        if missing := self._find_missing(self.open, disks):
+            self._report("lost", "got 250, and is on no disk", missing)
+        self._check_copies(disks, self.open)
+        for parcel, reasons in sorted(self._surplus.items()):
+            if len(reasons) > len(self.excuses.repeats.get(parcel, ())):
+                self._report("doubled", f"has arrived although {reasons[-1]}", [parcel])
+        for relay, items in disks.items():
+            mail = {item.parcel for item in items if item.content is Content.MAIL} - self.rules.redirected
+            if wrong := [parcel for parcel in mail if not self.rules.may_store(relay, parcel)]:
+                self._report("rule", f"is on the disk of {relay.name}, which its route excludes", wrong)
+        self._report("limit", self.rules.check_passed(self.ledger.deliveries))
         if self._broken is not None:
             raise self._broken
-        if missing := self._find_missing(self.open):
-            raise self._build_error("lost", "got 250, and is on no disk", missing)
-        excused = self._in_flight.union(*self.restored.values()) if self._suspects else self._in_flight
-        for parcel, reason in sorted(self._suspects.items()):
-            if parcel not in excused:
-                alike = [item for item, why in self._suspects.items() if why == reason and item not in excused]
-                raise self._build_error("doubled", f"has arrived although {reason}", alike)
+        return disks
 
-    def list_waiting(self) -> set[Parcel]:
-        """Return the accepted mail that the relays have yet to deliver, except what is held for the operator."""
-        stored = [item for relay in self._relays.values() for item in relay.read_queue()]
-        held = {item.parcel for item in stored if item.state == DeliveryState.HELD or item.unroutable}
-        moving = {item.parcel for item in stored if item.state != DeliveryState.HELD and not item.unroutable}
-        return (self.open - self._forfeit - held) | moving
+    def list_waiting(self, disks: Disks, *, events: bool) -> set[Parcel]:
+        """Return what the relays have yet to deliver without the operator's help, with or without `events`."""
+        queued = [(relay, item) for relay, items in disks.items() for item in items if not item.is_copy]
+        copied = {it.parcel for items in disks.values() for it in items if it.content is not Content.EVENT}
+        queued = [(relay, item) for relay, item in queued if events or item.content is not Content.EVENT]
+        moving = {item.parcel for relay, item in queued if not self._rests(relay, item)}
+        return moving | (self.open & copied) - {item.parcel for _, item in queued}
 
-    def build_stuck_error(self, parcels: Collection[Parcel]) -> InvariantError:
+    def build_stuck_error(self, parcels: Collection[Parcel], disks: Disks) -> InvariantError:
         """Return the error for mail that is not delivered although all faults have ended."""
-        first = min(parcels)
         places = [
-            f"{item.state} at {relay.name}"
-            for relay in self._relays.values()
-            for item in relay.read_queue()
-            if item.parcel == first
+            f"{'a copy' if item.is_copy else item.state} at {relay.name}"
+            for relay, items in disks.items()
+            for item in items
+            if item.parcel == min(parcels)
         ]
-        places += [f"a copy at {relay.name}" for relay in self._relays.values() if first in relay.read_copies()]
         return self._build_error("stuck", f"still waits after all faults have ended ({', '.join(places)})", parcels)
 
-    def _check_repeat(self, sender: SimulatedRelay, peer: SimulatedRelay, queue_id: str, parcels: list[Parcel]) -> None:
-        missing = self._find_missing(self.open.intersection(parcels), ignored=(sender, queue_id))
-        if missing and self._broken is None:
-            text = f"is only at {sender.name}, and {peer.name} has answered that it already has it"
-            self._broken = self._build_error("lost", text, missing)
+    def check_end(self, healthy: Collection[SimulatedRelay], endpoint: Endpoint) -> None:
+        """Check the held mail and the events when nothing moves any more. `health` is OK at the `healthy` relays."""
+        disks = self.check()
+        for relay, items in disks.items():
+            for item in (item for item in items if not item.is_copy and self._rests(relay, item)):
+                if set(item.holds) - ORDERED and self._find_hold_excuse(relay, item) is None:
+                    self._report("stuck", f"is held at {relay.name} ({', '.join(item.holds)})", [item.parcel])
+                if relay in healthy and set(item.holds) != {Holder.OPERATOR} and Holder.UNTOLD not in item.holds:
+                    self._report("silent", f"is {item.state} at {relay.name}, whose health is OK", [item.parcel])
+        if endpoint.status == 200 and all(_has_final_events(relay) for relay in self._relays.values()):
+            held = {item.parcel for items in disks.values() for item in items if item.holds}
+            final = {it["id"]: it["data"] for it in endpoint.events if it["type"] in FINAL_EVENTS}
+            events = Counter(Parcel(data["sender"], data["recipient"]) for data in final.values())
+            for parcel in sorted(self._accepted & self._ended.keys() - held):
+                events[event := self._find_event(parcel)] -= 1
+                if events[event] < 0 and not self.excuses.losses.keys() & {(parcel, False), (event, True)}:
+                    self._report("event", "has ended, and has no final event", [parcel])
+        if self._broken is not None:
+            raise self._broken
 
-    def _find_missing(self, wanted: set[Parcel], ignored: tuple[SimulatedRelay, str] | None = None) -> set[Parcel]:
-        missing = wanted - self._forfeit - (+self.exported).keys()
-        for relay in self._relays.values():
-            if missing:
-                missing -= {item.parcel for item in relay.read_queue() if (relay, item.queue_id) != ignored}
-        for relay in self._relays.values():
-            if missing:
-                missing -= relay.read_copies()
-        return missing
+    def tally(self) -> Tally:
+        """Count the recipients of all mail that clients have offered to a running relay, and their excuses."""
+        excuses, granted, needed = self.excuses, Counter[Excuse](), Counter[Excuse]()
+        queued = [(relay, item) for relay in self._relays.values() for item in relay.read_queue()]
+        stored = {item.parcel for _, item in queued}
+        for parcel in self._offered:
+            repeats = set(excuses.repeats.get(parcel, {}).values())
+            granted.update(repeats)
+            needed.update(repeats if parcel in self._surplus else ())
+            if (loss := excuses.losses.get((parcel, False))) is not None:
+                granted[loss] += 1
+                needed[loss] += parcel in self.open and parcel not in stored
+        held = {it.parcel: self._find_hold_excuse(relay, it) for relay, it in queued if self._rests(relay, it)}
+        for counts in (granted, needed):
+            counts.update(excuse for excuse in held.values() if excuse is not None)
+        may_repeat = sum(len(excuses.repeats.get(it, ())) + (it in self._accepted) > 1 for it in self._offered)
+        return Tally(len(self._offered), may_repeat, granted, needed)
+
+    def _rests(self, relay: SimulatedRelay, item: StoredParcel) -> bool:
+        """Return True if only the operator can make a delivery leave."""
+        is_mail = item.content is Content.MAIL
+        return bool(item.holds) or (is_mail and not self.rules.has_way(relay, item.parcel, item.class_id))
+
+    def _find_hold_excuse(self, relay: SimulatedRelay, item: StoredParcel) -> Excuse | None:
+        """Return why a delivery may wait for the operator although no order or limit holds it, or None."""
+        if not item.holds or not self.rules.may_carry(relay, item.parcel):
+            return Excuse.NO_WAY
+        return self.excuses.holds.get(item.parcel) if set(item.holds) - ORDERED else None
+
+    def _note_acceptance(self, relay: SimulatedRelay, parcels: Sequence[Parcel]) -> None:
+        self.excuses.record_acceptance(relay, parcels)
+        wanted = self.open.intersection(parcels)
+        if self.is_watching and wanted and relay.settings.queue.copies > 1 and self._now() >= self._sample_at:
+            self._sample_at = self._now() + SAMPLE_S
+            self._check_copies({other: other.read_disk() for other in self._relays.values()}, wanted)
+
+    def _check_copies(self, disks: Disks, wanted: Collection[Parcel]) -> None:
+        """Report the parcels among `wanted` that the loss of one machine would destroy without an excuse."""
+        places: dict[Parcel, list[tuple[SimulatedRelay, StoredParcel]]] = {}
+        for relay, items in disks.items():
+            for item in items:
+                if item.content is Content.MAIL and item.parcel in wanted and not self.in_hand[item.parcel]:
+                    places.setdefault(item.parcel, []).append((relay, item))
+        for parcel, found in places.items():
+            queued = [(relay, item) for relay, item in found if not item.is_copy]
+            is_alone = queued and len({relay.machine for relay, _ in found}) == 1
+            if is_alone and not any(self.excuses.find_loss_excuse(relay, item) for relay, item in queued):
+                self._report("uncopied", f"is only on the machine {queued[0][0].machine}", [parcel])
+
+    def _check_repeat(self, sender: SimulatedRelay, peer: SimulatedRelay, queue_id: str, parcels: list[Parcel]) -> None:
+        disks = {relay: relay.read_disk() for relay in self._relays.values()}
+        disks[sender] = [item for item in disks[sender] if item.is_copy or item.queue_id != queue_id]
+        if missing := self._find_missing(self.open.intersection(parcels), disks):
+            self._report("lost", f"is only at {sender.name}, and {peer.name} says that it already has it", missing)
+
+    def _find_missing(self, wanted: set[Parcel], disks: Disks) -> set[Parcel]:
+        stored = {item.parcel for items in disks.values() for item in items if item.content is not Content.EVENT}
+        return {it for it in wanted - stored if not self.in_hand[it] and (it, False) not in self.excuses.losses}
+
+    def _find_event(self, parcel: Parcel) -> Parcel:
+        """Return the sender and the recipient by which the final event of a parcel is known."""
+        offers = self.rules.offers.get(parcel.name)
+        return Parcel(offers[0].message.envelope.sender if offers else "", parcel.recipient)
+
+    def _report(self, invariant: str, text: str, parcels: Collection[Parcel] = ()) -> None:
+        """Remember the first violation, for the next check to raise. An empty `text` means that there is none."""
+        if text and self._broken is None:
+            self._broken = self._build_error(invariant, text, parcels)
 
     def _build_error(self, invariant: str, text: str, parcels: Collection[Parcel]) -> InvariantError:
-        first, *others = sorted(parcels)
-        more = f" ({len(others)} more like it)" if others else ""
-        return InvariantError(invariant, f"{invariant} at {self._now():.3f} s: {first} {text}{more}")
+        more = f" ({len(parcels) - 1} more like it)" if len(parcels) > 1 else ""
+        subject = f"{min(parcels)} " if parcels else ""
+        return InvariantError(invariant, f"{invariant} at {self._now():.3f} s: {subject}{text}{more}")
 
-    def _end(self, parcels: Iterable[Parcel]) -> None:
-        self._ended.update(parcels)
+    def _end(self, ending: Ending, parcels: Sequence[Parcel]) -> None:
+        self.excuses.record_ending(ending, parcels)
+        self._ended.update(dict.fromkeys(parcels, ending))
         self.open.difference_update(parcels)
 
     def _find_relay(self, node_id: str) -> SimulatedRelay:
         if node_id not in self._by_id:
             self._by_id = {relay.node_id: relay for relay in self._relays.values()}
         return self._by_id[node_id]
+
+
+def _has_final_events(relay: SimulatedRelay) -> bool:
+    return bool(relay.settings.events.url) and set(relay.settings.events.types) >= FINAL_EVENTS

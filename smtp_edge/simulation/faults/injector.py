@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from smtp_edge.simulation.faults.audit import Audit
+from smtp_edge.simulation.faults.history import FaultHistory, Trouble
 from smtp_edge.simulation.faults.rerouting import RerouteTimer
 from smtp_edge.simulation.gossip.adapters import WorldClock
+from smtp_edge.simulation.machine.disk import Backup
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.smtp.host import HostReply
 from smtp_edge.simulation.topology import Topology
@@ -22,9 +24,10 @@ class FaultInjector:
         clock: WorldClock,
         reroutes: RerouteTimer,
         audit: Audit,
+        history: FaultHistory,
     ) -> None:
         self._topology, self._relays, self._clock, self._reroutes = topology, relays, clock, reroutes
-        self._audit = audit
+        self._audit, self._history = audit, history
 
     def kill(self, name: str) -> None:
         """Kill the process of a relay or host. Its connections are reset, and new ones refused."""
@@ -33,22 +36,38 @@ class FaultInjector:
             host.refusing = True
             host.break_connections()
         else:
+            self._history.switch(Trouble.KILLED, name, on=True)
             self._relays[name].kill()
         self._reroutes.start(name, self._topology.hop_id(name))
 
-    def destroy(self, name: str) -> None:
-        """Switch off a relay and empty its disk."""
+    def destroy(self, name: str, backup: Backup | None = None) -> None:
+        """Switch off a relay, and replace its disk with `backup` or with an empty one."""
         self.silence(name)
         self._audit.record_lost_disk(self._relays[name])
-        self._relays[name].replace_disk()
+        self.replace_disk(name, backup)
+
+    def replace_disk(self, name: str, backup: Backup | None = None) -> None:
+        """Replace the disk of a relay that is down. Unlike `destroy`, this excuses no loss of mail."""
+        self._audit.excuses.record_new_disk(self._relays[name])
+        self._audit.rules.forget_moves(self._relays[name])
+        self._relays[name].disk.replace(backup)
+        self._audit.look()
+
+    def drain(self, name: str, draining: bool) -> None:
+        """Begin or end the drain of a relay."""
+        self._history.switch(Trouble.DRAINED, name, on=draining)
+        self._relays[name].drain(draining)
 
     def stop(self, name: str) -> None:
         """Stop a relay in an orderly way."""
-        self._relays[name].stop()
+        relay = self._relays[name]
+        self._history.switch(Trouble.STOPPED if relay.alive or not relay.running else Trouble.KILLED, name, on=True)
+        relay.stop()
         self._reroutes.start(name, self._topology.hop_id(name))
 
     def freeze(self, name: str, for_s: float) -> None:
         """Suspend the process of the relay `name` for `for_s` seconds."""
+        self._history.add(Trouble.FROZEN, name, for_s=for_s)
         self._relays[name].freeze(for_s)
         self._reroutes.start(name, self._topology.hop_id(name))
         self._clock.loop.call_later(for_s, self._reroutes.stop, name)
@@ -75,6 +94,7 @@ class FaultInjector:
         if name in self._topology.hosts:
             self._topology.hosts[name].silent = True
         else:
+            self._history.switch(Trouble.KILLED, name, on=True)
             self._relays[name].switch_off()
         self._reroutes.start(name, self._topology.hop_id(name))
 
@@ -86,8 +106,14 @@ class FaultInjector:
             host.refusing, host.silent = False, False
             host.break_connections()
             return
-        self._relays[name].kill()
-        self._relays[name].start()
+        relay = self._relays[name]
+        if relay.running:
+            self._history.add(Trouble.KILLED, name)
+            relay.kill()
+        self._audit.look()
+        for trouble in (Trouble.KILLED, Trouble.STOPPED):
+            self._history.switch(trouble, name, on=False)
+        relay.start()
 
     def degrade(self, name: str, to: str, speed: float, error_rate: float) -> None:
         """Slow down a host, or the link from a relay to a next hop, and let a share of its transactions fail."""
@@ -116,12 +142,14 @@ class FaultInjector:
     def block(self, here: str, there: str) -> None:
         """Let no mail pass from a relay to a next hop."""
         self._topology.link(here, there).blocked = True
+        self._record_cut(here, there, on=True)
         for hop in self._topology.expand(there):
             self._reroutes.start(hop, self._topology.hop_id(hop), self._topology.expand(here))
 
     def unblock(self, here: str, there: str) -> None:
         """Let mail pass again from the relay `here` to the next hop `there`."""
         self._topology.link(here, there).unblock()
+        self._record_cut(here, there, on=False)
         for hop in self._topology.expand(there):
             self._reroutes.stop(hop, self._topology.expand(here))
 
@@ -131,3 +159,8 @@ class FaultInjector:
             self.unblock(here, there)
         self._clock.world.heal()
         self._clock.arm()
+
+    def _record_cut(self, here: str, there: str, *, on: bool) -> None:
+        if there not in self._topology.hosts:
+            ends = (self._relays[self._topology.expand(name)[0]].machine for name in (here, there))
+            self._history.switch(Trouble.CUT, *ends, on=on)

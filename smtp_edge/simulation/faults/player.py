@@ -14,20 +14,24 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
+from smtp_edge.admin.client.health import OK
+from smtp_edge.admin.responses.drain_progress import read_progress
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EVENTS_CLASS
-from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
-from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.config.settings import RouteSettings
+from smtp_edge.control.restored_queue import order_hold
 from smtp_edge.core.queue.classify import ROUTES_FILE
-from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
-from smtp_edge.features.copies.feed import ASK_MIN_S
 from smtp_edge.features.copies.record import load_record
-from smtp_edge.node.node import Node
-from smtp_edge.simulation.faults.audit import MEMO_S, Audit
+from smtp_edge.simulation.faults.audit import Audit
+from smtp_edge.simulation.faults.excuses import Ending, Excuse
+from smtp_edge.simulation.faults.history import FaultHistory, Trouble
 from smtp_edge.simulation.faults.injector import FaultInjector
-from smtp_edge.simulation.faults.schedule import Fault, FaultKind
+from smtp_edge.simulation.faults.orders import Operator
+from smtp_edge.simulation.faults.schedule import RESTORES, Fault, FaultKind
 from smtp_edge.simulation.faults.stranding import STRANDED_S, StrandWatch
+from smtp_edge.simulation.health import check_health
+from smtp_edge.simulation.ledger import Endpoint
 from smtp_edge.simulation.machine.disk import Backup, DiskFault
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.topology import Topology
@@ -43,6 +47,12 @@ mail that has visited all relays would never be deferred, and so would never be 
 """
 PATIENCE_S = 90.0
 """After all faults have ended, mail counts as stuck if none has left the queues for this long."""
+OVERLOAD_S = 5.0
+"""How long a relay goes on refusing mail after its disk has recovered."""
+LINGER_S = 6.0
+"""How long a run waits for copies of mail that has left to be dropped, in case a keeper delivers them instead."""
+LEAVE_S, ASK_S = 10.0, 0.5
+"""How long an operator waits for a relay that leaves to become empty, and the time between two of its questions."""
 LOST_REPLIES_SHARE = 0.5
 RESET_S = 1.0
 """During a fault that makes a relay lose replies, its connections for second copies are reset at this interval."""
@@ -59,12 +69,12 @@ class FaultPlayer:
         relays: Mapping[str, SimulatedRelay],
         injector: FaultInjector,
         audit: Audit,
-        *,
-        now: Callable[[], float],
+        history: FaultHistory,
         note: Callable[[str], None],
     ) -> None:
         self._topology, self._relays, self._injector, self._audit = topology, relays, injector, audit
-        self._now, self._note = now, note
+        self._history, self._now, self._note = history, history.now, note
+        self._operator = Operator(relays.values(), audit, history.now)
         self._strands = StrandWatch(topology, relays, audit.ledger.by_host)
         self._active = Counter[tuple[object, ...]]()
         """For each condition, such as a certain relay being down, the number of overlapping faults that cause it."""
@@ -91,47 +101,65 @@ class FaultPlayer:
             for task in tasks:
                 task.cancel()
 
-    async def settle(self) -> None:
+    async def settle(self, endpoint: Endpoint) -> None:
         """Wait until all mail is delivered, held, or deferred again by its host. Raises InvariantError."""
         audit, fewest, since = self._audit, float("inf"), self._now()
         flush_at = since + STRANDED_S + 2 * CHECK_S  # an earlier flush would hide stranded mail
-        while waiting := audit.list_waiting():
+        while True:
+            is_busy = await self._operator.finish() or any(it.running and not it.alive for it in self._relays.values())
+            disks = audit.check()
+            self._strands.check(self._now())
+            waiting = audit.list_waiting(disks, events=endpoint.status == 200)
             if len(waiting) < fewest:
                 fewest, since = len(waiting), self._now()
+            if not (waiting or is_busy) and (self._now() - since >= LINGER_S or not any(disks.values())):
+                break
             if self._now() - since >= PATIENCE_S:
                 if stuck := [parcel for parcel in waiting if audit.deferred_at.get(parcel, -1.0) < since]:
-                    raise audit.build_stuck_error(stuck)
-                return
+                    raise audit.build_stuck_error(stuck, disks)
+                break
             if self._now() >= flush_at:
                 flush_at = self._now() + FLUSH_S
                 await self._retry_if_due_late()
             await asyncio.sleep(CHECK_S)
-            audit.check()
-            self._strands.check(self._now())
+        with_mail = [relay for relay in self._relays.values() if relay.read_queue()]
+        healthy = [relay for relay in with_mail if not relay.alive or (await check_health([relay])).level == OK]
+        audit.check_end(healthy, endpoint)
 
     async def _retry_if_due_late(self) -> None:
         """Flush a relay's queue if long retry pauses or a changed clock could make deferred mail look stuck."""
         for relay in self._relays.values():
             if self._clock_was_set or relay.settings.queue.retry_max_s > PATIENCE_S / 3:
-                await self._order(relay, OrderAction.RETRY)
+                await self._operator.flush(relay)
 
     async def _play(self, fault: Fault) -> None:
-        backup = None
-        if fault.kind is FaultKind.RESTORE:
+        workers = [] if fault.kind is FaultKind.HOST_DOWN else self._list_workers(fault.target)
+        backups = {}
+        if fault.kind in RESTORES:
             await asyncio.sleep(fault.at - fault.amount_s - self._now())
-            backup = self._relays[fault.target].disk.back_up()
+            backups = {relay: relay.disk.back_up() for relay in workers}
         await asyncio.sleep(fault.at - self._now())
         self._audit.check()
-        self._audit.record_fault()
         self._note(str(fault))
-        if fault.kind is FaultKind.HOST_DOWN:
-            with self._hold((fault.kind, fault.target), lambda: self._injector.restart(fault.target)):
-                self._injector.kill(fault.target)
-                await asyncio.sleep(fault.for_s)
-        else:
-            await self._play_on_relay(fault, self._relays[fault.target], backup)
+        match fault.kind:
+            case FaultKind.HOST_DOWN:
+                with self._hold((fault.kind, fault.target), lambda: self._injector.restart(fault.target)):
+                    self._injector.kill(fault.target)
+                    await asyncio.sleep(fault.for_s)
+            case FaultKind.UPGRADE:
+                machines = list(dict.fromkeys(relay.machine for relay in self._relays.values()))
+                for name in sorted(machines, key=lambda name: name < fault.target):
+                    for_s = fault.for_s / len(machines)
+                    await asyncio.gather(*(self._upgrade(relay, for_s) for relay in self._list_workers(name)))
+            case FaultKind.LEAVE:
+                await self._leave(workers, fault.for_s)
+            case FaultKind.STOP_SENDER:
+                await self._operator.stop_sender(workers[0], fault.for_s)
+            case _:
+                await asyncio.gather(*(self._play_on_relay(fault, relay, backups.get(relay)) for relay in workers))
 
     async def _play_on_relay(self, fault: Fault, relay: SimulatedRelay, backup: Backup | None) -> None:
+        others = self._list_workers(fault.other) if fault.other else []
         match fault.kind:
             case FaultKind.KILL | FaultKind.POWER_CUT | FaultKind.STOP:
                 async with self._down(relay, fault.kind):
@@ -139,19 +167,23 @@ class FaultPlayer:
             case FaultKind.FREEZE:
                 self._injector.freeze(relay.name, fault.for_s)
                 await asyncio.sleep(fault.for_s)
-            case FaultKind.EMPTY_DISK | FaultKind.RESTORE:
+            case FaultKind.EMPTY_DISK | FaultKind.RESTORE | FaultKind.RESTORE_HOLD:
                 await self._replace_disk(fault, relay, backup)
-            case FaultKind.FULL_DISK | FaultKind.FAILING_DISK:
-                with self._change(relay.disk, "fault", DISK_FAULTS[fault.kind]):
+            case FaultKind.FORGET:
+                await self._forget(relay, others[0], fault.for_s)
+            case FaultKind.FULL_DISK | FaultKind.FAILING_DISK | FaultKind.SLOW_DISK:
+                change = (
+                    ("fault", DISK_FAULTS[fault.kind]) if fault.kind in DISK_FAULTS else ("commit_s", fault.amount_s)
+                )
+                self._history.add(Trouble.OVERLOADED, relay.name, for_s=fault.for_s + OVERLOAD_S)
+                with self._history.during(Trouble.BAD_DISK, relay.name), self._change(relay.disk, *change):
                     await asyncio.sleep(fault.for_s)
-            case FaultKind.SLOW_DISK:
-                with self._change(relay.disk, "commit_s", fault.amount_s):
-                    await asyncio.sleep(fault.for_s)
-                    self._audit.record_fault()
             case FaultKind.CUT | FaultKind.ONE_WAY_CUT | FaultKind.ISOLATE:
-                await self._cut(fault)
+                await self._cut(
+                    fault, relay, others or [it for it in self._relays.values() if it.machine != relay.machine]
+                )
             case FaultKind.FIREWALL:
-                await self._block_connections(relay, self._relays[fault.other], fault.for_s)
+                await asyncio.gather(*(self._block_connections(relay, other, fault.for_s) for other in others))
             case FaultKind.LOST_REPLIES:
                 await self._lose_replies(relay, fault.for_s)
             case FaultKind.CLOCK_STEP:
@@ -160,26 +192,34 @@ class FaultPlayer:
                 await asyncio.sleep(fault.for_s)
                 relay.wall_offset_s -= fault.amount_s
             case FaultKind.DRAIN:
-                await self._drain(relay, fault.for_s, restart=False)
-            case FaultKind.UPGRADE:
-                for each in sorted(self._relays.values(), key=lambda other: other.name < relay.name):
-                    await self._drain(each, fault.for_s / len(self._relays), restart=True)
+                with self._drain(relay):
+                    await asyncio.sleep(fault.for_s)
             case FaultKind.RELOAD:
-                await self._rename_routes(relay, fault.for_s)
+                await self._rename_routes(relay, fault.number % 2, fault.for_s)
             case FaultKind.HOLD:
-                await self._order(relay, OrderAction.HOLD)
-                await asyncio.sleep(fault.for_s)
-                await self._order(relay, OrderAction.RELEASE)
+                await self._operator.hold(relay, fault.for_s)
             case FaultKind.REMOVE:
-                await self._remove(relay)
+                await self._operator.remove(relay)
+            case FaultKind.REMOVE_SENDER:
+                await self._operator.remove_sender(relay)
             case FaultKind.MOVE:
-                await self._order(relay, OrderAction.MOVE, hop=self._topology.hop_id(fault.other))
+                await self._operator.move(relay, others[0])
+            case FaultKind.TO_CLASS:
+                await self._operator.move_to_class(relay)
             case FaultKind.EXPORT:
-                await self._export(fault, relay, self._relays[fault.other])
-            case FaultKind.HOST_DOWN:
-                raise AssertionError("a host is no relay")
+                await self._export(fault, relay, others[0])
+            case FaultKind.WORKERS:
+                await self._change_workers(relay)
+            case FaultKind.COPIES:
+                async with self._down(relay, FaultKind.STOP):
+                    self._set_copies(relay, 1 if relay.settings.queue.copies > 1 else 2)
+            case FaultKind.HOST_DOWN | FaultKind.UPGRADE | FaultKind.LEAVE | FaultKind.STOP_SENDER:
+                raise AssertionError(f"{fault.kind} is not played on single workers")
             case _:
                 assert_never(fault.kind)
+
+    def _list_workers(self, name: str) -> list[SimulatedRelay]:
+        return [self._relays[worker] for worker in self._topology.expand(name)]
 
     # -- conditions that several faults may hold at once ---------------------------------------------------------------
 
@@ -211,115 +251,142 @@ class FaultPlayer:
             await _wait_until(lambda: not relay.running)
             yield
 
+    @contextlib.contextmanager
+    def _drain(self, relay: SimulatedRelay) -> Iterator[None]:
+        with self._hold(("drain", relay.name), lambda: self._injector.drain(relay.name, relay.name in self._drained)):
+            self._injector.drain(relay.name, True)
+            yield
+
+    def _repeat_drain(self, relay: SimulatedRelay) -> None:
+        """Give a relay with a new disk the order that is in force, because the disk has none or an old one."""
+        relay.drain(relay.name in self._drained or self._active["drain", relay.name] > 0)
+
+    def _set_copies(self, relay: SimulatedRelay, copies: int) -> None:
+        self._history.switch(Trouble.ONE_COPY, relay.name, on=True)
+        self._history.switch(Trouble.ONE_COPY, relay.name, on=copies == 1)
+        relay.settings = replace(relay.settings, queue=replace(relay.settings.queue, copies=copies))
+
     # -- faults with several steps -------------------------------------------------------------------------------------
 
     async def _replace_disk(self, fault: Fault, relay: SimulatedRelay, backup: Backup | None) -> None:
-        audit = self._audit
+        excuses = self._audit.excuses
         async with self._down(relay, FaultKind.POWER_CUT):
             async with self._disk_users[relay.name]:
-                memo, recent = relay.memo, audit.list_handed_on(relay, MEMO_S) if relay.can_leave_memos else None
-                audit.record_lost_disk(relay)
-                relay.replace_disk(backup)
-                relay.drain(
-                    relay.name in self._drained or self._active["drain", relay.name] > 0
-                )  # a backup has its own
-                audit.restored[fault] = {item.parcel for item in relay.read_queue()} | relay.read_copies()
-                copies = relay.read_copies()
+                self._injector.destroy(relay.name, backup)
+                self._repeat_drain(relay)
+                lost_at, restored = self._now(), relay.read_disk()
+                excuses.holds |= dict.fromkeys((item.parcel for item in restored), Excuse.HELD_BACKUP)
+                if fault.kind is FaultKind.RESTORE_HOLD:
+                    order_hold(relay.disk.folder)
             await asyncio.sleep(fault.for_s)
-        node, gossip = relay.node, relay.gossip
-        await _wait_until(lambda: relay.alive or not relay.running or relay.node is not node)
-        if recent is not None and relay.alive and memo in gossip.recalled and not relay.counters.ownership_lost:
-            audit.restored[fault] &= recent | copies
+        if fault.kind is FaultKind.RESTORE:
+            await _wait_until(lambda: not self._active["down", relay.name])
+            await excuses.watch_restore(relay, lost_at, restored)
 
-    async def _cut(self, fault: Fault) -> None:
-        here = fault.target
-        others = [name for name in self._relays if name != here] if fault.kind is FaultKind.ISOLATE else [fault.other]
-        pairs = [(here, other) for other in others]
-        pairs += [(other, here) for other in others if fault.kind is not FaultKind.ONE_WAY_CUT]
-        for pair in pairs:
-            self._injector.cut(*pair)
-        for name in (here, *others) if len(others) == 1 else (here,):
-            self._audit.record_cut_off(self._relays[name])
-        await asyncio.sleep(fault.for_s)
-        for pair in pairs:
-            self._injector.mend(*pair)
+    async def _forget(self, relay: SimulatedRelay, at: SimulatedRelay, for_s: float) -> None:
+        """Destroy a machine, forget it as soon as another relay allows that, and start a new one after a while."""
+        async with self._down(relay, FaultKind.POWER_CUT):
+            async with self._disk_users[relay.name]:
+                self._injector.destroy(relay.name)
+                self._repeat_drain(relay)
+            until = self._now() + LEAVE_S
+            while self._now() < until and not await self._operator.forget(relay, at):  # noqa: ASYNC110
+                await asyncio.sleep(ASK_S)
+            await asyncio.sleep(for_s)
+
+    async def _leave(self, workers: Sequence[SimulatedRelay], for_s: float) -> None:
+        """Run `node leave`, and discard the disk if the relay is said to be empty. A new one takes its name later."""
+
+        async def is_empty(relay: SimulatedRelay) -> bool:
+            if relay.worker.retiring and not relay.running and not self._active["down", relay.name]:
+                return True
+            return (progress := await relay.call(read_progress)) is not None and progress.done and relay.draining
+
+        async def replace_machine(relay: SimulatedRelay) -> None:
+            async with self._down(relay, FaultKind.STOP):
+                async with self._disk_users[relay.name]:
+                    self._injector.replace_disk(relay.name)
+                await asyncio.sleep(for_s)
+
+        with contextlib.ExitStack() as stack:
+            for relay in workers:
+                stack.enter_context(self._drain(relay))
+            until = self._now() + LEAVE_S
+            while self._now() < until:
+                await asyncio.sleep(ASK_S)
+                if all([await is_empty(relay) for relay in workers]):
+                    await asyncio.gather(*map(replace_machine, workers))
+                    return
+
+    async def _change_workers(self, relay: SimulatedRelay) -> None:
+        """Restart a worker with `workers = 1`, or with the original number if the machine has one worker now."""
+        async with self._down(relay, FaultKind.STOP):
+            relay.set_workers(1 if relay.worker.count > 1 else len(self._topology.expand(relay.machine)))
+            self._history.switch(Trouble.RETIRED, relay.name, on=relay.worker.retiring)
+            await _wait_until(
+                lambda: all(
+                    it.worker.count == relay.worker.count or not it.running for it in self._list_workers(relay.machine)
+                )
+            )
+
+    async def _cut(self, fault: Fault, relay: SimulatedRelay, others: Sequence[SimulatedRelay]) -> None:
+        pairs = [(relay.name, other.name) for other in others]
+        pairs += [(other.name, relay.name) for other in others if fault.kind is not FaultKind.ONE_WAY_CUT]
+        with contextlib.ExitStack() as stack:
+            for pair in pairs:
+                stack.enter_context(self._history.during(Trouble.CUT, *pair))
+                self._injector.cut(*pair)
+                stack.callback(self._injector.mend, *pair)
+            await asyncio.sleep(fault.for_s)
 
     async def _block_connections(self, here: SimulatedRelay, there: SimulatedRelay, for_s: float) -> None:
         def lift() -> None:
             here.firewalled.discard(there.node_id)
             self._injector.unblock(here.name, there.name)
 
-        with self._hold(("firewall", here.name, there.name), lift):
+        with (
+            self._hold(("firewall", here.name, there.name), lift),
+            self._history.during(Trouble.CUT, here.name, there.name),
+        ):
             here.firewalled.add(there.node_id)
             self._injector.block(here.name, there.name)
-            until = self._now() + for_s
-            await asyncio.sleep(min(for_s, max(ASK_MIN_S, here.settings.queue.in_doubt_hold_s)))
-            while (left_s := until - self._now()) > POLL_S:
-                self._audit.record_unreachable_keeper(here, there)
-                await asyncio.sleep(min(CHECK_S, left_s))
+            await asyncio.sleep(for_s)
 
     async def _lose_replies(self, relay: SimulatedRelay, for_s: float) -> None:
         until = self._now() + for_s
         with contextlib.ExitStack() as stack:
+            stack.enter_context(self._history.during(Trouble.RESETS, relay.name))
             for there in (*relay.exits, *(name for name in self._relays if name != relay.name)):
                 link = self._topology.link(relay.name, there)
                 stack.enter_context(self._change(link, "lost_replies", LOST_REPLIES_SHARE))
             while (left_s := until - self._now()) > POLL_S:
-                self._audit.record_fault()
                 for channel in relay.channels:
                     channel.reset()
                 await asyncio.sleep(min(RESET_S, left_s))
 
-    async def _drain(self, relay: SimulatedRelay, for_s: float, *, restart: bool) -> None:
-        with self._hold(("drain", relay.name), lambda: relay.drain(relay.name in self._drained)):
-            relay.drain(True)
+    async def _upgrade(self, relay: SimulatedRelay, for_s: float) -> None:
+        with self._drain(relay):
             await asyncio.sleep(for_s)
-            if restart:
-                async with self._down(relay, FaultKind.STOP):
-                    await asyncio.sleep(POLL_S)
+            async with self._down(relay, FaultKind.STOP):
+                await asyncio.sleep(POLL_S)
 
-    async def _rename_routes(self, relay: SimulatedRelay, for_s: float) -> None:
-        """Give all routes other names for a while, so that waiting mail has to change its class twice."""
+    async def _rename_routes(self, relay: SimulatedRelay, first: int, for_s: float) -> None:
+        """Rename the routes for a while, so that waiting mail changes its class twice. `first` may spare one."""
         routes = relay.settings.route
-        renamed = tuple(it if it.name == EVENTS_CLASS else replace(it, name=f"{it.name}-new") for it in routes)
-        with self._hold(("routes", relay.name), lambda: relay.reload(replace(relay.settings, route=routes))):
-            relay.reload(replace(relay.settings, route=renamed))
+        kept = [EVENTS_CLASS, *(route.name for route in routes[: min(first, len(routes) - 1)])]
+        renamed = tuple(it if it.name in kept else replace(it, name=f"{it.name}-new") for it in routes)
+
+        def load(routes: tuple[RouteSettings, ...]) -> None:
+            self._audit.rules.forget_moves(relay, kept={route.name for route in routes})
+            relay.reload(replace(relay.settings, route=routes))
+
+        with self._hold(("routes", relay.name), lambda: load(routes)):
+            load(renamed)
             await asyncio.sleep(for_s)
-
-    async def _order(
-        self, relay: SimulatedRelay, action: OrderAction, queue_ids: tuple[str, ...] = (), hop: str = ""
-    ) -> set[tuple[str, int]]:
-        """Run an operator's queue command at a relay, for some messages or all.
-
-        Returns the deliveries that it changed.
-        """
-        order = QueueOrder(action, Selection(queue_ids=queue_ids), "simulation", hop=hop, all=not queue_ids)
-
-        async def carry_out(node: Node) -> set[tuple[str, int]]:
-            try:
-                return set((await node.queue_commands.carry_out(order)).changed)
-            except (StoreError, QueueOrderError):
-                return set()
-
-        return await relay.call(carry_out) or set()
-
-    async def _remove(self, relay: SimulatedRelay) -> None:
-        """Remove every third message from a relay's queue, as an operator would, and tell the audit.
-
-        If the relay does not answer, the messages may or may not be gone.
-        """
-        stored = relay.read_queue()
-        queue_ids = tuple(sorted({item.queue_id for item in stored})[::3])
-        if queue_ids and relay.alive:
-            self._audit.record_order([item.parcel for item in stored if item.queue_id in queue_ids])
-            removed = await self._order(relay, OrderAction.REMOVE, queue_ids)
-            left = {item.parcel for item in relay.read_queue()}
-            gone = [item for item in stored if item.queue_id in queue_ids and item.parcel not in left]
-            self._audit.record_removal(relay, [item.parcel for item in gone if (item.queue_id, item.copy) in removed])
 
     async def _export(self, fault: Fault, source: SimulatedRelay, target: SimulatedRelay) -> None:
         """Move the queue of one relay to another one, or to the same one, as the manual says."""
-        path = source.disk.folder.with_name(f"export-{fault.number}")
+        path, audit = source.disk.folder.with_name(f"export-{fault.number}-{source.name}"), self._audit
         async with contextlib.AsyncExitStack() as stack:
             if source.settings.queue.copies > 1:
                 await stack.enter_async_context(self._one_copy(source))
@@ -327,34 +394,33 @@ class FaultPlayer:
             async with self._disk_users[source.name]:
                 if _has_keepers(source):
                     return
-                parcels = [item.parcel for item in source.read_queue()]
-                self._audit.exported.update(parcels)
+                stored = [item for item in audit.look()[source] if not item.is_copy]
+                parcels = [item.parcel for item in stored]
+                audit.in_hand.update(parcels)
+                audit.rules.redirected.update(parcels)
                 try:
                     await source.use_queue(lambda store: export_mail(store, path, source.wall()))
                 except StoreError:
-                    self._audit.record_doubtful(parcels)
+                    audit.excuses.grant(Excuse.EXPORT, parcels)
+                for item in stored:
+                    audit.excuses.record_ending(Ending(source, item.queue_id, self._now()), [item.parcel])
             await asyncio.sleep(fault.for_s / 2)
         while path.exists():
             async with self._down(target, FaultKind.STOP), self._disk_users[target.name]:
                 with contextlib.suppress(StoreError):
                     await target.use_queue(lambda store: import_mail(store, path, target.wall()))
                     (target.disk.folder / ROUTES_FILE).unlink(missing_ok=True)
-                    target.had_keeper = False
+                    audit.excuses.record_import(target, stored)
                     break
             await asyncio.sleep(CHECK_S)
-        self._audit.exported.subtract(parcels)
+        audit.in_hand.subtract(parcels)
 
     @contextlib.asynccontextmanager
     async def _one_copy(self, relay: SimulatedRelay) -> AsyncIterator[None]:
         """Restart a relay with `copies = 1`, so that other relays discard their copies of its mail."""
-        queue = relay.settings.queue
-
-        def configure(copies: int) -> None:
-            relay.settings = replace(relay.settings, queue=replace(queue, copies=copies))
-
-        with self._hold(("copies", relay.name), lambda: configure(queue.copies)):
+        with self._hold(("copies", relay.name), lambda: self._set_copies(relay, 2)):
             async with self._down(relay, FaultKind.STOP):
-                configure(1)
+                self._set_copies(relay, 1)
             until = self._now() + RELEASE_S
             await _wait_until(lambda: not _has_keepers(relay) or self._now() >= until)
             yield

@@ -8,20 +8,22 @@ from __future__ import annotations
 
 import enum
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from smtp_edge.simulation.topology import MeshError
 
 KINDS_MIN, KINDS_MAX = 1, 3
 """The least and the greatest number of different kinds of faults that are drawn for one random schedule."""
-DURATIONS_S = ((0.02, 1.0), (1.0, 4.0), (4.0, 6.0), (4.0, 6.0), (6.0, 12.0))
+DURATIONS_S = ((0.02, 1.0), (1.0, 4.0), (4.0, 6.0), (6.0, 12.0), (8.0, 14.0))
 """Ranges for the duration of a fault, from too short for the relays to notice to long enough for a takeover."""
 LONG_SHARE, LONG_S = 0.01, (30.0, 40.0)
 """The share of random faults that last unusually long, and the range of their durations.
 
 They outlast the half minute for which relays wait for a relay that was stopped, or for a lost reply.
 """
+OVERLAP_SHARE, TAKEOVER_S = 0.5, 4.5
+"""The share of random faults that hit another relay while a fault lasts, and has lasted long enough for a takeover."""
 RECOVERY_SHARE, RECOVERY_EXPONENTS = 0.5, (-1.7, 0.2)
 """The share of random faults that begin just after another has ended, and the range of that delay.
 
@@ -30,7 +32,7 @@ The delay is 10 to the power of a uniformly drawn exponent, which gives 20 ms to
 
 
 class FaultKind(enum.StrEnum):
-    """The kinds of random faults. Every fault ends by itself; docs/testing-failover.md describes each kind."""
+    """The kinds of random faults. docs/testing-failover.md describes each."""
 
     KILL = "kill"
     POWER_CUT = "power_cut"
@@ -55,15 +57,26 @@ class FaultKind(enum.StrEnum):
     MOVE = "move"
     EXPORT = "export"
     FIREWALL = "firewall"
+    TO_CLASS = "to_class"
+    STOP_SENDER = "stop_sender"
+    REMOVE_SENDER = "remove_sender"
+    RESTORE_HOLD = "restore_hold"
+    LEAVE = "leave"
+    FORGET = "forget"
+    WORKERS = "workers"
+    COPIES = "copies"
 
 
-BETWEEN_RELAYS = frozenset({FaultKind.CUT, FaultKind.ONE_WAY_CUT, FaultKind.FIREWALL, FaultKind.MOVE})
+BETWEEN_RELAYS = frozenset({FaultKind.CUT, FaultKind.ONE_WAY_CUT, FaultKind.FIREWALL, FaultKind.MOVE, FaultKind.FORGET})
 """The kinds of faults that involve two relays."""
-USUAL = tuple(kind for kind in FaultKind if kind is not FaultKind.FIREWALL)
+USUAL = tuple(kind for kind in FaultKind if kind not in (FaultKind.FIREWALL, FaultKind.COPIES))
 """The kinds of faults from which a random schedule is drawn by default.
 
-The firewall fault is left out, because it matters only when relays also die repeatedly.
+A firewall matters only when relays also die repeatedly, and `copies` would change what the cluster promises.
 """
+ONE_WORKER = frozenset({FaultKind.KILL, FaultKind.FREEZE})
+"""The kinds of faults that may hit a single worker. All others hit all workers of a machine."""
+RESTORES = frozenset({FaultKind.RESTORE, FaultKind.RESTORE_HOLD})
 OFTEN = (
     (FaultKind.KILL, 0.6),
     (FaultKind.POWER_CUT, 0.25),
@@ -115,25 +128,33 @@ def draw_faults(
     rng: random.Random,
     count: int,
     span: tuple[float, float],
-    relays: Sequence[str],
+    machines: Mapping[str, Sequence[str]],
     hosts: Sequence[str],
     kinds: Sequence[FaultKind] = (),
 ) -> list[Fault]:
-    """Return `count` faults that begin within `span`, in order. Without `kinds`, a random subset of all is used."""
+    """Return `count` faults that begin within `span`, in order. Without `kinds`, a random subset of all is used.
+
+    `machines` has the names of the workers of each relay.
+    """
+    relays, large = list(machines), [name for name, workers in machines.items() if len(workers) > 1]
     possible = [kind for kind in kinds or USUAL if len(relays) > 1 or kind not in BETWEEN_RELAYS]
     possible = [kind for kind in possible if hosts or kind is not FaultKind.HOST_DOWN]
+    possible = [kind for kind in possible if large or kind is not FaultKind.WORKERS]
     if not possible:
-        raise MeshError(f"{', '.join(kinds)}: this mesh has too few relays or hosts for such faults")
+        raise MeshError(f"{', '.join(kinds)}: this mesh has too few relays, workers or hosts for such faults")
     if not kinds:
         possible = rng.sample(possible, rng.randint(KINDS_MIN, KINDS_MAX))
         possible += [kind for kind, share in OFTEN if rng.random() < share]
-    weights = [rng.uniform(0.2, 1.0) for _ in relays]
+    weights = [rng.uniform(0.4, 1.0) for _ in relays]
     faults: list[Fault] = []
     for _ in range(count):
         kind, (relay,) = rng.choice(possible), rng.choices(relays, weights)
-        at = _draw_time(rng, span, faults)
+        at = _draw_time(rng, span, faults, relay)
         for_s = rng.uniform(*(LONG_S if rng.random() < LONG_SHARE else rng.choice(DURATIONS_S)))
         target = rng.choice(hosts) if kind is FaultKind.HOST_DOWN else relay
+        target = rng.choice(large) if kind is FaultKind.WORKERS else target
+        if kind in ONE_WORKER and relay in large:
+            target = rng.choice((relay, rng.choice(machines[relay])))
         if kind is FaultKind.FIREWALL and all(fault.kind is not kind for fault in faults):
             at, for_s = span[0], span[1] - span[0] + for_s  # a wrong rule stays until somebody notices it
         other = rng.choice([name for name in relays if name != relay]) if kind in BETWEEN_RELAYS else ""
@@ -143,11 +164,14 @@ def draw_faults(
     return [replace(fault, number=number) for number, fault in enumerate(sorted(faults, key=lambda it: it.at), 1)]
 
 
-def _draw_time(rng: random.Random, span: tuple[float, float], earlier: Sequence[Fault]) -> float:
-    """Return a random start time for a fault: anywhere in `span`, or just after an `earlier` fault has ended."""
+def _draw_time(rng: random.Random, span: tuple[float, float], earlier: Sequence[Fault], relay: str) -> float:
+    """Return a random start time for a fault: anywhere in `span`, late in an `earlier` fault, or just after one."""
+    late = [(it.at + TAKEOVER_S, min(span[1], it.at + it.for_s)) for it in earlier if it.target != relay]
+    if (late := [times for times in late if times[0] < times[1]]) and rng.random() < OVERLAP_SHARE:
+        return rng.uniform(*rng.choice(late))
     ends = [fault.at + fault.for_s for fault in earlier if fault.at + fault.for_s < span[1]]
     if not ends or rng.random() >= RECOVERY_SHARE:
-        return rng.uniform(*span)
+        return rng.uniform(span[0], span[1] if earlier else (span[0] + span[1]) / 2)  # later ones follow the first
     return min(span[1], rng.choice(ends) + 10 ** rng.uniform(*RECOVERY_EXPONENTS))
 
 
@@ -155,8 +179,8 @@ def _draw_amount(rng: random.Random, kind: FaultKind, elapsed_s: float) -> float
     match kind:
         case FaultKind.CLOCK_STEP:
             return rng.choice((-1, 1)) * rng.choice((5, 600, 600, 7200))
-        case FaultKind.RESTORE:
-            return rng.uniform(0, elapsed_s)
+        case FaultKind.RESTORE | FaultKind.RESTORE_HOLD:
+            return rng.uniform(0.3, 0.9) * elapsed_s
         case FaultKind.SLOW_DISK:
             return rng.choice((0.05, 0.2, 0.6))
         case _:

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 
 from router.decision import BACKUP_COST
 from router.waiting import WaitReason
+from smtp_edge.config.routes import build_terms
 from smtp_edge.core.queue.entry import Claim, DeliveryState
 from smtp_edge.core.queue.wait import PUT_OFF
 from smtp_edge.simulation.faults.audit import InvariantError
@@ -66,17 +67,28 @@ class StrandWatch:
             if link.closed or link.loss or there in topology.mx or (pin and pin.hop != topology.hop_id(there)):
                 return False
             if (peer := self._relays.get(there)) is not None:
-                stores = peer.has_keeper or peer.settings.queue.copies_missing == "accept"
-                return _is_working(peer) and stores and not peer.draining
+                allowed = peer.settings.mesh.transit and delivery.policy.refuse_relay(peer.settings.node.tags) is None
+                return allowed and _is_open(peer) and self._can_store(peer)
             host = topology.hosts[there]
             refuses = any(rule.concerns(sender, to.address) for rule in host.replies for to in delivery.recipients)
             is_exit = there not in node.overrides.orders.hosts and node.table.find_class(delivery.class_id) is not None
+            is_exit = is_exit and delivery.policy.refuse_exit(build_terms(topology.sections[there])) is None
             return is_exit and not (refuses or host.refusing or host.silent or host.error_rate)
 
         wanted = relay.node.table.find_class(delivery.class_id)
         found = topology.find_exits(relay.name, wanted, is_usable) if wanted is not None else []
         backups = [host.name for host in relay.settings.smart_host if host.backup or host.cost >= BACKUP_COST]
         return [name for name in found if name not in backups] or found
+
+    def _can_store(self, relay: SimulatedRelay) -> bool:
+        """Return False if a relay must defer mail, because no other one can keep the copies that it requires."""
+        keepers = (it for it in self._relays.values() if it.machine != relay.machine and it.settings.mesh.transit)
+        reached = (_is_open(it) and not self._topology.link(relay.name, it.name).closed for it in keepers)
+        return relay.settings.queue.copies == 1 or relay.settings.queue.copies_missing == "accept" or any(reached)
+
+
+def _is_open(relay: SimulatedRelay) -> bool:
+    return _is_working(relay) and not relay.draining
 
 
 def _is_working(relay: SimulatedRelay) -> bool:

@@ -37,7 +37,6 @@ class Machine(Protocol):
     name: str
     address: str
     disk: Disk
-    memo: bytes
     silent: bool
     firewalled: set[NodeId]
     listener: Listener | None

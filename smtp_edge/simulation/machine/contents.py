@@ -5,15 +5,16 @@ It reads the database files directly, so that the checks of a simulation do not 
 
 from __future__ import annotations
 
+import enum
 import json
 import sqlite3
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
-from pathlib import Path
+from typing import Any
 
 from smtp_edge.base.storage.spool import SPOOL
-from smtp_edge.core.queue.classify import UNROUTABLE
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import Claim, DeliveryState
 from smtp_edge.core.queue.sql.read import list_deliveries
 from smtp_edge.core.queue.sql.rows import FINAL_STATES
@@ -25,48 +26,63 @@ UNFINISHED = tuple(state for state in DeliveryState if not state.final)
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
 
+FINAL_EVENTS = frozenset({"relayed", "delivered", "failed"})
+
+
+class Content(enum.Enum):
+    """What a disk has for a recipient: the message itself, its bounce, or its final delivery event."""
+
+    MAIL = enum.auto()
+    BOUNCE = enum.auto()
+    EVENT = enum.auto()
+
+
 @dataclass(frozen=True, slots=True)
 class StoredParcel:
-    """One recipient of a message that waits in a simulated relay's queue, or whose bounce waits there."""
+    """One recipient for which something waits on a disk. For an event, the name in `parcel` is the sender."""
 
     parcel: Parcel
     queue_id: str
     copy: int
-    state: str
-    unroutable: bool
-    """True if no route matches the recipient. `health` reports such mail."""
+    content: Content
+    state: str = ""
+    class_id: str = ""
+    holds: tuple[str, ...] = ()
+    """Who holds the delivery, as values of `Holder`, with the latest last."""
+    is_copy: bool = False
+    """True if it is a second copy from another relay's queue."""
 
 
 def read_queue(disk: Disk) -> list[StoredParcel]:
-    """Return the mail that waits in the queue on a disk."""
-    folder = disk.folder
+    """Return what waits in the queue on a disk."""
+    spool = disk.folder / "queue" / SPOOL
     rows = _query(
         disk.open_queue(),
-        "SELECT d.queue_id, d.copy, d.state, d.class_id, json_extract(e.document, '$.envid'), d.recipients, b.content,"
-        " e.spool FROM body b CROSS JOIN delivery d USING (queue_id) CROSS JOIN entry e USING (queue_id)"
+        "SELECT d.queue_id, d.copy, d.state, d.class_id, d.holds, d.recipients, json_extract(e.document, '$.envid'),"
+        " b.content, e.spool FROM body b CROSS JOIN delivery d USING (queue_id) CROSS JOIN entry e USING (queue_id)"
         f" WHERE d.state NOT IN ({_FINAL})",
     )
     return [
-        StoredParcel(parcel, queue_id, copy, state, class_id == UNROUTABLE)
-        for queue_id, copy, state, class_id, name, recipients, content, spool in rows
-        if spool is None or (folder / "queue" / SPOOL / spool).exists()
-        for parcel in _list_parcels(name, recipients, content if name or not spool else _read_spool(folder, spool))
+        item
+        for *row, name, content, file in rows
+        if file is None or (spool / file).exists()
+        for item in _list_items(row, name, content if name or not file else (spool / file).read_bytes(), is_copy=False)
     ]
 
 
-def read_copies(disk: Disk) -> set[Parcel]:
-    """Return the mail of other relays of which a disk has copies."""
+def read_copies(disk: Disk) -> list[StoredParcel]:
+    """Return the copies that a disk has of other relays' queues. A damaged file has none."""
+    columns = ", ".join(f"json_extract(d.columns, '$.{name}')" for name in ("state", "class_id", "holds", "recipients"))
     query = (
-        "SELECT json_extract(json_extract(m.columns, '$.document'), '$.envid'),"
-        " json_extract(d.columns, '$.recipients'), p.content FROM message m JOIN delivery d USING (queue_id)"
-        " JOIN piece p USING (queue_id)"
+        f"SELECT d.queue_id, d.copy, {columns}, json_extract(json_extract(m.columns, '$.document'), '$.envid'),"
+        " p.content FROM message m JOIN delivery d USING (queue_id) JOIN piece p USING (queue_id)"
         f" WHERE m.columns != '' AND p.number = 0 AND json_extract(d.columns, '$.state') NOT IN ({_FINAL})"
     )
     rows = []
-    for path in (disk.folder / FOLDER).glob(f"*{SUFFIX}"):
-        with closing(sqlite3.connect(path)) as connection:
+    for path in sorted((disk.folder / FOLDER).glob(f"*{SUFFIX}")):
+        with closing(sqlite3.connect(path)) as connection, suppress(sqlite3.DatabaseError):
             rows += _query(connection, query)
-    return {parcel for name, recipients, content in rows for parcel in _list_parcels(name, recipients, content)}
+    return [item for *row, name, content in rows for item in _list_items(row, name, content, is_copy=True)]
 
 
 def read_claims(disk: Disk) -> list[Claim]:
@@ -77,15 +93,18 @@ def read_claims(disk: Disk) -> list[Claim]:
     return list_deliveries(connection, UNFINISHED, "", 2**31, disk.folder.joinpath)
 
 
-def _list_parcels(name: str, recipients: str, content: bytes) -> Iterator[Parcel]:
+def _list_items(row: Sequence[Any], name: str, content: bytes, *, is_copy: bool) -> Iterator[StoredParcel]:
+    queue_id, copy, state, class_id, holds, recipients = row
     if name:
-        yield from (Parcel(name, item[0]) for item in json.loads(recipients))
+        kind, parcels = Content.MAIL, [Parcel(name, item[0]) for item in json.loads(recipients)]
+    elif class_id == EVENTS_CLASS:
+        events = (json.loads(line) for line in content.splitlines() if line.startswith(b"{"))
+        final = (event["data"] for event in events if event["type"] in FINAL_EVENTS)
+        kind, parcels = Content.EVENT, [Parcel(data["sender"], data["recipient"]) for data in final]
     else:
-        yield from read_bounced(content)
-
-
-def _read_spool(folder: Path, name: str) -> bytes:
-    return (folder / "queue" / SPOOL / name).read_bytes()
+        kind, parcels = Content.BOUNCE, read_bounced(content)
+    holders = tuple(hold[0] for hold in json.loads(holds or "[]"))
+    return (StoredParcel(parcel, queue_id, copy, kind, state, class_id, holders, is_copy) for parcel in parcels)
 
 
 def _query(connection: sqlite3.Connection | None, query: str) -> list[sqlite3.Row]:

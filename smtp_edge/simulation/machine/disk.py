@@ -11,11 +11,13 @@ import errno
 import os
 import shutil
 import sqlite3
+import stat
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest import mock
 
 from gossip.linkstate import NodeId
 from smtp_edge.core.queue.folder.layout import DATABASE
@@ -61,7 +63,7 @@ def create_root() -> tempfile.TemporaryDirectory[str]:
 class Disk:
     """The simulated disk of one relay. Its contents are kept in a real folder below the folder `root`."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, commit_s: float = COMMIT_S) -> None:
         self._root = root
         self.folder = self._create_folder()
         """The real folder that has the disk's current contents. The path changes whenever a simulated process ends."""
@@ -70,7 +72,7 @@ class Disk:
 
         A real relay keeps them in the state file of its gossip.
         """
-        self.commit_s = COMMIT_S
+        self.commit_s = self.usual_commit_s = commit_s
         self.fault: DiskFault | None = None
         self._reader: sqlite3.Connection | None = None
 
@@ -113,12 +115,23 @@ class Disk:
 
     @contextmanager
     def refuse_writes(self, owner: object) -> Iterator[None]:
-        """Make the SQLite connections among the attributes of `owner` refuse writes, if the disk has a fault."""
-        values = getattr(owner, "__dict__", {}).values() if self.fault is not None else ()
-        connections = [value for value in values if isinstance(value, sqlite3.Connection)]
+        """Let writes fail during the block if the disk has a fault.
+
+        That affects the SQLite connections among the attributes of `owner`, and each sync of a file.
+        """
+        if (fault := self.fault) is None:
+            yield
+            return
+
+        def sync(descriptor: int) -> None:
+            if stat.S_ISREG(os.fstat(descriptor).st_mode):
+                raise fault.build_os_error()
+
+        connections = [it for it in getattr(owner, "__dict__", {}).values() if isinstance(it, sqlite3.Connection)]
         _set_read_only(connections, True)
         try:
-            yield
+            with mock.patch.object(os, "fsync", sync):
+                yield
         finally:
             _set_read_only(connections, False)
 

@@ -32,8 +32,6 @@ class MachineGossip(SimulatedGossip):
         self._here, self._machines, self._state_path, self._add_calls = here, machines, state_path, add_calls
         self._others = {other.address: other for other in machines.values() if other is not here}
         self._memo = b""
-        self.recalled: list[bytes] = []
-        """The summaries of this relay's queue (memos) that its neighbours returned when it started."""
 
     async def start(self, *, run_timer: bool = True) -> str:
         if not self._closed:
@@ -66,7 +64,7 @@ class MachineGossip(SimulatedGossip):
 
     def leave_memo(self, body: bytes) -> None:
         if not self._closed:
-            self._memo = self._here.memo = body
+            self._memo = body
             for node in self.find_listeners():
                 self._machines[node].disk.memos[self._here.node_id] = body
 
@@ -78,9 +76,7 @@ class MachineGossip(SimulatedGossip):
                 return []
             return [Recalled(other.name, other.disk.memos.get(self._here.node_id, b""))]
 
-        found = sorted(await collect(map(ask, self._others.values())), key=lambda answer: answer.keeper)
-        self.recalled = [answer.body for answer in found]
-        return found
+        return sorted(await collect(map(ask, self._others.values())), key=lambda answer: answer.keeper)
 
     def list_addresses(self) -> list[str]:
         return list(self._others)

@@ -37,8 +37,8 @@ BUSY = Reply(451, "Try again later", "4.3.0")
 class AttemptWatcher(Protocol):
     """Observes the attempts of all relays. `client` is the node id of the relay that sends."""
 
-    def count_attempt(self) -> None:
-        """Count an attempt that begins."""
+    def record_attempt(self, client: str, hop: Hop, job: DeliveryJob) -> None:
+        """Record an attempt that begins."""
 
     def record_reply(self, client: str, hop: Hop, job: DeliveryJob, reply: Reply) -> None:
         """Record that a next hop has accepted a message. Its reply is not at the client yet."""
@@ -46,7 +46,7 @@ class AttemptWatcher(Protocol):
     def record_refusals(self, client: str, hop: Hop, job: DeliveryJob, result: AttemptResult) -> None:
         """Record the negative replies in the result of an attempt, if it has any."""
 
-    def record_doubt(self, hop: Hop, job: DeliveryJob) -> None:
+    def record_doubt(self, client: str, hop: Hop, job: DeliveryJob) -> None:
         """Record that a next hop may have accepted a message, and that the client will not learn whether it has."""
 
 
@@ -83,7 +83,7 @@ class ModelledClient:
 
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """Make one attempt, and return its result."""
-        self._watcher.count_attempt()
+        self._watcher.record_attempt(self._node_id, target.hop, job)
         server, link = self._find_server(target.hop.id), self._find_link(target.hop.id)
         if server is None:
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="no such host")
@@ -216,7 +216,7 @@ class ModelledClient:
         finally:
             self._dots_sent -= 1
             if fault is not None and reply.positive:
-                self._watcher.record_doubt(server.hop, job)
+                self._watcher.record_doubt(self._node_id, server.hop, job)
         if fault is not None:
             return AttemptResult(OutcomeKind.IN_DOUBT, reason=f"final dot: {fault}")
         replies = (reply,) * len(job.envelope.recipients) if answers is None else answers.with_final(reply)
@@ -229,7 +229,7 @@ class ModelledClient:
             reply = await server.accept(job, self._node_id)
         finally:
             if reply is None:
-                self._watcher.record_doubt(server.hop, job)
+                self._watcher.record_doubt(self._node_id, server.hop, job)
         if reply is not None and reply.positive:
             self._watcher.record_reply(self._node_id, server.hop, job, reply)
         return reply
@@ -276,7 +276,7 @@ class ModelledClient:
         async def accept() -> None:
             reply = await self._send_dot(server, job)
             if reply is not None and reply.positive:
-                self._watcher.record_doubt(server.hop, job)
+                self._watcher.record_doubt(self._node_id, server.hop, job)
 
         task = asyncio.get_running_loop().create_task(accept())
         self._late.add(task)

@@ -1,4 +1,4 @@
-"""Six ways in which release 0c7fa85 lost mail, as small patches that put each of them back.
+"""Bugs in the custody of mail, as small patches. Most of them were in some release.
 
 They show whether the random search can find such bugs. A patch changes the code of one function in memory.
 """
@@ -13,9 +13,21 @@ from contextlib import ExitStack, contextmanager
 from types import CodeType
 from typing import Any, NamedTuple
 
+from smtp_edge.admin.client import health
+from smtp_edge.admin.responses import drain_progress
+from smtp_edge.control import queue_transitions, restored_queue
+from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
+from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.sql import insert, transfer
-from smtp_edge.features.copies import states
+from smtp_edge.features.copies import capture, states
+from smtp_edge.features.copies.cluster import Cluster
+from smtp_edge.features.copies.feed import Feed
 from smtp_edge.features.copies.kept_queue import KeptQueue
+from smtp_edge.features.events import writer
+from smtp_edge.features.senders import held_mail
+from smtp_edge.features.senders.gate import Gate
+from smtp_edge.features.senders.held_mail import HeldMail
+from smtp_edge.setup import retired_workers
 
 _GIVEN_UP = (
     "connection.execute(\"SELECT 1 FROM delivery WHERE queue_id = ? AND (last_reply LIKE 'taken over by %'"
@@ -36,6 +48,27 @@ class Patch(NamedTuple):
 
 
 BUGS: dict[str, Sequence[Patch]] = {
+    "copying_off": [Patch(Feed.__init__, "settings().copies > 1", "False")],
+    "250_before_the_copy": [Patch(Feed.wait_kept, "self._owner.when_kept(", "(lambda then: then(True))(")],
+    "copies_on_own_machine": [Patch(Cluster.find_candidates, "node.node_id not in machine", "True")],
+    "copies_ignore_tags": [Patch(capture.leave_out, "if not (refused or left_out):", "if True:")],
+    "keeper_drops_orphans": [Patch(states.judge_orphans, "return Verdict.TAKE_OVER", "return Verdict.DROP")],
+    "owner_keeps_what_was_taken": [Patch(Feed._give_up_taken, "if taken:", "if False:")],
+    "keeper_misses_ends": [Patch(Feed.add, "self._owner.add(changes)", "self._owner.add(replace(changes, ended=[]))")],
+    "takeover_drops_tls_rule": [Patch(RoutingShell.find_ban, "return self._engine", "return None and self._engine")],
+    "leave_ignores_copies": [Patch(drain_progress.read_progress, " or copies)", ")")],
+    "leave_ignores_deferred_mail": [Patch(drain_progress.read_progress, "not (waiting or ", "not (")],
+    "removed_worker_is_not_started": [Patch(retired_workers.find_stranded, "if item.count", "if False")],
+    "restore_ignores_memos": [Patch(restored_queue.begin_run, "if memos or ordered:", "if ordered:")],
+    "restore_ignores_hold_option": [Patch(restored_queue.begin_run, "order.exists()", "False")],
+    "release_ends_all_holds": [Patch(queue_transitions.plan_release, "wait.release(own)", "replace(wait, holds=())")],
+    "sender_remove_deletes_all": [Patch(HeldMail.change, "if all(it.is_of_sender", "if any(it.is_of_sender")],
+    "moved_class_is_forgotten": [Patch(Classifier.regroup, "delivery.wait.chosen_class, ", '"", ')],
+    "stop_misses_waiting_mail": [Patch(held_mail.identify_entry, "identify(user,", 'identify("",')],
+    "stop_lifts_limit": [Patch(Gate.check, "or not recipients:", "or not recipients or ticket.holds:")],
+    "refused_mail_is_counted": [Patch(Gate._reserve, "if answer is Answer.TAKEN:", "if False:")],
+    "bounce_has_no_event": [Patch(writer.list_events, "(DeliveryState.FAILED, DeliveryState.EXPIRED)", "()")],
+    "health_hides_problems": [Patch(health._judge_node, "in status.problems:", "in ():")],
     # A relay says that it already has a message which it has given up to its heir, or exported.
     "already_have_it": [Patch(insert.put, "known.covers(new.entry)", f"known.covers(new.entry) or {_GIVEN_UP}")],
     # A relay says so of a message that it has handed on, perhaps to the very relay that offers it now.

@@ -1,13 +1,14 @@
-"""A cluster and its mail, chosen by a seed so that faults meet every path of a message.
+"""A cluster, its features, its mail and the kinds of its faults, all chosen by a seed.
 
-One host is the exit of a single relay, so that mail is transferred. Some recipients are deferred until the end, so that
-old mail meets every fault, and a few bounce. A message has up to three recipients in two classes.
+One host is the exit of a single relay, so that mail is transferred. Most recipients are deferred for a while, so that
+mail waits and leaves at every fault, and a few bounce. A message has up to three recipients in different classes.
 """
 
 from __future__ import annotations
 
 import itertools
 import random
+from dataclasses import dataclass
 from functools import partial
 
 from smtp_edge.config.settings import QueueSettings
@@ -15,70 +16,172 @@ from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.simulation.search import Experiment
 
 DURATION_S = 20.0
-FAULTS_MIN, FAULTS_MAX = 6, 14
+FAULTS_MIN, FAULTS_MAX, THEME_FAULTS_MAX = 3, 9, 6
+"""With many faults of a few kinds, too few relays are left for a takeover."""
 MESSAGES = 20
-GONE, LATE = HostReply(550, recipient="gone*"), HostReply(450, recipient="late*", status="4.2.1")
-MAILBOXES, WEIGHTS = ("user", "late", "gone"), (62, 35, 3)
+BURST = 30
+"""The messages that some seeds get at once. They are more than a keeper may send again."""
+GONE = HostReply(550, recipient="gone*")
+DEFERRED = {"soon": 0.25, "then": 0.55, "late": 1.0}
+"""The mailboxes that hosts defer, each with the part of the run for which they do so."""
+MAILBOXES, WEIGHTS = ("user", *DEFERRED, "gone"), (37, 18, 17, 25, 3)
 INLINE_BYTES_MAX = 4000
-STORAGES = ((1, "majority"), (2, "majority"), (2, "alone"))
-"""`copies` and `copies_takeover`. Two relays have no majority, so they mostly take over alone."""
-THEMES, LOST_DISKS, ONE_WAY = 8, 3, 7
-"""Two of every eight seeds have a theme, because a free choice of faults seldom takes a relay through two takeovers."""
-KINDS = {LOST_DISKS: ("kill", "kill", "empty_disk"), ONE_WAY: ("kill", "kill", "kill", "firewall")}
-DURATIONS_S = {ONE_WAY: 2 * DURATION_S}
-"""Two takeovers in a row, with a restart between them, need more time than the usual run has."""
+FEATURES = {
+    "copies": 0.7,
+    "alone": 0.1,
+    "defer": 0.35,
+    "workers": 0.25,
+    "zones": 0.3,
+    "limits": 0.35,
+    "events": 0.3,
+    "tags": 0.25,
+    "tls": 0.25,
+    "transit": 0.2,
+    "priorities": 0.3,
+    "lossy": 0.25,
+    "burst": 0.1,
+}
+"""The share of the seeds that have each feature."""
+LEAVING = ("kill", "kill", "kill", "leave", "leave", "forget"), {"copies"}
+LOST_DISKS = ("kill", "kill", "empty_disk"), {"copies"}
+ORDERS = (
+    ("hold", "stop_sender", "stop_sender", "remove_sender", "restore", "restore_hold", "to_class", "reload"),
+    {"limits"},
+)
+WORKERS = ("workers", "workers", "kill", "forget", "drain", "stop"), {"copies", "workers"}
+BACKUPS = ("copies", "restore", "drain", "kill", "freeze", "full_disk"), {"copies"}
+ONE_WAY = ("kill", "kill", "kill", "firewall"), {"copies", "alone"}
+THEMES = (
+    LEAVING,
+    LOST_DISKS,
+    ORDERS,
+    ONE_WAY,
+    WORKERS,
+    BACKUPS,
+    LEAVING,
+    LOST_DISKS,
+    ORDERS,
+    LOST_DISKS,
+    WORKERS,
+    BACKUPS,
+)
+"""The kinds of faults and the features of the odd seeds, in turn. A free choice seldom brings these together."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """What a seed has chosen before its mesh is built."""
+
+    names: str
+    features: frozenset[str]
+    kinds: tuple[str, ...]
+    count: int
+    duration_s: float
+
+
+def draw_plan(seed: int) -> Plan:
+    """Return the relays, the features and the faults of a seed."""
+    rng, theme = random.Random(f"plan {seed}"), THEMES[seed // 2 % len(THEMES)] if seed % 2 else None
+    kinds, needed = theme or ((), set())
+    features = {name for name, share in FEATURES.items() if rng.random() < share} | needed
+    count = 2 if theme is ONE_WAY else rng.choice((3, 3, 3, 4) if theme else (2, 2, 2, 3, 3, 3, 3, 3, 4))
+    count = min(count, 3) if "workers" in features else count  # the time of a run grows with its processes
+    duration_s = 2 * DURATION_S if theme is ONE_WAY else DURATION_S  # two takeovers in a row need more time
+    faults = rng.randint(FAULTS_MIN, THEME_FAULTS_MAX if theme else FAULTS_MAX)
+    return Plan("abcde"[:count], frozenset(features), kinds, faults, duration_s)
 
 
 def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
     """Return the mesh of a seed, with its mail."""
-    rng = random.Random(f"mesh {seed}")
-    names = "abcde"[: rng.choice((2, 2, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5))]
-    copies, takeover = rng.choices(STORAGES, (2, 1, 5) if len(names) == 2 else (3, 5, 2))[0]
-    if seed % THEMES in KINDS:
-        names, copies, takeover = names[: 2 if seed % THEMES == ONE_WAY else 3], 2, "alone"
+    rng, plan = random.Random(f"mesh {seed}"), draw_plan(seed)
+    has = plan.features.__contains__
     queue = QueueSettings(
-        copies=copies,
-        copies_takeover=takeover,
-        copies_missing=rng.choice(("accept", "accept", "defer")),
+        copies=2 if has("copies") else 1,
+        copies_takeover="alone" if has("alone") else "majority",
+        copies_missing="defer" if has("defer") else "accept",
+        copies_zone=rng.choice(("other", "same")),
         cut_through=rng.random() < 0.8,
         inline_bytes_max=INLINE_BYTES_MAX,
-        in_doubt_hold_s=rng.choice((0.0, 2.0, 30.0)),
-        retry_first_s=4.0,
-        retry_max_s=8.0,
+        in_doubt_hold_s=rng.choice((0.0, 2.0, 30.0, 30.0)),
+        retry_first_s=3.0,
+        retry_max_s=6.0,
         connect_timeout_s=1.0,
         attempt_timeout_s=rng.choice((3.0, 30.0)),
         final_timeout_s=3.0,  # so the same as attempt_timeout_s
         free_bytes_min=0,
     )
     delay_s, commit_s = (0.001, rng.choice((0.001, 0.03))), rng.choice((0.002, 0.01, 0.04))
-    mesh = Mesh(seed=seed, queue=queue, sample_s=0, logs=logs, gossip_delay_s=delay_s, commit_s=commit_s)
-    for host in ("common", "rare"):
-        mesh.host(host, replies=[GONE, LATE], reply_delay_s=rng.choice((0.0, 0.0, 0.3)))
-        mesh.answer(host, GONE, at=DURATIONS_S.get(seed % THEMES, DURATION_S))
-    rare, common = rng.choice(names), rng.sample(names, rng.randint(1, len(names)))
+    mesh = Mesh(
+        seed=seed,
+        queue=queue,
+        sample_s=0,
+        logs=logs,
+        gossip_delay_s=delay_s,
+        commit_s=commit_s,
+        delivery_events=has("events"),
+    )
+    domains = _declare_cluster(mesh, plan, rng)
+    if has("limits"):
+        limit = rng.choice(("3/day", "6/day", "8 recipients/day"))
+        mesh.sender_limit(limit, by="user", action=rng.choice(("defer", "refuse", "hold")))
+    _plan_mail(mesh, plan, domains, rng, late=rng.random() < 0.15)
+    return mesh
+
+
+def _declare_cluster(mesh: Mesh, plan: Plan, rng: random.Random) -> list[str]:
+    """Declare the hosts, relays and routes, and return the domains that have routes."""
+    names, has = plan.names, plan.features.__contains__
+    rare, common = rng.choice(names), rng.sample(names, max(rng.randint(1, len(names)) for _ in range(2)))
+    untagged = rng.choice([name for name in names if name != rare])
+    edge = rng.choice([name for name in names if name not in (rare, common[0])] or [""]) if has("transit") else ""
+    large = rng.choice(names) if has("workers") else ""
+    for host, tags, tls in (("common", (), "opportunistic"), ("rare", ("eu",), "encrypted")):
+        mesh.host(host, reply_delay_s=rng.choice((0.0, 0.0, 0.3)), tags=tags, tls=tls)  # type: ignore[arg-type]
+        for part in (0, *DEFERRED.values()):
+            later = [HostReply(450, recipient=f"{box}*", status="4.2.1") for box in DEFERRED if DEFERRED[box] > part]
+            mesh.answer(host, GONE, *later, at=part * plan.duration_s)
     for name in names:
-        mesh.relay(name, exits=["rare"] * (name == rare) + ["common"] * (name in common))
-    mesh.route("rare", ["rare.test"], via=["rare"])
-    mesh.route("default", via=["common"])
-    for here, there in itertools.permutations(names, 2) if rng.random() < 0.5 else ():
+        mesh.relay(
+            name,
+            exits=["rare"] * (name == rare) + ["common"] * (name in common),
+            tags=["eu"] * (name != untagged),
+            workers=2 if name == large else 1,
+            zone=rng.choice(("north", "south")) if has("zones") else "default",
+            transit=name != edge,
+        )
+    mesh.route("rare", ["rare.test"], via=["rare"], priority="high" if has("priorities") else None)
+    if has("tags"):
+        mesh.route("tags", ["tags.test"], require_tags=["eu"])
+    if has("tls"):  # the other relays would send such mail by the default route
+        mesh.route("tls", ["tls.test"], tls_min="encrypted", relays=sorted({rare, rng.choice(names)}))
+    mesh.route("default", via=["common"], priority="low" if has("priorities") else None)
+    for here, there in itertools.permutations(names, 2) if has("lossy") else ():
         mesh.way(here, there, lost_replies=0.3)
-    entries = rng.sample(names, rng.randint(1, len(names)))
+    return ["rare", "common", *filter(has, ("tags", "tls"))]
+
+
+def _plan_mail(mesh: Mesh, plan: Plan, domains: list[str], rng: random.Random, *, late: bool) -> None:
+    """Plan the messages. With `late`, the first faults meet empty queues."""
+    count = rng.choice((rng.randint(1, len(plan.names)), len(plan.names)))
+    entries, numbers = rng.sample(plan.names, count), itertools.count()
     for _ in range(MESSAGES):
         mailboxes = rng.choices(MAILBOXES, WEIGHTS, k=rng.choice((1, 1, 2, 3)))
-        to = [f"{box}{number}@{rng.choice(('rare', 'common'))}.test" for number, box in enumerate(mailboxes)]
-        size_bytes = 2 * INLINE_BYTES_MAX if rng.random() < 0.05 else 0
-        at = rng.uniform(0, DURATION_S) * rng.choice((1, 0.1))
-        if seed % THEMES == LOST_DISKS:  # the first faults meet empty queues
-            at = rng.uniform(0.5, 0.9) * DURATION_S
-        mesh.send(rng.choice(entries), to, size_bytes=size_bytes, at=at)
-    if seed % THEMES == LOST_DISKS:  # all the late mail may come while its relays are down
-        mesh.send(names[0], ["first@common.test"], at=0)
-    return mesh
+        to = [f"{box}{next(numbers)}@{rng.choice(domains)}.test" for box in mailboxes]
+        mesh.send(
+            rng.choice(entries),
+            to,
+            size_bytes=2 * INLINE_BYTES_MAX if rng.random() < 0.05 else 0,
+            at=rng.uniform(0.5, 0.9) * DURATION_S if late else rng.uniform(0, DURATION_S) * rng.choice((1, 0.1)),
+            user="ann" if rng.random() < 0.5 else "",
+            fallback=rng.sample(plan.names, rng.randint(0, 1)),
+        )
+    mesh.send(plan.names[0], ["first@common.test"], at=0)  # all other mail may come while its relays are down
+    at = rng.uniform(0, DURATION_S / 4)
+    for _ in range(BURST if "burst" in plan.features else 0):
+        mesh.send(entries[0], [f"then{next(numbers)}@common.test"], at=at)
 
 
 def plan_experiment(seed: int, *, logs: bool = False) -> Experiment:
     """Return the experiment of a seed."""
-    count = random.Random(f"count {seed}").randint(FAULTS_MIN, FAULTS_MAX)
-    kinds = KINDS.get(seed % THEMES, ())
-    duration_s = DURATIONS_S.get(seed % THEMES, DURATION_S)
-    return Experiment(partial(build_mesh, seed, logs=logs), FAULTS_MIN if kinds else count, duration_s, kinds)
+    plan = draw_plan(seed)
+    return Experiment(partial(build_mesh, seed, logs=logs), plan.count, plan.duration_s, plan.kinds)

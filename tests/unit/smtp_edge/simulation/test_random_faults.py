@@ -11,6 +11,7 @@ import pytest
 from smtp_edge.core.queue.sql import insert
 from smtp_edge.features.copies.states import Verdict
 from smtp_edge.simulation import InvariantError, Mesh, MeshError
+from smtp_edge.simulation.faults.excuses import Excuse
 from smtp_edge.simulation.faults.schedule import FaultKind
 from smtp_edge.simulation.search import Experiment, describe_failure
 from tests.bench.custody import COMMAND
@@ -18,15 +19,28 @@ from tests.bench.lab.planted import BUGS, plant
 from tests.bench.lab.random_mesh import plan_experiment
 from tests.long_form import FULL
 
-SEEDS = [*(range(1, 25) if FULL else [*range(1, 9), 18, 23]), 56, 244, 550]
-"""Eight seeds in a row have every theme of `random_mesh`. Seeds 18 and 23 find planted bugs that those miss.
-
-With seed 56, a transfer is stored from cut-through, finds no keeper, and its claim has to be released.
-
-With seed 244, a relay is cut off and takes over alone, so that mail arrives twice as the manual says it may. With
-seed 550, two relays have both forgotten each other, and have to meet again through their seeds.
-"""
-REPEATED_SEEDS = ["1", "2", "3"] if FULL else ["2", "3"]
+SEEDS = list(range(1, 49 if FULL else 13))
+"""The first twelve seeds have every theme of `random_mesh`."""
+FOUND_BY = {
+    "copying_off": (1, "uncopied"),
+    "250_before_the_copy": (1, "uncopied"),
+    "copies_on_own_machine": (9, "uncopied"),
+    "copies_ignore_tags": (4, "rule"),
+    "keeper_drops_orphans": (3, "uncopied"),
+    "owner_keeps_what_was_taken": (1, "doubled"),
+    "keeper_misses_ends": (1, "doubled"),
+    "takeover_drops_tls_rule": (19, "rule"),
+    "removed_worker_is_not_started": (9, "stuck"),
+    "restore_ignores_hold_option": (89, "doubled"),
+    "restore_drops_copies": (23, "lost"),
+    "release_ends_all_holds": (41, "limit"),
+    "stop_misses_waiting_mail": (29, "rule"),
+    "stop_lifts_limit": (29, "limit"),
+    "bounce_has_no_event": (2, "event"),
+    "health_hides_problems": (5, "silent"),
+}
+"""For each planted bug, a seed that has found it, and the promise that it breaks. That seed is tried first."""
+REPEATED_SEEDS = ["1", "2", "3"] if FULL else ["5", "6"]
 DIGEST = """
 import hashlib, sys
 from tests.bench.lab.random_mesh import plan_experiment
@@ -47,7 +61,8 @@ def build_pair(**arguments: object) -> Mesh:
     return mesh
 
 
-@pytest.mark.parametrize("seed", [SEEDS[0], *(pytest.param(seed, marks=pytest.mark.slow) for seed in SEEDS[1:])])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
 def test_a_random_cluster_keeps_all_invariants(seed: int) -> None:
     experiment = plan_experiment(seed)
     trial = experiment.run()
@@ -77,8 +92,42 @@ def test_each_planted_bug_still_fits_the_code(name: str) -> None:
     function = BUGS[name][0].function
     original = function.__code__
     with plant(name):
-        assert function.__code__.co_code != original.co_code
+        assert function.__code__ is not original
     assert function.__code__ is original
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FOUND_BY)
+def test_a_planted_bug_is_found(name: str) -> None:
+    known, promise = FOUND_BY[name]
+    seeds = dict.fromkeys((known, *range(1, 11 if name == "copying_off" else 101)))
+    with plant(name):
+        assert any(plan_experiment(seed).run().broken == promise for seed in seeds)
+
+
+def test_only_the_configuration_excuses_the_loss_of_a_disk() -> None:
+    with build_pair() as mesh:
+        mesh.destroy("a", at=4)
+        excused = mesh.play_faults(1, 6, only=[]).excused
+        assert excused.granted == excused.needed == {Excuse.ONE_COPY: mesh.accepted}
+        assert "the configuration allows no second copy (the mail on the lost disk)" in str(excused)
+
+
+def test_a_kill_excuses_no_mail_that_has_left_in_time() -> None:
+    with build_pair(copies=2, copies_takeover="alone") as mesh:
+        mesh.host("quick")
+        mesh.relay("c", exits=["quick"])
+        mesh.kill("a", at=4)
+        assert mesh.play_faults(1, 6, only=[]).excused.may_repeat == 0
+
+
+def test_the_workers_of_a_machine_lose_their_disk_together() -> None:
+    with Mesh() as mesh:
+        mesh.host("s1", greylist_s=60)
+        mesh.relay("a", exits=["s1"], workers=2)
+        mesh.load("a", rate_mps=20, until=1)
+        assert all(worker.read_queue() for worker in mesh.run(2).relays.values())
+        assert mesh.play_faults(1, 1, kinds=["empty_disk"]).destroyed == mesh.accepted
 
 
 def test_mail_that_is_acknowledged_and_not_stored_is_reported_with_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:

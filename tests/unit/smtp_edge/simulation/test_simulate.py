@@ -236,7 +236,9 @@ def test_random_faults_are_played_on_a_mesh_with_second_copies(mesh: Path) -> No
     mesh.write_text("copies = 2\n" + re.sub(r"rate_mps = \d+", "rate_mps = 2", MESH))
     result = simulate(mesh, "--random-faults", 3, "--kinds", "kill,cut", "--duration", 5, "--seeds", 2)
     assert result.exit_code == 0, result.output
-    assert re.fullmatch(r"(seed [12]: 3 faults, \d+ messages, no guarantee broken\n){2}", result.stdout)
+    assert re.match(
+        r"(seed [12]: 3 faults, \d+ messages, no guarantee broken\n){2}\d+ of \d+ recipients", result.stdout
+    )
 
 
 def test_a_broken_promise_is_shown_with_the_command_that_replays_it(

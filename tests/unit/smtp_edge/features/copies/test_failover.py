@@ -73,7 +73,7 @@ class Site:
 
     def start_with(self, name: str, backup: Backup | None) -> None:
         self.mesh.kill(name)
-        self.relays[name].replace_disk(backup)
+        self.relays[name].disk.replace(backup)
         self.mesh.restart(name)
 
     def waiting(self, name: str) -> list[str]:
