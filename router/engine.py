@@ -264,7 +264,8 @@ class RoutingEngine:
         edge, rule = self._choose(query, view, now, waits=True)
         if edge is None and self.limits:
             exits = view.find_exits(query.trace) if query.trace else view.exits
-            self.limits.note_waiting(exits, query.recipients, self._backlogs.here(query.class_id), now)
+            if (excess := self._backlogs.count_excess(query.class_id, now)) > 0:
+                self.limits.note_waiting(exits, query.recipients, excess, now)
             if rule is OVER_QUOTA:
                 self.limits.note_over_quota(view.exits, query.recipients, urgent=query.urgent)
         if edge is None and find_reason(rule) in (WaitReason.NO_PATH, WaitReason.EXITS_REFUSE):

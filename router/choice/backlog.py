@@ -113,6 +113,10 @@ class Backlogs:
         """Return how many messages of a class this node stores and is not sending now."""
         return max(0, self._own.get(class_id, 0) - self.flows.get(class_id, NO_FLOW).inflight)
 
+    def count_excess(self, class_id: str, now: float) -> int:
+        """Return how many waiting messages of a class, counting at least one, will not leave within a second."""
+        return math.ceil(max(1, self.count_waiting(class_id)) - self.flows.get(class_id, NO_FLOW).leaving_mps(now))
+
     def there(self, node_id: str, class_id: str) -> ClassLoad:
         """Return what another relay has last advertised about a class."""
         return self._loads[node_id][1].get(class_id, NO_LOAD) if node_id in self._loads else NO_LOAD

@@ -33,8 +33,11 @@ INSIDE_MIN_S, INSIDE_MAX_S, INSIDE_BASELINES = 1.0, 3.0, 2.0
 
 Mail that waits inside a host can take no other path, and urgent mail cannot overtake it.
 """
-INSIDE_LATENCIES = 3.0
-"""A slow host may always need this multiple of its least latency, so that a new window can triple in each round."""
+INSIDE_LATENCIES = 2.0
+"""A slow host may always need this multiple of its least latency, so that its link can double in each round.
+
+A higher one lets much mail wait inside a host that several relays share, where even the least latency includes a wait.
+"""
 BUSY_S = 5.0
 """A neighbour that needs longer than this for its waiting mail has a backlog of its own."""
 

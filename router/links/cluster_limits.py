@@ -168,15 +168,15 @@ class ClusterLimits:
         quotas = self.limiters[hop].quotas if hop in self.limiters else ()
         return any(quota.unsaved > SAVE_SHARE * quota.limit.count for quota in quotas)
 
-    def note_waiting(self, exits: Iterable[MeasuredLink], recipients: int, backlog: int, now: float) -> None:
-        """Record that a message of a class with `backlog` messages found no hop, at the exits whose limits held it."""
+    def note_waiting(self, exits: Iterable[MeasuredLink], recipients: int, count: int, now: float) -> None:
+        """Record that `count` messages find no hop, at the exits whose limits hold them back."""
         for edge in exits:
             if (
                 (it := edge.limiter) is not None
                 and edge.usable
                 and not (it.free_slots(now) and it.admits(recipients, now))
             ):
-                it.note_waiting(max(1, backlog - edge.inflight), now)
+                it.note_waiting(count, now)
 
     def note_over_quota(self, exits: Iterable[MeasuredLink], recipients: int, *, urgent: bool) -> None:
         """Record that a message waits because the quotas of its exits have no room for it."""

@@ -233,7 +233,9 @@ class MeasuredLink:
         inside, or if its limit is one for the whole cluster.
         """
         limiter = self.limiter
-        throttled = limiter is not None and bool(limiter.rate.active or limiter.connections.most)
+        throttled = limiter is not None and bool(
+            (limiter.rate.active and not limiter.paces) or limiter.connections.most
+        )
         return now < self.full_until or throttled or self.breaker.is_restricted(now)
 
     def is_moving(self, now: float) -> bool:

@@ -100,7 +100,7 @@ def test_a_relay_takes_what_it_passes_on_in_a_second_from_each_neighbour() -> No
     assert engine.tell_room(RouteQuery(CLASS, (node_id(3),)), 0, 10).count == 1
 
 
-@pytest.mark.parametrize(("backlog", "most"), [(5000, 4), (30, 1)])
+@pytest.mark.parametrize(("backlog", "most"), [(5000, 2), (30, 1)])
 def test_a_slow_exit_gets_what_it_can_finish_while_the_cluster_has_mail(backlog: int, most: int) -> None:
     engine = build_sender(("a",))
     deliver(engine, "a", 1.5, 20)
@@ -117,8 +117,8 @@ def test_a_host_that_always_takes_long_is_not_left_with_one_connection() -> None
     assert send_all(engine, 80).count(host("a")) > 1
 
 
-@pytest.mark.parametrize(("latency_s", "most"), [(0.125, 10), (1, 4), (4, 4)])
-def test_an_exit_gets_what_it_finishes_in_a_second_or_in_three_replies(latency_s: float, most: int) -> None:
+@pytest.mark.parametrize(("latency_s", "most"), [(0.125, 10), (1, 2), (4, 2)])
+def test_an_exit_gets_what_it_finishes_in_a_second_or_in_two_replies(latency_s: float, most: int) -> None:
     """The speed of a host with one message at a time is estimated a fifth too high."""
     engine = build_sender(("a",))
     deliver(engine, "a", latency_s, 20)
@@ -136,3 +136,11 @@ def test_the_backlog_of_other_relays_counts_only_if_mail_may_go_to_them(transit:
     engine.set_backlog(CLASS, 30)
     decision = engine.decide(MAIL, 0)
     assert (decision.cluster_backlog, decision.cluster_mps) == (backlog, 20 * transit)
+
+
+def test_only_mail_that_would_not_leave_within_a_second_asks_for_a_part_of_a_limit() -> None:
+    engine = build_sender(("a",))
+    deliver(engine, "a", 0.125, 20)
+    engine.set_backlog(CLASS, 3)
+    assert engine.backlogs.count_excess(CLASS, 20) <= 0
+    assert engine.backlogs.count_excess(CLASS, 60) == 3
