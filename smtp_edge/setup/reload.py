@@ -69,9 +69,6 @@ class ActiveConfiguration:
     """The mistakes for which the last reload was refused, if it was."""
 
 
-NO_CONFIGURATION = ActiveConfiguration(datetime.fromtimestamp(0, UTC))
-
-
 class Reconfigurable(Protocol):
     """The interface through which a reload reads and replaces the settings of a running node."""
 

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING
 
 from router.limits.limit import Limit
 from router.limits.sender_counts import SenderCounts
-from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing, unstuff
 from smtp_edge.base.storage.spool import Spool
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
 from smtp_edge.reply import Goodbye, Reply
@@ -207,11 +207,10 @@ async def _ask(hooks: SessionHooks, message: bytes, envelope: Envelope, client: 
     result = await hooks.data(received, Spool(folder).begin)
     if isinstance(result, Reply):
         return Outcome(str(result))
-    unstuff = Unstuff()
     stored = result.data.inline if result.data.path is None else result.data.path.read_bytes()
     return Outcome(
         "",
-        unstuff.feed(stored or b"") + unstuff.finish(),
+        unstuff(stored or b""),
         tuple(recipient.address for recipient in result.envelope.recipients),
         tuple((recipient.address, reason) for recipient, reason in result.held),
         result.envelope.sender,

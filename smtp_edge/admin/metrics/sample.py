@@ -25,7 +25,7 @@ from smtp_edge.core.queue.entry import QueueSummary
 from smtp_edge.features.copies.status import NO_COPIES, CopiesStatus
 from smtp_edge.node.node import Node
 from smtp_edge.setup.file_watcher import PROBLEM as FILE_PROBLEM
-from smtp_edge.setup.reload import NO_CONFIGURATION, ActiveConfiguration
+from smtp_edge.setup.reload import ActiveConfiguration
 
 HOPS_MAX = 50
 """The most next hops that appear in metrics under their own names. The rest are combined under the label `OTHER`."""
@@ -75,6 +75,7 @@ class MetricsSample:
     hops: tuple[HopSample, ...]
     hop_states: Mapping[HopState, int]
     watchers: int
+    configuration: ActiveConfiguration
     draining: bool = False
     copies: CopiesStatus = NO_COPIES
     pressure: Overload = NO_OVERLOAD
@@ -85,7 +86,6 @@ class MetricsSample:
     """How often since its start the router has searched the graph for paths."""
     shares_moved: int = 0
     """How often a link of this node has become full, so that mail took further paths."""
-    configuration: ActiveConfiguration = NO_CONFIGURATION
     ends: tuple[CertificateEnd, ...] = ()
     """The expiry dates of the certificates of the cluster, the listeners and the smart hosts, earliest first."""
     unusable_files: int = 0

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from smtp_edge.cli.shared.common import EXIT_UNREACHABLE, fail
+from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, EXIT_NOT_DONE, EXIT_UNREACHABLE, fail
 from smtp_edge.cli.watch.what_if import Rate
 
 if TYPE_CHECKING:
@@ -20,9 +20,6 @@ if TYPE_CHECKING:
     from smtp_edge.simulation.faults.audit import Tally
     from smtp_edge.simulation.scenario import MeshFile
     from smtp_edge.simulation.search import Experiment
-
-EXIT_NOT_DONE = 1
-EXIT_BAD_CONFIGURATION = 78
 
 
 @click.command()

@@ -186,7 +186,8 @@ class SQLite:
             with _translated():
                 if self._connection is None:
                     self._connection = self._open()
-                with _transaction(self._connection):
+                with self._connection:  # commits, or rolls back after an exception
+                    self._connection.execute("BEGIN IMMEDIATE")
                     return work(self._connection)
 
         return await asyncio.get_running_loop().run_in_executor(self._thread, run)
@@ -204,13 +205,6 @@ class SQLite:
             connection.close()
             raise
         return connection
-
-
-@contextmanager
-def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
-    with connection:
-        connection.execute("BEGIN IMMEDIATE")
-        yield
 
 
 @contextmanager
