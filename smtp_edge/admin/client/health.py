@@ -42,7 +42,7 @@ COMPARE_S = 3.0
 OLDEST_WARNING_S = 3600.0
 """The age at which waiting mail counts as stuck by default. Greylisting and short outages are over by then."""
 ONE_COPY = "no other relay has a copy of all waiting mail"
-SENDS_NOTHING = "no stored mail is sent: other relays may have taken it over, and too few of them answer"
+SENDS_NOTHING = "stored mail waits until other relays have said whether they took it over"
 AWAY_STATES = ("unreachable", "left")
 LITTLE_HEADROOM_PERMILLE = 500
 CERTIFICATE_DAYS_CRITICAL = 7

@@ -267,7 +267,7 @@ def join(
 @CONFIG
 @click.pass_context
 def leave(context: click.Context, timeout: float, config: Path) -> None:
-    """Remove this node from the cluster permanently: hand over its mail, then stop it.
+    """Remove this node from the cluster permanently: hand over its mail, then stop its service, if any.
 
     The other nodes are notified at once, and no longer expect it to return.
     """

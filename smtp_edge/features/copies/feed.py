@@ -294,11 +294,21 @@ class Feed:
                     await self._try(node, self._ask_former)
                 elif not self.wanted and node in owner.keepers:
                     await self._try(node, self._release)
-            owner.forget(self._cluster.standing().forgotten)
+            owner.forget(self._find_harmless())
             if list(self.record.keepers) != owner.keepers:
                 with contextlib.suppress(OSError):  # at worst the next start asks a keeper too many
                     await self._save()
             await asyncio.sleep(TICK_S)
+
+    def _find_harmless(self) -> set[NodeId]:
+        """Return the relays that will take over nothing: forgotten ones, and the only other relay if it was stopped.
+
+        That relay needs a witness once it has restarted. It still has to answer if it was here while this one was not.
+        """
+        standing = self._cluster.standing()
+        is_pair = len(standing.heard_at) + len(standing.away_s) == 1 and self._settings().copies_takeover != "alone"
+        stopped = [node for node in standing.stopped if is_pair and not self._owner.is_suspected(node)]
+        return {*standing.forgotten, *stopped}
 
     async def serve(self) -> None:
         """Choose a relay to keep the copies and send it the changes, again after each session. Runs until cancelled."""

@@ -74,6 +74,8 @@ While there are more, each periodic check deletes one.
 
 _QUEUE = re.compile(r"[0-9a-f]{32}")
 _DISK_ERRORS = (sqlite3.Error, OSError, StoreError)
+_COPIES_STAY = "a drain waits until {0} has moved its copies to another relay, or they are taken over"
+_TAKEOVER_STAYS = "a drain waits until another relay has recorded what was taken over from {0}; check their disks"
 _WAITS_FOR = {
     Verdict.AWAIT_MAJORITY: "too few relays confirm that it is dead",
     Verdict.AWAIT_WITNESSES: "they may be out of date, and the relays that would know do not answer",
@@ -188,17 +190,24 @@ class Keeper:
 
         These are its copies, and the mail that it took over and no witness has recorded. Copies do not count while
         their owner has the mail and no other relay could keep them, or one of two relays could never be drained.
+        `health` shows the reasons for a while.
         """
         count, here = len(self._unopened), self._cluster.standing().heard_at.keys()
         for shelf in list(self._shelves.values()):
+            state, copies = shelf.kept.state, 0
             can_move = shelf.machine and self._cluster.find_candidates(shelf.machine)
-            if can_move or not (shelf.owner_has_queue and shelf.kept.state.owner in here):
+            if can_move or not (shelf.owner_has_queue and state.owner in here):
                 try:
-                    count += await shelf.run(shelf.kept.count_copies)
+                    copies = await shelf.run(shelf.kept.count_copies)
                 except sqlite3.Error:
-                    count += 1
-            if shelf.untold and here - {shelf.kept.state.owner}:
-                count += len(shelf.untold)
+                    copies = 1
+            untold = len(shelf.untold) if shelf.untold and here - {state.owner} else 0
+            count += copies + untold
+            if copies or untold:
+                text = (_COPIES_STAY if copies else _TAKEOVER_STAYS).format(state.owner_name)
+                self._problems.report(f"stays:{shelf.kept.queue}", text, critical=False, lasts_s=QUIET_S)
+            else:
+                self._problems.clear(f"stays:{shelf.kept.queue}")
         return count
 
     async def close(self) -> None:

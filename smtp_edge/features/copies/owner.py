@@ -188,7 +188,7 @@ class Owner:
                 self.keepers.append(node)
 
     def forget(self, gone: Container[NodeId]) -> None:
-        """Stop waiting for former keepers that an operator has removed from the cluster. They will never answer."""
+        """Stop waiting for former keepers that cannot take over any mail, or that will never answer."""
         for node in [node for node in self.keepers if node in gone and node != self.current]:
             self.keepers.remove(node)
             self.unasked.pop(node, None)

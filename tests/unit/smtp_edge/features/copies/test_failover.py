@@ -380,6 +380,17 @@ def test_a_dead_keeper_is_not_waited_for_if_the_others_have_agreed_to_no_takeove
     assert (site.deliver(), site.problems("a")) == ([1], "")
 
 
+@pytest.mark.parametrize(("stops_first", "arrivals"), [("b", [1]), ("a", [0])])
+def test_one_of_two_relays_does_not_wait_for_a_keeper_that_it_saw_stop(build, stops_first, arrivals) -> None:
+    site = build("ab")
+    site.send()
+    for name in stops_first, *site.others(stops_first):
+        site.mesh.stop(name)
+        site.mesh.run(4)
+    site.mesh.restart("a")
+    assert site.deliver() == arrivals
+
+
 def test_a_keeper_that_gossip_no_longer_knows_can_be_forgotten(build) -> None:
     site = build("ab")
     site.send()
@@ -403,6 +414,7 @@ def test_a_keeper_is_not_drained_while_it_has_the_only_copies(build) -> None:
     site.mesh.run(10)
     progress = site.call("b", read_progress)
     assert (progress.done, progress.copies) == (False, 5)
+    assert "a drain waits until a has moved its copies" in site.problems("b")
 
 
 def test_a_keeper_is_drained_when_its_copies_have_moved(build) -> None:
