@@ -228,7 +228,6 @@ class Candidate:
     """A short phrase for operators that says why the hop was or was not chosen."""
     usable: bool = True
     """True if the state of the link allows mail to be sent over it."""
-    free_slots: int = 0
     flow_share: float | None = None
     """The part of the class's recent mail, from 0 to 1, that this hop has taken; None if there was none.
 

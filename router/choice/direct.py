@@ -126,11 +126,11 @@ class DirectRule:
         candidate = replace(candidate, site=site.name)
         if self._sites.is_blocked(candidate.hop, now) and site.refusal is not None:
             reason = f"the site {site.name} refuses this relay's address: {site.refusal.reply}"
-            return replace(candidate, verdict=CandidateVerdict.REFUSING, reason=reason, free_slots=0)
+            return replace(candidate, verdict=CandidateVerdict.REFUSING, reason=reason, room=0)
         if candidate.usable and not self._sites.has_slot(site, now):
             most = "all connections to it" if not site.has_slot(now) else "all connections of mx.total_connections_max"
             reason = f"the site {site.name} has to wait: {site.limiter.explain(now) or f'{most} are in use'}"
-            return replace(candidate, verdict=CandidateVerdict.NO_SLOT, reason=reason, free_slots=0)
+            return replace(candidate, verdict=CandidateVerdict.NO_SLOT, reason=reason, room=0)
         return candidate
 
 

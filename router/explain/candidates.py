@@ -95,7 +95,6 @@ def _build(
         cost=edge.cost,
         reason=reason,
         usable=edge.usable,
-        free_slots=edge.free_slots(now),
         flow_share=_find_flow_share(backlogs, class_id, edge, now),
         tags=edge.terms.tags if edge.exit else case.peer_tags.get(edge.hop.name, ()),
     )

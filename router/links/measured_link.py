@@ -314,22 +314,11 @@ class MeasuredLink:
             self.planned_until = now + WEIGHT_KEPT_S
         return self.planned
 
-    def stride(self, now: float) -> float:
-        """Return the link's load-balancing score.
-
-        The exit with the lowest score gets the next message. The score is the number of recently sent messages divided
-        by `plan_weight`, plus the configured cost.
-        """
-        weight = self.planned if now < self.planned_until else self.plan_weight(now)
-        score = (self.sent * math.exp((self.sent_at - now) / SENT_DECAY_S) + 1) / weight + self.cost
-        shares_connection = self.extra_slots and self.inflight >= self.window.size
-        overdue = self.stalled or (self.patience > 1 and self.inflight > 1)
-        return score + LAST_CHOICE if overdue or shares_connection else score
-
     def offer(self, now: float) -> float:
         """Return the link's load-balancing score (lowest wins), or infinity if the link cannot take a message now.
 
-        This runs for every exit and every message, so it must be quick.
+        The score is the number of recently sent messages divided by `plan_weight`, plus the configured cost. This runs
+        for every exit and every message, so it must be quick.
         """
         breaker = self.breaker
         if self.limiter is not None and not self.limiter.free_slots(now):
