@@ -171,6 +171,7 @@ def run(*, json_output: bool, keep: bool, directory: Path | None, changes: int =
         screen.say("stopped")
         return EXIT_BALANCED if balanced else EXIT_INTERRUPTED
     finally:
+        screen.close()
         if directory is None and balanced:
             shutil.rmtree(folder, ignore_errors=True)
     if not balanced:
