@@ -340,10 +340,10 @@ class Audit:
         places: dict[Parcel, list[tuple[SimulatedRelay, StoredParcel]]] = {}
         for relay, items in disks.items():
             for item in items:
-                if item.content is Content.MAIL and item.parcel in wanted and not self.in_hand[item.parcel]:
+                if item.content is not Content.EVENT and item.parcel in wanted and not self.in_hand[item.parcel]:
                     places.setdefault(item.parcel, []).append((relay, item))
         for parcel, found in places.items():
-            queued = [(relay, item) for relay, item in found if not item.is_copy]
+            queued = [(relay, item) for relay, item in found if not item.is_copy and item.content is Content.MAIL]
             is_alone = queued and len({relay.machine for relay, _ in found}) == 1
             if is_alone and not any(self.excuses.find_loss_excuse(relay, item) for relay, item in queued):
                 self._report("uncopied", f"is only on the machine {queued[0][0].machine}", [parcel])

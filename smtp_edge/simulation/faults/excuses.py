@@ -71,6 +71,7 @@ class Excuse(enum.Enum):
     ALONE = "twice", 'a keeper with "alone" was out of touch with the owner', "what it took over, once for each cut"
     NO_WITNESS = "twice", "a keeper lost its disk, and no witness could tell the owner", "what it took over"
     BACKUP = "twice", "a backup was restored without --hold", "what no neighbour could know to have left"
+    KEEPER_BACKUP = "twice", "a keeper was restored to before a takeover", "what it takes over again"
     EXPORT = "twice", "a disk failed during an export", "the mail of that export"
     HELD_BACKUP = "held", "a backup was restored", "the mail in the backup"
     HELD_UNKNOWN = (
@@ -244,7 +245,9 @@ class Excuses:
         missed = defaultdict[SimulatedRelay, list[tuple[Ending, StoredParcel]]](list)
         for ending, item in self._find_endings(copies):
             owner = ending.relay
-            if owner is not keeper and (owner in away or keeper in away):
+            if owner is keeper and ending.at < restored_at:
+                self._risky[keeper, item.queue_id, item.parcel][ending, restored_at] = Excuse.KEEPER_BACKUP
+            elif owner is not keeper and (owner in away or keeper in away):
                 spells = history.between(owner, keeper)
                 if not history.was_quiet(spells, max(ending.at, restored_at), _find_record_s(owner)):
                     missed[owner].append((ending, item))

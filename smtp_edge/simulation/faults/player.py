@@ -424,6 +424,9 @@ class FaultPlayer:
             until = self._now() + RELEASE_S
             await _wait_until(lambda: not _has_keepers(relay) or self._now() >= until)
             yield
+        if relay.settings.queue.copies > 1:  # the setting needs a restart
+            async with self._down(relay, FaultKind.STOP):
+                self._set_copies(relay, 2)
 
 
 DISK_FAULTS = {FaultKind.FULL_DISK: DiskFault.FULL, FaultKind.FAILING_DISK: DiskFault.FAILING}

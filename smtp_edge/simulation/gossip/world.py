@@ -294,7 +294,7 @@ class GossipWorld:
         """Restart a killed node.
 
         With `keeps_state` it remembers the other members; a node that remembers none dials its seed node.
-        Unless `advertises` is set, the caller publishes the first records of the node.
+        Unless `advertises` is set, the caller publishes the first records of the node, and all other nodes are seeds.
         """
         found = self.by_id[node]
         old = found.machine.database
@@ -313,8 +313,9 @@ class GossipWorld:
         if advertises:
             self._begin(found, self.nodes.index(node))
         if len(self.nodes) > 1 and not set(found.machine.database.nodes()) - {node}:
-            seed = next(other for other in self.nodes if other != node)
-            self._dial_seed(node, seed, found.incarnation)
+            others = [other for other in self.nodes if other != node]
+            for seed in others[:1] if advertises else others:
+                self._dial_seed(node, seed, found.incarnation)
 
     def partition(self, one: Iterable[NodeId], other: Iterable[NodeId]) -> None:
         """Cut two groups from each other."""
