@@ -243,10 +243,14 @@ def _find_target(node: Node, order: QueueOrder, request: pb.ChangeQueueRequest) 
     node_id = NameLookup(node_names(node), ()).node(request.to_node)
     hop = Hop(HopKind.PEER, node_id)
     _demand_open(node, hop, request.to_node)
-    digests = {str(record.node_id): record.info.routes_digest for record in node.gossip.snapshot().nodes}
-    same_routes = digests.get(node_id) == node.table.digest()
-    classifier = Classifier(node.table, node.settings.node.hostname)
-    return replace(order, hop=hop.id, keeps_route=partial(keeps_route, classifier, same_routes))
+    info = next((record.info for record in node.gossip.snapshot().nodes if record.node_id == node_id), None)
+    same_routes = info is not None and info.routes_digest == node.table.digest()
+    classifier, tags = Classifier(node.table, node.settings.node.hostname), info.tags if info is not None else ()
+
+    def may_go(claim: Claim) -> bool:
+        return claim.delivery.policy.refuse_relay(tags) is None and keeps_route(classifier, same_routes, claim)
+
+    return replace(order, hop=hop.id, keeps_route=may_go)
 
 
 def _demand_open(node: Node, hop: Hop, name: str) -> None:

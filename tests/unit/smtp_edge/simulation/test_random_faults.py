@@ -121,6 +121,17 @@ def test_a_kill_excuses_no_mail_that_has_left_in_time() -> None:
         assert mesh.play_faults(1, 6, only=[]).excused.may_repeat == 0
 
 
+def test_a_move_leaves_mail_whose_tags_exclude_the_target() -> None:
+    with Mesh() as mesh:
+        mesh.host("s1", greylist_s=5, tags=["eu"])
+        mesh.relay("a", exits=["s1"], tags=["eu"])
+        mesh.relay("b", exits=["s1"])
+        mesh.route("eu", require_tags=["eu"])
+        mesh.send("a", "ann@example.org", at=0)
+        mesh.run(1)
+        assert mesh.play_faults(6, 2, kinds=["move"]).taken("a", "b") == 0
+
+
 def test_the_workers_of_a_machine_lose_their_disk_together() -> None:
     with Mesh() as mesh:
         mesh.host("s1", greylist_s=60)
