@@ -126,7 +126,8 @@ def test_a_move_leaves_mail_whose_tags_exclude_the_target() -> None:
         mesh.host("s1", greylist_s=5, tags=["eu"])
         mesh.relay("a", exits=["s1"], tags=["eu"])
         mesh.relay("b", exits=["s1"])
-        mesh.route("eu", require_tags=["eu"])
+        mesh.route("eu", ["example.org"], require_tags=["eu"])
+        mesh.route("default")
         mesh.send("a", "ann@example.org", at=0)
         mesh.run(1)
         assert mesh.play_faults(6, 2, kinds=["move"]).taken("a", "b") == 0
