@@ -129,16 +129,24 @@ class Rooms:
         flow.onward.add(accepted, now)
         if room is None:
             return
-        told = (room.count, room.pause_s) if room.count is not None else self._estimate(hop, class_id, room.backlog)
+        if room.count is None:
+            told = self._estimate(hop, class_id, room.backlog, offer.accepted.read(now), now)
+        else:
+            told = room.count, room.pause_s
         offer.count, offer.wait_s, offer.told_at = told[0], room.wait_s, now
         offer.opens_at = -math.inf if offer.count else now + min(told[1], PAUSE_MAX_S)
         if not offer.count:
             heapq.heappush(self._opens_at, offer.opens_at)
 
-    def _estimate(self, hop: Hop, class_id: str, backlog: int) -> tuple[int, float]:
-        """Return the room and the pause of a relay of an earlier release, which tells only its backlog."""
+    def _estimate(self, hop: Hop, class_id: str, backlog: int, accepted_mps: float, now: float) -> tuple[int, float]:
+        """Return the room and the pause of a relay of an earlier release, which tells only its backlog.
+
+        The rate at which it has accepted this relay's mail counts too, because its advertised rate lags behind.
+        """
         mps, latency_s = self._topology.estimate_speed(hop.name, class_id)
-        return _find_room(2 + mps * (HORIZON_S + latency_s) - backlog, max(mps, PAUSE_RATE_MIN_MPS))
+        within_s = min(HORIZON_S + latency_s, self.find_time_left_s(class_id, now))
+        most = 2 + max(mps * within_s, accepted_mps * HORIZON_S)
+        return _find_room(most - backlog, max(mps, accepted_mps, PAUSE_RATE_MIN_MPS))
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
