@@ -98,7 +98,8 @@ async def names(table: Table, *, trust_ad: bool = True) -> AsyncIterator[Resolve
     loop = asyncio.get_running_loop()
     transport, _ = await loop.create_datagram_endpoint(lambda: Server(table), local_addr=("127.0.0.1", 0))
     port = transport.get_extra_info("sockname")[1]
-    settings = DnsSettings(servers=(f"127.0.0.1:{port}",), timeout_s=0.5, trust_ad=trust_ad)
+    timeout_s = 0.5 if SILENT in table.records.values() else 10  # only a silent name may depend on the clock
+    settings = DnsSettings(servers=(f"127.0.0.1:{port}",), timeout_s=timeout_s, trust_ad=trust_ad)
     try:
         yield Resolver(settings, ANYWHERE)
     finally:
