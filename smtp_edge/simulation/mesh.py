@@ -328,8 +328,9 @@ class Mesh:
         self._check_not_built()
         check_number(workers, f"workers of {name}", 1, WORKERS_MAX)
         node = NodeSettings(name, tags=tuple(tags), workers=workers, zone=zone)
-        self._declared.append(Settings(node, mesh=replace(self._shared.mesh, transit=transit)))
-        self._topology.add_relay(self._declared[-1], _names(exits))
+        settings = Settings(node, mesh=replace(self._shared.mesh, transit=transit))
+        self._topology.add_relay(settings, _names(exits))
+        self._declared.append(settings)
 
     def node(self, path: str | Path) -> str:
         """Declare a relay with the settings of a `node.toml`, whose certificates need not exist, and return its name.
