@@ -39,6 +39,7 @@ CAUSES = {
     Stuck.ADDRESS_BLOCKED: "wait because MX hosts refuse this relay's address",
     Stuck.SINK_FAILED: "wait because a sink failed",
     Stuck.ENDPOINT_REFUSED: "wait because their HTTP endpoint refuses them",
+    Stuck.RESTORED: "are held because they may have been sent before a restore (`smtpmesh queue --state held`)",
     Stuck.OLD_COPY: (
         "are held because they came from old copies or an heir was lost, and may have been sent or removed (release or"
         " remove them: `smtpmesh queue --state held`)"

@@ -118,6 +118,7 @@ class Stuck(enum.StrEnum):
     NOT = ""
     FAILURES = "failures"
     OLD_COPY = "old copy"
+    RESTORED = "restored"
     POLICY = "policy"
     NO_EXIT = "no exit"
     EXITS_REFUSE = "exits refuse"
@@ -172,7 +173,9 @@ class Wait:
                 return Stuck.FAILURES
             if Holder.POLICY in holders:
                 return Stuck.POLICY
-            return Stuck.OLD_COPY if Holder.OLD_COPY in holders else Stuck.NOT
+            if Holder.OLD_COPY in holders:
+                return Stuck.OLD_COPY
+            return Stuck.RESTORED if Holder.RESTORE in holders else Stuck.NOT
         note, reason = self.refusal, self.reason
         if reason is WaitReason.POLICY:
             return Stuck.POLICY

@@ -95,3 +95,7 @@ def test_any_words_are_stored_as_they_are_and_any_text_can_be_read(reply: str, w
     wait = replace(FULL_WAIT, reply=reply, holds=(Hold(Holder.SINK, words=words),) if held else ())
     assert decode_wait(build_row(wait, "held" if held else "deferred")) == wait
     assert bool(parse_text(reply, "default", held=held).holds) is held
+
+
+def test_mail_that_is_held_after_a_restore_is_stuck_in_whichever_queue_it_is() -> None:
+    assert Wait(holds=(BY_OPERATOR, AFTER_RESTORE)).stuck is Stuck.RESTORED
