@@ -24,7 +24,9 @@ SETTINGS = """
 listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
 port = {port}
+recovery_init_sync_method = syncfs
 """
+"""By default, recovery from a crash syncs each of some thousand files, which takes long on a busy disk."""
 
 
 class PostgreSQL:
@@ -55,7 +57,8 @@ class PostgreSQL:
         with (self.folder / "log").open("ab") as log:
             words = [self._command("postgres"), "-D", str(self.folder / "data")]
             self.process = subprocess.Popen(words, stdout=log, stderr=log, cwd=self.folder, **self._demoted())
-        wait_until(lambda: self._ask("SELECT 1").returncode == 0, 30, f"PostgreSQL; see {self.folder}/log")
+        wait_until(lambda: self.process.poll() is not None or not self._ask("SELECT 1").returncode, 60, "PostgreSQL")
+        assert self.process.poll() is None, (self.folder / "log").read_text()[-2000:]
 
     def url(self, database: str = "postgres") -> str:
         """Where it is, without the password."""
