@@ -72,8 +72,8 @@ An exit without any delay has `WEIGHT_MPS`. No exit has less than `WEIGHT_MIN`, 
 HEADROOM_FULL = 1000
 FULL_KEPT_S = 10.0
 """A link counts as full for this long after its slots were last all taken, so that routes do not swing."""
-ADVERTISE_RATIO = 1.3
-"""A link is advertised again when its estimated capacity has changed by about this factor."""
+ASSUMED_RATIO, MEASURED_RATIO = 1.3, 1.1
+"""A link is advertised again when its assumed or its measured capacity has changed by about this factor."""
 PATIENCE_MAX = 64.0
 BURST_DELAY_S = 0.05
 """A link whose mean delay reaches this value is given one message for each routing decision, never a batch.
@@ -580,7 +580,8 @@ class MeasuredLink:
             return self.hop.id, LinkStatus.DOWN  # changes in a dead link's measurements need no advertisement
         level = self.settings.advertise_level
         capacity = self.effective_capacity(now)
-        if max(capacity, self.advertised_mps) > ADVERTISE_RATIO * min(capacity, self.advertised_mps):
+        ratio = MEASURED_RATIO if self.capacity.known else ASSUMED_RATIO
+        if max(capacity, self.advertised_mps) > ratio * min(capacity, self.advertised_mps):
             self.advertised_mps = capacity
         return (
             self.hop.id,

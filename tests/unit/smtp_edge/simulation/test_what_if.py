@@ -14,7 +14,8 @@ from tests.long_form import FULL
 pytestmark = pytest.mark.slow
 
 LOAD = {"a": 25.0, "b": 20.0, "c": 20.0}
-BUSY_S, SETTLED_S, END_S = 15.0, 20.0, 40.0
+BUSY_S, SETTLED_S, END_S = 30.0, 35.0, 55.0
+"""Gossip holds back small changes of a measured capacity for ten seconds, so the first estimates must have passed."""
 
 
 def host(name: str) -> Hop:
