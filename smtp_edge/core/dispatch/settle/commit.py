@@ -331,7 +331,7 @@ class ClaimCommitter:
                         self._reports.tell(outcome)
                 except Exception:  # the claim has ended, and the others must still leave memory
                     log.exception("dispatcher.bug", queue_id=settlement.queue_id)
-            if settlement.reports:
+            if settlement.reports or (waiting.early and settlement.state is DeliveryState.QUEUED):  # it may be due now
                 self._fetcher.note_unclaimed()
             elif settlement.next_attempt_at is not None:
                 self._fetcher.note_deferred(settlement.next_attempt_at)

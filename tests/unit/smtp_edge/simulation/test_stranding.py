@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
 from router.choice.forwarding import ForwardingRule
 from smtp_edge.simulation import HostReply, InvariantError, Mesh
+from smtp_edge.simulation.settings import QUEUE
 
 
 def watch(mesh: Mesh, duration_s: float = 20) -> None:
@@ -109,3 +111,16 @@ def test_a_relay_that_was_often_drained_is_used_again_at_once(mesh: Mesh) -> Non
         mesh.undrain("b", at=at + 6)
     mesh.send("a", "ann@example.org", at=27)
     assert mesh.run(29).delivered == 1
+
+
+def test_mail_that_became_due_while_a_drain_offered_it_in_vain_is_sent() -> None:
+    with Mesh(queue=replace(QUEUE, retry_first_s=3), sample_s=0) as mesh:
+        mesh.host("out", replies=[HostReply(450)])
+        mesh.relay("a", exits=["out"])
+        mesh.relay("b", exits=["out"])
+        mesh.send("a", ["ann@example.org"])
+        mesh.run(1)
+        mesh.drain("a")
+        mesh.drain("b")
+        mesh.answer("out", at=2)
+        assert mesh.run_until(lambda: mesh.delivered == 1, 12)
