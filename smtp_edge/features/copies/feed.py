@@ -192,9 +192,7 @@ class Feed:
         `copies_takeover` is `alone`.
         """
         if self._owner.alone or not self.wanted:
-            standing = self._cluster.standing()
-            is_pair = len(standing.heard_at) + len(standing.away_s) <= 1
-            return not self._owner.keepers or (is_pair and self._settings().copies_takeover != "alone")
+            return not self._owner.keepers or self._keeper_lacks_witness()
         try:
             async with asyncio.timeout(CONFIRM_S):
                 return await self.wait_kept() or not self._owner.keepers
@@ -306,9 +304,13 @@ class Feed:
         That relay needs a witness once it has restarted. It still has to answer if it was here while this one was not.
         """
         standing = self._cluster.standing()
-        is_pair = len(standing.heard_at) + len(standing.away_s) == 1 and self._settings().copies_takeover != "alone"
-        stopped = [node for node in standing.stopped if is_pair and not self._owner.is_suspected(node)]
-        return {*standing.forgotten, *stopped}
+        stopped = standing.stopped if self._keeper_lacks_witness() else ()
+        return {*standing.forgotten, *(node for node in stopped if not self._owner.is_suspected(node))}
+
+    def _keeper_lacks_witness(self) -> bool:
+        """Return True if a takeover needs the consent of a third relay, and the cluster has none."""
+        standing = self._cluster.standing()
+        return len(standing.heard_at) + len(standing.away_s) <= 1 and self._settings().copies_takeover != "alone"
 
     async def serve(self) -> None:
         """Choose a relay to keep the copies and send it the changes, again after each session. Runs until cancelled."""
