@@ -159,6 +159,8 @@ class ListenerSettings(Section):
     """The kinds of sessions whose mail gets no Received header from this node, although RFC 5321 requires one."""
     smtputf8: bool = True
     """If false, SMTPUTF8 is not offered, so that addresses which are not ASCII are refused."""
+    dsn: bool = True
+    """If false, DSN is not offered and its parameters are refused, so that no client can ask for notices of success."""
     legacy_networks: tuple[Network, ...] = ()
     """The networks of old devices, which may log in without TLS or with TLS 1.0."""
     limits: LimitsSettings | None = None

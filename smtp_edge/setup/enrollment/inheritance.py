@@ -20,7 +20,7 @@ from smtp_edge.setup.enrollment.shared_settings import LOCAL_KEYS, build_toml, s
 LISTENER_KEYS = (
     *("name", "size_bytes_max", "recipients_max", "connections_max", "connections_per_client_max", "limits"),
     *("idle_timeout_s", "bare_newlines", "pipelining", "syntax", "add_missing_headers", "hide_clients"),
-    *("remove_bcc", "origin_domain", "parent_domain", "relay_refusal", "omit_received", "smtputf8"),
+    *("remove_bcc", "origin_domain", "parent_domain", "relay_refusal", "omit_received", "smtputf8", "dsn"),
 )
 """The keys of a listener that are copied as they are."""
 RESTRICTING_KEYS = ("auth_required", "tls_required", "proxy_networks")

@@ -64,6 +64,8 @@ from smtp_edge.sinks.api import Verb
 log = structlog.get_logger()
 
 HELO_MAX = 255
+DSN = ("DSN", "RET", "ENVID", "NOTIFY", "ORCPT")
+"""The keyword and the parameters of RFC 3461."""
 _MESSAGE, _RECIPIENT = ClientEvent.MESSAGE, ClientEvent.RECIPIENT
 OK = Reply(250, "Ok", "2.0.0")
 SENDER_OK = Reply(250, "Ok", "2.1.0")
@@ -110,6 +112,8 @@ class ProtocolState:
             options = replace(options, access=options.access.begin_session())
         self.options, self.client = options, client
         self._acceptor, self._lenient = acceptor, options.settings.syntax == "lenient"
+        self._switched_off = ("SMTPUTF8",) * (not options.settings.smtputf8) + DSN * (not options.settings.dsn)
+        """The extensions and parameters that this listener neither offers nor accepts."""
         self.origin = client.address
         """The client's address before any XCLIENT command.
 
@@ -199,8 +203,7 @@ class ProtocolState:
         options = self.options
         words = [options.hostname, "PIPELINING", f"SIZE {options.mail_data.size_bytes_max}", "8BITMIME", "SMTPUTF8"]
         words += ["CHUNKING", "BINARYMIME", "DSN", "ENHANCEDSTATUSCODES", self._limits_keyword()]
-        if not options.settings.smtputf8:
-            words.remove("SMTPUTF8")
+        words = [word for word in words if word not in self._switched_off]
         if self.client.tls:
             words.append("REQUIRETLS")
         elif options.starttls is not None:
@@ -292,7 +295,7 @@ class ProtocolState:
         parameters = self._parameters(path)
         mail = take_mail_parameters(parameters, tls=bool(self.client.tls))
         transfer = self._parse_transfer(parameters)
-        if parameters or (mail.smtputf8 and not self.options.settings.smtputf8):
+        if parameters:
             raise UnknownParameter
         return InboundTransaction(path.address, mail, transfer)
 
@@ -374,9 +377,11 @@ class ProtocolState:
             raise Goodbye(TOO_MANY_REFUSED)
 
     def _parameters(self, path: PathArgument) -> dict[str, str | None]:
-        """Return a copy of a path's parameters. Raises SyntaxFault if there are any without EHLO."""
-        if path.parameters and not self._extended:
+        """Return a copy of a path's parameters. Raises SyntaxFault if there are any without EHLO, or switched off."""
+        if not self._extended:
             raise SyntaxFault("parameters need EHLO")
+        if not path.parameters.keys().isdisjoint(self._switched_off):
+            raise UnknownParameter
         return dict(path.parameters)
 
     def _facts(self, sender: str, recipient: str = "") -> ClientFacts:
