@@ -1,4 +1,8 @@
-"""Describes exceptions in words for operators, without class names, error numbers or source lines of Python."""
+"""Describes exceptions in words for operators, without secrets, class names, error numbers or source lines of Python.
+
+Libraries quote URLs and connection strings in their errors. The log, `health` and the errors of commands therefore pass
+their texts through `tidy_error_text`, which is the only place that removes secrets.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,17 @@ import re
 
 _PYTHON_PARTS = re.compile(r"\[Errno -?\d+\] |\[(?:SSL|X509)(?:: \w+)?\] (?=\S)| \(_ssl\.c:\d+\)|_ssl\.c:\d+: ")
 """Matches what Python adds to the texts of the operating system and of OpenSSL."""
+_SECRET = re.compile(
+    r"""(?: ( ://[^\s:/]{0,200}: ) \S{1,500} (?=@)                      # the password of a URL (RFC 3986 3.2.1)
+          | ( (?:url=(?:URL\()?'?|to\ host\ ) https?://[^\s/?'@]{1,300}[/?] ) [^\s']+  # aiohttp: a path can be a token
+          | ( [?&] [\w-]{0,30} (?:token|key|secret|password|sig|signature|auth|code) = ) [^\s&'"]+
+          | ( \b (?:ssl)? password = ) (?: '[^']{0,500}' | [^\s'"]+ )   # a connection string
+          | ( \b Authorization ['":,\ ]{1,5} (?:Bearer|Basic) \  ) [^\s'"]+
+          | ( (?:encoded\ (?:token|value):|spaces\ found\ in) \ " ) [^"]+  # libpq quotes a faulty part of a URL
+        )""",
+    re.IGNORECASE | re.VERBOSE,
+)
+"""Matches a secret after the text that introduces it, which is the only group of each alternative."""
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z][a-z]+")
 
 
@@ -26,5 +41,5 @@ def describe_error(error: BaseException) -> str:
 
 
 def tidy_error_text(text: str) -> str:
-    """Remove parts such as `[Errno 2]` and `(_ssl.c:992)` from a text that quotes an exception."""
-    return _PYTHON_PARTS.sub("", text)
+    """Remove passwords, tokens and parts such as `[Errno 2]` from a text that may quote an exception."""
+    return _SECRET.sub(lambda found: f"{found[found.lastindex or 0]}***", _PYTHON_PARTS.sub("", text))

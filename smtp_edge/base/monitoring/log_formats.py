@@ -19,6 +19,8 @@ from smtp_edge.base.monitoring.error_text import tidy_error_text
 
 EVENT_WIDTH = 24
 """Width to which event names are padded."""
+_FOREIGN_KEYS = frozenset({"reason", "error", "message", "text", "exception"})
+"""The fields that may have the text of an exception, a library or a server."""
 _PRINTABLE = bytes(range(32, 127))
 
 
@@ -41,8 +43,11 @@ class LineFormat(ABC):
         self._node, self._stamp = node, LineTimestamp()
 
     def __call__(self, _logger: object, level: str, event: EventDict) -> str:
-        if "reason" in event and isinstance(event["reason"], str):  # often the text of an exception
-            event["reason"] = tidy_error_text(event["reason"])
+        if "exc_info" in event:
+            structlog.processors.format_exc_info(None, level, event)
+        for key in _FOREIGN_KEYS.intersection(event):
+            if isinstance(event[key], str):
+                event[key] = tidy_error_text(event[key])
         return self.render(level, event, time.time())
 
     @abstractmethod
@@ -64,13 +69,9 @@ class JsonFormat(LineFormat):
 
     def render(self, level: str, event: EventDict, at: float) -> str:
         event["level"], event["timestamp"], event["node"] = level, self._stamp.at(at), self._node
-        exception = event.pop("exc_info", None)
         line = self._encode(event)
-        if exception or "\\" in line or "\x7f" in line:  # without a backslash nothing needs escaping
-            event = escape(None, level, event)
-            if exception:
-                event = structlog.processors.format_exc_info(None, level, {**event, "exc_info": exception})
-            line = self._encode(event)
+        if "\\" in line or "\x7f" in line:  # without a backslash nothing needs escaping
+            line = self._encode(escape(None, level, event))
         return line
 
 
@@ -78,11 +79,10 @@ class TextFormat(LineFormat):
     """The log format that writes `key=value` text without colours, for pipes and files."""
 
     def render(self, level: str, event: EventDict, at: float) -> str:
-        name, exception = event.pop("event", ""), event.pop("exc_info", None)
+        name, trace = event.pop("event", ""), event.pop("exception", "")
         event["node"] = self._node
         lines = [self._stamp.at(at) + _heading(level, name) + "".join([f" {k}={_show(v)}" for k, v in event.items()])]
-        if exception:
-            trace = structlog.processors.format_exc_info(None, level, {"exc_info": exception})["exception"]
+        if trace:
             # An exception may repeat a client's text, which must not pass for a log line of its own.
             lines += [f"| {line}" for line in trace.split("\n")]
         return "\n".join(map(_printable, lines))
@@ -115,7 +115,7 @@ class ColouredFormat(LineFormat):
 
     def render(self, level: str, event: EventDict, at: float) -> str:
         event["node"], event["timestamp"] = self._node, self._stamp.at(at)
-        event.update({key: _spell(value) for key, value in event.items() if key != "exc_info"})
+        event.update({key: _spell(value) for key, value in event.items()})
         event = structlog.processors.add_log_level(None, level, event)
         return self._renderer(None, level, escape(None, level, event))
 
@@ -138,7 +138,7 @@ def escape(_logger: object, _method: str, event: EventDict) -> EventDict:
     """Escape the control characters in a log event's values, because they could move a terminal's cursor."""
     for key, value in event.items():
         if type(value) is str and not value.isprintable():
-            event[key] = _printable(value)
+            event[key] = "\n".join(map(_printable, value.split("\n"))) if key == "exception" else _printable(value)
     return event
 
 

@@ -44,7 +44,7 @@ class Problems:
         self, key: str, text: str, *, critical: bool = True, lasts_s: float = math.inf, advice: str = ""
     ) -> None:
         """Show a problem until `clear` is called or `lasts_s` has passed. It replaces an earlier one with this key."""
-        line = " ".join(tidy_error_text(text[:TEXT_CHARACTERS_MAX]).split()).encode("utf-8", "replace").decode()
+        line = " ".join(tidy_error_text(text)[:TEXT_CHARACTERS_MAX].split()).encode("utf-8", "replace").decode()
         self.clear(key)
         self._problems[key] = Problem(key, line, critical, advice), self._now() + lasts_s
         if len(self._problems) > PROBLEMS_COUNT_MAX:

@@ -1,4 +1,4 @@
-"""Exceptions are described without the marks of Python."""
+"""Exceptions are described without secrets and without the marks of Python."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import ssl
 import pytest
 
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.monitoring.log_formats import TextFormat
+from smtp_edge.base.monitoring.log_formats import ColouredFormat, JsonFormat, LineFormat, TextFormat
 
 
 @pytest.mark.parametrize(
@@ -40,3 +40,41 @@ def test_the_reason_of_a_warning_loses_the_error_number() -> None:
         None, "warning", {"event": "failed", "reason": "cannot read: [Errno 13] Permission denied"}
     )
     assert "reason='cannot read: Permission denied'" in line
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ('missing "=" after "pgsql://ann:s3/c@t@db:5/mail"', 'missing "=" after "pgsql://ann:***@db:5/mail"'),
+        ('invalid percent-encoded token: "s3%"', 'invalid percent-encoded token: "***"'),
+        ("400, message='bad', url='https://a.example/T1/s3?x=1'", "400, message='bad', url='https://a.example/***'"),
+        ("Connection timeout to host http://a.example:81/s3", "Connection timeout to host http://a.example:81/***"),
+        ("GET /in?a=1&api_key=s3&b=2 failed", "GET /in?a=1&api_key=***&b=2 failed"),
+        ("host=db password='s 3' sslpassword=s3 user=ann", "host=db password=*** sslpassword=*** user=ann"),
+        ("{'Authorization': 'Bearer s3.x'}", "{'Authorization': 'Bearer ***'}"),
+    ],
+)
+def test_a_secret_is_removed(text: str, shown: str) -> None:
+    assert describe_error(ValueError(text)) == shown
+    assert describe_error(ValueError(shown)) == shown
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "550 see https://help.example/mail/?p=Unsolicited or write to ann@help.example",
+        "postgresql://ann@db:5432/mail: password authentication failed",
+    ],
+)
+def test_a_text_without_a_secret_is_kept(text: str) -> None:
+    assert describe_error(ValueError(text)) == text
+
+
+@pytest.mark.parametrize("form", [TextFormat, JsonFormat, ColouredFormat])
+def test_neither_a_traceback_nor_a_library_logs_a_secret(form: type[LineFormat]) -> None:
+    error = RuntimeError("failed")
+    error.__cause__ = ValueError("db://ann:hunter2@db")
+    line = form("mx1")(None, "error", {"event": "library", "message": "at db://bob:hunter2@db", "exc_info": error})
+    assert "hunter2" not in line
+    assert "ann:***@db" in line
+    assert "bob:***@db" in line
