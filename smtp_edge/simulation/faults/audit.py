@@ -175,9 +175,10 @@ class Audit:
                 self._report("rule", text, [parcel])
 
     def record_reply(self, client: str, hop: Hop, job: DeliveryJob, reply: Reply) -> None:
-        """Record that a next hop has accepted a message."""
+        """Record that a next hop has accepted a message. A relay is still sending it until a slow host has replied."""
         parcels, sender = read_parcels(job.envelope, job.data), self._find_relay(client)
-        ending = Ending(sender, job.queue_id, self._now())
+        host = self._topology.hosts.get(hop.name) if hop.kind is not HopKind.PEER else None
+        ending = Ending(sender, job.queue_id, self._now() + (host.reply_delay_s if host else 0.0))
         if job.transfer is not None:
             peer = self._find_relay(hop.name)
             self.ledger.transferred(job.transfer.trace, hop.name)
