@@ -302,10 +302,13 @@ class Feed:
         """Return the relays that will take over nothing: forgotten ones, and the only other relay if it was stopped.
 
         That relay needs a witness once it has restarted. It still has to answer if it was here while this one was not.
+        After a start, the witnesses get some time to say what a forgotten relay has taken over.
         """
         standing = self._cluster.standing()
         stopped = standing.stopped if self._keeper_lacks_witness() else ()
-        return {*standing.forgotten, *(node for node in stopped if not self._owner.is_suspected(node))}
+        silent = {*standing.heard_at, *standing.away_s}.difference(standing.stopped, self._owner.answers)
+        forgotten = () if silent and standing.age_s < ASK_MIN_S else standing.forgotten
+        return {*forgotten, *(node for node in stopped if not self._owner.is_suspected(node))}
 
     def _keeper_lacks_witness(self) -> bool:
         """Return True if a takeover needs the consent of a third relay, and the cluster has none."""
@@ -346,7 +349,7 @@ class Feed:
         self._owner.note_survey(node, map(NodeId, answer.heirs), asked_at)
         if not (answer.has_file or answer.session):
             self._owner.note_blank(node)
-        elif node not in self._owner.keepers:
+        elif node not in self._owner.keepers or node in answer.heirs:  # a witness may just have been chosen as keeper
             self._owner.suspect(node)
         return True
 

@@ -5,6 +5,7 @@ The only smart host defers all mail until a test calls `deliver`, so the mail of
 
 from __future__ import annotations
 
+import asyncio
 import errno
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack
@@ -21,6 +22,7 @@ from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.features.copies import kept_queue
 from smtp_edge.features.copies.cluster import Cluster
+from smtp_edge.features.copies.keeper import Keeper
 from smtp_edge.features.copies.kept_queue import FOLDER, SUFFIX, KeptQueue
 from smtp_edge.features.copies.record import FILE, CopiesRecord
 from smtp_edge.features.copies.second_copies import SecondCopies
@@ -389,6 +391,47 @@ def test_one_of_two_relays_does_not_wait_for_a_keeper_that_it_saw_stop(build, st
         site.mesh.run(4)
     site.mesh.restart("a")
     assert site.deliver() == arrivals
+
+
+def test_an_owner_that_has_just_started_asks_the_witness_although_its_heir_is_forgotten(build) -> None:
+    site = build()
+    heir = site.keeper_of("a")
+    (witness,) = site.others("a", heir)
+    site.send()
+    site.mesh.kill("a")
+    assert site.deliver() == [1]
+    site.mesh.kill(heir)
+    site.mesh.kill(witness)
+    site.mesh.restart("a")
+    site.until(lambda: site.relays["a"].alive)
+    site.forget(heir, at="a")
+    site.mesh.run(2)
+    site.mesh.restart(witness)
+    assert (site.deliver(), site.waiting("a")) == ([1], [])
+
+
+def test_an_owner_waits_for_the_report_of_a_witness_that_it_has_chosen_as_its_keeper(build, monkeypatch) -> None:
+    def delay(name: str, for_s: float) -> None:
+        original = getattr(Keeper, name)
+
+        async def call(*values: Any) -> Any:
+            await asyncio.sleep(for_s)
+            return await original(*values)
+
+        monkeypatch.setattr(Keeper, name, call)
+
+    site = build()
+    heir = site.keeper_of("a")
+    site.send()
+    site.mesh.kill("a")
+    assert site.deliver() == [1]
+    site.mesh.kill(heir)
+    site.mesh.run(5)
+    site.forget(heir, at=site.others("a", heir)[0])
+    delay("answer", 0.5)
+    delay("_report_taken", 3)
+    site.mesh.restart("a")
+    assert (site.deliver(), site.waiting("a")) == ([1], [])
 
 
 def test_a_keeper_that_gossip_no_longer_knows_can_be_forgotten(build) -> None:
