@@ -15,6 +15,7 @@ import structlog
 
 from smtp_edge.admin.server.server import AdminServer
 from smtp_edge.base.runtime.background import BackgroundTasks, handle_loop_errors
+from smtp_edge.base.runtime.outside_server import show_outages
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import Worker
 from smtp_edge.control.crashing_mail import CrashingMail
@@ -47,6 +48,7 @@ class MachineNode:
         """
         node, settings, start = self.node, self.node.settings, self._background.start
         handle_loop_errors(node.problems)
+        show_outages(node.problems)
         waiting = wait_for_start(settings, node.store, stop, self._show_waiting)
         if not await blame_async("queue.store" if settings.queue.store else "node.data_dir", waiting):
             await self._admin.stop()

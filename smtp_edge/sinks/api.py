@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from router.addresses import canonical_address, canonical_domain
+from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
 from smtp_edge.base.runtime.watched_files import FileOwner, Watched
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import MailDataLost
@@ -75,6 +76,7 @@ __all__ = [
     "NextHop",
     "NodeServices",
     "Notify",
+    "OutsideServer",
     "ProtectedError",
     "Protection",
     "Quarantine",
@@ -84,6 +86,7 @@ __all__ = [
     "Reply",
     "Route",
     "RouteRequest",
+    "ServerOut",
     "Signed",
     "Sink",
     "StoreError",

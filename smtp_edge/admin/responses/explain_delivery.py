@@ -156,7 +156,8 @@ def _explain_expansion(history: MessageHistory, delivery: QueuedDelivery, contex
             times = "once" if delivery.attempts == 1 else f"{delivery.attempts} times"
             return f"{asked}; it was asked {times}: {delivery.wait.summary or 'no answer'}", f"{when}; {left}"
         case DeliveryState.DEFERRED:
-            return asked, f"it is asked {_when(delivery, context.at)}"
+            why = f"; {delivery.wait.summary}" if delivery.wait.summary else ""
+            return asked + why, f"it is asked {_when(delivery, context.at)}"
         case DeliveryState.CLAIMED if context.position is not None and context.position.stage == "resting":
             return f"{asked}; it was asked {context.position.for_s:.0f} s ago", "its answer decides"
         case DeliveryState.CLAIMED if context.position is not None:

@@ -1,7 +1,8 @@
 """Calls a node's configured sinks in order, and handles sinks that fail, hang or return an invalid answer.
 
 A sink that has failed `BREAK_AFTER` times in a row is skipped for a while, and its `on_failure` setting applies at
-once. One call is let through every `PROBE_S` seconds to find out whether the sink works again.
+once. One call is let through every `PROBE_S` seconds to find out whether the sink works again. A sink that
+reports an outage (`ServerOut` or `LookupFailed`) has not failed: it is still asked about other mail.
 """
 
 from __future__ import annotations
@@ -24,11 +25,13 @@ from smtp_edge.sinks.api import (
     EVENTS,
     PRIORITY_MAX,
     Avoid,
+    LookupFailed,
     NextHop,
     NodeServices,
     RankedHop,
     Route,
     RouteRequest,
+    ServerOut,
     Sink,
     Unreachable,
     Verb,
@@ -77,8 +80,21 @@ class SinkTimeout(SinkFailure):
     """The sink did not answer in time. It may have done its work nevertheless."""
 
 
+class SinkOutage(SinkFailure):
+    """A server or table that the sink needs for this mail cannot answer. The mail may wait for its whole lifetime."""
+
+
 class RoutingFailed(Unreachable):
     """The routing answer that is used when a `route` sink has failed. The delivery waits and is routed again later."""
+
+
+class AwaitsServer(RoutingFailed):
+    """The answer that is used after a `SinkOutage`. It does not count towards holding the delivery."""
+
+    @classmethod
+    def of(cls, outage: SinkOutage) -> AwaitsServer:
+        """Build the answer for an outage. The retry schedule lengthens its pause."""
+        return cls(str(outage), retry_in_s=0.0)
 
 
 class RoutingBusy(Unreachable):
@@ -164,7 +180,7 @@ class Binding:
         """Await `question`, a call of the sink's method for `event`, and return the sink's answer.
 
         Raises SinkFailure if the answer is neither None nor of a `wanted` type, if the sink raises an exception, or if
-        it exceeds its time limit.
+        it exceeds its time limit. Raises SinkOutage if the sink reports an outage.
         """
         now = asyncio.get_running_loop().time()
         failed = True
@@ -180,6 +196,11 @@ class Binding:
             failed = False
         except SinkFailure:
             raise
+        except (ServerOut, LookupFailed) as error:
+            failed = False
+            log.warning("sink.outage", sink=self.name, event_name=event, reason=str(error))
+            # A bounce may quote this text, so it does not name the server.
+            raise SinkOutage(f"sink {self.name} got no answer from a server or table (see the log)") from error
         except TimeoutError:
             log.error("sink.timeout", sink=self.name, event_name=event)
             raise SinkTimeout(f"sink {self.name} gave no answer in time") from None
@@ -379,6 +400,8 @@ class SinkChain:
                     continue
                 try:
                     answer = answers[position] if position in answers else await self._ask_route(position, delivery)
+                except SinkOutage as outage:
+                    return AwaitsServer.of(outage)
                 except SinkFailure as failure:
                     return RoutingFailed(str(failure), retry_in_s=FAILURE_RETRY_S)
                 if not (isinstance(binding.sink, MeshRouter) or isinstance(answer, RoutingBusy)):

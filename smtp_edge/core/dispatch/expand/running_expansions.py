@@ -13,7 +13,7 @@ from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.expand.expansion import expand, postpone
 from smtp_edge.core.dispatch.expand.originator import Originator
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
-from smtp_edge.sinks.engine.chain import SinkFailure
+from smtp_edge.sinks.engine.chain import AwaitsServer, SinkFailure, SinkOutage
 
 log = structlog.get_logger()
 
@@ -45,6 +45,9 @@ class RunningExpansions:
         sinks.hold()
         try:
             ending = await expand(claim, sinks, self._originator, reporting.reporter, at)
+        except SinkOutage as outage:
+            self._committer.park(waiting, AwaitsServer.of(outage))
+            return
         except (SinkFailure, StoreError, MailDataLost) as error:
             log.error("queue.expansion_failed", queue_id=claim.entry.queue_id, reason=str(error))
             self._committer.warn(waiting, str(error))

@@ -4,6 +4,7 @@ answer                                    kind
 2yz for any recipient                     accepted: delivered
 4yz for all, not about a mailbox (4.2.x)  hop-tempfail: the sink's peer is at fault, as with a smart host
 other 4yz, 5yz, quarantine                message-refused: says nothing against the sink
+an outage of a server or table            message-refused: other mail may not need that server
 an exception, or an invalid answer        message-refused: the message may be the cause, so the sink stays open
 no answer in time                         in-doubt: it may have delivered, and recognises the message by `Delivery.key`
 
@@ -26,7 +27,7 @@ from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Quarantine
-from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure, SinkTimeout
+from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure, SinkOutage, SinkTimeout
 from smtp_edge.sinks.engine.delivery_answers import Answer, spread
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.message import Content
@@ -129,6 +130,11 @@ def _spread(
 
 def _failed(binding: Binding, claim: Claim, failure: SinkFailure) -> AttemptResult:
     """Return the result that defers a delivery after its sink has failed, or holds it if that happened too often."""
+    if isinstance(failure, SinkOutage):
+        reply = Reply(451, str(failure), "4.3.0")
+        return AttemptResult(
+            OutcomeKind.MESSAGE_REFUSED, reply=reply, reason=reply.text, remote=binding.name, own_reply=True
+        )
     count = claim.delivery.wait.sink_failures + 1
     timed_out, last = isinstance(failure, SinkTimeout), count >= SINK_FAILURES_MAX
     reason = f"{failure}, in {count} attempts" if last else str(failure)

@@ -44,7 +44,7 @@ from smtp_edge.core.queue.entry import (
 from smtp_edge.core.queue.retry_schedule import LOOKS_PER_S
 from smtp_edge.core.queue.wait import ALSO, Hold
 from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
-from smtp_edge.sinks.engine.chain import BUSY_RETRY_S, RoutingBusy, RoutingFailed, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.chain import BUSY_RETRY_S, AwaitsServer, RoutingBusy, RoutingFailed, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.originated import edit_inline
 from smtp_edge.sinks.engine.reports import Reports
 
@@ -235,6 +235,9 @@ class ClaimCommitter:
                 return replace(plan, notes=tuple(waiting.notes))  # it was classified by another relay's routes
             age_s = (at - claim.entry.received_at).total_seconds()
             pause_s = reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
+        elif isinstance(answer, AwaitsServer):
+            age_s = (at - claim.entry.received_at).total_seconds()
+            pause_s = reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
         elif reason in (WaitReason.EXITS_REFUSE, WaitReason.ADDRESS_BLOCKED):  # spread out: one is soon due as a test
             age_s, transfers = (at - claim.entry.received_at).total_seconds(), len(claim.entry.trace)
             is_old = transfers > 0 and age_s / RETURN_FIRST_S >= 2**transfers
@@ -252,7 +255,7 @@ class ClaimCommitter:
             reporting=reporting,
             at=at,
         )
-        if isinstance(answer, RoutingFailed):
+        if isinstance(answer, RoutingFailed) and not isinstance(answer, AwaitsServer):
             self.warn(waiting, answer.reason)
             return count_route_failure(claim, parking, reporting.policy, at)
         route_failures = 0

@@ -8,10 +8,10 @@ the name servers fail, a host keeps its last known addresses (as in RFC 8767).
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import socket
-import threading
 from collections.abc import Callable
+
+from smtp_edge.base.runtime.outside_server import start_thread
 
 PATIENCE_S = 0.25
 """How long to wait for a lookup before the last known addresses of the host are used."""
@@ -48,7 +48,9 @@ class SystemResolver:
     async def _look_up(self, host: str) -> Answer:
         try:
             async with self._threads:
-                answer = await _ask_in_thread(host)
+                answer = await start_thread(f"resolve {host}", lambda: _ask(host))
+        except OSError as error:
+            answer = socket.gaierror(socket.EAI_AGAIN, str(error))
         finally:
             del self._lookups[host]
         if isinstance(answer, list):
@@ -56,17 +58,6 @@ class SystemResolver:
         elif answer.errno != socket.EAI_AGAIN:
             self._known.pop(host, None)
         return answer
-
-
-async def _ask_in_thread(host: str) -> Answer:
-    """Look up a host in a daemon thread. An executor's threads would delay the exit of the process."""
-    answer = concurrent.futures.Future[Answer]()
-    answer.set_running_or_notify_cancel()
-    try:
-        threading.Thread(target=lambda: answer.set_result(_ask(host)), name=f"resolve {host}", daemon=True).start()
-    except RuntimeError as error:  # no further thread can be started
-        return socket.gaierror(socket.EAI_AGAIN, str(error))
-    return await asyncio.wrap_future(answer)
 
 
 def _ask(host: str) -> Answer:

@@ -19,6 +19,7 @@ from smtp_edge.sinks.api import (
     Message,
     Quarantine,
     Reject,
+    ServerOut,
     Sink,
     TempFail,
     Verdict,
@@ -387,6 +388,14 @@ async def test_one_that_fails_again_and_again_is_asked_now_and_then_until_it_is_
         await submit(opened)
         await submit(opened)
         assert len(sink.asked) == BREAK_AFTER + 3, "well again"
+
+
+async def test_one_that_reports_outages_is_still_asked_about_other_mail(tmp_path: Path) -> None:
+    sink = AtData(ServerOut("the database"))
+    async with door(tmp_path, bound(sink, on_failure="accept")) as opened:
+        for _ in range(BREAK_AFTER + 3):
+            await submit(opened)
+    assert len(sink.asked) == BREAK_AFTER + 3
 
 
 # -- sessions ----------------------------------------------------------------------------------------------------------

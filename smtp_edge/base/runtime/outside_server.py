@@ -1,0 +1,220 @@
+"""Guards the calls to a server that a node depends on, such as a database, a milter or a policy service.
+
+    async with server.call():                   # raises ServerOut
+        rows = await server.in_thread(query, key)
+
+    the block                                   the caller gets    the server
+    ends                                        its result         is in order
+    raises OSError, EOFError or ServerOut       ServerOut          is out
+    exceeds the time limit                      ServerOut          is out and avoided: further calls fail at once
+    raises anything else, as for a bad key      that exception     stays as it was
+
+A client may be able to choose a request on which a healthy server fails or hangs. So a failure says nothing about the
+server if another call was answered meanwhile, and the owner can supply a `probe`, a request that no client chooses. The
+probe is made at once and then repeated, and the server is out only for as long as the probe fails too. Without a probe,
+one call at a time is let through to a server that is avoided.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import math
+import socket
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+import structlog
+
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.config.values.networks import parse_address
+
+log = structlog.get_logger()
+
+T = TypeVar("T")
+Address = tuple[str, int] | str
+"""A host with a port, or the path of a Unix socket."""
+
+THREADS_MAX = 4
+"""The default for the most threads of one server. Further work waits, within the time limit of its call."""
+PROBE_S = 2.0
+"""The pause between two probes."""
+PATIENCE_S = 1.0
+"""How long calls wait for the first probe, so that one slow request does not make them fail."""
+REMEMBERED_S = 300.0
+"""An outage is forgotten this long after the last call. That also ends the probes of a server that a reload removed."""
+CONNECT_S = 5.0
+"""The time limit for connecting to each address of a host."""
+
+_problems: WeakKeyDictionary[asyncio.AbstractEventLoop, Problems] = WeakKeyDictionary()
+"""Where the outages of each event loop are shown. Tables and sinks are built without a reference to their node."""
+
+
+class ServerOut(Exception):
+    """A server cannot answer now. If this escapes from a sink, the mail waits, and the sink is not blamed."""
+
+
+class OutsideServer:
+    """The state of one server. `name` is shown to the operator, and must not contain a secret.
+
+    `probe` makes a harmless request without using `call`, and fails in the same ways as a call.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        timeout_s: float,
+        *,
+        probe: Callable[[], Awaitable[object]] | None = None,
+        threads_max: int = THREADS_MAX,
+    ) -> None:
+        self.name, self.timeout_s, self._probe = name, timeout_s, probe
+        self.fault = ""
+        """Why the server is out, or an empty string. Of several servers, ask those with a fault last."""
+        self._threads = asyncio.Semaphore(threads_max)
+        self._hangs = self._shown = False
+        self._calls_count = self._answers_count = 0
+        self._called_at = self._out_since = -math.inf
+        self._probing: asyncio.Task[None] | None = None
+
+    @contextlib.asynccontextmanager
+    async def call(self, timeout_s: float | None = None) -> AsyncIterator[None]:
+        """Guard one exchange with the server, within `timeout_s` or else the server's own limit. Raises ServerOut."""
+        now = asyncio.get_running_loop().time()
+        if now - self._called_at > REMEMBERED_S:
+            self._hangs = False
+        self._called_at = now
+        if self._hangs and self._probing is not None and (left_s := self._out_since + PATIENCE_S - now) > 0:
+            await asyncio.wait([self._probing], timeout=left_s)
+        if self._hangs and (self._probing is not None or self._calls_count):
+            raise ServerOut(f"{self.name}: {self.fault}")
+        self._calls_count += 1
+        try:
+            async with self._judge(timeout_s or self.timeout_s, shows=self._probe is None):
+                yield
+        finally:
+            self._calls_count -= 1
+            if self.fault and self._probe is not None and self._probing is None:
+                self._probing = asyncio.create_task(self._probe_until_answered(self._probe))
+
+    async def in_thread(self, function: Callable[..., T], *arguments: object) -> T:
+        """Run a blocking function in one of this server's threads, which never keep the process from ending.
+
+        If the caller is cancelled, the function keeps its thread until it returns. Shut down its socket to end it.
+        """
+        await self._threads.acquire()
+        work = start_thread(self.name, lambda: function(*arguments))
+        work.add_done_callback(self._free_thread)
+        return await asyncio.shield(work)
+
+    async def connect(self, address: Address) -> socket.socket:
+        """Return a socket that is connected to the first of a host's addresses that answers. Raises OSError."""
+        if isinstance(address, str):
+            return await _connect(socket.AF_UNIX, address)
+        if (literal := parse_address(address[0])) is not None and literal.version == 4:
+            return await _connect(socket.AF_INET, (str(literal), address[1]))
+        # The event loop would look up the name in the threads that the queue needs.
+        *others, last = await self.in_thread(socket.getaddrinfo, *address, socket.AF_UNSPEC, socket.SOCK_STREAM)
+        for family, _, _, _, where in others:
+            with contextlib.suppress(OSError):
+                async with asyncio.timeout(CONNECT_S):
+                    return await _connect(family, where)
+        return await _connect(last[0], last[4])
+
+    def close(self) -> None:
+        """Stop probing the server and showing its outage, because it is no longer used."""
+        if self._probing is not None:
+            self._probing.cancel()
+        self._hide()
+
+    @contextlib.asynccontextmanager
+    async def _judge(self, timeout_s: float, *, shows: bool) -> AsyncIterator[None]:
+        """Limit the time of a call or probe, and record how it ends. With `shows`, a failure appears in `health`."""
+        answers_count = self._answers_count
+        try:
+            async with asyncio.timeout(timeout_s):
+                yield
+        except (OSError, EOFError, ServerOut) as error:
+            hangs = isinstance(error, TimeoutError)
+            reason = "no answer in time" if hangs else describe_error(error)
+            if answers_count == self._answers_count:
+                if hangs and not self._hangs:
+                    self._out_since = asyncio.get_running_loop().time()
+                self.fault, self._hangs = reason, hangs
+                if shows:
+                    self._show()
+            raise ServerOut(f"{self.name}: {reason}") from error
+        self._answers_count += 1
+        self.fault, self._hangs = "", False
+        if self._shown:
+            log.info("server.back", server=self.name)
+            self._hide()
+
+    async def _probe_until_answered(self, probe: Callable[[], Awaitable[object]]) -> None:
+        try:
+            while self.fault and asyncio.get_running_loop().time() - self._called_at <= REMEMBERED_S:
+                try:
+                    async with self._judge(self.timeout_s, shows=True):
+                        await probe()
+                except ServerOut:
+                    await asyncio.sleep(PROBE_S)
+                except Exception:  # the server has objected to the request, so it answers
+                    self.fault, self._hangs = "", False
+            self._hide()
+        finally:
+            self._probing = None
+
+    def _show(self) -> None:
+        if not self._shown:
+            log.warning("server.out", server=self.name, reason=self.fault)
+        self._shown = True
+        if (problems := _problems.get(asyncio.get_running_loop())) is not None:
+            text = f"{self.name} is out: {self.fault}"
+            problems.report(f"server:{self.name}", text, critical=False, lasts_s=REMEMBERED_S)
+
+    def _hide(self) -> None:
+        if self._shown and (problems := _problems.get(asyncio.get_running_loop())) is not None:
+            problems.clear(f"server:{self.name}")
+        self._shown = False
+
+    def _free_thread(self, work: asyncio.Future[Any]) -> None:
+        self._threads.release()
+        work.exception()  # otherwise asyncio logs the error of a function for which nobody waits any more
+
+
+def show_outages(problems: Problems) -> None:
+    """Report the outages of all servers that are called on the running event loop to `problems`."""
+    _problems[asyncio.get_running_loop()] = problems
+
+
+def start_thread(name: str, function: Callable[[], T]) -> asyncio.Future[T]:
+    """Run a function in a new daemon thread. The threads of an executor would delay the exit of the process."""
+    result = concurrent.futures.Future[T]()
+    result.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            result.set_result(function())
+        except BaseException as error:
+            result.set_exception(error)
+
+    try:
+        threading.Thread(target=run, name=name, daemon=True).start()
+    except RuntimeError as error:  # no further thread can be started
+        result.set_exception(OSError(str(error)))
+    return asyncio.wrap_future(result)
+
+
+async def _connect(family: int, where: Any) -> socket.socket:
+    connected = socket.socket(family, socket.SOCK_STREAM, 0 if family == socket.AF_UNIX else socket.IPPROTO_TCP)
+    connected.setblocking(False)
+    try:
+        await asyncio.get_running_loop().sock_connect(connected, where)
+    except BaseException:
+        connected.close()
+        raise
+    return connected
