@@ -16,6 +16,7 @@ import msgspec
 import structlog
 
 from gossip.durable_file import replace_file
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.runtime.breadcrumbs import Breadcrumbs, find_culprit
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
@@ -99,9 +100,11 @@ class CrashingMail:
             held = sorted({claim.delivery.queue_id for claim in page.found})
         if held:
             more = f" (and {len(held) - 1} more)" if len(held) > 1 else ""
-            self._problems.report("crashes", f"{held[0]}{more} is held: {REASON} (`smtpmesh why {held[0]}`)")
+            self._problems.show(
+                Cause.CRASHING_MAIL, "", f"{held[0]}{more} is held: {REASON} (`smtpmesh why {held[0]}`)"
+            )
         else:
-            self._problems.clear("crashes")
+            self._problems.clear(Cause.CRASHING_MAIL)
 
     def _save(self) -> None:
         try:

@@ -24,6 +24,7 @@ from router.engine import RoutingEngine
 from router.limits.limiter import Limiter, describe_rate
 from router.limits.quota import Quota
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 
 log = structlog.get_logger()
@@ -137,7 +138,7 @@ class LimitKeeper:
         if name == QUOTAS_FILE:
             self._write_failed = bool(failure)
             text = f"{path} cannot be written, so a restart would forget how much of the quotas is used: {failure}"
-            self._problems.report("quotas file", text, critical=False, lasts_s=SHOWN_S if failure else 0)
+            self._problems.show(Cause.STATE_FILE, name, text, lasts_s=SHOWN_S if failure else 0)
 
     def _load(self, name: str, decode: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
         try:
@@ -152,7 +153,7 @@ class LimitKeeper:
         log.warning("limits.damaged", path=str(self._folder / name), reason=describe_error(error))
         if name == QUOTAS_FILE:
             text = f"{self._folder / name} was damaged: earlier use of the quotas counts only if other relays know it"
-            self._problems.report("quotas damaged", text, critical=False, lasts_s=3600)
+            self._problems.show(Cause.STATE_FILE, name, text, lasts_s=3600, key="damaged quotas")
 
     # -- reports -------------------------------------------------------------------------------------------------------
 
@@ -206,7 +207,7 @@ class LimitKeeper:
                 "connections_max",
             )
         text = f"mail waits because {hop.name} {what}; set `{key}` in its {section} to avoid refusals: {limiter.reply}"
-        self._problems.report(f"limit:{hop.id}", text, critical=False, lasts_s=SHOWN_S)
+        self._problems.show(Cause.THROTTLED, hop.name, text, lasts_s=SHOWN_S)
 
     def _report_quota(self, hop: Hop, quota: Quota) -> None:
         used = quota.used + quota.pending
@@ -226,7 +227,7 @@ class LimitKeeper:
             names = ", ".join(self._name_of(node) or node[:8] for node in quota.silent)
             text += f"; a part is set aside for relays that do not report their use: {names}"
         lasts_s = 3 * CHECK_S if level or quota.awaited else 0
-        self._problems.report(f"quota:{quota.key}", text, critical=False, lasts_s=lasts_s)
+        self._problems.show(Cause.QUOTA, hop.name, text, lasts_s=lasts_s, key=quota.key)
 
 
 def _write_json(path: Path, content: bytes) -> None:

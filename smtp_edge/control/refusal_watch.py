@@ -14,7 +14,7 @@ import structlog
 from router.decision import Hop
 from router.reading import About
 from router.refusals import ExitRecord, Run
-from smtp_edge.base.monitoring.problems import Problem
+from smtp_edge.base.monitoring.findings import WARNING, Finding
 from smtp_edge.base.replies.reader import suggest_entry
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
@@ -75,25 +75,27 @@ async def _restore(context: Context) -> None:
                 context.observer.restore_refusal(Hop.parse(hop_id), delivery.class_id, refusal)
 
 
-def find_problems(records: Iterable[tuple[Hop, str, ExitRecord]], now: float) -> Iterator[Problem]:
+def find_problems(records: Iterable[tuple[Hop, str, ExitRecord]], now: float) -> Iterator[Finding]:
     """Yield a warning for each run of refusals that an operator should look at."""
     for hop, class_id, record in records:
         key, run = f"refusals:{hop.id}:{class_id}", record.all
         if run.cause is not None:
             if run.firm and (advice := _advise(run)):
                 text = f"the replies of {hop.name} are not understood; a [[reply]] entry can say what they are about"
-                yield Problem(key, text, False, advice)
+                yield Finding(key, hop.name, WARNING, text, advice)
             continue
         held = [(name, own) for name, own in record.senders.items() if own.firm and now - own.seen_at < SHOWN_S]
         if held:
             names = ", ".join(name or "<>" for name, _ in held[-SENDERS_SHOWN_MAX:])
             more = f" and {len(held) - SENDERS_SHOWN_MAX} more" if len(held) > SENDERS_SHOWN_MAX else ""
             own = held[-1][1]
-            yield Problem(key, f"{hop.name} refuses mail from {names}{more}: {own.cause}", False, _advise(own))
+            yield Finding(
+                key, hop.name, WARNING, f"{hop.name} refuses mail from {names}{more}: {own.cause}", _advise(own)
+            )
         elif run.long and run.refused and now - run.seen_at < SHOWN_S:
             last = next(reversed(run.refused.values()))
             text = f"{hop.name} has refused several messages in a row, which wait until it accepts one: {last}"
-            yield Problem(key, text, False, _advise(run))
+            yield Finding(key, hop.name, WARNING, text, _advise(run))
 
 
 def _advise(run: Run) -> str:

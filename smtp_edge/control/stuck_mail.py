@@ -10,6 +10,7 @@ import asyncio
 
 import structlog
 
+from smtp_edge.base.monitoring.findings import CRITICAL, Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.queue.wait import Stuck
@@ -26,26 +27,20 @@ PAUSE_MAX_S = 60.0
 PAUSE_PER_DELIVERY_S = 0.01
 """The pause is at most this long for each delivery. A slow search of a small queue only shows a busy machine."""
 
-
 CAUSES = {
-    Stuck.FAILURES: "held after repeated failures (`smtpmesh queue --state held`)",
-    Stuck.POLICY: (
-        "wait because of the policy of their first route (add that route here, or see `smtpmesh queue move` and"
-        " `release`)"
-    ),
-    Stuck.NO_EXIT: "cannot reach an exit that takes them",
-    Stuck.EXITS_REFUSE: "wait because every exit refuses them",
-    Stuck.REFUSED: "wait although they were refused with 5yz",
-    Stuck.ADDRESS_BLOCKED: "wait because MX hosts refuse this relay's address",
-    Stuck.SINK_FAILED: "wait because a sink failed",
-    Stuck.ENDPOINT_REFUSED: "wait because their HTTP endpoint refuses them",
-    Stuck.RESTORED: "are held because they may have been sent before a restore (`smtpmesh queue --state held`)",
-    Stuck.OLD_COPY: (
-        "are held because they came from old copies or an heir was lost, and may have been sent or removed (release or"
-        " remove them: `smtpmesh queue --state held`)"
-    ),
+    Stuck.FAILURES: (Cause.REPEATED_FAILURES, "held after repeated failures (`smtpmesh queue --state held`)"),
+    Stuck.POLICY: (Cause.ROUTE_POLICY, "wait because of the policy of their first route"),
+    Stuck.NO_EXIT: (Cause.NO_CAPABLE_EXIT, "cannot reach an exit that takes them"),
+    Stuck.EXITS_REFUSE: (Cause.MAIL_REFUSED, "wait because every exit refuses them"),
+    Stuck.REFUSED: (Cause.MAIL_REFUSED, "wait although they were refused with 5yz"),
+    Stuck.ADDRESS_BLOCKED: (Cause.MAIL_REFUSED, "wait because MX hosts refuse this relay's address"),
+    Stuck.SINK_FAILED: (Cause.SINK_FAILED, "wait because a sink failed"),
+    Stuck.ENDPOINT_REFUSED: (Cause.EVENTS_WAIT, "wait because their HTTP endpoint refuses them"),
+    Stuck.RESTORED: (Cause.RESTORED_MAIL, "are held because they may have been sent before a restore"),
+    Stuck.OLD_COPY: (Cause.OLD_COPIES, "are held because they came from old copies or an heir was lost"),
 }
-CRITICAL = frozenset({Stuck.FAILURES, Stuck.POLICY, Stuck.NO_EXIT, Stuck.EXITS_REFUSE, Stuck.ADDRESS_BLOCKED})
+WITHOUT_WAY_OUT = frozenset({Stuck.EXITS_REFUSE, Stuck.ADDRESS_BLOCKED})
+"""The kinds of refused mail that no exit will take, which are therefore critical."""
 
 
 async def watch_stuck_mail(context: Context) -> None:
@@ -71,11 +66,11 @@ async def watch_stuck_mail(context: Context) -> None:
 async def _report(context: Context) -> bool:
     """Report or clear the problem of each cause in `health`. Return True if any mail is stuck."""
     found = await context.store.count_stuck()
-    for stuck, cause in CAUSES.items():
+    for stuck, (cause, words) in CAUSES.items():
         if stuck in found:
             count, example = found[stuck]
-            text = f"{count} {cause}, such as {example.queue_id}: {example.wait.describe()}"
-            context.problems.report(cause, text, critical=stuck in CRITICAL)
+            text = f"{count} {words}, such as {example.queue_id}: {example.wait.describe()}"
+            context.problems.show(cause, "", text, level=CRITICAL if stuck in WITHOUT_WAY_OUT else None, key=stuck)
         else:
-            context.problems.clear(cause)
+            context.problems.clear(cause, stuck)
     return bool(found)

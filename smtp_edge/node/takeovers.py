@@ -10,6 +10,7 @@ from gossip.linkstate import NodeId
 from gossip.status import EventKind, GossipEvent
 from gossip.transport.local_member import Gossip
 from router.policy import PolicyRefusal, RouteTable
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.config.settings import Settings
 from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
 from smtp_edge.control.overrides import Overrides
@@ -95,9 +96,9 @@ class Takeovers(OwnershipObserver):
         self._parts.dispatcher.forget(lost)
         self._publish(f"was declared dead and is back; {left} messages are still its own")
 
-    def failed(self, key: str, reason: str) -> None:
+    def failed(self, relay: str, reason: str) -> None:
         """Show a failed takeover in `smtpmesh health`, until it has not been reported again for a while."""
-        self._parts.context.problems.report(key, reason, lasts_s=FAILURE_SHOWN_S)
+        self._parts.context.problems.show(Cause.TAKEOVER_BLOCKED, relay, reason, lasts_s=FAILURE_SHOWN_S)
 
     async def hold_unknown(self, relay: str) -> None:
         hold = Hold(Holder.OLD_COPY, words=f"{relay} may have taken it over, and has lost its record of that")

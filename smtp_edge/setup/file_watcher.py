@@ -12,6 +12,7 @@ from typing import Any
 
 import structlog
 
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.watched_files import Watched
 
@@ -19,8 +20,6 @@ log = structlog.get_logger()
 
 CHECK_S = 2.0
 """The time between two checks. A change is in use after the second check that sees it."""
-PROBLEM = "file:"
-"""The beginning of the key under which an unusable file is reported."""
 
 
 class FileWatcher:
@@ -28,7 +27,7 @@ class FileWatcher:
 
     def __init__(self, list_watched: Callable[[], Iterable[Watched[Any]]], problems: Problems) -> None:
         self._list_watched, self._problems = list_watched, problems
-        self._reported: dict[str, str] = {}
+        self._reported: dict[tuple[Cause, str], str] = {}
 
     async def run(self) -> None:
         """Check the files periodically, until cancelled."""
@@ -42,14 +41,14 @@ class FileWatcher:
         versions = await asyncio.to_thread(lambda: [item.find_version() for item in watched])  # a mount may hang
         for item, version in zip(watched, versions, strict=True):
             await item.check(version)
-        texts = {f"skipped:{item}": item.warning for item in watched if item.warning}
+        texts = {(Cause.LINES_SKIPPED, str(item)): item.warning for item in watched if item.warning}
         for _, text in texts.items() - self._reported.items():
             log.warning("file.partly_used", reason=text)
         for item in watched:
             if item.fault:
-                texts[f"{PROBLEM}{item}"] = f"the previous content stays in use: {item.describe_fault()}"
+                texts[Cause.FILE_UNUSABLE, str(item)] = f"the previous content stays in use: {item.describe_fault()}"
         for key in self._reported.keys() - texts.keys():
-            self._problems.clear(key)
+            self._problems.clear(*key)
         for key, text in texts.items():
-            self._problems.report(key, text, critical=False)
+            self._problems.show(*key, text)
         self._reported = texts

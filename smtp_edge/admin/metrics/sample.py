@@ -20,11 +20,11 @@ from router.decision import HopKind, HopState
 from router.links.measured_link import MeasuredLink
 from smtp_edge.admin.calls.status import list_certificate_ends
 from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.overload import NO_OVERLOAD, NOTHING_READ, Overload, Readings
 from smtp_edge.core.queue.entry import QueueSummary
 from smtp_edge.features.copies.status import NO_COPIES, CopiesStatus
 from smtp_edge.node.node import Node
-from smtp_edge.setup.file_watcher import PROBLEM as FILE_PROBLEM
 from smtp_edge.setup.reload import ActiveConfiguration
 
 HOPS_MAX = 50
@@ -118,7 +118,7 @@ async def read_sample(node: Node) -> MetricsSample:
         shares_moved=node.engine.views.links_filled,
         configuration=node.reloader.active,
         ends=list_certificate_ends(node),
-        unusable_files=sum(problem.key.startswith(FILE_PROBLEM) for problem in node.problems.current()),
+        unusable_files=sum(problem.cause == Cause.FILE_UNUSABLE for problem in node.problems.current()),
     )
 
 

@@ -1,7 +1,7 @@
-"""Keeps the list of a node's current problems, which `smtpmesh health` and `smtpmesh status` show.
+"""Keeps the problems that the parts of a node report. They are among the facts from which its findings are made.
 
-A log line is seen once, if at all. Any part of the node that cannot do its job also reports that here, under a key of
-its choice, and clears the key when the job works again.
+A log line is seen once, if at all. Any part of the node that cannot do its job also shows that here, with a `Cause` and
+a subject, and clears it when the job works again.
 """
 
 from __future__ import annotations
@@ -9,27 +9,13 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from smtp_edge.base.monitoring.error_text import tidy_error_text
+from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause, Finding, Level
 
 PROBLEMS_COUNT_MAX = 100
 """The most problems that a node shows. Beyond this, the one that was reported longest ago is dropped."""
 TEXT_CHARACTERS_MAX = 400
-
-
-@dataclass(frozen=True, slots=True)
-class Problem:
-    """A fault or warning that `smtpmesh health` shows to the operator."""
-
-    key: str
-    """Identifies the problem, such as `takeover:relay-b`."""
-    text: str
-    """One line that says what is wrong and, if possible, how to fix it."""
-    critical: bool
-    """True if mail is stuck or at risk; False for a warning."""
-    advice: str = ""
-    """Further lines that show how to fix the problem, such as a section for node.toml."""
 
 
 class Problems:
@@ -37,24 +23,48 @@ class Problems:
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
-        self._problems: dict[str, tuple[Problem, float]] = {}
+        self._problems: dict[tuple[str, str], tuple[Finding, float]] = {}
         """Each problem with the time at which it ends by itself."""
+
+    def show(
+        self,
+        cause: Cause,
+        subject: str,
+        text: str,
+        *,
+        level: Level | None = None,
+        lasts_s: float = math.inf,
+        advice: str = "",
+        key: str = "",
+    ) -> None:
+        """Show a problem until `clear` is called or `lasts_s` has passed, by default with the level of its cause.
+
+        `subject` names what has failed, and is empty for the node itself. The problem replaces an earlier one with the
+        same cause and `key`, which is the subject unless several parts report on one subject.
+        """
+        problem = Finding(cause, tidy_line(subject), cause.level if level is None else level, tidy_line(text), advice)
+        self.clear(cause, key or subject)
+        self._problems[cause, key or subject] = problem, self._now() + lasts_s
+        if len(self._problems) > PROBLEMS_COUNT_MAX:
+            self.clear(*next(iter(self._problems)))
 
     def report(
         self, key: str, text: str, *, critical: bool = True, lasts_s: float = math.inf, advice: str = ""
     ) -> None:
-        """Show a problem until `clear` is called or `lasts_s` has passed. It replaces an earlier one with this key."""
-        line = " ".join(tidy_error_text(text)[:TEXT_CHARACTERS_MAX].split()).encode("utf-8", "replace").decode()
-        self.clear(key)
-        self._problems[key] = Problem(key, line, critical, advice), self._now() + lasts_s
-        if len(self._problems) > PROBLEMS_COUNT_MAX:
-            self.clear(next(iter(self._problems)))
+        """Show a problem that has no `Cause` yet, until `clear(key)` is called. New code uses `show`."""
+        problem = Finding(key, "", CRITICAL if critical else WARNING, tidy_line(text), advice)
+        self._problems[key, ""] = problem, self._now() + lasts_s
 
-    def clear(self, key: str) -> None:
-        """Stop showing the problem with this key, if there is one."""
-        self._problems.pop(key, None)
+    def clear(self, cause: str, key: str = "") -> None:
+        """Stop showing the problem with this cause and this subject or key, if there is one."""
+        self._problems.pop((cause, key), None)
 
-    def current(self) -> list[Problem]:
-        """Return the problems that have not ended, sorted by key."""
+    def current(self) -> list[Finding]:
+        """Return the problems that have not ended, sorted by cause and key."""
         now = self._now()
         return [problem for _, (problem, until) in sorted(self._problems.items()) if now < until]
+
+
+def tidy_line(text: str) -> str:
+    """Return text, which may quote an error or a remote server, as one bounded line that can be encoded."""
+    return " ".join(tidy_error_text(text[:TEXT_CHARACTERS_MAX]).split()).encode("utf-8", "replace").decode()

@@ -16,6 +16,7 @@ from typing import Any
 import structlog
 
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause
 from smtp_edge.base.monitoring.problems import Problems
 
 log = structlog.get_logger()
@@ -101,10 +102,11 @@ def handle_loop_errors(problems: Problems) -> None:
             log.error("task.failed", task=name, failures=failures, exc_info=error)
             often = f" {failures} times in a row" if failures > 1 else ""
             text = f"{context['message']}{often} and was restarted: {reason}"
-            problems.report(f"task:{name}", text, critical=failures >= FAILURES_CRITICAL, lasts_s=SHOWN_S)
+            level = CRITICAL if failures >= FAILURES_CRITICAL else WARNING
+            problems.show(Cause.INTERNAL_ERROR, name, text, level=level, lasts_s=SHOWN_S)
             return
         loop.default_exception_handler(context)
         if context["message"].startswith("Exception in"):  # a callback; other messages are about broken connections
-            problems.report("callback", f"internal error (see the log): {reason}", critical=False, lasts_s=SHOWN_S)
+            problems.show(Cause.INTERNAL_ERROR, "", f"internal error (see the log): {reason}", lasts_s=SHOWN_S)
 
     asyncio.get_running_loop().set_exception_handler(handle)

@@ -60,8 +60,8 @@ class OwnershipObserver:
         `find_received` asks the relay that has taken over its mail.
         """
 
-    def failed(self, key: str, reason: str) -> None:
+    def failed(self, relay: str, reason: str) -> None:
         """Note that a takeover has failed, or that stored mail cannot be sent, for the given reason.
 
-        `key` identifies the problem. The call is repeated while the failure lasts.
+        `relay` is the name of the relay whose mail is affected. The call is repeated while the failure lasts.
         """

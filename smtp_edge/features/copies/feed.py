@@ -22,6 +22,7 @@ import structlog
 from gossip.linkstate import NodeId
 from router.policy import RouteTable
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
@@ -369,7 +370,7 @@ class Feed:
                     f"older mail is not sent, because {self._cluster.name_of(node)} may have taken it over and has not"
                     f" said so: start that relay, or send the mail, perhaps twice, with `smtpmesh node forget {node}`"
                 )
-                self._problems.report(f"unasked:{node}", text, lasts_s=CHECK_S)
+                self._problems.show(Cause.TAKEOVER_UNCLEAR, "", text, lasts_s=CHECK_S, key=node)
 
     def _choose(self) -> NodeId | None:
         candidates = rank_keepers(self._cluster.node_id, self._cluster.find_candidates(self._cluster.machine))
@@ -556,7 +557,7 @@ class Feed:
                     raise KeeperError("its tags have changed")
                 if self._left_out:
                     text = f"{len(self._left_out)} messages have no second copy: their routes exclude the keeper"
-                    self._problems.report("left out", text, critical=False, lasts_s=2 * CHECK_S)
+                    self._problems.show(Cause.ONE_COPY, "", text, lasts_s=2 * CHECK_S)
 
     @property
     def _mark(self) -> Mark | None:

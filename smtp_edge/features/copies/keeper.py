@@ -22,6 +22,7 @@ import structlog
 
 from gossip.linkstate import NodeId
 from gossip.status import Standing
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.sql.store import DatabaseStore
@@ -205,9 +206,9 @@ class Keeper:
             count += copies + untold
             if copies or untold:
                 text = (_COPIES_STAY if copies else _TAKEOVER_STAYS).format(state.owner_name)
-                self._problems.report(f"stays:{shelf.kept.queue}", text, critical=False, lasts_s=QUIET_S)
+                self._problems.show(Cause.COPIES_STAY, state.owner_name, text, lasts_s=QUIET_S, key=shelf.kept.queue)
             else:
-                self._problems.clear(f"stays:{shelf.kept.queue}")
+                self._problems.clear(Cause.COPIES_STAY, shelf.kept.queue)
         return count
 
     async def close(self) -> None:
@@ -286,7 +287,7 @@ class Keeper:
                 taken = await shelf.run(kept.open, owner, opening)
                 shelf.opening, shelf.ask_at = opening, _now() + QUIET_S
                 shelf.owner_has_queue, shelf.machine = True, opening.machine
-                self._problems.clear(f"copies:{kept.queue}")
+                self._problems.clear(Cause.TAKEOVER_BLOCKED, kept.queue)
                 await self._remember(shelf, self._cluster.standing())
                 return shelf, list(taken.items())
 
@@ -489,7 +490,7 @@ class Keeper:
                 f"copies of {count} messages of {kept.state.owner_name} are not delivered: {_WAITS_FOR[verdict]}; start"
                 ' the missing relays, or see `smtpmesh node forget` and queue.copies_takeover = "alone"'
             )
-            self._problems.report(f"copies:{kept.queue}", text)
+            self._problems.show(Cause.TAKEOVER_BLOCKED, kept.state.owner_name, text, key=kept.queue)
             return
         if verdict in (Verdict.TAKE_OVER, Verdict.HOLD):
             await self._take_over(shelf, hold=verdict is Verdict.HOLD)
@@ -499,7 +500,7 @@ class Keeper:
                 await shelf.run(kept.retire)
             else:
                 await self._remove(shelf)
-        self._problems.clear(f"copies:{kept.queue}")
+        self._problems.clear(Cause.TAKEOVER_BLOCKED, kept.queue)
 
     # -- taking over ---------------------------------------------------------------------------------------------------
 
@@ -610,7 +611,7 @@ class Keeper:
                     raise _RemovedError
                 shelf = self._shelves[queue] = _Shelf(await asyncio.to_thread(KeptQueue, self._folder, queue))
                 self._unopened.discard(queue)
-                self._problems.clear(f"copies:{queue}")
+                self._problems.clear(Cause.TAKEOVER_BLOCKED, queue)
                 if taken := await shelf.run(partial(shelf.kept.read_taken, by_others=False)):
                     self._note_heir(shelf.kept.state.owner, self._name, len(taken))
                     shelf.untold = taken
@@ -629,7 +630,9 @@ class Keeper:
         log.error(
             "copies.takeover_failed", owner=owner, reason=str(error), exc_info=not isinstance(error, _DISK_ERRORS)
         )
-        self._problems.report(f"copies:{queue}", f"the mail of {owner} cannot be taken over: {error}")
+        self._problems.show(
+            Cause.TAKEOVER_BLOCKED, owner, f"the mail of {owner} cannot be taken over: {error}", key=queue
+        )
         await self._set_aside_if_damaged(queue, error)
 
     async def _set_aside_if_damaged(self, queue: str, error: Exception) -> None:
@@ -643,7 +646,7 @@ class Keeper:
                 await asyncio.to_thread(set_aside, self._folder, queue)
                 self._unopened.discard(queue)
                 self._damaged.add(queue)
-                self._problems.clear(f"copies:{queue}")
+                self._problems.clear(Cause.TAKEOVER_BLOCKED, queue)
 
     async def _tidy_up(self) -> None:
         """Report damaged files until an operator removes them, and bound the number of files without copies."""
@@ -651,10 +654,10 @@ class Keeper:
             path = self._folder / f"{queue}{DAMAGED_SUFFIX}"
             if await asyncio.to_thread(path.exists):
                 text = f"{path} is damaged, and the copies in it cannot be delivered; delete it if their owner has them"
-                self._problems.report(f"damaged:{queue}", text)
+                self._problems.show(Cause.DAMAGED_COPIES, "", text, key=queue)
             else:
                 self._damaged.discard(queue)
-                self._problems.clear(f"damaged:{queue}")
+                self._problems.clear(Cause.DAMAGED_COPIES, queue)
         retired = [shelf for shelf in self._shelves.values() if shelf.kept.state.phase is KeeperState.TAKEN]
         if len(retired) > RETIRED_COUNT_MAX and not retired[0].lock.locked():
             async with retired[0].lock:

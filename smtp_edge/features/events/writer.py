@@ -16,6 +16,7 @@ from datetime import datetime
 import structlog
 
 from router.decision import PEER
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.missing_fields import find_message_id
 from smtp_edge.config.own_classes import EVENTS_CLASS
@@ -132,7 +133,7 @@ class EventWriter:
         if waiting >= self.settings.waiting_max or (waiting >= LOW_DISK_WAITING_MAX and self.is_disk_low()):
             log.warning("events.dropped", queue_id=entry.queue_id, count=len(wanted))
             text = f"delivery events are dropped, because those of {waiting} attempts wait for the endpoint"
-            self.problems.report("events dropped", text, critical=True, lasts_s=DROPPED_SHOWN_S)
+            self.problems.show(Cause.EVENTS_DROPPED, "", text, lasts_s=DROPPED_SHOWN_S)
             return []
         message_id = find_message_id(entry.received_field + entry.data.header)
         lines = [encode_event(event, entry, message_id, at) for event in wanted]

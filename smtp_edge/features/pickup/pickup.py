@@ -20,6 +20,7 @@ from email.utils import format_datetime
 import structlog
 
 from router.policy import Submission
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.smtp.address import can_exist, parse_mailbox
 from smtp_edge.base.smtp.drop_folder import Dropped, LocalEnvelope, NotMail, open_dropped, prepare_folder
 from smtp_edge.base.storage.errors import StoreError
@@ -84,7 +85,8 @@ class Pickup:
         try:
             names = await asyncio.to_thread(self._list)
         except OSError as error:
-            problems.report("drop", f"mail from sendmail is not taken from {self._folder}: {error.strerror or error}")
+            text = f"mail from sendmail is not taken from {self._folder}: {error.strerror or error}"
+            problems.show(Cause.SENDMAIL_WAITS, "", text)
             return
         self._retry_at = {name: self._retry_at[name] for name in names if name in self._retry_at}
         self._deferred = {name: self._deferred[name] for name in names if name in self._deferred}
@@ -94,9 +96,10 @@ class Pickup:
                 if not self._stopping:
                     await asyncio.gather(*map(self._take, due[at : at + AT_ONCE_MAX]))
         if reason := next(iter(self._deferred.values()), ""):
-            problems.report("drop", f"mail from sendmail waits in {self._folder} ({len(self._deferred)}): {reason}")
+            text = f"mail from sendmail waits in {self._folder} ({len(self._deferred)}): {reason}"
+            problems.show(Cause.SENDMAIL_WAITS, "", text)
         else:
-            problems.clear("drop")
+            problems.clear(Cause.SENDMAIL_WAITS)
 
     def _list(self) -> list[str]:
         prepare_folder(self._folder)

@@ -338,7 +338,7 @@ class PostgresStore(DatabaseStore, FileOwner):
         """Report that the lease does not work. Called on the thread of the lease."""
         if self._loop is not None:
             text = f"the lease in the queue's database fails, which stops deliveries or takeovers: {reason}"
-            self._loop.call_soon_threadsafe(self.on_ownership.failed, "lease", text)
+            self._loop.call_soon_threadsafe(self.on_ownership.failed, self._name, text)
 
     def _begin_takeover(self, relay: str) -> None:
         if self._loop is not None and relay not in self._takeovers:
@@ -366,12 +366,12 @@ class PostgresStore(DatabaseStore, FileOwner):
                     break
         except StoreError as error:
             log.error("queue.takeover_failed", relay=relay, reason=str(error))
-            self.on_ownership.failed(f"takeover:{relay}", f"the mail of {relay} cannot be taken over: {error}")
+            self.on_ownership.failed(relay, f"the mail of {relay} cannot be taken over: {error}")
         if refusal is None:
             self._left_before.discard(relay)
         elif relay in self._left_before:  # the other relays have had time to take it
             text = f"mail of {relay} is not taken over ({refusal}): start a relay that may, or any under its name"
-            self.on_ownership.failed(f"policy:{relay}", text)
+            self.on_ownership.failed(relay, text)
         else:
             self._left_before.add(relay)
         if count:

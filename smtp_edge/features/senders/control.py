@@ -14,6 +14,7 @@ import structlog
 from gossip.linkstate import NodeId
 from gossip.transport.local_member import Gossip
 from router.limits.limit import PERIOD_MAX_S, Limit
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.sections.senders import SenderLimitSettings
 from smtp_edge.config.values.sender_names import NAME_CHARACTERS_MAX, expand_name, parse_name
@@ -312,23 +313,24 @@ class SenderControl:
         unknown = self._list_unknown(counts)
         forgotten = sum(counts.stopped[name] for name in unknown)
         text = f"{forgotten} held here by a stop that this node does not know: {_list_names(unknown)}"
-        self._show("unknown", f"{text} (`smtpmesh sender resume` or `remove`)" if unknown else "")
+        self._show(Cause.SENDER_MAIL_HELD, f"{text} (`smtpmesh sender resume` or `remove`)" if unknown else "", "stop")
         stopped = _list_names(order.name for order in reversed(self.stops.active))
         text = f"stopped: {stopped}; {counts.stopped.total() - forgotten} held here until `smtpmesh sender resume`"
-        self._show("stopped", stopped and text)
+        self._show(Cause.SENDER_STOPPED, stopped and text)
         above = _list_names(name for name, _ in counts.above_limit.most_common())
         text = f"{counts.above_limit.total()} held here because {above} was above a limit (`smtpmesh sender list`)"
-        self._show("held", above and text)
+        self._show(Cause.SENDER_MAIL_HELD, above and text)
         self._counters.held_above_limit = counts.above_limit.total()
         lacking = self.exchange.list_faults(OLD) if self.gate.rules or stopped else []
         lacking += self.exchange.list_faults(REFUSES_STOPS) if stopped else []
-        self._show("nodes", "; ".join(lacking) and f"senders are not held back everywhere: {'; '.join(lacking)}")
+        faults = "; ".join(lacking)
+        self._show(Cause.SENDERS_UNCHECKED, faults and f"senders are not held back everywhere: {faults}")
 
-    def _show(self, key: str, text: str, lasts_s: float = math.inf) -> None:
+    def _show(self, cause: Cause, text: str, key: str = "senders", lasts_s: float = math.inf) -> None:
         if text:
-            self._problems.report(f"sender:{key}", text, critical=False, lasts_s=lasts_s)
+            self._problems.show(cause, "senders", text, lasts_s=lasts_s, key=key)
         else:
-            self._problems.clear(f"sender:{key}")
+            self._problems.clear(cause, key)
 
     def _note_above(self, name: str, limit: Limit, action: str) -> None:
         now = self._now()
@@ -343,7 +345,7 @@ class SenderControl:
             self._publish(f"{name} has reached its limit of {limit}; further mail is {fate}")
         self._above[name] = now
         text = f"{_list_names(reversed(self._above))} sent more than a limit allows (`smtpmesh sender list`)"
-        self._show("above", text, ABOVE_SHOWN_S)
+        self._show(Cause.SENDER_ABOVE_LIMIT, text, lasts_s=ABOVE_SHOWN_S)
 
 
 def _parse(text: str) -> str:

@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.features.senders.ledger import Ledger, Row
 
@@ -27,7 +28,6 @@ GROWTH_BYTES = 4 * 1024 * 1024
 """The file is written anew when it is this much larger than twice its size after the last rewrite."""
 ROWS_TOGETHER = 500
 """The number of senders that are written before other work gets a turn on the event loop."""
-PROBLEM = "sender:counts file"
 
 
 class Journal:
@@ -108,11 +108,11 @@ class Journal:
             self._report(error)
         else:
             self._rewritten_bytes = self._size_bytes
-            self._problems.clear(PROBLEM)
+            self._problems.clear(Cause.STATE_FILE, self._path.name)
 
     def _report(self, error: OSError) -> None:
         if not self._failed:
             log.warning("sender.counts_not_kept", path=str(self._path), reason=error.strerror)
             text = f"{self._path} cannot be written, so a restart may forget what senders have sent: {error.strerror}"
-            self._problems.report(PROBLEM, text, critical=False)
+            self._problems.show(Cause.STATE_FILE, self._path.name, text)
         self._failed = True

@@ -15,6 +15,7 @@ import msgspec
 import structlog
 
 from gossip.durable_file import replace_file
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.values.sender_names import SenderNames, parse_name
 
@@ -24,7 +25,6 @@ FILE = "stopped-senders.json"
 STOPS_MAX = 1000
 """The most senders that can be stopped. As many orders to resume are remembered; the oldest are dropped first."""
 TEXT_CHARACTERS_MAX = 200
-PROBLEM = "sender:stops file"
 
 
 class StopError(Exception):
@@ -91,7 +91,7 @@ class Stops:
         except (OSError, ValueError, msgspec.DecodeError) as error:
             log.error("sender.stops_not_read", path=str(self._path), reason=str(error))
             text = f"{self._path} cannot be read: senders stay stopped only if other nodes know of it"
-            self._problems.report(PROBLEM, text, critical=False, lasts_s=3600)
+            self._problems.show(Cause.STATE_FILE, FILE, text, lasts_s=3600)
         self._saved_version = self.version
 
     async def save(self) -> None:
@@ -105,10 +105,10 @@ class Stops:
                 await asyncio.to_thread(replace_file, self._path, content, mode=0o600)
             except OSError as error:
                 text = f"{self._path} cannot be written, so a restart may forget who is stopped: {error.strerror}"
-                self._problems.report(PROBLEM, text, critical=False)
+                self._problems.show(Cause.STATE_FILE, FILE, text)
             else:
                 self._saved_version = version
-                self._problems.clear(PROBLEM)
+                self._problems.clear(Cause.STATE_FILE, FILE)
 
 
 def _rank(order: Stop) -> tuple[float, bool, str, str]:

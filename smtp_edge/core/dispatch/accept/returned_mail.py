@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection
 
 import structlog
 
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.envelope import ReceivedMessage
 from smtp_edge.reply import Reply
@@ -55,7 +56,7 @@ class ReturnedMail:
                 f"mail for {direct.removeprefix('mx:')} leaves this cluster and keeps coming back from {client}; "
                 "check the domain's MX records, mx.own_names and the route's smart hosts"
             )
-            self._problems.report("returned mail", text, critical=False, lasts_s=SHOWN_S)
+            self._problems.show(Cause.MAIL_LOOP, direct.removeprefix("mx:"), text, lasts_s=SHOWN_S, key="returned")
         return CIRCLING if direct and visits >= VISITS_REFUSED else None
 
 

@@ -12,6 +12,7 @@ import structlog
 from router.decision import Hop
 from router.engine import RoutingEngine
 from router.sites.site import Site
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 
@@ -29,7 +30,6 @@ A domain's mail may have left while the domain was in line, or a route sink may 
 THROTTLED_S = 30.0
 """`smtpmesh health` warns when mail has waited for this long for a rate that a site has imposed by its replies."""
 NAME_MAX = 80
-BLOCKED, THROTTLED = "address blocked", "site throttles"
 
 
 class MxLookups(Protocol):
@@ -130,14 +130,14 @@ class SiteShell:
         self._throttled_since = {site.name: self._throttled_since.get(site.name, now) for site in slowed}
         slowed = [site for site in slowed if now - self._throttled_since[site.name] >= THROTTLED_S]
         if not slowed:
-            self._problems.clear(THROTTLED)
+            self._problems.clear(Cause.THROTTLED, "sites")
             return
         site = max(slowed, key=lambda site: len(site.waiting))
         text = (
             f"mail waits because the MX hosts of {_name(site, len(slowed))} throttle this relay; `limits` in a "
             f"[[site]] would avoid their refusals, such as {site.limiter.reply}"
         )
-        self._problems.report(THROTTLED, text, critical=False)
+        self._problems.show(Cause.THROTTLED, site.name, text, key="sites")
 
     def _report_blocks(self, refusing: list[Site]) -> None:
         """Log the blocks that began or ended, retry the mail that waited for an end, and update the problem."""
@@ -155,11 +155,11 @@ class SiteShell:
         self._blocked = blocked
         worst = max(refusing, key=lambda site: (site.name in blocked, site.domain_count), default=None)
         if worst is None or worst.refusal is None:
-            self._problems.clear(BLOCKED)
+            self._problems.clear(Cause.ADDRESS_BLOCKED, "sites")
             return
         address = self._client.find_source(worst.refusal.hop)
         text = f"the MX hosts of {_name(worst, len(refusing))} refuse mail from this relay's address {address}"
-        self._problems.report(BLOCKED, f"{text.rstrip()}: {worst.refusal.reply}", critical=False)
+        self._problems.show(Cause.ADDRESS_BLOCKED, worst.name, f"{text.rstrip()}: {worst.refusal.reply}", key="sites")
 
 
 def _name(site: Site, count: int) -> str:

@@ -18,6 +18,7 @@ import structlog
 
 from router.decision import PEER
 from router.waiting import WaitReason, find_reason
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.class_queues import ActiveSet, Attempt, WaitingDelivery
@@ -148,7 +149,7 @@ class ClaimCommitter:
     def warn(self, waiting: WaitingDelivery, reason: str) -> None:
         """Show in `smtpmesh health` for a while that our own code or a sink has failed for a delivery."""
         text = f"the delivery of {waiting.key[0]} was interrupted (see the log): {reason}"
-        self._context.problems.report("delivery failed", text, critical=False, lasts_s=FAULT_SHOWN_S)
+        self._context.problems.show(Cause.INTERNAL_ERROR, "delivery", text, lasts_s=FAULT_SHOWN_S)
 
     def run_for(
         self,
@@ -261,7 +262,7 @@ class ClaimCommitter:
         route_failures = 0
         if isinstance(answer, RoutingBusy):  # the sink was not asked, so its run of failures goes on
             text = f"mail waits because {answer.reason} with route questions that it has not answered"
-            context.problems.report("route sink busy", text, critical=False, lasts_s=2 * BUSY_RETRY_S)
+            context.problems.show(Cause.SINK_FAILED, "route", text, lasts_s=2 * BUSY_RETRY_S)
             route_failures = claim.delivery.wait.route_failures
         return replace(
             parking, wait=parking.wait and replace(parking.wait, may_return=may_return, route_failures=route_failures)
@@ -288,7 +289,7 @@ class ClaimCommitter:
                     raise
                 log.error("queue.settle_failed", queue_id=ending.queue_id, reason=str(error))
                 text = f"the state of {ending.queue_id} cannot be written to the queue: {summarise_error(error)}"
-                context.problems.report("settlement failed", text, lasts_s=2 * RETRY_S)
+                context.problems.show(Cause.QUEUE_FAILS, "", text, lasts_s=2 * RETRY_S)
                 if context.tasks.stopping:
                     return False
                 await asyncio.sleep(RETRY_S)

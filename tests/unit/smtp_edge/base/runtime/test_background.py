@@ -6,7 +6,8 @@ import pytest
 import uvloop
 from structlog.testing import capture_logs
 
-from smtp_edge.base.monitoring.problems import PROBLEMS_COUNT_MAX, Problem, Problems
+from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
+from smtp_edge.base.monitoring.problems import PROBLEMS_COUNT_MAX, Problems
 from smtp_edge.base.runtime import background
 from smtp_edge.base.runtime.background import BackgroundTasks, handle_loop_errors
 
@@ -24,7 +25,7 @@ async def is_cancelled() -> None:
     await asyncio.Event().wait()
 
 
-async def fail_then_run(ending, times: int) -> list[Problem]:
+async def fail_then_run(ending, times: int) -> list[Finding]:
     """Run a task that ends `times` times and then stays; return the problems after stopping it."""
     problems, tasks, running, endings = Problems(), BackgroundTasks(), asyncio.Event(), [ending] * times
     handle_loop_errors(problems)
@@ -55,7 +56,8 @@ async def fail_then_run(ending, times: int) -> list[Problem]:
 async def test_task_that_ends_is_logged_restarted_and_shown(ending, reason) -> None:
     with capture_logs() as logs:
         found = await fail_then_run(ending, 1)
-    assert found == [Problem("task:feed", f"the background task 'feed' failed and was restarted: {reason}", False)]
+    text = f"the background task 'feed' failed and was restarted: {reason}"
+    assert found == [Finding(Cause.INTERNAL_ERROR, "feed", WARNING, text)]
     assert [(line["event"], line["task"]) for line in logs] == [("task.failed", "feed")]
 
 
@@ -95,23 +97,25 @@ def test_exception_in_a_callback_is_a_warning(run) -> None:
         await asyncio.sleep(0)
 
     run(main())
-    assert problems.current() == [Problem("callback", "internal error (see the log): 'x' is missing", False)]
+    assert problems.current() == [
+        Finding(Cause.INTERNAL_ERROR, "", WARNING, "internal error (see the log): 'x' is missing")
+    ]
 
 
 def test_problem_stands_until_it_is_cleared_or_its_time_is_over() -> None:
     now = 0.0
     problems = Problems(lambda: now)
-    problems.report("a", "two\nlines")
-    problems.report("b", "brief", lasts_s=5)
-    problems.report("c", "fixed")
-    problems.clear("c")
-    assert [problem.key for problem in problems.current()] == ["a", "b"]
+    problems.show(Cause.QUOTA, "a", "two\nlines")
+    problems.show(Cause.QUOTA, "b", "brief", lasts_s=5)
+    problems.show(Cause.QUOTA, "c", "fixed")
+    problems.clear(Cause.QUOTA, "c")
+    assert [problem.subject for problem in problems.current()] == ["a", "b"]
     now = 5.0
-    assert problems.current() == [Problem("a", "two lines", True)]
+    assert problems.current() == [Finding(Cause.QUOTA, "a", WARNING, "two lines")]
 
 
 def test_oldest_problem_makes_room() -> None:
     problems = Problems()
     for number in range(PROBLEMS_COUNT_MAX + 1):
-        problems.report(f"{number:03}", "text")
-    assert problems.current()[0].key == "001"
+        problems.show(Cause.QUOTA, f"{number:03}", "text")
+    assert problems.current()[0].subject == "001"

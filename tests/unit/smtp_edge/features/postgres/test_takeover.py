@@ -70,8 +70,8 @@ class Observer(OwnershipObserver):
     def refuse_mail(self, class_id: str, policy: str | None) -> PolicyRefusal | None:
         return decode_policy(policy or "").refuse_relay(())
 
-    def failed(self, key: str, reason: str) -> None:
-        self.failures[key] = reason
+    def failed(self, relay: str, reason: str) -> None:
+        self.failures[relay] = reason
 
     def regained(self, left: int, lost: Callable[[Claim], bool]) -> None:
         self.lost = lost
@@ -127,7 +127,7 @@ async def test_a_relay_leaves_mail_whose_policy_excludes_it_and_says_so(start: S
         new = build_new()
         await dead.put(replace(new, deliveries=(new.deliveries[0].but(policy=RoutePolicy(tags)),)), claim=False)
     await dead.close()
-    await until(lambda: "policy:mx1" in heir.on_ownership.failures)
+    await until(lambda: "mx1" in heir.on_ownership.failures)
     assert heir.entries_count == 2
     assert (await (await start("mx1")).summary()).classes[0].count == 3
 
@@ -226,8 +226,8 @@ async def test_a_takeover_that_fails_is_reported(start: Start) -> None:
     await dead.put(build_new(), claim=False)
     await heir._ask(lambda connection: connection.execute("ALTER TABLE note ADD CHECK (event != 'adopted')"))
     await dead.close()
-    await until(lambda: "takeover:mx1" in heir.on_ownership.failures)
-    assert heir.on_ownership.failures["takeover:mx1"].startswith("the mail of mx1 cannot be taken over: ")
+    await until(lambda: "mx1" in heir.on_ownership.failures)
+    assert heir.on_ownership.failures["mx1"].startswith("the mail of mx1 cannot be taken over: ")
 
 
 @pytest.mark.peer("initdb")
@@ -235,7 +235,7 @@ async def test_the_lease_outlives_a_bug_and_reports_it(start: Start, monkeypatch
     store = await start("mx1")
     with monkeypatch.context() as patch:
         patch.setattr(Heartbeats, "look", lambda *_: 1 / 0)
-        await until(lambda: "lease" in store.on_ownership.failures)
+        await until(lambda: "the lease" in str(store.on_ownership.failures))
     confirmed_at = store._lease._confirmed_at
     await until(lambda: store._lease._confirmed_at > confirmed_at)
 

@@ -9,11 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.control.stuck_mail import CAUSES
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.core.dispatch.schedule import scheduler, sink_chooser
 from smtp_edge.core.dispatch.settle import faults
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.wait import Stuck
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine import chain
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
@@ -97,7 +96,7 @@ async def test_timeouts_count_as_failures_until_the_mail_is_held(
     async with Bench(tmp_path, Ordered("host:a"), retry_first_s=0.005) as bench:
         bind(bench, Slow(), timeout_s=0.03)
         await bench.acceptor.accept(message(SLOW))
-        await until(lambda: any(problem.key == CAUSES[Stuck.FAILURES] for problem in bench.problems.current()))
+        await until(lambda: any(problem.cause == Cause.REPEATED_FAILURES for problem in bench.problems.current()))
         (claim,) = await bench.store.list()
         assert claim.delivery.state is DeliveryState.HELD
         assert claim.delivery.wait.summary == "sink slow gave no answer in time, in 3 attempts"
@@ -155,7 +154,7 @@ async def test_mail_beyond_the_limit_of_open_questions_waits_on_disk_and_keeps_i
         await until(lambda: bench.counters.deferred == 2)
         replies = {claim.delivery.queue_id: claim.delivery.wait.summary for claim in await bench.store.list()}
         assert (replies[FIRST], list(sink.asked)) == ("sink slow is busy (failure 1 of 10)", ["Q00000000002"])
-        assert "route sink busy" in [problem.key for problem in bench.problems.current()]
+        assert "sink-failed:route" in [problem.key for problem in bench.problems.current()]
 
 
 async def test_a_sink_that_cancels_its_own_task_has_failed(tmp_path: Path) -> None:

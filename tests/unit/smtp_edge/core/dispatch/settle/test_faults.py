@@ -11,12 +11,12 @@ from typing import NoReturn
 import pytest
 
 from router.decision import OutcomeKind
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.control.stuck_mail import CAUSES
 from smtp_edge.core.dispatch.settle import commit, faults
 from smtp_edge.core.queue.entry import DeliveryState, OperatorDecision, QueuedDelivery
 from smtp_edge.core.queue.selection import Selection
-from smtp_edge.core.queue.wait import Hold, Holder, Stuck, Wait
+from smtp_edge.core.queue.wait import Hold, Holder, Wait
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Message, Sink, Unreachable
@@ -51,7 +51,7 @@ async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
 
 
 async def wait_held(bench: Bench) -> QueuedDelivery:
-    await until(lambda: any(problem.key == CAUSES[Stuck.FAILURES] for problem in bench.problems.current()))
+    await until(lambda: any(problem.cause == Cause.REPEATED_FAILURES for problem in bench.problems.current()))
     (claim,) = await bench.store.list()
     assert claim.delivery.state is DeliveryState.HELD
     assert (bench.dispatcher.active_count, bench.dispatcher.inflight_count("host:a")) == (0, 0)

@@ -1,0 +1,187 @@
+"""Defines a finding: one thing that an operator should know about a node or the cluster.
+
+`health`, `status`, the console, the metrics, the alerts and the log all show the same list of findings. A cause and a
+subject identify a finding, and the mail and the relays that it affects are its details. Each cause has an entry in
+docs/on-call.md. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Self
+
+
+class Level(enum.IntEnum):
+    """How a finding affects mail. The values are the exit codes of `smtpmesh health`."""
+
+    NOTE = 0
+    """An operator has ordered it, or it is part of normal operation."""
+    WARNING = 1
+    """Something has failed, but mail still leaves."""
+    CRITICAL = 2
+    """Mail is refused, cannot leave, or is at risk."""
+    UNKNOWN = 3
+    """A command could not ask a node. Nodes themselves never use this level."""
+
+    @property
+    def rank(self) -> float:
+        """The position in the order of severity, in which UNKNOWN lies between WARNING and CRITICAL."""
+        return 1.5 if self is UNKNOWN else self.value
+
+    @property
+    def word(self) -> str:
+        """The name in lower case, as metrics and the log show it."""
+        return self.name.lower()
+
+
+NOTE, WARNING, CRITICAL, UNKNOWN = Level
+
+
+class Cause(enum.StrEnum):
+    """The causes of findings, each with its usual level. Alert rules rely on the names, so they must not change."""
+
+    level: Level
+
+    def __new__(cls, name: str, level: Level = WARNING) -> Self:
+        cause = str.__new__(cls, name)
+        cause._value_, cause.level = name, level
+        return cause
+
+    # -- exits --
+    EXIT_DOWN = "exit-down"
+    EXIT_REFUSING = "exit-refusing"
+    SENDER_REFUSED = "sender-refused"
+    RUN_OF_REFUSALS = "run-of-refusals"
+    THROTTLED = "throttled"
+    QUOTA = "quota"
+    NO_PATH = "no-path", CRITICAL
+    DOMAIN_UNREACHABLE = "domain-unreachable", NOTE
+    DIRECT_DELIVERY_FAILS = "direct-delivery-fails", CRITICAL
+    ADDRESS_BLOCKED = "address-blocked"
+    MAIL_LOOP = "mail-loop"
+
+    # -- mail in the queue --
+    MAIL_WAITS = "mail-waits", NOTE
+    QUEUE_LONG = "queue-long"
+    MAIL_REFUSED = "mail-refused"
+    NO_CAPABLE_EXIT = "no-capable-exit", CRITICAL
+    ROUTE_POLICY = "route-policy", CRITICAL
+    SINK_FAILED = "sink-failed"
+    REPEATED_FAILURES = "repeated-failures", CRITICAL
+    CRASHING_MAIL = "crashing-mail", CRITICAL
+    DAMAGED_MAIL = "damaged-mail"
+    RESTORED_MAIL = "restored-mail"
+    SENDMAIL_WAITS = "sendmail-waits", CRITICAL
+    EVENTS_WAIT = "events-wait"
+    EVENTS_DROPPED = "events-dropped", CRITICAL
+
+    # -- one node --
+    OVERLOADED = "overloaded", CRITICAL
+    LOW_HEADROOM = "low-headroom"
+    QUEUE_FAILS = "queue-fails", CRITICAL
+    RELOAD_REFUSED = "reload-refused"
+    RESTART_NEEDED = "restart-needed"
+    FILE_UNUSABLE = "file-unusable"
+    LINES_SKIPPED = "lines-skipped"
+    STATE_FILE = "state-file"
+    CLUSTER_CERTIFICATE = "cluster-certificate"
+    MAIL_CERTIFICATE = "mail-certificate"
+    INTERNAL_ERROR = "internal-error"
+
+    # -- the cluster --
+    NODE_UNREACHABLE = "node-unreachable"
+    NODE_STOPPED = "node-stopped"
+    NOT_ASKED = "not-asked", UNKNOWN
+    DUPLICATE_KEY = "duplicate-key", CRITICAL
+    CONFIGURATION_DIFFERS = "configuration-differs"
+    DRAINS_DIFFER = "drains-differ"
+    VERSIONS_DIFFER = "versions-differ", NOTE
+    EARLIER_RELEASE = "earlier-release"
+
+    # -- second copies and takeovers --
+    ONE_COPY = "one-copy"
+    TAKEOVER_UNCLEAR = "takeover-unclear", CRITICAL
+    TAKEOVER_BLOCKED = "takeover-blocked", CRITICAL
+    OLD_COPIES = "old-copies"
+    DAMAGED_COPIES = "damaged-copies", CRITICAL
+    COPIES_STAY = "copies-stay"
+
+    # -- senders --
+    SENDER_ABOVE_LIMIT = "sender-above-limit"
+    SENDER_MAIL_HELD = "sender-mail-held"
+    SENDERS_UNCHECKED = "senders-unchecked"
+
+    # -- orders --
+    DRAINING = "draining", NOTE
+    HOST_DRAINED = "host-drained", NOTE
+    PINNED = "pinned", NOTE
+    SENDER_STOPPED = "sender-stopped", NOTE
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One cause at one subject, with its effects."""
+
+    cause: str
+    """A `Cause`, or the name of a cause that only a later release knows."""
+    subject: str
+    """What has failed, such as the name of a smart host, a route or a node. Empty stands for the reporting node."""
+    level: Level
+    text: str
+    """One line that says what is wrong."""
+    advice: str = ""
+    """Further lines that show how to fix it, such as a section for node.toml."""
+    routes: tuple[str, ...] = ()
+    """The classes whose mail has no way out because of it."""
+    waiting: int = 0
+    """How many deliveries wait because of it; 0 if that is not known."""
+    nodes: tuple[str, ...] = ()
+    """The names of the nodes that report it."""
+    since: datetime | None = None
+    """When a node first noticed it; None if that is not known."""
+
+    @property
+    def key(self) -> str:
+        """The cause and the subject, which identify the finding."""
+        return f"{self.cause}:{self.subject}"
+
+    @property
+    def critical(self) -> bool:
+        """True if mail is refused, cannot leave, or is at risk."""
+        return self.level is CRITICAL
+
+    @property
+    def node(self) -> str:
+        """The names of the nodes that report the finding, as one text."""
+        return ", ".join(self.nodes)
+
+    @property
+    def entry(self) -> str:
+        """The entry of the on-call page, as `smtpmesh docs` takes it."""
+        return f"on-call#{self.cause}"
+
+    def describe(self) -> str:
+        """Return the text, followed by the effects on mail."""
+        effects = [f"no way out for {', '.join(self.routes)}"] if self.routes else []
+        effects += [f"{self.waiting} waiting"] if self.waiting else []
+        return f"{self.text} ({'; '.join(effects)})" if effects else self.text
+
+
+def merge_findings(findings: Iterable[Finding]) -> list[Finding]:
+    """Return one finding for each cause and subject, the worst first. It has the worst level and all the effects."""
+    merged: dict[str, Finding] = {}
+    for finding in sorted(findings, key=lambda finding: -finding.level.rank):
+        first = merged.setdefault(finding.key, finding)
+        if first is not finding:
+            merged[finding.key] = replace(
+                first,
+                advice=first.advice or finding.advice,
+                routes=tuple(sorted({*first.routes, *finding.routes})),
+                waiting=first.waiting + finding.waiting,
+                nodes=tuple(sorted({*first.nodes, *finding.nodes})),
+                since=min(filter(None, (first.since, finding.since)), default=None),
+            )
+    return list(merged.values())
