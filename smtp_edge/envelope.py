@@ -116,6 +116,14 @@ class Original:
         """Return the original of a message that still has the client's envelope."""
         return cls(envelope.sender, tuple((item.address, (item.address,)) for item in envelope.recipients))
 
+    def trace_back(self) -> dict[str, list[str]]:
+        """Return for each present address the addresses of the client that have led to it."""
+        sources: dict[str, list[str]] = {}
+        for given, now in self.recipients:
+            for address in now:
+                sources.setdefault(address, []).append(given)
+        return sources
+
     def follow(self, successors: Mapping[str, Iterable[str]]) -> Original:
         """Return the original after some of the present addresses have been replaced by their `successors`."""
         followed = (

@@ -55,7 +55,7 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
             record = convert_refusal(item, node.settings.node.name, with_events=request.with_events)
         else:
             record = convert_mail(item, node.settings.node.name, names, with_events=request.with_events)
-        narrow_recipients(record, recipients, named, request.recipients_max or RECIPIENTS_DEFAULT)
+        narrow_recipients(record, item.facts, recipients, named, request.recipients_max or RECIPIENTS_DEFAULT)
         record.matches = span.first_id <= item.queue_id < span.end_id and query.matches(item.facts)
         record.matches &= _has_name_and_status(record, query)
         if record.matches or request.origins:

@@ -83,14 +83,20 @@ def convert_mail(mail: FoundMail, node_name: str, names: Mapping[str, str], *, w
     )
 
 
-def narrow_recipients(record: pb.MailRecord, wanted: Condition, named: Condition, count_max: int) -> None:
+def narrow_recipients(
+    record: pb.MailRecord, facts: Searchable, wanted: Condition, named: Condition, count_max: int
+) -> None:
     """Remove the outcomes that concern no `wanted` recipient, and shorten all lists of recipients to `count_max`.
 
-    An empty condition wants all. The recipients that are `named` come first in each list.
+    An empty condition wants all. The recipients that are `named` come first in each list. A recipient also meets a
+    condition by the address that the client gave for it.
     """
+    sources = facts.original.trace_back() if facts.original else {}
 
     def meets(condition: Condition, address: str) -> bool:
-        return Query((condition,)).matches(Searchable(recipients=[[address]]))
+        return Query((condition,)).matches(
+            Searchable(recipients=[[one] for one in (address, *sources.get(address, ()))])
+        )
 
     if wanted:
         kept = [one for one in record.outcomes if any(to == UNNAMED or meets(wanted, to) for to in one.recipients)]

@@ -8,7 +8,10 @@ from email.utils import format_datetime
 
 MESSAGE_ID_BYTES_MAX = 1000
 _DATE = re.compile(rb"\nDate[ \t]*:", re.IGNORECASE)
-_MESSAGE_ID = re.compile(rb"\nMessage-ID[ \t]*+:\s*+(<\S{0,%d}+|)" % (MESSAGE_ID_BYTES_MAX - 1), re.IGNORECASE)
+_SPACE_OR_COMMENT = rb"[ \t]|\r?\n[ \t]|\((?:[^()]|\([^()]*+\))*+\)"
+_MESSAGE_ID = re.compile(
+    rb"\nMessage-ID[ \t]*+:(?:%s)*+([^\s>]{0,%d}+>?)" % (_SPACE_OR_COMMENT, MESSAGE_ID_BYTES_MAX - 1), re.IGNORECASE
+)
 _EMPTY_ID = re.compile(rb"\n(Message-ID[ \t]*:[ \t]*(?:<[ \t]*>[ \t]*)?\r\n)(?![ \t])", re.IGNORECASE)
 """Matches an empty Message-ID field, with the LF before it.
 
@@ -28,7 +31,7 @@ def build_missing(header: bytes, *, queue_id: str, hostname: str, at: datetime) 
 
 
 def find_message_id(header: bytes) -> str:
-    """Return the value of the first Message-ID field, or an empty string."""
+    """Return the id in the first Message-ID field without comments, or an empty string."""
     found = _MESSAGE_ID.search(b"\n" + header)
     return found[1].decode("ascii", "replace") if found else ""
 

@@ -95,6 +95,10 @@ class SenderNames:
     def __bool__(self) -> bool:
         return bool(self._names)
 
+    def find_any(self, user: str, reverse_paths: Iterable[str], address: str) -> str:
+        """Return one of the names that cover a message which has had these envelope senders, or an empty string."""
+        return next(filter(None, (self.find(identify(user, path, address)) for path in reverse_paths)), "")
+
     def find(self, sender: Sender) -> str:
         """Return one of the names that cover the sender, or an empty string if none does."""
         names = self._names

@@ -28,6 +28,7 @@ import msgspec
 
 from router.addresses import canonical_address, canonical_domain, fold_text, list_spellings
 from smtp_edge.core.queue.selection import NULL_SENDER, Selection
+from smtp_edge.envelope import Original
 
 NEEDLE_MIN = 12
 """A needle is shortened for speed only if this many characters remain, so that it still rules out most mail."""
@@ -81,15 +82,21 @@ class Searchable(msgspec.Struct, gc=False):
     body_type: str = ""
     queue_ids: tuple[str, ...] = ()
     replies: tuple[str, ...] = ()
+    original: Original | None = None
+    """The addresses that the client gave, if they have been changed."""
 
 
 def list_values(field: Field, mail: Sequence[Searchable]) -> list[str]:
     """Return the texts of one field of these messages in lower case. A pattern must match one of them as a whole."""
     match field:
         case Field.SENDER:
-            return _spell([item.sender or NULL_SENDER for item in mail])
+            given = [item.original.sender or NULL_SENDER for item in mail if item.original]
+            return _spell([item.sender or NULL_SENDER for item in mail] + given)
         case Field.RECIPIENT:
-            return _spell([str(packed[0]) for item in mail for packed in item.recipients if packed])
+            # The targets of an alias are in a new message, which is reached through the one that has the alias.
+            firsts = [item.original for item in mail if item.original and not item.original.key]
+            given = [address for original in firsts for address, _ in original.recipients]
+            return _spell([str(packed[0]) for item in mail for packed in item.recipients if packed] + given)
         case Field.MESSAGE_ID:
             return [item.message_id.strip("<>").lower() for item in mail]
         case Field.QUEUE_ID:

@@ -42,6 +42,7 @@ PAUSE_MAX_S = 3600.0
 NOT_NOW = frozenset({408, 425, 429})
 DELIVERED = Reply(250, "delivered", "2.0.0")
 UNANSWERED = Reply(451, "the endpoint does not answer", "4.4.1")
+GONE = Reply(451, "the endpoint answered 410, and is not asked again until a restart or a change of [events]", "4.3.2")
 Body = Callable[[], AsyncIterator[bytes]]
 """A function that yields the body of a request, and the same bytes each time that it is called."""
 
@@ -176,6 +177,9 @@ class EventWebhook(Webhook):
     the relay's own events. Other mail is refused, so that nobody can have a text of their own signed.
     """
 
+    _is_gone = False
+    """True once the endpoint has answered 410, after which the specification tells senders to stop."""
+
     def __init__(self, client: str, url: str, secret_file: str, timeout_s: float, ca_file: str) -> None:
         super().__init__(url, secret_file, timeout_s=timeout_s, ca_file=ca_file)
         self._client = client
@@ -183,6 +187,8 @@ class EventWebhook(Webhook):
     async def _deliver(self, delivery: Delivery, recipient: Recipient) -> Reply:
         if delivery.client != self._client:
             return Reply(550, "this address takes no mail", "5.1.1")
+        if self._is_gone:
+            return GONE
         content = b"".join([chunk async for chunk in delivery.content()])
         event = content.partition(b"\r\n\r\n")[2].splitlines()[int(recipient.address.partition("@")[0])]
 
@@ -192,7 +198,11 @@ class EventWebhook(Webhook):
         answer = await self._ask(delivery.queue_id, json.loads(event)["id"], "application/json", body)
         if isinstance(answer, Reply):
             return answer
-        # Every refusal is retried. One that may be about this event alone (4.2.0) does not hold up the others.
+        if answer.status == 410:
+            log.error("webhook.gone", reason=GONE.text)
+            self._is_gone = True
+            return GONE
+        # Every other refusal is retried. One that may be about this event alone (4.2.0) does not hold up the others.
         status = "4.3.2" if answer.later else "4.2.0"
         return DELIVERED if answer.delivered else Reply(451, f"the endpoint answered {answer.status}", status)
 

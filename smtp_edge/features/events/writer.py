@@ -86,17 +86,35 @@ def list_events(claim: Claim, settlement: Settlement) -> Iterator[Event]:
         yield from (Event(kind, item.address, reply, exit_name) for item in recipients)
 
 
-def encode_event(event: Event, entry: QueueEntry, message_id: str, at: datetime) -> bytes:
-    """Return the JSON text of an event about a message. Its `id` is the same on all relays and for all repeats."""
-    key = entry.origin or entry.queue_id
-    digest = hashlib.sha256(f"{key}\0{event.recipient}\0{event.type}".encode("utf-8", "replace")).hexdigest()
-    found = _PROVIDER_ID.match(event.reply)
-    data = {
-        "key": key,
-        "queue_id": key.rpartition("/")[2],
+def encode_events(events: Iterable[Event], entry: QueueEntry, at: datetime) -> Iterator[bytes]:
+    """Yield the JSON text of each event about a message, once for each of the client's recipients that it concerns."""
+    original, message_id = entry.as_given, find_message_id(entry.received_field + entry.data.header)
+    sources = original.trace_back()
+    about = {
+        "key": original.key,
+        "queue_id": original.key.rpartition("/")[2],
         "message_id": message_id,
         "sender": entry.envelope.sender,
+        "original_sender": original.sender,
+    }
+    for event in events:
+        for given in sources.get(event.recipient, [event.recipient]):
+            yield _encode(event, given, about, entry.origin or entry.queue_id, at)
+
+
+def _encode(event: Event, given: str, about: dict[str, str], origin: str, at: datetime) -> bytes:
+    """Return the JSON text of an event. Its `id` is the same on all relays and for all repeats."""
+    parts = [origin, event.recipient, event.type]
+    if given != event.recipient:
+        parts.append(given)
+    if event.type == "held":  # mail can be held again after a release, and endpoints drop an id that they know
+        parts.append(at.isoformat())
+    digest = hashlib.sha256("\0".join(parts).encode("utf-8", "replace")).hexdigest()
+    found = _PROVIDER_ID.match(event.reply)
+    data = {
+        **about,
         "recipient": event.recipient,
+        "original_recipient": given,
         "exit": event.exit,
         "reply": event.reply.encode("utf-8", "replace").decode(),
         "provider_id": found[1] or found[2] if found else "",
@@ -135,8 +153,7 @@ class EventWriter:
             text = f"delivery events are dropped, because those of {waiting} attempts wait for the endpoint"
             self.problems.show(Cause.EVENTS_DROPPED, "", text, lasts_s=DROPPED_SHOWN_S)
             return []
-        message_id = find_message_id(entry.received_field + entry.data.header)
-        lines = [encode_event(event, entry, message_id, at) for event in wanted]
+        lines = list(encode_events(wanted, entry, at))
         starts = range(0, len(lines), EVENTS_PER_ENTRY)
         return [self._enclose(lines[start : start + EVENTS_PER_ENTRY], at) for start in starts]
 

@@ -1,6 +1,7 @@
 """Turns the body of a request, a raw message or JSON, into an envelope and a message without Bcc fields.
 
 Nothing here decides who may send what. Addresses are only taken apart; the SMTP command parser checks them later.
+Text that can be read as more than one set of addresses is refused.
 Line ends in the body are left to the code that receives mail data, which turns LF into CRLF.
 """
 
@@ -15,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from email.utils import format_datetime
+from itertools import pairwise
 from typing import IO, Annotated
 from urllib.parse import quote
 
@@ -22,6 +24,7 @@ import msgspec
 
 from smtp_edge.base.smtp.address_list import find_addresses
 from smtp_edge.base.smtp.header_encoding import CannotConvert, encode_field, encode_words
+from smtp_edge.base.smtp.missing_fields import find_message_id
 from smtp_edge.base.smtp.transfer_encoding import encode_base64
 from smtp_edge.core.receive.session.completion import BLIND_FIELDS
 from smtp_edge.features.http.problems import Problem
@@ -39,6 +42,15 @@ _MEDIA_TYPE = re.compile(r'(?!multipart/)[\w.+-]+/[\w.+-]+( *; *[\w-]+=([\w.+-]+
 _NAMED = re.compile(r'(?:"((?:[^"\\]|\\.)*+)"\s*+|([^<>]*+))<([^<>]*+)>')
 _PLAIN_DOMAIN = re.compile(r"[A-Za-z0-9.-]+")
 _EMPTY_LINE = re.compile(rb"\n\r?\n")
+_ENCLOSED = re.compile(
+    r'("(?:[^"\\]|\\.)*+"|\[[^\[\]\s]*+\])|(\((?:[^()\\]|\\.|\((?:[^()\\]|\\.)*+\))*+\))|["(].*', re.DOTALL
+)
+"""Matches a quoted string or a domain literal, a comment, or the rest of the text after one that is never closed."""
+_WORD, _PHRASE = r'[^\s<>:@"()]++', r'[^<>:@"()]*+'
+_ADDRESS = rf"{_WORD}(?:\s*+@\s*+{_WORD})?+"
+_ENTRY = re.compile(rf"(?:{_PHRASE}:)?\s*+(?:({_ADDRESS})(?:\s*+<\1>)?|{_PHRASE}<\s*+{_ADDRESS}\s*+>)?\s*+")
+"""Matches one entry of an address list (RFC 5322 section 3.4) whose quoted strings and comments are masked."""
+_JSON_TOKEN = re.compile(rb'("(?:[^"\\]++|\\.)*+")\s*+(:)?|[{}]')
 _MBOX_LINE = re.compile(rb"From (?![ \t]*:)[^\n]*\n")
 
 ShortText = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
@@ -91,7 +103,8 @@ class Draft:
             self.fields.append(make_field("Date", format_datetime(at)))
         for field in self.fields:
             if field.is_named("message-id") and field.value.strip("<> \t"):
-                return field.value.encode("utf-8", "replace").decode()
+                plain = find_message_id(field.raw) if field.raw.isascii() else ""  # as in delivery events
+                return plain or field.value.encode("utf-8", "replace").decode()
         domain = self.sender.partition("@")[2].removesuffix(".")[:255]
         message_id = f"<{unique}@{domain if _PLAIN_DOMAIN.fullmatch(domain) else hostname}>"
         self.fields = [field for field in self.fields if not field.is_named("message-id")]
@@ -121,16 +134,14 @@ def parse_raw(file: IO[bytes], sender: str | None, recipients: Sequence[str], he
     if not header.fields or header.length < len(text):  # a Bcc field after such a line would become body text
         raise Problem(400, "the message must begin with header fields, followed by an empty line")
 
-    def find(*names: str) -> list[str]:
-        values = (field.value for field in header.fields if field.name.lower() in names)
-        return [found.address for value in values for found in find_addresses(value)]
-
     if sender is None:
-        sender = next(iter(find("from")), None)
+        sender = next(iter(_read_addresses(header.fields, "from")), None)
     if sender is None:
         raise Problem(400, "there is no sender; add a From field or the parameter `from`")
-    if not recipients:
-        recipients = find("resent-to", "resent-cc", "resent-bcc") or find("to", "cc", "bcc")
+    if not recipients and (resending := _find_last_resending(header.fields)):
+        recipients = _read_addresses(resending, "resent-to", "resent-cc", "resent-bcc")
+    elif not recipients:
+        recipients = _read_addresses(header.fields, "to", "cc", "bcc")
     fields = [field for field in header.fields if field.name.lower() not in BLIND_FIELDS]
     return Draft(_split_mailbox(sender)[1], _list_addresses(recipients), fields)
 
@@ -166,11 +177,28 @@ def _decode(text: bytes, header_bytes_max: int) -> JsonMessage:
     try:
         if sum(map(len, msgspec.structs.astuple(msgspec.json.decode(text, type=_HeaderKeys)))) > header_bytes_max:
             raise Problem(413, f"the addresses, subject and headers are larger than {header_bytes_max} bytes")
-        return msgspec.json.decode(text, type=JsonMessage)
+        message = msgspec.json.decode(text, type=JsonMessage)
     except UnicodeError:
         raise Problem(400, "the JSON text is not in UTF-8") from None
     except (msgspec.DecodeError, RecursionError) as error:
         raise Problem(400, str(error)[:200]) from None
+    _check_keys(text)
+    return message
+
+
+def _check_keys(text: bytes) -> None:
+    """Raise Problem if an object of a valid JSON text has a key twice (RFC 7493 section 2.3).
+
+    msgspec keeps the last value, and Python's own parser would make another copy of the attachments.
+    """
+    objects: list[set[str]] = []
+    for token in _JSON_TOKEN.finditer(text):
+        if token[2]:
+            if (key := msgspec.json.decode(token[1])) in objects[-1]:
+                raise Problem(400, f"the key {key[:80]!r} occurs twice")
+            objects[-1].add(key)
+        elif token.lastindex is None:
+            objects = [*objects, set()] if token[0] == b"{" else objects[:-1]
 
 
 def _remove_bom(text: bytes) -> bytes:
@@ -182,19 +210,51 @@ def _remove_bom(text: bytes) -> bytes:
 # -- header fields -----------------------------------------------------------------------------------------------------
 
 
+def _find_last_resending(fields: Sequence[Field]) -> list[Field]:
+    """Return the topmost block of Resent fields. Those below are history (RFC 5322 section 3.6.6). Raises Problem."""
+    block: dict[str, Field] = {}
+    for field in fields:
+        name = field.name.lower()
+        if block and name in ("received", "return-path"):
+            break
+        if name in block:
+            raise Problem(400, "it is unclear which Resent fields are the newest; use the parameter `to`")
+        if name.startswith("resent-"):
+            block[name] = field
+    return list(block.values())
+
+
+def _read_addresses(fields: Sequence[Field], *names: str) -> list[str]:
+    """Return the addresses in the fields that have one of these names in lower case. Raises Problem."""
+    lists = [field for field in fields if field.name.lower() in names]
+    for field in lists:
+        masked = _ENCLOSED.sub(lambda found: "x" if found[1] else " " if found[2] else '"', field.value)
+        entries = re.split("[,;]", masked)
+        # In `Doe, Ann <ann@example.org>`, the first word is a part of the name, or a user on this machine.
+        is_split = any(
+            "@" not in first and first.rpartition(":")[2].strip() and "<" in second
+            for first, second in pairwise(entries)
+        )
+        if is_split or not all(map(_ENTRY.fullmatch, entries)):
+            raise Problem(400, f"{field.name} is not a list of addresses; separate them by commas, and quote the names")
+    return [found.address for field in lists for found in find_addresses(field.value)]
+
+
 def _demand_line(text: str) -> str:
     if "\r" in text or "\n" in text or "\0" in text:
         raise Problem(400, "an address, name, subject or header field has a line break or NUL")
     return text
 
 
-def _split_mailbox(text: str) -> tuple[str, str]:
+def _split_mailbox(text: str, *, is_recipient: bool = False) -> tuple[str, str]:
     """Split `Name <address>` or a bare address into name and address. Raises Problem."""
     name, address = "", _demand_line(text).strip()
+    hides_address = False
     if named := _NAMED.fullmatch(address):
         name = named[2].strip() if named[1] is None else re.sub(r"\\(.)", r"\1", named[1])
         address = named[3].strip()
-    if "<" in address or ">" in address or address.startswith("@"):  # these would be syntax in an SMTP command
+        hides_address = is_recipient and named[1] is None and "@" in name and name != address
+    if hides_address or "<" in address or ">" in address or address.startswith("@"):  # SMTP would read these as syntax
         raise Problem(400, "each address must be given separately, as `ann@example.org` or `Ann <ann@example.org>`")
     return name, address
 
@@ -202,7 +262,7 @@ def _split_mailbox(text: str) -> tuple[str, str]:
 def _list_addresses(mailboxes: Sequence[str]) -> list[str]:
     if not mailboxes:
         raise Problem(400, "there are no recipients")
-    return list(dict.fromkeys(_split_mailbox(mailbox)[1] for mailbox in mailboxes))
+    return list(dict.fromkeys(_split_mailbox(mailbox, is_recipient=True)[1] for mailbox in mailboxes))
 
 
 def _format_mailbox(text: str) -> str:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
+import re
 import secrets
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -44,6 +45,7 @@ SMALL_BYTES = 64 * 1024
 KEY_HEADER, KEY_CHARACTERS_MAX = "Idempotency-Key", 255
 BROWSER_HEADERS = ("Origin", "Sec-Fetch-Site")
 """A browser adds Origin to every POST, and a page can neither remove it nor send our media types from a form."""
+_QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*+)"')
 
 
 class Submission:
@@ -74,10 +76,15 @@ class Submission:
             if KEY_HEADER in request.headers:
                 problem.detail += f"; an earlier request with this {KEY_HEADER} may have been accepted"
             raise
-        key = _digest_key(request.headers.get(KEY_HEADER), dialogue.state.client)
+        given = request.headers.get(KEY_HEADER)
+        key = "" if given is None else _digest_key(_parse_key(given), dialogue.state.client)
         with self._reserve(key), tempfile.SpooledTemporaryFile(SMALL_BYTES, dir=str(self._shared.folder)) as file:
             try:
                 earlier = await self._shared.find_request(key) if key else None
+                if earlier is None and given and given[0] == '"':  # earlier releases kept the quotes
+                    old_key = _digest_key(given, dialogue.state.client)
+                    earlier = await self._shared.find_request(old_key)
+                    key = old_key if earlier else key
             except StoreError as error:
                 log.error("request.lookup_failed", reason=str(error))
                 dialogue.refuse(b"DATA", LOCAL_ERROR)
@@ -190,12 +197,20 @@ def _check_form(request: web.BaseRequest) -> None:
         raise Problem(400, "the only parameters are `from`, once, and `to`, once for each recipient")
 
 
-def _digest_key(key: str | None, client: Client) -> str:
-    """Return a digest of an Idempotency-Key and its owner, or an empty string if there is no key. Raises Problem."""
-    if key is None:
-        return ""
+def _parse_key(value: str) -> str:
+    """Return the key in an Idempotency-Key field. Raises Problem.
+
+    The IETF's draft demands a quoted string (RFC 8941 section 3.3.3), but most clients send the bare key.
+    """
+    quoted = _QUOTED.fullmatch(value)
+    key = re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else value
     if not 0 < len(key) <= KEY_CHARACTERS_MAX:
         raise Problem(400, f"Idempotency-Key must have 1 to {KEY_CHARACTERS_MAX} characters")
+    return key
+
+
+def _digest_key(key: str, client: Client) -> str:
+    """Return a digest of an Idempotency-Key and its owner."""
     owner = ("user", client.user) if client.user else ("client", client.address)
     return hashlib.sha256(ascii((owner, key)).encode()).hexdigest()[:32]
 

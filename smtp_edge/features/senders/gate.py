@@ -3,6 +3,7 @@
 The acceptor asks for every message, however it has arrived (the hook `admit`).
 Stops apply to all mail. Limits apply only at the relay that takes a message from its client, so that it is counted
 once, and also during a stop. A count is given back if the message is refused after all.
+Limits count the envelope as the client gave it. A stop may also name the sender that a sink has put in its place.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from router.policy import Submission
 from smtp_edge.config.sections.senders import SenderLimitSettings
 from smtp_edge.config.values.networks import ClientKeys
 from smtp_edge.config.values.sender_names import Sender, SenderNames, identify, narrow_names
+from smtp_edge.core.dispatch.transfer import read_record
 from smtp_edge.core.hooks import Ticket
 from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.envelope import Client, ReceivedMessage
@@ -109,17 +111,12 @@ class Gate:
 
     def check(self, message: ReceivedMessage, ticket: Ticket) -> Awaitable[Reply | None] | None:
         """Count a message, and add its holds to `ticket`. Return None, or a decision that has to be awaited."""
-        client, envelope = message.client, message.envelope
-        if client.peer_id:
-            address, _, user = (message.transfer.submitter if message.transfer is not None else "").partition(" ")
-        else:
-            address, user = client.address, client.user
-        sender = identify(user, envelope.sender, address)
-        if self._stops.names and (name := self._stops.names.find(sender)):
+        client = message.client
+        if self._stops.names and (name := self._find_stop(message)):
             ticket.holds += (Hold(Holder.STOP, name),)
-        recipients = len(envelope.recipients) - len(message.refused)
-        if client.peer_id or not recipients:
+        if client.peer_id or not self.rules or not (recipients := _count_recipients(message)):
             return None
+        sender = identify(client.user, (message.original or message.envelope).sender, client.address)
         wanted = self._list_demands(sender, client.listener, message.stranger, recipients)
         if not wanted or self._reserve([it for _, it in wanted], ticket) is Answer.TAKEN:
             return None
@@ -147,6 +144,14 @@ class Gate:
         """Return the `count` senders and limits of which the greatest part is used, the fullest first."""
         uses = sorted(self._find_uses(count), key=lambda use: (-use.used / use.rule.limit.count, use.name))
         return uses[:count]
+
+    def _find_stop(self, message: ReceivedMessage) -> str:
+        client, envelope, transfer, original = message.client, message.envelope, message.transfer, message.original
+        address, user = ("", "") if client.peer_id else (client.address, client.user)
+        if client.peer_id and transfer is not None:
+            address, _, user = transfer.submitter.partition(" ")
+            original = read_record(transfer).original
+        return self._stops.names.find_any(user, ((original or envelope).sender, envelope.sender), address)
 
     def _reserve(self, demands: Sequence[Demand], ticket: Ticket, *, asked: bool = False) -> Answer:
         wall = self._wall()
@@ -207,3 +212,11 @@ class Gate:
         self._on_above(f"{rule.section.by}:{key}", rule.limit, action)
         text = f"the sending limit of {rule.limit} for this {rule.section.by} is reached"
         return Reply(550, text, "5.7.1") if action == "refuse" else Reply(450, f"{text}, try again later", "4.7.1")
+
+
+def _count_recipients(message: ReceivedMessage) -> int:
+    """Count the recipients that the client gave, except those that a sink has refused or removed."""
+    if message.original is None:
+        return len(message.envelope.recipients) - len(message.refused)
+    taken = set(message.envelope.recipients).difference(recipient for recipient, _ in message.refused)
+    return len(message.original.narrow(taken).recipients) or min(len(taken), 1)  # a sink may have replaced them all

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Collection, Sequence
 from dataclasses import dataclass, field
 
-from smtp_edge.config.values.sender_names import Sender, SenderNames, identify
+from smtp_edge.config.values.sender_names import SenderNames
 from smtp_edge.control.queue_commands import PAGE, QueueCommands, QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, QueueEntry
@@ -36,15 +36,15 @@ class MailCounts:
     """The deliveries that would leave if some stops ended, if they were asked for."""
 
 
-def identify_entry(entry: QueueEntry) -> Sender:
-    """Return who has sent a queued message, also if another relay took it from the client.
+def find_name(names: SenderNames, entry: QueueEntry) -> str:
+    """Return a name that covers a queued message as its client sent it or as it is now, or an empty string.
 
     A delivery event has the empty address of bounces, but is not mail, so no name covers it.
     """
-    if entry.has_events:
-        return Sender()
+    if entry.has_events or not names:
+        return ""
     address, _, user = entry.submitter.partition(" ")
-    return identify(user, entry.envelope.sender, address)
+    return names.find_any(user, ((entry.original or entry.envelope).sender, entry.envelope.sender), address)
 
 
 class HeldMail:
@@ -56,7 +56,7 @@ class HeldMail:
 
     def find_hold(self, entry: QueueEntry) -> Hold | None:
         """Return the hold that a message must get because its sender is stopped, or None."""
-        name = self._stops.names.find(identify_entry(entry)) if self._stops.names else ""
+        name = find_name(self._stops.names, entry)
         return Hold(Holder.STOP, name) if name else None
 
     async def count(self, waiting_of: str = "", resuming: Collection[str] = ()) -> MailCounts:
@@ -69,7 +69,7 @@ class HeldMail:
         if waiting_of:
             names = SenderNames([waiting_of])
             async for page in self._read(WAITING):
-                counts.waiting += sum(bool(names.find(identify_entry(claim.entry))) for claim in page)
+                counts.waiting += sum(bool(find_name(names, claim.entry)) for claim in page)
         ending = [Hold(Holder.STOP, name) for name in resuming if name in counts.stopped]
         others = SenderNames(order.name for order in self._stops.active if order.name not in resuming)
         for hold in ending:
@@ -86,7 +86,7 @@ class HeldMail:
             async for page in self._read(UNFINISHED):
                 by_name: dict[str, list[Claim]] = {}
                 for claim in page:
-                    if name := self._stops.names.find(identify_entry(claim.entry)):
+                    if name := find_name(self._stops.names, claim.entry):
                         by_name.setdefault(name, []).append(claim)
                 for name, claims in by_name.items():
                     hold = Hold(Holder.STOP, name)
@@ -137,4 +137,4 @@ def _select_held(hold: Hold) -> Selection:
 def _is_freed(claim: Claim, ending: Collection[Hold], stopped: SenderNames) -> bool:
     """Return True if a delivery can be sent once these holds have ended, while the senders `stopped` remain so."""
     others = any(hold not in ending for hold in claim.delivery.wait.holds)
-    return not (others or (stopped and stopped.find(identify_entry(claim.entry))))
+    return not (others or find_name(stopped, claim.entry))

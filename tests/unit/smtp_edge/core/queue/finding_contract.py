@@ -11,13 +11,14 @@ from unittest.mock import ANY
 import pytest
 from msgspec import structs
 
+from smtp_edge.admin.responses.records import convert_mail, narrow_recipients
 from smtp_edge.core.queue.entry import DeliveryState, NewEntry
 from smtp_edge.core.queue.query import Field, Query, Status, build_condition, build_rough_query, build_word_condition
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.sql.finding import finder, index, messages, refusals
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from smtp_edge.envelope import Client, Envelope, MailData, Recipient, RefusedMail
+from smtp_edge.envelope import Client, Envelope, MailData, Original, Recipient, RefusedMail
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new, build_note
 from tests.unit.smtp_edge.core.queue.store_contract import MakeStore
@@ -71,6 +72,17 @@ class FindingContract:
             monkeypatch.setattr(module, "BLOCK_ENTRIES", 3)
         monkeypatch.setattr(index, "STEP_BLOCKS", 2)
         monkeypatch.setattr(refusals, "STEP_ROWS", 4)
+
+    async def test_rewritten_mail_is_found_by_the_addresses_that_its_client_gave(self, store: DatabaseStore) -> None:
+        new = build_mail("noreply@example.org", "new@example.net", second=0)
+        original = Original("shop@web1.internal", (("old@example.net", ("new@example.net",)),))
+        queue_id = await finish(store, replace(new, entry=replace(new.entry, original=original)))
+        for query in (by(Field.SENDER, "shop@"), by(Field.RECIPIENT, "old@"), by(Field.RECIPIENT, "new@")):
+            assert await find_all(store, query) == [queue_id]
+        (found,) = (await store.finder.search(query, "", 1)).found
+        record = convert_mail(found, "relay", {}, with_events=False)
+        narrow_recipients(record, found.facts, build_condition(Field.RECIPIENT, ["old@"]), (), 10)
+        assert [list(outcome.recipients) for outcome in record.outcomes] == [["new@example.net"]]
 
     @pytest.mark.usefixtures("small_blocks")
     async def test_the_index_and_short_pages_change_no_result(

@@ -1,6 +1,7 @@
 """Which delivery events an outcome has, and what they say."""
 
 import json
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -8,11 +9,13 @@ import pytest
 
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.problems import Problems
-from smtp_edge.config.sections.events import EventSettings
+from smtp_edge.config.sections.events import CLIENT, EventSettings
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueuedDelivery, QueueEntry, RecipientFate, Settlement
 from smtp_edge.core.queue.wait import Wait
-from smtp_edge.envelope import Envelope, MailData, Recipient
-from smtp_edge.features.events.writer import Event, EventWriter, encode_event, list_events
+from smtp_edge.envelope import Envelope, MailData, Original, Recipient
+from smtp_edge.features.applications.webhook import GONE
+from smtp_edge.features.events.writer import Event, EventWriter, encode_events, list_events
+from smtp_edge.simulation.smtp.endpoint import ModelledWebhook
 
 AT = datetime(2026, 3, 2, tzinfo=UTC)
 ANN, BOB = Recipient("ann@example.net"), Recipient("bob@example.net")
@@ -21,6 +24,11 @@ ANN, BOB = Recipient("ann@example.net"), Recipient("bob@example.net")
 def make_entry(queue_id="q"):
     envelope = Envelope("s@example.org", (ANN, BOB))
     return QueueEntry(queue_id, AT, AT, envelope, MailData(0, inline=b""), origin="n/first")
+
+
+def encode_event(event, entry, at=AT):
+    (line,) = encode_events([event], entry, at)
+    return line
 
 
 def list_types(state, hop, *, attempts=0, fates=(), delivered=False):
@@ -59,10 +67,10 @@ def test_the_event_of_expired_mail_says_so() -> None:
 
 
 def test_an_event_has_the_same_id_on_every_relay_and_the_queue_id_that_the_client_got() -> None:
-    here, there = (json.loads(encode_event(Event("relayed", "a@b", name), make_entry(name), "", AT)) for name in "xy")
+    here, there = (json.loads(encode_event(Event("relayed", "a@b", name), make_entry(name))) for name in "xy")
     assert here["id"] == there["id"]
     assert there["data"]["queue_id"] == "first"
-    assert json.loads(encode_event(Event("failed", "a@b", ""), make_entry(), "", AT))["id"] != here["id"]
+    assert json.loads(encode_event(Event("failed", "a@b", ""), make_entry()))["id"] != here["id"]
 
 
 @pytest.mark.parametrize(
@@ -76,7 +84,7 @@ def test_an_event_has_the_same_id_on_every_relay_and_the_queue_id_that_the_clien
     ],
 )
 def test_the_id_of_the_provider_is_taken_from_its_reply(reply, wanted) -> None:
-    line = encode_event(Event("relayed", "a@b", reply), make_entry(), "", AT)
+    line = encode_event(Event("relayed", "a@b", reply), make_entry())
     assert json.loads(line)["data"]["provider_id"] == (reply.split()[-1] if wanted is None else wanted)
     assert line.isascii()
     assert b"\n" not in line
@@ -91,3 +99,33 @@ def test_events_are_dropped_before_they_take_the_last_disk_space(waiting, is_dis
     claim = Claim(make_entry(), QueuedDelivery("q", 0, "default", (ANN,)), 1)
     settlement = writer.add_to(claim, Settlement("q", 0, 1, DeliveryState.RELAYED, hop="host:a"), AT)
     assert [new.entry.has_events for new in settlement.reports] == [True] * stored
+
+
+def test_an_event_names_the_id_sender_and_each_recipient_that_the_client_gave() -> None:
+    given = ("ann@example.net", ("ann@example.net",)), ("sales@example.org", ("ann@example.net", "bob@example.net"))
+    entry = replace(make_entry(), original=Original("shop@web1.internal", given, "n/submitted"))
+    events = [json.loads(line) for line in encode_events([Event("relayed", ANN.address, "")], entry, AT)]
+    keys = "queue_id", "original_sender", "original_recipient", "recipient"
+    assert [[event["data"][key] for key in keys] for event in events] == [
+        ["submitted", "shop@web1.internal", "ann@example.net", "ann@example.net"],
+        ["submitted", "shop@web1.internal", "sales@example.org", "ann@example.net"],
+    ]
+    assert events[0]["id"] != events[1]["id"]
+
+
+@pytest.mark.parametrize(("kind", "ids"), [("held", 2), ("relayed", 1)])
+def test_only_a_second_hold_is_a_new_event(kind, ids) -> None:
+    lines = [encode_event(Event(kind, "a@b", ""), make_entry(), at) for at in (AT, AT + timedelta(seconds=1))]
+    assert len({json.loads(line)["id"] for line in lines}) == ids
+
+
+async def test_an_endpoint_that_is_gone_is_not_asked_again() -> None:
+    async def content():
+        yield b'\r\n\r\n{"id": "msg_1"}\r\n'
+
+    endpoint = SimpleNamespace(status=410, events=[])
+    sink, envelope = ModelledWebhook(endpoint), Envelope("", (Recipient("0@events.invalid"),))
+    delivery = SimpleNamespace(client=CLIENT, queue_id="q", envelope=envelope, content=content)
+    first = await sink.deliver(delivery)
+    endpoint.status = 200
+    assert (first, await sink.deliver(delivery), endpoint.events) == ([GONE], [GONE], [])

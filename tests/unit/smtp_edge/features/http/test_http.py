@@ -7,6 +7,7 @@ import base64
 import dataclasses
 import email
 import email.policy
+import io
 import json
 import random
 import ssl
@@ -29,7 +30,9 @@ from smtp_edge.core.queue.entry import KnownRequest
 from smtp_edge.core.queue.sql.requests import build_token
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
 from smtp_edge.envelope import BodyType
+from smtp_edge.features.http.drafts import parse_json, parse_raw
 from smtp_edge.features.http.options import HttpOptions
+from smtp_edge.features.http.problems import Problem
 from smtp_edge.features.http.session import build_sessions
 from smtp_edge.reply import NO_SPACE
 from smtp_edge.sinks.api import Reject, Sink
@@ -168,6 +171,9 @@ async def test_bad_requests_are_refused_with_their_status(tmp_path: Path) -> Non
         (400, MESSAGE | {"headers": {"X: y\r\nBcc": "eve@example.com"}}, {}),
         (400, MESSAGE | {"to": ["A <a@example.net>, B <b@example.net>"]}, {}),
         (400, MESSAGE | {"to": ["a@example.net, b@example.net"]}, {}),
+        (400, MESSAGE | {"to": ["a@example.net, B <b@example.net>"]}, {}),
+        (400, MESSAGE | {"to": [], "bcc": ["a@example.net; <b@example.net>"]}, {}),
+        (400, b'{"t\\u006f" : ["b@example.net"], ' + json.dumps(MESSAGE).encode()[1:], {}),
         (400, MESSAGE | {"from": "me@example.org> ENVID=x"}, {}),
         (400, MESSAGE | {"to": []}, {}),
         (400, MESSAGE | {"txt": ""}, {}),
@@ -187,6 +193,49 @@ async def test_bad_requests_are_refused_with_their_status(tmp_path: Path) -> Non
         answers = [await post(door, body, headers) for _, body, headers in cases]
     assert [(status, answer["status"]) for status, answer in answers] == [(case[0], case[0]) for case in cases]
     assert door.acceptor.messages == []
+
+
+@pytest.mark.parametrize(
+    ("header", "wanted"),
+    [
+        ('To: "Doe, A@b" <a@x>, (c@x (old)) b@x,, Team: "c d"@x, D. <d@[192.0.2.1]>;', 'a@x|b@x|"c d"@x|d@[192.0.2.1]'),
+        ("To: undisclosed-recipients:;\nBcc: a@x <a@x>;\n b@x, root", "a@x|b@x|root"),
+        ("To: a@x Bob <b@x>", None),
+        ("To: a@x b@x", None),
+        ("To: a@x: b@x;", None),
+        ("To: <a@x> <b@x>", None),
+        ("To: a@x (Ann, b@x", None),
+        ('To: "Ann <a@x>, b@x', None),
+        ("To: Ann <a@x, b@x", None),
+        ("To: Doe, Ann <a@x>", None),
+        ("To: Cron Daemon", None),
+        ("Resent-To: a@x\nX-Note: 1\nResent-Cc: b@x\nReceived: by y\nResent-Bcc: c@x\nTo: d@x", "a@x|b@x"),
+        ("Resent-From: me@x\nResent-To: a@x\nResent-Cc: b@x\nResent-From: you@x\nTo: d@x", None),
+        ("Resent-From: me@x\nReceived: by y\nResent-To: a@x\nTo: d@x", None),
+    ],
+)
+def test_a_header_gives_exactly_the_recipients_of_rfc_5322_or_is_refused(header: str, wanted: str | None) -> None:
+    try:
+        found = "|".join(parse_raw(io.BytesIO(f"{header}\nFrom: me@x\n\n".encode()), None, (), 1000).recipients)
+    except Problem:
+        found = None
+    assert found == wanted
+
+
+def test_json_may_repeat_a_key_in_other_objects_and_in_text() -> None:
+    file = {"name": "a", "type": "text/plain", "content": ""}
+    body = MESSAGE | {"text": '"to": {', "attachments": [file, file], "cc": ['"a@x" <b@x>', "c@x <c@x>"]}
+    assert parse_json(io.BytesIO(json.dumps(body).encode()), 1000).recipients == ["ann@example.net", "b@x", "c@x"]
+
+
+async def test_quotes_enclose_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_http(tmp_path) as door:
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr("smtp_edge.features.http.submission._parse_key", str)
+            await post(door, headers={"Idempotency-Key": '"old"'})
+        for key in ('"old"', 'a"b', '"a\\"b"'):
+            assert (await post(door, headers={"Idempotency-Key": key}))[0] == 202
+    assert len(door.acceptor.messages) == 2
 
 
 async def test_one_refused_recipient_refuses_the_message(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from smtp_edge.config.sections.senders import SenderLimitSettings, find_problems
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.config.values.sender_names import SenderNames, identify, parse_name
 from smtp_edge.core.hooks import Ticket
-from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient, Transfer
+from smtp_edge.envelope import Client, Envelope, MailData, Original, ReceivedMessage, Recipient, Transfer
 from smtp_edge.features.senders.gate import Gate
 from smtp_edge.features.senders.ledger import Ledger
 from smtp_edge.features.senders.stops import FILE, Stop, Stops
@@ -182,3 +182,28 @@ def test_a_damaged_file_of_stops_shows_in_health(tmp_path: Path) -> None:
     problems = Problems()
     Stops(tmp_path, problems).load()
     assert "senders stay stopped only if other nodes know" in problems.current()[0].text
+
+
+def rewrite(sender: str) -> ReceivedMessage:
+    """Return a message to one recipient, after sinks have changed its sender and added a recipient."""
+    envelope = Envelope("noreply@x.test", (Recipient("r@y.test"), Recipient("archive@y.test")))
+    original = Original(sender, (("r@y.test", ("r@y.test",)),))
+    return ReceivedMessage(Client("192.0.2.1"), envelope, MailData(0, b""), original=original)
+
+
+@pytest.mark.parametrize(("stopped", "holds"), [("shop@web.test", 1), ("noreply@x.test", 1), ("wiki@web.test", 0)])
+def test_a_stop_names_the_sender_before_or_after_rewriting_also_at_a_peer(stopped: str, holds: int) -> None:
+    first = rewrite("shop@web.test")
+    transfer = Transfer(TOKEN, record=b'{"original":{"sender":"shop@web.test","recipients":[]}}')
+    for message in (first, ReceivedMessage(Client("192.0.2.9", peer_id="peer"), first.envelope, first.data, transfer)):
+        build_gate(stopped=stopped).check(message, ticket := Ticket())
+        assert len(ticket.holds) == holds
+
+
+def test_a_limit_counts_the_envelope_that_the_client_gave() -> None:
+    gate = build_gate({"limits": ["5 recipients/day"], "by": "sender"})
+    assert [gate.check(rewrite(sender), Ticket()) for sender in ("shop@web.test", "wiki@web.test")] == [None, None]
+    assert {(use.name, use.used) for use in gate.list_uses(9)} == {
+        ("sender:shop@web.test", 1),
+        ("sender:wiki@web.test", 1),
+    }

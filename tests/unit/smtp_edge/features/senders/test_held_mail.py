@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.envelope import Original
 from smtp_edge.features.senders.held_mail import HeldMail
 from smtp_edge.features.senders.stops import Stop, Stops
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered
@@ -21,3 +22,13 @@ async def test_a_stop_of_the_empty_address_holds_bounces_but_not_delivery_events
     bounce = replace(entry, envelope=replace(entry.envelope, sender=""))
     assert str(held.find_hold(bounce)) == "the sender sender:<> is stopped"
     assert held.find_hold(replace(bounce, has_events=True)) is None
+
+
+async def test_a_stop_holds_queued_mail_whose_sender_was_rewritten(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, Ordered("host:a"))
+    stops = Stops(tmp_path, bench.problems)
+    stops.merge([Stop("shop@web1.internal", 1.0, True)])
+    held = HeldMail(bench.store, QueueCommands(bench.context, bench.dispatcher), stops)
+    entry = build_new().entry
+    assert held.find_hold(entry) is None
+    assert held.find_hold(replace(entry, original=Original("shop@web1.internal", ()))) is not None
