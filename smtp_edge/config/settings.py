@@ -353,7 +353,9 @@ class DsnSettings(Section):
     return_bytes_max: Annotated[int, Meta(ge=0, le=16 * 1024 * 1024)] = 1024 * 1024
     """With RET=FULL, a bounce contains the whole message up to this size, and otherwise only its header."""
     double_bounces_to: str = ""
-    """The mailbox for bounces that cannot be delivered to the sender. Empty = they are logged and dropped."""
+    """The mailbox for bounces that cannot be delivered to the sender. Empty = they are held in the queue."""
+    author: Annotated[str, Meta(max_length=500)] = ""
+    """The From field of bounces, such as `Mail delivery <noreply@example.org>`. Empty = postmaster at the host name."""
 
 
 class QueueSettings(Section):

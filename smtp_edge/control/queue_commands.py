@@ -23,7 +23,7 @@ from smtp_edge.control.queue_transitions import APPLIES_TO, OrderAction, QueueTr
 from smtp_edge.core.dispatch.class_queues import WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.dsn import complete_bounces
+from smtp_edge.core.dispatch.originator import Originator
 from smtp_edge.core.queue.classify import choose_policy
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, OperatorDecision
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
@@ -230,7 +230,7 @@ class QueueCommands:
                 and (decision := decide(transition, claim, reporting, self._hooks)) is not None
             ]
             outcomes = (
-                await self._store.change([await _complete(decision) for _, decision in decided]) if decided else []
+                await self._store.change([await self._finish(decision) for _, decision in decided]) if decided else []
             )
         except BaseException:
             self._dispatcher.take_back(taken.values())
@@ -303,6 +303,10 @@ class QueueCommands:
         self._dispatcher.hand_over(taken, order.hop, replace(note, hop=order.hop))
         return QueueOrderResult(tuple(claim.key for claim in taken), under_way=len(claims) - len(taken))
 
+    async def _finish(self, decision: OperatorDecision) -> OperatorDecision:
+        reports = await Originator(self._context).finish(decision.settlement.reports)
+        return replace(decision, settlement=replace(decision.settlement, reports=reports))
+
     def _log(self, order: QueueOrder, done: QueueOrderResult) -> None:
         log.warning(
             "queue.order",
@@ -321,8 +325,3 @@ def _concerns_events(order: QueueOrder) -> bool:
     if order.action in STOPPING_ACTIONS:
         return bool(order.selection.queue_ids) or EVENTS_CLASS in order.selection.class_ids
     return order.action is not OrderAction.MOVE
-
-
-async def _complete(decision: OperatorDecision) -> OperatorDecision:
-    reports = await complete_bounces(decision.settlement.reports)
-    return replace(decision, settlement=replace(decision.settlement, reports=reports))

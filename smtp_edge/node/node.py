@@ -364,10 +364,10 @@ class Node:
             hostname=self.hostname,
             node_id=self.identity.node_id,
             new_queue_id=self._queue_ids.new,
-            class_of=lambda recipient: self.acceptor.class_of(recipient),
             lifetime=timedelta(seconds=queue.lifetime_s),
             read=lambda data: read_whole(data, settings.dsn.return_bytes_max),
             double_bounces_to=settings.dsn.double_bounces_to,
+            author=settings.dsn.author,
         )
         return Reporting(RetryPolicy.from_settings(queue), reporter)
 

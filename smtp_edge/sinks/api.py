@@ -14,7 +14,7 @@ what a failure means. A sink overrides the events that it needs and no others.
             return Route((NextHop(f"host:{self.host}"),))
 
     before the 250    connect helo auth mail rcpt command data
-    after it          expand originate route deliver
+    after it          expand originate route depart deliver
     notifications     outcome link disconnect
 
 The first answer that is not None wins. The mesh's own router is an ordinary `route` sink, asked last.
@@ -104,7 +104,7 @@ __all__ = [
 ]
 
 BEFORE_250 = ("connect", "helo", "auth", "mail", "rcpt", "command", "data")
-AFTER_250 = ("expand", "originate", "route", "deliver")
+AFTER_250 = ("expand", "originate", "route", "depart", "deliver")
 REPORTS = ("outcome", "link", "disconnect")
 EVENTS = BEFORE_250 + AFTER_250 + REPORTS
 PRIORITY_DEFAULT = 24575
@@ -575,6 +575,12 @@ class Sink(FileOwner):
 
     Only other signing sinks may be configured to run after such a sink, because an edit would break the signature.
     """
+    takes_own_mail: bool = False
+    """True if `data` and `expand` are also to be called for the relay's own mail, as for rewriting and aliases.
+
+    `data` then gets bounces and the mail of sinks as if they came from `sendmail`. It may edit their envelope and
+    header, and its verdict is ignored. Without this, `expand` gets a bounce only if `rcpt to` in its rule selects it.
+    """
     routes_each_recipient: bool = False
     """True if `route` is to be asked about one recipient at a time. Each then gets its own copy of the message."""
     alone: bool = False
@@ -661,6 +667,14 @@ class Sink(FileOwner):
 
     async def route(self, delivery: RouteRequest) -> Route | Unreachable | Avoid | None:
         """Choose the next hop for a delivery, or return None to leave the choice to the next sink."""
+        return None
+
+    async def depart(self, envelope: Envelope) -> Envelope | None:
+        """Return the envelope that a smart host or MX host is to get in one attempt, or None to leave it unchanged.
+
+        The recipients must keep their number and order. The queue keeps the old addresses, so routes and bounces
+        follow those. This is not called for LMTP, or for a transfer to another relay.
+        """
         return None
 
     async def deliver(self, delivery: Delivery) -> Reply | Sequence[Reply | Quarantine] | None:

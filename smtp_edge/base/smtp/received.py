@@ -14,6 +14,8 @@ _UNSAFE = re.compile(r"[^!-'*-:<-\[\]-~]")
 """Matches what may not stand in the field unquoted: parentheses, semicolon, backslash and all but visible ASCII."""
 _UNSAFE_BUT_BLANK = re.compile(r"[^ !-'*-:<-\[\]-~]")
 _TEXT_MAX = 255
+FROM_PEER = "(relay of this cluster)"
+"""The comment that marks a transfer between relays, so that the search for loops does not count it."""
 
 
 def build_received(
@@ -33,6 +35,8 @@ def build_received(
     """
     forwarded = "" if client.forwarded is NOT_FORWARDED else str(client.forwarded)
     source = "" if anonymous else _describe_source(client.helo, client.name, client.address, tls, forwarded)
+    if client.peer_id:
+        source += f"{FROM_PEER}\r\n\t"
     only = recipients[0].address if len(recipients) == 1 else ""
     target = f"\r\n\tfor <{only}>" if 0 < len(only) <= _TEXT_MAX and not _UNSAFE.search(only) else ""
     return (

@@ -7,6 +7,7 @@ sections has errors of its own, so that a single typing error is not reported th
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -33,6 +34,8 @@ DANE_NEEDS_TRUST = '"dane" needs a resolver that validates DNSSEC: name it in dn
 SIZE_BYTES_MIN = 65536
 """The message size that every server has to accept (RFC 5321 section 4.5.3.1.7)."""
 RESERVED_LISTENER_NAMES = ("mesh", "gossip", "admin", "metrics")
+_WORD = r'[^ "(),:;<>@[\\\]]+'
+_AUTHOR = re.compile(rf'{_WORD}@{_WORD}|(?:(?:{_WORD}|"[^"\\]*") )*<{_WORD}@{_WORD}>')
 
 
 def find_problems(settings: Settings, *, files: bool) -> Iterator[Problem]:
@@ -380,7 +383,7 @@ def _check_smtp_host(key: str, host: SmartHostSettings) -> Iterator[Problem]:
 
 
 def _check_direct(settings: Settings) -> Iterator[Problem]:
-    """Check the settings for direct delivery: DNS, DANE, [[tls]] and double bounces."""
+    """Check the settings for direct delivery: DNS, DANE and [[tls]], and those for bounces."""
     trusted = settings.dns.trust_ad
     for number, host in enumerate(settings.smart_host):
         if host.tls == "dane" and not trusted:
@@ -398,6 +401,10 @@ def _check_direct(settings: Settings) -> Iterator[Problem]:
     address = settings.dsn.double_bounces_to
     if address and not (address.isascii() and address.isprintable() and " " not in address and "@" in address[1:-1]):
         yield Problem("dsn.double_bounces_to", f"{address!r} is not a mailbox; write it like postmaster@example.org")
+    if (author := settings.dsn.author) and not (
+        author.isascii() and author.isprintable() and _AUTHOR.fullmatch(author)
+    ):
+        yield Problem("dsn.author", f"{author!r} is not one author in ASCII; write it like Mail <noreply@example.org>")
 
 
 def _warn_passwords(hosts: tuple[SmartHostSettings, ...]) -> Iterator[str]:

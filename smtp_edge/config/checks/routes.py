@@ -1,22 +1,24 @@
-"""Checks which mail the [[route]] sections match: routes that never apply, and accounts that others can choose."""
+"""Checks which mail the [[route]] sections match: routes that never apply or loop, and accounts others can choose."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import permutations
+from itertools import permutations, product
 
 from router.addresses import canonical_domain
 from router.patterns import ADDRESSES, DOMAINS, NULL_SENDER, PatternSet
 from router.policy import ANY_WAY, MX_VIA, RouteTable
 from smtp_edge.config.routes import build_policy, build_table, find_accounts, lets_clients_relay
 from smtp_edge.config.sections.listeners import ListenerSettings
-from smtp_edge.config.settings import RouteSettings, Settings
+from smtp_edge.config.settings import RouteSettings, Settings, SmartHostSettings
+from smtp_edge.config.values.endpoints import Endpoint, is_loopback
 from smtp_edge.config.values.problem import Problem
 
 
 def find_problems(settings: Settings) -> Iterator[Problem]:
-    """Yield the errors of routes for recipients, and of [[domain]] sections that do not each name one domain."""
+    """Yield the errors of routes that loop or are for recipients, and of [[domain]] sections without one domain."""
+    yield from _check_loops(settings)
     for number, route in enumerate(settings.route):
         if route.recipients:
             yield from _check_recipients(f"route[{number}].recipients", route)
@@ -58,6 +60,32 @@ def find_warnings(settings: Settings) -> Iterator[str]:
                 f"route {rule.name} is chosen by MAIL FROM alone, so its account is open to {' and '.join(doors)}; "
                 "name its `users`, or let only users in and give the listener a `senders` file"
             )
+
+
+def _check_loops(settings: Settings) -> Iterator[Problem]:
+    """Yield an error for each smart host that is a listener of this node, unless its mail may then go another way."""
+    if len(settings.listener) > 1 and any("listener" in sink.rule for sink in settings.sink):
+        return
+    for (number, host), listener in product(enumerate(settings.smart_host), settings.listener):
+        if not _is_listener(host, listener, settings):
+            continue
+        named = [route for route in settings.route if listener.name in route.listeners]
+        again = named or [route for route in settings.route if not route.listeners]
+        if any(host.name in route.via and not (route.users or route.headers) for route in again):
+            text = f"it is this node's own listener {listener.name}, so mail would loop; name the next server"
+            yield Problem(f"smart_host[{number}].host", text, depends_on=("listener", "route"))
+
+
+def _is_listener(host: SmartHostSettings, listener: ListenerSettings, settings: Settings) -> bool:
+    """Return True if a smart host is certainly a listener of this node. Names other than `localhost` are not known."""
+    bound, address = Endpoint.find(listener.listen), Endpoint(host.host).address
+    if bound is None or bound.address is None or bound.port != host.port:
+        return False
+    if address is None:
+        return host.host.lower() == "localhost" and (bound.is_wildcard or bound.is_local)
+    places = map(Endpoint.find, (settings.mesh.listen, settings.gossip.listen))
+    is_here = is_loopback(host.host) or any(place and place.address == address for place in places)
+    return address == bound.address or (bound.is_wildcard and is_here and address.version == bound.address.version)
 
 
 def _check_recipients(key: str, route: RouteSettings) -> Iterator[Problem]:

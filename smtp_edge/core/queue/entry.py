@@ -352,7 +352,7 @@ class NewEntry:
     complete: Callable[[], NewEntry] | None = None
     """For a bounce, a blocking function that rebuilds the bounce with the whole original message attached.
 
-    See `dsn.complete_bounces`.
+    See `dsn.complete_bounce`.
     """
 
 

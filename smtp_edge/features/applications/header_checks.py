@@ -50,7 +50,14 @@ class TooComplex(Exception):
 class HeaderChecks(Sink):
     """A sink that refuses, holds or edits mail by its header fields. Raises ValueError for bad settings, or OSError."""
 
-    def __init__(self, tables: Sequence[str] = (), mime_tables: Sequence[str] = (), remove: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        tables: Sequence[str] = (),
+        mime_tables: Sequence[str] = (),
+        remove: Sequence[str] = (),
+        own_mail: bool = False,
+    ) -> None:
+        self.takes_own_mail = own_mail
         if not isinstance(remove, list | tuple) or not all(isinstance(name, str) for name in remove):
             raise ValueError('remove must be a list of names of header fields, such as ["X-Originating-IP"]')
         self._tables, self._mime_tables = Tables(tables), Tables(mime_tables)

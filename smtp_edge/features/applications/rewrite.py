@@ -25,7 +25,7 @@ from smtp_edge.base.smtp.address_list import find_addresses
 from smtp_edge.base.tables.addresses import AddressMap
 from smtp_edge.base.tables.file import list_watched, watch_table
 from smtp_edge.config.tables import split_fields, split_lines
-from smtp_edge.sinks.api import Message, Recipient, Sink
+from smtp_edge.sinks.api import Envelope, Message, Recipient, Sink
 from smtp_edge.sinks.message.fields import Field
 
 SENDER_FIELDS = {
@@ -92,6 +92,8 @@ def _is_replacement(word: str) -> bool:
 class Rewrite(Sink):
     """A sink that rewrites addresses. Raises ValueError for bad settings or entries, or OSError."""
 
+    takes_own_mail = True
+
     def __init__(
         self,
         path: str = "",
@@ -102,6 +104,7 @@ class Rewrite(Sink):
         domains: Sequence[str] = (),
         plus: str = "",
         origin: str = "",
+        outgoing: bool = False,
     ) -> None:
         """Open Postfix's `tables` and read the rewrite file at `path`, as far as they are given.
 
@@ -109,7 +112,8 @@ class Rewrite(Sink):
         A domain with `!` in front is exempt. `addresses` says which addresses of a message are rewritten.
 
         `tables` apply first: as canonical(5) if `recursive` is set, and otherwise as generic(5). `domains`, `plus` and
-        `origin` are those of `AddressMap`.
+        `origin` are those of `AddressMap`. With `outgoing`, the envelope is rewritten only as the message leaves. The
+        header is always rewritten when the message arrives, so that it can be signed afterwards.
         """
         if not (path or masquerade or tables):
             raise ValueError("tables, path or masquerade is required")
@@ -121,30 +125,38 @@ class Rewrite(Sink):
         self._masquerade = RewriteTable("", masquerade)
         self._map = AddressMap(tables, domains, plus, origin, keep_extension=recursive) if tables else None
         self._classes, self._recursive = frozenset(addresses), recursive
+        self.events = ("data", "depart") if outgoing else ("data",)
         self._field_names = {name for kind in addresses for name in _FIELDS.get(kind, ())}
         if self._map is not None:
             self.watched_files = list_watched(self, self._map)
 
     async def data(self, message: Message) -> None:
-        """Rewrite the addresses in the envelope and the header. Raises LookupFailed."""
-        table = await self._file.current() if self._file is not None else self._masquerade
-        sender = message.envelope.sender
-        if (
-            sender
-            and "envelope_sender" in self._classes
-            and (new := table.replace(await self._look_up(sender))) != sender
-        ):
-            message.set_sender(new)
-        if "envelope_recipient" in self._classes:
+        """Rewrite the addresses in the header, and in the envelope unless that is done last. Raises LookupFailed."""
+        if "depart" not in self.events:
+            envelope = await self.depart(message.envelope)
             recipients: dict[str, Recipient] = {}
-            for old in message.envelope.recipients:
-                new = table.replace(await self._look_up(old.address))
-                changed = replace(old, address=new, orcpt=old.orcpt or build_orcpt(old.address))
-                recipients.setdefault(new, old if new == old.address else changed)
-            message.envelope = replace(message.envelope, recipients=tuple(recipients.values()))
+            for recipient in envelope.recipients:
+                recipients.setdefault(recipient.address, recipient)
+            message.envelope = replace(envelope, recipients=tuple(recipients.values()))
+        table = await self._read_table()
         fields = tuple([await self._rewrite(field, table) for field in message.fields])
         if fields != message.fields:
             message.fields = fields
+
+    async def depart(self, envelope: Envelope) -> Envelope:
+        """Return an envelope with its addresses rewritten. Raises LookupFailed."""
+        table, sender, recipients = await self._read_table(), envelope.sender, list(envelope.recipients)
+        if sender and "envelope_sender" in self._classes:
+            sender = table.replace(await self._look_up(sender))
+        for number, old in enumerate(envelope.recipients if "envelope_recipient" in self._classes else ()):
+            if (new := table.replace(await self._look_up(old.address))) != old.address:
+                recipients[number] = replace(old, address=new, orcpt=old.orcpt or build_orcpt(old.address))
+        if sender != envelope.sender:
+            sender = parse_mailbox(sender)
+        return replace(envelope, sender=sender, recipients=tuple(recipients))
+
+    async def _read_table(self) -> RewriteTable:
+        return await self._file.current() if self._file is not None else self._masquerade
 
     async def _look_up(self, address: str) -> str:
         """Return the address that Postfix's tables give for an address, or the address itself."""

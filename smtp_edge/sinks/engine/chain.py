@@ -53,7 +53,7 @@ QUESTIONS_MAX, BUSY_RETRY_S = 50, 10.0
 Without this limit, mail that waits for a hanging sink would use up the memory reserved for its destination.
 """
 BREAK_AFTER, PROBE_S = 5, 10.0
-COUNTED_BY_MESSAGE = frozenset({"expand", "route", "deliver"})
+COUNTED_BY_MESSAGE = frozenset({"expand", "route", "depart", "deliver"})
 """The events at which a sink's failures do not count towards skipping the sink (`BREAK_AFTER`).
 
 These events are retried, so one bad message could otherwise disable the sink for all mail.
@@ -167,6 +167,11 @@ class Binding:
             return self
         return replace(self, rule=parse_rule(f"rcpt to={','.join(self.sink.own_addresses)}", events=[event]))
 
+    @property
+    def expands_reports(self) -> bool:
+        """True if the sink expects this relay's bounces at `expand`. Another sink might answer them, and so loop."""
+        return self.sink.takes_own_mail or bool(self.rule.recipients)
+
     def _on_blocked(self, took_s: float) -> None:
         if self.breaker.may_complain(asyncio.get_running_loop().time()):
             log.warning("sink.held_loop", sink=self.name, took_s=round(took_s, 3))
@@ -245,6 +250,8 @@ class SinkChain:
         }
         self.expanders = self._by_event["expand"]
         """The configured sinks that handle the `expand` event, and so may replace recipients."""
+        self.departures = self._by_event["depart"]
+        """The configured sinks that may change the envelope with which mail leaves the cluster."""
         self._rank = rank if len(self._by_event["route"]) > 1 else None
         """The function that ranks next hops for `route` sinks. None if only the built-in router is asked."""
         routers = self._by_event["route"]

@@ -1,17 +1,25 @@
-"""Lets sinks edit mail that this relay creates itself, such as a bounce that needs a DKIM signature."""
+"""Lets sinks edit mail that this relay creates itself, such as a bounce whose author is rewritten and then signed."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import NoReturn
+
+import structlog
 
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.envelope import Client, Envelope, MailData
-from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.engine.chain import TEMPFAIL, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field
-from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, rewrite
+from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, narrowed, rewrite
 from smtp_edge.sinks.message.new_body import Scratch
+
+log = structlog.get_logger()
+
+OWN_CLIENT = Client("127.0.0.1", helo="localhost", listener="sendmail")
+"""The client that `data` sinks and their rules see for the relay's own mail, which counts as mail of this machine."""
 
 
 async def edit_originated(
@@ -43,15 +51,42 @@ async def edit_originated(
         await editing.scratch.close()
 
 
-async def edit_inline(chain: SinkChain, envelope: Envelope, data: MailData) -> MailData:
-    """Call the `originate` sinks on a new message that is held in memory, and return the edited message.
+async def edit_own(
+    chain: SinkChain, envelope: Envelope, data: MailData, *, is_report: bool = False
+) -> tuple[Envelope, MailData]:
+    """Pass a new message in memory to the `data` sinks that take own mail, and then to the `originate` sinks.
 
-    Raises SinkFailure.
+    Raises SinkFailure, unless the message is a report, which has to be stored now and so goes on without those edits.
     """
-    if not chain.of("originate"):
-        return data
+    editors = [binding for binding in chain.of("data") if binding.sink.takes_own_mail]
+    if not (editors or chain.of("originate")):
+        return envelope, data
     content = await Content.load(data)
-    return await edit_originated(chain, envelope, content, content.header.fields, None)
+    fields = content.header.fields
+    for binding in editors:
+        facts = MessageFacts(OWN_CLIENT, envelope.sender, envelope.recipients, data.size_bytes, Headers(fields).all)
+        if (recipients := binding.rule.select(facts)) is None:
+            continue
+        message = Message(OWN_CLIENT, narrowed(envelope, recipients), content, fields)
+        try:
+            await binding.ask("data", binding.sink.data(message), object)
+        except SinkFailure as failure:
+            if binding.on_failure == TEMPFAIL and not is_report:
+                raise
+            log.warning("dsn.not_edited", reason=str(failure))
+        else:
+            edited, fields = message.readdress(envelope), message.fields
+            # A report with a sender could cause another report, and one without recipients would be lost.
+            envelope = replace(
+                edited, sender="" if is_report else edited.sender, recipients=edited.recipients or envelope.recipients
+            )
+    try:
+        return envelope, await edit_originated(chain, envelope, content, fields, None)
+    except SinkFailure as failure:
+        if not is_report:
+            raise
+        log.warning("dsn.not_edited", reason=str(failure))
+        return envelope, await rewrite(content, fields, _begin_no_file)
 
 
 def _begin_no_file() -> NoReturn:

@@ -49,6 +49,7 @@ KEYS_BY_EVENT: dict[str, tuple[str, ...]] = {
     "expand": ("mail from", "rcpt to", "size", HEADER),
     "originate": ("mail from", "rcpt to", "size", HEADER),
     "route": ("auth", "mail from", "rcpt to", "size"),
+    "depart": ("mail from", "rcpt to"),
     "deliver": ("mail from", "rcpt to", "size", HEADER),
 }
 """The keys that a rule may use at each event."""

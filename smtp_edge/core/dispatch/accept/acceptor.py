@@ -19,13 +19,13 @@ from router.priority import NORMAL, Priority
 from smtp_edge.base.smtp.peer_extension import describe_room
 from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreFull
 from smtp_edge.base.storage.spool import SpoolWriter
-from smtp_edge.config.own_classes import EXPANSION, OWN_CLASSES
+from smtp_edge.config.own_classes import OWN_CLASSES
 from smtp_edge.core.dispatch.accept.new_entry import build_entry
 from smtp_edge.core.dispatch.accept.returned_mail import MARK, ReturnedMail
 from smtp_edge.core.dispatch.class_queues import Turn
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.expand.originator import Originator, group
+from smtp_edge.core.dispatch.originator import Originator, group
 from smtp_edge.core.dispatch.transfer import NO_RECORD, Record, read_record
 from smtp_edge.core.hooks import Ticket
 from smtp_edge.core.queue.classify import Classifier, Groups, choose_priority, routed_bytes
@@ -113,10 +113,6 @@ class QueueAcceptor:
                 return Reply(451, "no route to this destination here", "4.4.4")
             return Reply(550, "no route to this destination", "5.4.4")
         return self._refuse_size(client, size_bytes, [found]) if found.too_large else None
-
-    def class_of(self, recipient: Recipient) -> str:
-        """Return the class id for a bounce to this recipient. A bounce to a mailing list goes to the list's sink."""
-        return EXPANSION if self._may_expand(recipient) else self._configuration.classifier.class_of(recipient)
 
     def _may_expand(self, recipient: Recipient) -> bool:
         return any(binding.rule.may_take(recipient) for binding in self._configuration.sinks.expanders)

@@ -8,17 +8,22 @@ on Received fields bounces it. A *visit* is a run of Received fields that member
     1 or more                                 the log has `message.returned` (also for other routes)
     2 or more                                 `smtpmesh health` warns
     4 or more                                 the client gets 451, so it keeps the mail and retries the better MX host
+
+Mail that listeners of the cluster have accepted `ROUNDS_REFUSED` times in a row, with no other server in between, has a
+next hop that leads back here. It gets 451 whatever its route, so the relay that sends it keeps it, and `health` warns.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection
+from itertools import takewhile
 
 import structlog
 
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.smtp.received import FROM_PEER
 from smtp_edge.envelope import ReceivedMessage
 from smtp_edge.reply import Reply
 
@@ -29,7 +34,10 @@ MARK = b" (smtpmesh) with "
 VISITS_WARNED, VISITS_REFUSED = 2, 4
 FIELDS_PER_VISIT_MAX = 4
 """A longer run of Received fields counts as several visits, since a member may have sent to another's listener."""
+ROUNDS_REFUSED = 4
+"""Fewer rounds may be intended, because a content filter need not add a Received field before it returns mail."""
 SHOWN_S = 900.0
+LOOPING = Reply(451, "mail loops back to this relay: its next hop is the relay itself", "4.4.6")
 CIRCLING = Reply(451, "this message keeps coming back to this cluster; try a better MX host later", "4.4.6")
 
 _RECEIVED = re.compile(rb"^received:.*(?:\n[ \t].*)*", re.IGNORECASE | re.MULTILINE)
@@ -45,10 +53,17 @@ class ReturnedMail:
     def check(self, message: ReceivedMessage, class_ids: Collection[str]) -> Reply | None:
         """Report a client's message if it has been here before, and return a refusal if it goes round in a circle."""
         recipients = [recipient.address for recipient in message.envelope.recipients]
-        visits = count_visits(message.data.header, self._find_names(), recipients)
+        names, client = self._find_names(), message.client.address
+        if count_rounds(message.data.header, names, recipients) >= ROUNDS_REFUSED:
+            text = (
+                f"mail of {', '.join(class_ids)} loops, and so waits: its next hop hands it straight back to the "
+                f"listener {message.client.listener}, from {client}; check host and port of the route's smart hosts"
+            )
+            self._problems.report("mail loop", text, critical=False, lasts_s=SHOWN_S)
+            return LOOPING
+        visits = count_visits(message.data.header, names, recipients)
         if not visits:
             return None
-        client = message.client.address
         log.info("message.returned", client=client, visits=visits, classes=list(class_ids))
         direct = next((class_id for class_id in class_ids if class_id.startswith("mx:")), "")
         if direct and visits >= VISITS_WARNED:
@@ -60,6 +75,13 @@ class ReturnedMail:
         return CIRCLING if direct and visits >= VISITS_REFUSED else None
 
 
+def count_rounds(header: bytes, names: Collection[str], recipients: Collection[str]) -> int:
+    """Return how often listeners of the relays `names` have accepted a message since it last saw another server."""
+    wanted = {None, *(address.encode() for address in recipients)}
+    run = takewhile(lambda field: _is_ours(field, names, wanted), _RECEIVED.findall(header))
+    return sum(FROM_PEER.encode() not in field for field in run)
+
+
 def count_visits(header: bytes, names: Collection[str], recipients: Collection[str]) -> int:
     """Return how often a message has passed through the relays called `names` on its way to `recipients`.
 
@@ -69,10 +91,14 @@ def count_visits(header: bytes, names: Collection[str], recipients: Collection[s
     wanted = {address.encode() for address in recipients} | ({None} if len(recipients) > 1 else set())
     visits = run = 0
     for field in _RECEIVED.findall(header):
-        ours = _OURS.search(field)
-        if ours is None or ours[1].decode("latin-1").lower() not in names or ours[2] not in wanted:
+        if not _is_ours(field, names, wanted):
             run = 0
             continue
         visits += run % FIELDS_PER_VISIT_MAX == 0
         run += 1
     return visits
+
+
+def _is_ours(field: bytes, names: Collection[str], recipients: Collection[bytes | None]) -> bool:
+    ours = _OURS.search(field)
+    return ours is not None and ours[1].decode("latin-1").lower() in names and ours[2] in recipients

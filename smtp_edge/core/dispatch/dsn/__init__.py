@@ -40,14 +40,13 @@ from email.utils import format_datetime
 import structlog
 
 from smtp_edge.base.runtime.content_thread import run_in_content_thread
-from smtp_edge.base.smtp.address import encode_utf8_address
 from smtp_edge.base.smtp.conversion import SEVEN_BIT, CannotConvert, convert_stuffed
 from smtp_edge.base.smtp.dot_stuffing import unstuff
+from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn.fields import build_message_fields, build_recipient_fields
 from smtp_edge.core.dispatch.dsn.forwarded import conceal_targets, remove_for_clauses
 from smtp_edge.core.dispatch.dsn.text import (
     declare_encoding,
-    decode_xtext,
     encode_lines,
     encode_part,
     one_line,
@@ -57,22 +56,15 @@ from smtp_edge.core.queue.entry import NewEntry, QueuedDelivery, QueueEntry, Rec
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.envelope import NOTIFY_DEFAULT, BodyType, Envelope, MailData, Notify, Recipient
 
-__all__ = [
-    "Reporter",
-    "build_dsn",
-    "complete_bounces",
-    "decode_xtext",
-    "encode_utf8_address",
-    "is_report",
-    "wants_report",
-]
-
 log = structlog.get_logger()
 
 BOUNDARY_CHARACTERS_MAX = 70
 """The greatest length of a MIME boundary (RFC 2046 section 5.1.1)."""
-DOUBLE_BOUNCE = "double bounce of"
-"""The prefix of `QueueEntry.client` that marks a double bounce, so that its own failure causes no further bounce."""
+REPORT, DOUBLE_BOUNCE = "report on", "double bounce of"
+"""The prefixes of `QueueEntry.client` that mark a report. The failure of a double bounce causes no further one.
+
+Their first words reach peers and the targets of aliases as `QueueEntry.submitter`.
+"""
 
 _WISHES = {
     RecipientAction.FAILED: Notify.FAILURE,
@@ -81,7 +73,8 @@ _WISHES = {
     RecipientAction.EXPANDED: Notify.SUCCESS,
     RecipientAction.DELIVERED: Notify.SUCCESS,
 }
-_OWN_FIELDS = b"From: Mail delivery <postmaster@"
+_FORMER_AUTHOR = b"From: Mail delivery <postmaster@"
+"""What marks a report from a peer of an earlier release, which does not name the submitter."""
 _NO_TEXT = re.compile(rb"\x00|\r(?!\n)|(?<!\r)\n")
 
 
@@ -92,12 +85,12 @@ class Reporter:
     hostname: str
     node_id: str
     new_queue_id: Callable[[datetime], str]
-    class_of: Callable[[Recipient], str]
-    """Returns the class id of a recipient. It never fails: a bounce to an unroutable sender waits in the queue."""
     lifetime: timedelta
     read: Callable[[MailData], bytes | None] = lambda data: data.inline
     """Returns the dot-stuffed mail data, or None if it is too large to return or cannot be read. It may block."""
     double_bounces_to: str = ""
+    author: str = ""
+    """The value of the From field. If it is empty, the author is the postmaster of `hostname`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,14 +113,14 @@ def build_dsn(
 ) -> NewEntry | None:
     """Build the notification about these recipients as a new queue entry, or return None if none is wanted.
 
-    The entry returns only the header of the message. Pass it through `complete_bounces` before storing it.
+    The entry returns only the header of the message, and has no route. Pass it through `Originator.finish`.
     """
     sender, double = entry.envelope.sender, False
     wanted = [result for result in results if wants_report(result.recipient, result.action)]
     if not sender:
         sender, double = reporter.double_bounces_to, True
         wanted = [result for result in results if result.action is RecipientAction.FAILED]
-        if entry.client.startswith(DOUBLE_BOUNCE):
+        if _began_as(entry, DOUBLE_BOUNCE):
             return None
     if not sender or not wanted:
         return None
@@ -141,7 +134,7 @@ def build_dsn(
         returned = reporter.read(entry.data) if whole else None
         if forwarded and returned is not None:
             returned = remove_for_clauses(returned)
-        return _build_content(reporter.hostname, entry, shown, sender, queue_id, at, returned=returned)
+        return _build_content(reporter, entry, shown, sender, queue_id, at, returned=returned)
 
     bounce = _enclose(reporter, entry, build_content(whole=False), sender, queue_id, at, double=double)
     if not _returns_all(entry, wanted):
@@ -149,25 +142,29 @@ def build_dsn(
     return replace(bounce, complete=lambda: _with_content(bounce, build_content(whole=True)))
 
 
-async def complete_bounces(entries: Sequence[NewEntry]) -> tuple[NewEntry, ...]:
-    """Put the whole message into the bounces that should return it. Other entries are returned unchanged.
+async def complete_bounce(new: NewEntry) -> NewEntry:
+    """Put the whole message into a bounce, if it should return that.
 
     Reading and converting a message can take seconds, so it happens in a thread. If it fails, the bounce keeps the
     header that it has.
     """
-    completed = []
-    for new in entries:
-        try:
-            completed.append(await run_in_content_thread(new.complete) if new.complete is not None else new)
-        except Exception:
-            log.exception("dsn.not_completed", queue_id=new.entry.queue_id)
-            completed.append(new)
-    return tuple(completed)
+    try:
+        return await run_in_content_thread(new.complete) if new.complete is not None else new
+    except Exception:
+        log.exception("dsn.not_completed", queue_id=new.entry.queue_id)
+        return new
 
 
 def is_report(entry: QueueEntry) -> bool:
-    """Return True for a notification that a relay of this cluster has built."""
-    return not entry.envelope.sender and _OWN_FIELDS in entry.data.header
+    """Return True for a notification that a relay of this cluster has built, also after aliases and transfers."""
+    if entry.envelope.sender:
+        return False
+    is_known = entry.submitter.strip()
+    return _began_as(entry, REPORT, DOUBLE_BOUNCE) if is_known else _FORMER_AUTHOR in entry.data.header
+
+
+def _began_as(entry: QueueEntry, *prefixes: str) -> bool:
+    return any(entry.submitter.partition(" ")[0] == prefix.partition(" ")[0] for prefix in prefixes)
 
 
 def _enclose(
@@ -184,10 +181,9 @@ def _enclose(
         envelope=envelope,
         data=MailData(0, inline=b""),
         origin=origin,
-        client=f"{DOUBLE_BOUNCE if double else 'report on'} {entry.queue_id}",
+        client=f"{DOUBLE_BOUNCE if double else REPORT} {entry.queue_id}",
     )
-    class_id = reporter.class_of(recipient)
-    delivery = QueuedDelivery(queue_id, 0, class_id, (recipient,), transfer_token=f"{origin}/0")
+    delivery = QueuedDelivery(queue_id, 0, EXPANSION, (recipient,), transfer_token=f"{origin}/0")
     return _with_content(NewEntry(report, (delivery,)), content)
 
 
@@ -199,7 +195,7 @@ def _with_content(bounce: NewEntry, content: bytes) -> NewEntry:
 
 
 def _build_content(
-    hostname: str,
+    reporter: Reporter,
     entry: QueueEntry,
     results: Sequence[RecipientResult],
     sender: str,
@@ -208,7 +204,7 @@ def _build_content(
     *,
     returned: bytes | None,
 ) -> bytes:
-    double = not entry.envelope.sender
+    double, hostname = not entry.envelope.sender, reporter.hostname
     # with the new queue id in it, it never occurs in the returned message
     boundary = f"={queue_id}/{hostname}"[:BOUNDARY_CHARACTERS_MAX]
     words = "\r\n".join([*explain(entry, results, hostname, double=double), ""]).encode("utf-8", "replace")
@@ -220,7 +216,7 @@ def _build_content(
         [body, *_returned(entry, returned, boundary, utf8=not sender.isascii()), f"--{boundary}--\r\n".encode()]
     )
     header = [
-        f"From: Mail delivery <postmaster@{hostname}>",
+        f"From: {reporter.author or f'Mail delivery <postmaster@{hostname}>'}",
         f"To: <{one_line(sender)}>",
         f"Subject: {build_subject(results, double=double)}",
         f"Date: {format_datetime(at)}",

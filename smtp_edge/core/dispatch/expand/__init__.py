@@ -1,1 +1,1 @@
-"""Replaces recipients by others (aliases, lists), and builds the messages that begin on this node."""
+"""Replaces recipients by others (aliases, lists)."""

@@ -23,8 +23,8 @@ from datetime import datetime
 from router.addresses import canonical_address
 from router.waiting import WaitReason
 from smtp_edge.base.smtp.address import build_orcpt
-from smtp_edge.core.dispatch.dsn import Reporter, build_dsn, wants_report
-from smtp_edge.core.dispatch.expand.originator import Originator
+from smtp_edge.core.dispatch.dsn import Reporter, build_dsn, is_report, wants_report
+from smtp_edge.core.dispatch.originator import Originator
 from smtp_edge.core.dispatch.settle.faults import plan_failure_hold
 from smtp_edge.core.queue.entry import (
     Claim,
@@ -151,6 +151,8 @@ class Expander:
         headers = Headers(part.fields)
         facts = MessageFacts(None, sender, (recipient,), entry.data.size_bytes, headers.all)
         for binding, _ in self._chain.matching("expand", lambda: facts):
+            if is_report(entry) and not binding.expands_reports:
+                continue
             client = Client((entry.client.split() or [""])[0])
             seen = Message(client, envelope, self._content, part.fields, key=entry.origin)
             answer = await binding.ask("expand", binding.sink.expand(seen), Expansion)

@@ -11,7 +11,7 @@ from smtp_edge.base.storage.spool import MailDataLost
 from smtp_edge.core.dispatch.class_queues import WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.expand.expansion import expand, postpone
-from smtp_edge.core.dispatch.expand.originator import Originator
+from smtp_edge.core.dispatch.originator import Originator
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.sinks.engine.chain import AwaitsServer, SinkFailure, SinkOutage
 

@@ -29,7 +29,7 @@ from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.refusals import build_refusal
 from smtp_edge.core.dispatch.schedule.retry_lanes import RetryLanes
-from smtp_edge.core.dispatch.schedule.sink_delivery import deliver
+from smtp_edge.core.dispatch.schedule.sink_delivery import deliver, depart
 from smtp_edge.core.dispatch.transfer import build_transfer
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, DeliveryJob, DeliveryTarget, OnResult
@@ -96,10 +96,12 @@ class Attempts:
             try:
                 if target.sink:
                     self._running[attempt] = context.tasks.spawn(self._deliver(waiting, target, on_result))
+                    continue
+                job = self._build_job(waiting, target, surplus)
+                if context.configuration.sinks.departures and hop.kind is not PEER and target.protocol != "lmtp":
+                    self._running[attempt] = context.tasks.spawn(self._depart(attempt, target, job, on_result))
                 else:
-                    self._running[attempt] = context.client.send(
-                        target, self._build_job(waiting, target, surplus), on_result
-                    )
+                    self._running[attempt] = context.client.send(target, job, on_result)
             except Exception as error:
                 on_result(error)
 
@@ -128,6 +130,17 @@ class Attempts:
             on_result(error)
         else:
             on_result(result)
+
+    async def _depart(self, attempt: Attempt, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> None:
+        """Send a job with the envelope that the `depart` sinks give it."""
+        try:
+            answer = await depart(self._context.configuration.sinks, attempt.waiting.claim, job.envelope)
+            if isinstance(answer, AttemptResult):
+                on_result(answer)
+            else:
+                self._running[attempt] = self._context.client.send(target, replace(job, envelope=answer), on_result)
+        except Exception as error:
+            on_result(error)
 
     def _note_result(self, attempt: Attempt, target: DeliveryTarget, outcome: AttemptResult | Exception) -> None:
         if isinstance(outcome, Exception):

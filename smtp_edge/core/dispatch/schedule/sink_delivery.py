@@ -8,7 +8,8 @@ an outage of a server or table            message-refused: other mail may not ne
 an exception, or an invalid answer        message-refused: the message may be the cause, so the sink stays open
 no answer in time                         in-doubt: it may have delivered, and recognises the message by `Delivery.key`
 
-After `FAILURES_MAX` attempts in a row that end in one of the last two ways, the message is held.
+After `FAILURES_MAX` attempts in a row that end in one of the last two ways, the message is held. So it is if a
+`depart` sink, which gives other attempts their envelope, fails that often.
 """
 
 from __future__ import annotations
@@ -21,16 +22,17 @@ import structlog
 
 from router.decision import OutcomeKind
 from router.reading import About, Reading, Stage
+from smtp_edge.base.smtp.address import parse_mailbox
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.wait import SINK_FAILURES_MAX
 from smtp_edge.core.send.attempt import AttemptResult
-from smtp_edge.envelope import Recipient
+from smtp_edge.envelope import Envelope, Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Quarantine
 from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure, SinkOutage, SinkTimeout
 from smtp_edge.sinks.engine.delivery_answers import Answer, spread
 from smtp_edge.sinks.engine.rules import MessageFacts
-from smtp_edge.sinks.message.message import Content
+from smtp_edge.sinks.message.message import Content, narrowed
 
 log = structlog.get_logger()
 
@@ -71,6 +73,39 @@ async def deliver(
         return await _deliver(binding, claim, recipients_max, now)
     finally:
         chain.release()
+
+
+async def depart(chain: SinkChain, claim: Claim, envelope: Envelope) -> Envelope | AttemptResult:
+    """Return the envelope with which a delivery leaves, or the result of its attempt if a `depart` sink fails."""
+    chain.hold()
+    try:
+        for binding in chain.departures:
+            if seen := binding.rule.select(MessageFacts(None, envelope.sender, envelope.recipients)):
+                answer = await binding.ask("depart", binding.sink.depart(narrowed(envelope, seen)), Envelope)
+                envelope = envelope if answer is None else _readdress(binding, envelope, seen, answer)
+    except SinkFailure as failure:  # nothing was sent, so the next hop is neither in doubt nor to blame
+        return replace(_failed(binding, claim, failure), kind=OutcomeKind.MESSAGE_REFUSED, reading=None)
+    finally:
+        chain.release()
+    return envelope
+
+
+def _readdress(binding: Binding, envelope: Envelope, seen: Sequence[Recipient], answer: Envelope) -> Envelope:
+    """Return an envelope with the addresses that a sink has put in place of those it has seen. Raises SinkFailure."""
+    try:
+        sender = answer.sender if envelope.sender else ""  # a bounce with a sender could cause another bounce
+        new = dict(zip(seen, answer.recipients, strict=True))
+        changed = {sender, *(item.address for item in new.values())} - {
+            "",
+            envelope.sender,
+            *(it.address for it in seen),
+        }
+        is_ascii = all([parse_mailbox(address).isascii() for address in changed])  # noqa: C419  (each is checked)
+    except ValueError as error:
+        log.error("sink.wrong_answer", sink=binding.name, event_name="depart", reason=str(error))
+        raise SinkFailure(f"sink {binding.name} answered nonsense") from error
+    recipients = tuple(new.get(item, item) for item in envelope.recipients)
+    return replace(envelope, sender=sender, recipients=recipients, smtputf8=envelope.smtputf8 or not is_ascii)
 
 
 async def _deliver(binding: Binding, claim: Claim, recipients_max: int, now: Callable[[], float]) -> AttemptResult:

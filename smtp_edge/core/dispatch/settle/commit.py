@@ -23,20 +23,19 @@ from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.class_queues import ActiveSet, Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.dispatch.dsn import complete_bounces, is_report
 from smtp_edge.core.dispatch.fetch import ClaimFetcher
+from smtp_edge.core.dispatch.originator import Originator
 from smtp_edge.core.dispatch.settle.faults import (
     count_route_failure,
     plan_fault,
     summarise_error,
 )
 from smtp_edge.core.dispatch.settle.settlement import UNTOLD, plan_parking
-from smtp_edge.core.queue.classify import Classifier, choose_policy, choose_priority
+from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import (
     IS_RELAYED,
     DeliveryState,
     HistoryNote,
-    NewEntry,
     RecipientFate,
     Reclassification,
     Settlement,
@@ -45,8 +44,7 @@ from smtp_edge.core.queue.entry import (
 from smtp_edge.core.queue.retry_schedule import LOOKS_PER_S
 from smtp_edge.core.queue.wait import ALSO, Hold
 from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
-from smtp_edge.sinks.engine.chain import BUSY_RETRY_S, AwaitsServer, RoutingBusy, RoutingFailed, SinkChain, SinkFailure
-from smtp_edge.sinks.engine.originated import edit_inline
+from smtp_edge.sinks.engine.chain import BUSY_RETRY_S, AwaitsServer, RoutingBusy, RoutingFailed
 from smtp_edge.sinks.engine.reports import Reports
 
 log = structlog.get_logger()
@@ -196,8 +194,7 @@ class ClaimCommitter:
         context, settlement = self._context, ending
         classifier = classifier or context.configuration.classifier
         if settlement.reports:
-            edited = await _edit_reports(settlement.reports, context.configuration.sinks)
-            settlement = replace(settlement, reports=tuple(_apply_route(new, classifier) for new in edited))
+            settlement = replace(settlement, reports=await Originator(context).finish(settlement.reports))
         notes = settlement.notes
         untold = len(notes) > 1 and UNTOLD in [note.event for note in notes]  # it follows the note of the attempt
         if untold and not settlement.state.final and (await context.store.summary()).held >= REPORTS_HELD_MAX:
@@ -367,28 +364,3 @@ def _describe_outcomes(waiting: WaitingDelivery, settlement: Settlement) -> list
     fates = settlement.fates or (RecipientFate(settlement.state, settlement.reply, recipients),)
     common = settlement.queue_id, entry.origin, entry.envelope.sender, settlement.hop
     return [DeliveryOutcome(*common, fate.state.value, fate.reply, fate.recipients) for fate in fates]
-
-
-def _apply_route(new: NewEntry, classifier: Classifier) -> NewEntry:
-    """Give a delivery status notification the priority and policy of its route. Other entries stay unchanged."""
-    if not is_report(new.entry):
-        return new
-    deliveries = []
-    for item in new.deliveries:
-        found = classifier.classify(item.recipients[0], 0)
-        deliveries.append(item.but(priority=choose_priority(found, item.priority), policy=choose_policy(found)))
-    return replace(new, deliveries=tuple(deliveries))
-
-
-async def _edit_reports(reports: Sequence[NewEntry], chain: SinkChain) -> tuple[NewEntry, ...]:
-    """Let the `originate` sinks edit delivery status notifications. If a sink fails, they are sent unedited."""
-    edited = []
-    for new in await complete_bounces(reports):
-        entry = new.entry
-        if is_report(entry):
-            try:
-                entry = replace(entry, data=await edit_inline(chain, entry.envelope, entry.data))
-            except SinkFailure as failure:
-                log.warning("dsn.not_edited", queue_id=entry.queue_id, reason=str(failure))
-        edited.append(replace(new, entry=entry))
-    return tuple(edited)

@@ -139,6 +139,8 @@ class AliasTable:
 class Aliases(Sink):
     """A sink that expands recipients from an alias file. Raises ValueError for bad settings or entries, or OSError."""
 
+    takes_own_mail = True
+
     def __init__(
         self,
         path: str = "",

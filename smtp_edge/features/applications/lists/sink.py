@@ -73,6 +73,8 @@ ENDED = Expansion()
 class Lists(Sink):
     """A sink that runs mailing lists. Raises ValueError for invalid settings."""
 
+    takes_own_mail = True
+
     alone = True
 
     def __init__(

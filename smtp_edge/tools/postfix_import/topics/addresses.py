@@ -16,7 +16,7 @@ from smtp_edge.tools.postfix_import.reading.parameters import Parameters
 from smtp_edge.tools.postfix_import.reading.tables import FAILING, Table, TableFinder, Unusable, find_value
 from smtp_edge.tools.postfix_import.topics.domains import OwnDomains
 from smtp_edge.tools.postfix_import.topics.listeners import Entrance
-from smtp_edge.tools.postfix_import.topics.routes import SENDER_HOSTS, SENDER_TRANSPORTS, Routes
+from smtp_edge.tools.postfix_import.topics.routes import Routes
 
 BLIND_COPY_PRIORITY = 50
 """The copy is added before any check, so that it is held or discarded together with the message."""
@@ -176,25 +176,12 @@ class Addresses:
         main, name = self._main, "smtp_generic_maps"
         if not (tables := self._list_tables(main, name)):
             return
-        main.take(name, "rewrite sinks")
-        settings = self._describe_map(tables) | {"recursive": False}
-        values = {"use": "rewrite", "name": "generic", "priority": GENERIC_PRIORITY}
-        others = [item for item in ADDRESS_CLASSES if item != "envelope_recipient"]
-        self._draft.add_sink(f"From {name}.", values | {"with": settings | {"addresses": others}})
-        inside = [
-            domain for domains in (self._own.local, self._own.alias, self._own.mailbox) for domain in domains.names
-        ]
-        rule = "rcpt to!=" + ",".join(f"*@{domain}" for domain in inside) if inside else None
-        settings["addresses"] = ["envelope_recipient"]
-        self._draft.add_sink(f"From {name}, for recipients.", values | {"rule": rule, "with": settings})
-        if main["virtual_alias_maps"] or main["transport_maps"] or not main["relayhost"]:
-            main.miss(
-                name, "recipients are rewritten before aliases are expanded and the next hop is chosen, not after"
-            )
-        has_sender_routes = any("senders" in route.values for route in self._draft.select("route"))
-        if has_sender_routes or main[SENDER_HOSTS] or main[SENDER_TRANSPORTS]:
-            why = "the rewritten sender chooses the next hop and login, where Postfix used the original one"
-            main.miss(name, f"{why}; check the routes for the addresses that this table changes")
+        main.take(name, "a rewrite sink with `outgoing`")
+        settings = self._describe_map(tables) | {"recursive": False, "outgoing": True, "addresses": [*ADDRESS_CLASSES]}
+        values = {"use": "rewrite", "name": "generic", "priority": GENERIC_PRIORITY, "with": settings}
+        self._draft.add_sink(f"From {name}.", values)
+        if any("protocol" in host.values for host in self._draft.select("smart_host")):
+            main.miss(name, "header addresses are also rewritten in mail that is delivered by LMTP")
 
     def _add_checks(self, entrance: Entrance, words: Mapping[str, str]) -> None:
         """Add the sinks that refuse unknown recipients, or senders, in each class of domains."""

@@ -188,7 +188,8 @@ def _add_outgoing_checks(main: Parameters, draft: Draft) -> None:
         if any("protocol" in host.values for host in draft.select("smart_host")):
             main.miss(name, "it also applies to mail that is delivered by LMTP")
         values = {"use": "header_checks", "name": "outgoing-headers", "priority": OUTGOING_PRIORITY}
-        draft.add_sink(f"From {name}.", values | {"with": {"tables": [table.name for table in tables]}})
+        settings = {"tables": [table.name for table in tables], "own_mail": True}
+        draft.add_sink(f"From {name}.", values | {"with": settings})
 
 
 def _add_milters(entrance: Entrance, draft: Draft) -> None:

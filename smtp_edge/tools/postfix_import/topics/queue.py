@@ -50,6 +50,7 @@ def _add_time(main: Parameters, name: str, key: str, bounds_s: tuple[int, int], 
 
 
 def _add_notices(main: Parameters, origin: str, draft: Draft) -> None:
+    draft.update("dsn", author=f"Mail Delivery System <MAILER-DAEMON@{origin}>" if origin.isascii() else None)
     if main.is_set("bounce_size_limit"):
         size_bytes = main.fit(
             "bounce_size_limit", main.number("bounce_size_limit"), 0, RETURN_BYTES_MAX, "dsn.return_bytes_max"

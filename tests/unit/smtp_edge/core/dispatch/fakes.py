@@ -114,7 +114,7 @@ class Bench:
         self.context, self.configuration, self.table = node.context, node.configuration, node.table
         self.counters, self.problems, self.spool = node.counters, node.problems, node.context.spool
         real = self.configuration.reporting
-        reporter = replace(real.reporter, new_queue_id=self.new_queue_id, class_of=lambda recipient: recipient.domain)
+        reporter = replace(real.reporter, new_queue_id=self.new_queue_id)
         self.reporting = replace(real, reporter=reporter)
         self.reload()
         self.configuration.replace_sinks(SinkChain([Binding("test", sink)]))

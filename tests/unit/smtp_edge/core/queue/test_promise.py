@@ -46,7 +46,6 @@ REPORTING = Reporting(
         hostname="relay.example",
         node_id="relay",
         new_queue_id=IDS.new,
-        class_of=lambda recipient: f"mx:{recipient.domain}",
         lifetime=timedelta(days=5),
     ),
 )

@@ -23,7 +23,7 @@ from smtp_edge.envelope import Envelope, MailData
 from smtp_edge.features.applications.dkim import DKIM, find_domain, hash_body
 from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkError
-from smtp_edge.sinks.engine.originated import edit_inline
+from smtp_edge.sinks.engine.originated import edit_own
 from smtp_edge.sinks.message.new_body import CHUNK_BYTES, read_stuffed
 from smtp_edge.sinks.testing import ask, originate
 from tests.conftest import find_command
@@ -228,7 +228,7 @@ async def test_the_signature_survives_a_host_that_needs_conversion(tmp_path: Pat
         signed = (await ask(sink, mail)).content
     else:
         data = MailData(len(DotStuffing().feed(mail)), inline=DotStuffing().feed(mail))
-        edited = await edit_inline(SinkChain([Binding("dkim", sink)]), Envelope("", ()), data)
+        _, edited = await edit_own(SinkChain([Binding("dkim", sink)]), Envelope("", ()), data)
         signed = unstuff(edited.inline or b"")
     arrived = convert_message(signed, SEVEN_BIT).content
     assert dkim.verify(arrived, dnsfunc=lambda name, timeout=5: record_of(key).encode())

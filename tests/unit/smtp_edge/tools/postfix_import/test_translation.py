@@ -421,9 +421,13 @@ def test_a_listener_without_checks_of_recipients_needs_no_tables_of_them(run: Im
     assert run("", f"10025 inet n - n - - smtpd {options}\n").missed == []
 
 
-def test_generic_maps_that_come_before_the_choice_by_sender_are_named(run: Import) -> None:
-    generic = "smtp_generic_maps = inline:{root@relay.example.org=ann@shop.test}\n"
-    assert (run(generic).missed, run(generic + BY_SENDER).missed) == ([], ["smtp_generic_maps"])
+def test_generic_maps_apply_last_and_so_do_not_disturb_the_choice_by_sender(run: Import) -> None:
+    result = run("smtp_generic_maps = inline:{root@relay.example.org=ann@shop.test}\n" + BY_SENDER)
+    assert (result.missed, result.sink("generic")["with"]["outgoing"]) == ([], True)
+
+
+def test_the_author_of_bounces_is_in_myorigin(run: Import) -> None:
+    assert run("myorigin = example.org").toml["dsn"] == {"author": "Mail Delivery System <MAILER-DAEMON@example.org>"}
 
 
 def test_canonical_maps_that_no_listener_applies_are_not_needed(run: Import) -> None:

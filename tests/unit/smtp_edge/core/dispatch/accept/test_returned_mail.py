@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.received import build_received
-from smtp_edge.core.dispatch.accept.returned_mail import CIRCLING, ReturnedMail, count_visits
+from smtp_edge.core.dispatch.accept.returned_mail import CIRCLING, LOOPING, ReturnedMail, count_visits
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
 from smtp_edge.reply import Reply
 
@@ -20,9 +21,12 @@ FOREIGN = b"Received: from a.test\r\n\tby spare.test (Postfix) with ESMTP id 1;\
 CLIENT = Client("192.0.2.9", helo="spare.test", protocol="ESMTP")
 
 
-def by(hostname: str, *recipients: str) -> bytes:
+def by(hostname: str, *recipients: str, client: Client = CLIENT) -> bytes:
     named = [Recipient(address) for address in recipients or (ANN,)]
-    return build_received(CLIENT, hostname=hostname, queue_id="Q1", at=datetime.now(UTC), recipients=named, tls="")
+    return build_received(client, hostname=hostname, queue_id="Q1", at=datetime.now(UTC), recipients=named, tls="")
+
+
+TRANSFER = by("b.test", client=replace(CLIENT, peer_id="a" * 32))
 
 
 @pytest.mark.parametrize(
@@ -65,3 +69,22 @@ def test_direct_mail_that_circles_is_shown_and_then_deferred(
     )
     assert ReturnedMail(problems, lambda: MEMBERS).check(message, [class_id]) == refusal
     assert len(problems.current()) == warned
+
+
+@pytest.mark.parametrize(
+    ("header", "refusal"),
+    [
+        (by("a.test") * 4 + FOREIGN, LOOPING),
+        ((by("a.test") + TRANSFER) * 4, LOOPING),
+        (by("a.test", ANN, BOB) * 4, LOOPING),
+        (by("a.test") * 3 + FOREIGN + by("a.test"), None),
+        (TRANSFER * 9 + by("a.test"), None),
+        (by("a.test") * 2 + by("a.test", BOB) * 2, None),
+    ],
+    ids=["itself", "through a peer", "two recipients", "three filters", "many transfers", "forwarded"],
+)
+def test_mail_whose_next_hop_is_the_cluster_is_deferred_and_shown(header: bytes, refusal: Reply | None) -> None:
+    problems = Problems()
+    message = ReceivedMessage(CLIENT, Envelope("", (Recipient(ANN),)), MailData(0, inline=b"", header=header))
+    assert ReturnedMail(problems, lambda: MEMBERS).check(message, ["out"]) == refusal
+    assert len(problems.current()) == bool(refusal)

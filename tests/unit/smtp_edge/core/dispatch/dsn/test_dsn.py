@@ -16,8 +16,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from smtp_edge.base.smtp.address import encode_utf8_address
 from smtp_edge.base.storage.spool import read_whole
-from smtp_edge.core.dispatch.dsn import Reporter, build_dsn, complete_bounces, decode_xtext, encode_utf8_address
+from smtp_edge.core.dispatch.dsn import Reporter, build_dsn, complete_bounce
+from smtp_edge.core.dispatch.dsn.text import decode_xtext
 from smtp_edge.core.queue.entry import DeliveryState, NewEntry, QueueEntry, RecipientAction, RecipientResult
 from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Recipient
 from smtp_edge.reply import Reply
@@ -42,7 +44,6 @@ REPORTER = Reporter(
     hostname="relay.example",
     node_id=NODE,
     new_queue_id=lambda at: "0ABCdefGHI99",
-    class_of=lambda recipient: f"mx:{recipient.domain}",
     lifetime=timedelta(days=5),
     read=lambda data: read_whole(data, 1000),
 )
@@ -89,7 +90,7 @@ def test_failure_goes_to_the_sender_from_nobody() -> None:
     assert new.entry.envelope == Envelope("", (Recipient("anna@sender.example", notify=Notify.NEVER),))
     assert new.entry.expires_at == AT + timedelta(days=5)
     (delivery,) = new.deliveries
-    assert (delivery.class_id, delivery.state) == ("mx:sender.example", DeliveryState.QUEUED)
+    assert (delivery.class_id, delivery.state) == ("expand:", DeliveryState.QUEUED)
     assert delivery.transfer_token == f"{NODE}/0ABCdefGHI99/0"
     assert new.entry.origin == f"{NODE}/0ABCdefGHI99"
     assert new.entry.data.inline is not None
@@ -428,20 +429,20 @@ async def test_returned_message_is_read_and_converted_off_the_event_loop() -> No
     short = draft(lambda data: threads.append(threading.current_thread()) or data.inline)
     assert threads == []
     assert BODY not in short.entry.data.inline
-    (whole,) = await complete_bounces([short])
+    whole = await complete_bounce(short)
     assert BODY in whole.entry.data.inline
     assert len(threads) == 1
     assert threads[0] is not threading.current_thread()
 
 
 async def test_bounce_returns_the_header_if_completing_it_fails() -> None:
-    (bounce,) = await complete_bounces([draft(lambda _: 1 / 0)])
+    bounce = await complete_bounce(draft(lambda _: 1 / 0))
     assert b"Subject: Invoice" in bounce.entry.data.inline
 
 
 async def test_bounce_returns_the_header_of_a_message_that_is_nested_too_deeply() -> None:
     nested = b"Content-Type: message/rfc822\r\n\r\n" * 600 + "gr\u00fcn\r\n".encode()
-    (bounce,) = await complete_bounces([draft(lambda _: nested)])
+    bounce = await complete_bounce(draft(lambda _: nested))
     assert b"Content-Type: text/rfc822-headers" in bounce.entry.data.inline
 
 

@@ -6,7 +6,6 @@ import asyncio
 import itertools
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -262,10 +261,6 @@ async def test_a_report_to_a_list_is_for_the_list_to_read(tmp_path: Path) -> Non
     bounces = "list-bounces+bob=o.test@example.org"
     table = Table({LIST: Expansion(to(BOB), sender=BOUNCES, verp=True), bounces: read_bounce})
     async with bench_of(tmp_path, table) as bench:
-        bench.reporting = replace(
-            bench.reporting, reporter=replace(bench.reporting.reporter, class_of=bench.acceptor.class_of)
-        )
-        bench.reload()
         no = Reply(550, "no such user", "5.1.1")
         bench.client.answer = lambda hop, job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (no,), no)
         await bench.acceptor.accept(message(LIST))

@@ -16,7 +16,7 @@ from smtp_edge.base.smtp.peer_stream import LENGTH_BYTES, build_frame, parse_fra
 from smtp_edge.config.routes import build_exits, build_table
 from smtp_edge.config.settings import NodeSettings, RouteSettings, Settings, SmartHostSettings
 from smtp_edge.config.values.types import parse_header_condition
-from smtp_edge.core.dispatch.expand.originator import Originator
+from smtp_edge.core.dispatch.originator import Originator
 from smtp_edge.core.dispatch.route_selectors import RouteSelectors
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import Claim, QueuedDelivery

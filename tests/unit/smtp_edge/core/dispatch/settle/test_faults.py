@@ -67,7 +67,7 @@ async def wait_held(bench: Bench) -> QueuedDelivery:
         "core.dispatch.schedule.attempts.DeliveryJob",
         "core.dispatch.settle.outcome.plan_settlement",
         "core.dispatch.settle.settlement.build_dsn",
-        "core.dispatch.settle.commit.complete_bounces",
+        "core.dispatch.originator.complete_bounce",
     ],
 )
 async def test_a_bug_in_any_step_holds_the_mail(bench: Bench, monkeypatch: pytest.MonkeyPatch, step: str) -> None:

@@ -33,7 +33,6 @@ REPORTING = Reporting(
         hostname="relay.test",
         node_id="a" * 32,
         new_queue_id=lambda at: "DSN000000001",
-        class_of=lambda recipient: f"class-of-{recipient.domain}",
         lifetime=timedelta(days=5),
     ),
 )
@@ -68,7 +67,7 @@ def test_permanent_refusal_by_a_foreign_host_is_reported_to_the_sender() -> None
     (report,) = done.reports
     assert report.entry.envelope.sender == ""
     assert [recipient.address for recipient in report.entry.envelope.recipients] == ["sue@example.net"]
-    assert report.deliveries[0].class_id == "class-of-example.net"
+    assert report.deliveries[0].class_id == "expand:"
     assert [note.event for note in done.notes] == ["attempt", "bounced"]
 
 

@@ -1,10 +1,10 @@
-"""Builds queue entries for messages that this node creates: mail written by sinks, and mail to expanded recipients.
+"""Builds queue entries for messages that this node creates: bounces, mail of sinks, and mail to expanded recipients.
 
     recipients of a message ──expand sinks──> other recipients, perhaps under another reverse-path, perhaps edited
     (alias, list)                             ONE settlement ends the old delivery and stores the new entries
 
 Recipients that an `expand` binding may replace are stored as one delivery of the class `expand:`; nothing else about
-them is decided before the 250.
+them is decided before the 250. Bounces and the mail of sinks take the steps of other mail (docs/mail-flow.md).
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from router.priority import NORMAL, Priority
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.dispatch.dsn import forwarded
+from smtp_edge.core.dispatch.dsn import DOUBLE_BOUNCE, REPORT, complete_bounce, forwarded, is_report
 from smtp_edge.core.queue.classify import Classifier, Groups, choose_policy, choose_priority, routed_bytes, split_token
 from smtp_edge.core.queue.entry import Claim, NewEntry, QueuedDelivery, QueueEntry
 from smtp_edge.core.queue.fair_share import find_lane
 from smtp_edge.envelope import HEADER_KEPT_MAX, BodyType, Envelope, MailData, Original, Recipient
 from smtp_edge.sinks.api import Mail
 from smtp_edge.sinks.engine.chain import SinkChain
-from smtp_edge.sinks.engine.originated import edit_inline
+from smtp_edge.sinks.engine.originated import edit_own
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.message import read
 
@@ -35,13 +35,19 @@ RECIPIENTS_MAX = 1000
 
 
 def group(
-    classifier: Classifier, chain: SinkChain, envelope: Envelope, data: MailData, submission: Submission
+    classifier: Classifier,
+    chain: SinkChain,
+    envelope: Envelope,
+    data: MailData,
+    submission: Submission,
+    *,
+    is_report: bool = False,
 ) -> Groups:
-    """Group the recipients of a client's message by class. Those that a sink may expand form a class of their own."""
+    """Group the recipients of a new message by class. Those that a sink may expand form a class of their own."""
     size_bytes = routed_bytes(data.size_bytes, from_peer=False)
     facts = MessageFacts(None, envelope.sender, envelope.recipients, data.size_bytes, lambda name: read(data, name))
     claimed = chain.claimed("expand", facts)
-    if not claimed:
+    if not claimed or (is_report and not any(it.expands_reports and it.rule.select(facts) for it in chain.expanders)):
         return classifier.group(envelope.recipients, size_bytes, submission)
     others = [item for item in envelope.recipients if item not in claimed]
     groups = classifier.group(others, size_bytes, submission)
@@ -70,9 +76,26 @@ class Originator:
             verp=mail.verp and bool(mail.sender),
             verp_key=mail.verp_key,
         )
-        data = await edit_inline(chain, envelope, _build_data(mail.content))
-        entry = self._entry(envelope, data, at, at, client)
-        groups = group(self.context.configuration.classifier, chain, envelope, data, entry.submission)
+        return await self._admit(self._entry(envelope, _build_data(mail.content), at, at, client), chain)
+
+    async def finish(self, entries: Sequence[NewEntry]) -> tuple[NewEntry, ...]:
+        """Make the new bounces among the entries of a settlement ready to be stored. Other entries stay unchanged."""
+        finished = []
+        for new in entries:
+            if new.entry.client.startswith((REPORT, DOUBLE_BOUNCE)):
+                new = await self._admit((await complete_bounce(new)).entry, self.context.configuration.sinks)
+            finished.append(new)
+        return tuple(finished)
+
+    async def _admit(self, entry: QueueEntry, chain: SinkChain) -> NewEntry:
+        """Let the sinks edit a message of this node, and divide it into deliveries as that of a client would be."""
+        chain.hold()
+        try:
+            envelope, data = await edit_own(chain, entry.envelope, entry.data, is_report=is_report(entry))
+        finally:
+            chain.release()
+        entry, classifier = replace(entry, envelope=envelope, data=data), self.context.configuration.classifier
+        groups = group(classifier, chain, envelope, data, entry.submission, is_report=is_report(entry))
         return NewEntry(entry, tuple(self._deliveries(entry, groups)))
 
     def follow(self, claim: Claim, envelope: Envelope, data: MailData, at: datetime, original: Original) -> NewEntry:

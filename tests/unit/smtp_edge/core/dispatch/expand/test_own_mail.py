@@ -1,0 +1,186 @@
+"""Bounces and the mail of sinks take the steps of other mail: rewriting, aliases, and the outgoing table last."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from router.decision import OutcomeKind
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.core.dispatch.dsn import build_dsn, is_report
+from smtp_edge.core.queue.entry import DeliveryState, RecipientAction, RecipientResult
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
+from smtp_edge.envelope import Envelope, Recipient
+from smtp_edge.features.applications.aliases.sink import Aliases
+from smtp_edge.features.applications.rewrite import ADDRESS_CLASSES, Rewrite
+from smtp_edge.reply import Reply
+from smtp_edge.sinks.api import Expansion, Mail, Message, Sink
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.rules import parse_rule
+from tests.unit.smtp_edge.control.test_queue_commands import order
+from tests.unit.smtp_edge.core.dispatch.expand.test_expansion import idle
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, until
+from tests.unit.smtp_edge.core.queue.builders import build_new, read_data
+
+ROOT, OPS, GONE, NOREPLY = "root@relay.test", "ops@example.org", "gone@example.org", "noreply@example.org"
+NO = Reply(550, "no such user", "5.1.1")
+NOTICE = Mail(ROOT, (Recipient(ROOT),), b"From: root@relay.test\r\n\r\ntext\r\n")
+
+
+def refuse_gone(hop: str, job: DeliveryJob) -> AttemptResult:
+    if job.envelope.recipients[0].address == GONE:
+        return AttemptResult(OutcomeKind.MESSAGE_REFUSED, (NO,), NO)
+    return accepted(hop, job)
+
+
+def bench_of(directory: Path, *sinks: Sink | Binding, hop: str = "host:a", **reporter: str) -> Bench:
+    bench = Bench(directory, route := Ordered(*filter(None, [hop])))
+    bindings = [sink if isinstance(sink, Binding) else Binding(type(sink).__name__, sink) for sink in (*sinks, route)]
+    bench.configuration.replace_sinks(SinkChain(bindings))
+    bench.reporting = replace(bench.reporting, reporter=replace(bench.reporting.reporter, **reporter))
+    bench.reload()
+    bench.client.answer = refuse_gone
+    return bench
+
+
+def alias(target: str = OPS) -> Aliases:
+    return Aliases(tables=[f"inline:{{{ROOT}={target}}}"])
+
+
+def rewrite(addresses: tuple[str, ...] = ADDRESS_CLASSES[:2], *, outgoing: bool = False) -> Rewrite:
+    return Rewrite(tables=[f"inline:{{@relay.test={NOREPLY}}}"], addresses=addresses, outgoing=outgoing)
+
+
+def sent(bench: Bench) -> list[tuple[str, str]]:
+    return [(job.envelope.sender, job.envelope.recipients[0].address) for _, job in bench.client.attempts]
+
+
+def last_header(bench: Bench) -> bytes:
+    return bench.client.attempts[-1][1].data.header
+
+
+class Earlier(Sink):
+    """A sink that knows nothing of own mail, and records what it is asked."""
+
+    def __init__(self) -> None:
+        self.asked: list[tuple[str, str]] = []
+
+    async def data(self, message: Message) -> None:
+        self.asked.append(("data", message.envelope.sender))
+
+    async def expand(self, message: Message) -> Expansion | None:
+        self.asked.append(("expand", message.envelope.sender))
+        return None
+
+    async def originate(self, message: Message) -> None:
+        self.asked.append(("originate", message.headers.get("from")))
+
+
+class Broken(Sink):
+    takes_own_mail = True
+
+    async def data(self, message: Message) -> None:
+        raise OSError
+
+
+async def test_a_bounce_is_rewritten_then_signed_once_and_goes_to_the_alias(tmp_path: Path) -> None:
+    async with bench_of(tmp_path, earlier := Earlier(), alias(), rewrite()) as bench:
+        await bench.acceptor.accept(message(GONE, sender=ROOT))
+        await idle(bench)
+    assert sent(bench) == [(ROOT, GONE), ("", OPS)]
+    assert last_header(bench).startswith(b"From: Mail delivery <noreply@example.org>\r\n")
+    assert earlier.asked == [("expand", ROOT), ("originate", "Mail delivery <noreply@example.org>")]
+
+
+async def test_the_bounce_of_an_operator_takes_the_same_steps(tmp_path: Path) -> None:
+    async with bench_of(tmp_path, rewrite(), hop="") as bench:
+        await bench.acceptor.accept(message(GONE, sender=OPS))
+        await order(bench, OrderAction.BOUNCE)
+        (bounce,) = await bench.store.list()
+        data = await read_data(bench.store, bounce.entry.queue_id)
+    assert bounce.delivery.class_id == "default"
+    assert b"From: Mail delivery <noreply@example.org>" in data.header
+
+
+async def test_the_mail_of_a_sink_is_rewritten_before_its_aliases_are_expanded(tmp_path: Path) -> None:
+    async with bench_of(tmp_path, alias(), rewrite()) as bench:
+        await bench.acceptor.originate(NOTICE, "sink notice")
+        await idle(bench)
+    assert sent(bench) == [(NOREPLY, OPS)]
+    assert last_header(bench) == b"From: noreply@example.org\r\n\r\n"
+
+
+@pytest.mark.parametrize(("rule", "sender"), [("listener=inbound", ROOT), ("listener=sendmail", NOREPLY)])
+async def test_own_mail_counts_as_mail_from_sendmail(tmp_path: Path, rule: str, sender: str) -> None:
+    async with bench_of(tmp_path, Binding("rewrite", rewrite(), parse_rule(rule, events=["data"])), alias()) as bench:
+        await bench.acceptor.originate(NOTICE, "sink notice")
+        await idle(bench)
+    assert sent(bench) == [(sender, OPS)]
+
+
+async def test_a_failing_sink_stops_the_mail_of_a_sink_but_no_bounce(tmp_path: Path) -> None:
+    async with bench_of(tmp_path, Broken()) as bench:
+        with pytest.raises(StoreError):
+            await bench.acceptor.originate(NOTICE, "sink notice")
+        await bench.acceptor.accept(message(GONE, sender=OPS))
+        await idle(bench)
+    assert sent(bench) == [(OPS, GONE), ("", OPS)]
+
+
+async def test_a_double_bounce_whose_alias_fails_is_held_and_causes_no_other(tmp_path: Path) -> None:
+    async with bench_of(tmp_path, alias(GONE), double_bounces_to=ROOT, author="Relay <a@example.org>") as bench:
+        await bench.acceptor.accept(message(GONE, sender=ROOT))
+        await until(lambda: len(sent(bench)) >= 3 and not bench.dispatcher.active_count)
+        (left,) = await bench.store.list()
+    assert left.delivery.state is DeliveryState.HELD
+    assert sent(bench) == [(ROOT, GONE), ("", GONE), ("", GONE)]
+    assert last_header(bench).startswith(b"From: Relay <a@example.org>\r\n")
+
+
+async def test_a_peer_recognises_a_report_and_a_double_bounce(tmp_path: Path) -> None:
+    async with bench_of(tmp_path, double_bounces_to=OPS, author="a@example.org") as bench:
+        reporter, entry = bench.reporting.reporter, build_new("default").entry
+    failed = [RecipientResult(Recipient(GONE), RecipientAction.FAILED, NO)]
+    for _ in ("bounce", "double bounce"):
+        built = build_dsn(reporter, entry, failed, at=entry.received_at).entry
+        entry = replace(built, client="192.0.2.1 peer", trace=("b" * 32,), first_client=built.submitter)
+        assert is_report(entry)
+    assert build_dsn(reporter, entry, failed, at=entry.received_at) is None
+
+
+async def test_an_outgoing_table_applies_after_aliases_and_bounces_go_to_the_former_sender(tmp_path: Path) -> None:
+    async with bench_of(tmp_path, rewrite(ADDRESS_CLASSES, outgoing=True), alias()) as bench:
+        for recipient in (ROOT, GONE):
+            await bench.acceptor.accept(message(recipient, sender=ROOT))
+            await idle(bench)
+    assert sent(bench) == [(NOREPLY, OPS), (NOREPLY, GONE), ("", OPS)]
+
+
+@pytest.mark.parametrize(("hop", "address"), [("host:a", NOREPLY), ("peer:" + "b" * 32, "www@relay.test")])
+async def test_an_outgoing_table_rewrites_the_targets_of_aliases_at_the_exit(
+    tmp_path: Path, hop: str, address: str
+) -> None:
+    async with bench_of(tmp_path, rewrite(ADDRESS_CLASSES, outgoing=True), alias("www@relay.test"), hop=hop) as bench:
+        await bench.acceptor.accept(message(ROOT, sender="www@relay.test"))
+        await idle(bench)
+    assert sent(bench) == [(address, address)]
+
+
+@pytest.mark.parametrize("recipients", [None, (), (Recipient("a@example.org>\r\nRSET"),)])
+async def test_mail_waits_if_a_depart_sink_fails_or_answers_nonsense(
+    tmp_path: Path, recipients: tuple[Recipient, ...] | None
+) -> None:
+    class Wrong(Sink):
+        async def depart(self, envelope: Envelope) -> Envelope:
+            if recipients is None:
+                raise OSError
+            return replace(envelope, recipients=recipients)
+
+    async with bench_of(tmp_path, Wrong()) as bench:
+        await bench.acceptor.accept(message(OPS))
+        await until(lambda: bench.counters.deferred > 0)
+        (left,) = await bench.store.list()
+    assert (sent(bench), left.delivery.state, left.delivery.wait.sink_failures) == ([], DeliveryState.DEFERRED, 1)
