@@ -129,11 +129,12 @@ class MeasuredLink:
     There are such slots only while mail keeps all the connections busy that the hop may get.
     """
     stranded: int = 0
-    """How many transactions were in flight when the link went down, and have not ended yet.
+    """How many transactions have not ended that were in flight when the link went down, or that hang at a working exit.
 
     They do not occupy slots, because after the final dot they may wait minutes for a reply that never comes.
     """
     stranded_at: float = -math.inf
+    down_at: float = -math.inf
     sent: float = 0.0
     sent_at: float = 0.0
     used_at: float = 0.0
@@ -330,7 +331,7 @@ class MeasuredLink:
             return math.inf
         weight = self.planned if now < self.planned_until else self.plan_weight(now)
         score = (self.sent * exp((self.sent_at - now) / SENT_DECAY_S) + 1) / weight + self.cost
-        overdue = self.stalled or (self.patience > 1 and self.inflight > 1)
+        overdue = self.stalled or (self.patience > 1 and self.open_count > 1)
         return score + LAST_CHOICE if overdue or self.inflight >= self.window.size else score
 
     def weight(self, now: float) -> float:
@@ -464,7 +465,7 @@ class MeasuredLink:
         self._note_full(now)
 
     def _count_end(self, outcome: AttemptOutcome) -> None:
-        if self.stranded and (outcome.began <= self.stranded_at or not self.inflight):
+        if self.stranded and (outcome.began < self.stranded_at or not self.inflight):
             self.stranded -= 1
         else:
             self._free(1, outcome.size_bytes)
@@ -482,22 +483,28 @@ class MeasuredLink:
         if state is not HopState.DRAINING:  # the operator's order says nothing about the hop
             self.availability.observe(state in (HopState.UNKNOWN, HopState.UP, HopState.SUSPECT), now)
         if state is HopState.DOWN:
-            self.stranded, self.stranded_at = self.open_count, now
-            self.inflight = self.inflight_bytes = 0
+            self.down_at = now
+            self._strand(now)
         if state is HopState.HALF_OPEN:
             self.window.reopen(self.settings.window_first)
         if state in (HopState.HALF_OPEN, HopState.SUSPECT):
             self.used_at = now - self.settings.trial_interval_s  # a probe is due at once
         self._note_full(now)
 
+    def _strand(self, now: float) -> None:
+        self.stranded, self.stranded_at = self.open_count, now
+        self.inflight = self.inflight_bytes = 0
+
     def _note_progress(self, outcome: AttemptOutcome, now: float) -> None:
         """Update the detection of stalls after a reply from the hop.
 
-        A successful probe gives the waiting transactions more time before the link counts as stalled. A reply to a
-        message restores the normal time.
+        A successful probe gives transactions more time before the link counts as stalled. At an exit it also frees the
+        slots of those that wait, whose messages may be the cause. A reply to a message restores the normal time.
         """
         if outcome.probe and self.stalled and outcome.kind is OutcomeKind.ACCEPTED:
             self.patience = min(PATIENCE_MAX, 2 * self.patience)
+            if self.exit:
+                self._strand(now)
         elif not outcome.probe:
             if outcome.kind in NO_REPLY and self.inflight:
                 return
@@ -524,7 +531,7 @@ class MeasuredLink:
         if outcome.kind is ACCEPTED and outcome.probe:
             self.reliability.observe(True, now)
             self.latency.round_trip_s = outcome.latency_s
-        elif outcome.kind is ACCEPTED and outcome.began < self.stranded_at:
+        elif outcome.kind is ACCEPTED and outcome.began < self.down_at:
             self.reliability.observe(True, now)  # its latency is the length of the outage
         elif outcome.kind is ACCEPTED:
             self._estimate_accepted((outcome.latency_s,), now)

@@ -317,9 +317,23 @@ def test_a_probe_that_finds_the_hop_well_buys_time_and_an_answer_ends_the_matter
     world.take_probes(11.0)
     world.record(AttemptOutcome(A, OK, 11.0, 0.01, probe=True), 11.1)
     assert edge.breaker.state is HopState.UP
+    edge.begin(11.1)
     assert edge.stall_at() == pytest.approx(11.1 + 2.0)
-    world.record(AttemptOutcome(A, OK, 10.0, 2.0), 12.0)
+    world.record(AttemptOutcome(A, OK, 11.1, 0.9), 12.0)
     assert (edge.stall_at(), edge.patience) == (None, 1.0)
+
+
+def test_messages_that_hang_at_a_host_which_answers_the_probe_leave_its_slots_to_other_mail() -> None:
+    world, edge = stall_world()
+    edge.begin(10.0, count=6)
+    world.on_timer(11.0)
+    world.take_probes(11.0)
+    world.record(AttemptOutcome(A, OK, 11.0, 0.01, probe=True), 11.1)
+    assert (edge.free_slots(11.1), edge.open_count) == (2, 6)
+    for _ in range(6):
+        world.record(AttemptOutcome(A, OK, 10.0, 25.0), 35.0)
+    assert edge.open_count == 0
+    assert edge.delay.mean > 1, "the host may have become slow for all mail"
 
 
 def test_large_mail_and_slow_hops_have_their_time() -> None:
