@@ -71,6 +71,8 @@ class Reading:
     """True if the reply names a limit for one connection, so that a new connection may go on at once."""
     from_destination: bool = False
     """True if the reply came from an MX host or an LMTP server, which speaks for the recipient, unlike a provider."""
+    of_stranger: bool = False
+    """True if a client that may not relay can have caused the reply, which then says nothing about other mail."""
 
     @property
     def is_greylisting(self) -> bool:

@@ -18,19 +18,22 @@ refused in a row, which is called a run. A reading can be wrong, so four rules c
 
 1. A host that takes nothing proves nothing. From the third message of a run, nothing bounces.
 2. If a message is refused, another is accepted, and the first is refused again, the 5yz stands. The accepted message
-   must have the same sender, unless the reply blames the message. This never applies to limits and quotas.
+   must have the same sender, unless the reply blames the message or a stranger has sent it. This never applies to
+   limits and quotas.
 3. Only an accepted message ends a run; no timer does. Each waiting message remembers its first refusal, so the run is
    rebuilt after a restart.
 4. Only a fresh refusal bounces a message, never an old one that is considered again.
 
 A message that `sender` or `unknown` has kept waiting for `DOUBT_S` bounces, unless it is part of a run or a hold.
+
+What a stranger can have caused (`Reading.of_stranger`) is part of no run. It decides only about its own message.
 """
 
 from __future__ import annotations
 
 import enum
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from router.reading import ABOUT_A_LIMIT, ABOUT_THE_MESSAGE, About, Reading, Stage, blames_address
 
@@ -118,10 +121,10 @@ def decide(
     """
     about = reading.about
     if about in ABOUT_A_LIMIT:
-        return Step.THROTTLE
+        return _decide_for_limit(reading)
     if is_final_word(reading):
         return Step.BOUNCE if reading.permanent else Step.WAIT
-    fresh = reading.permanent and not observed  # rule 4
+    fresh = reading.permanent and (client_waits or not observed)  # rule 4
     if about in ABOUT_THE_MESSAGE:
         if about is About.SIZE and reading.permanent and alternative:
             return Step.ELSEWHERE
@@ -130,14 +133,17 @@ def decide(
     if about in ABOUT_THE_EXIT:
         if alternative:
             return Step.ELSEWHERE
-        stands = may_bounce and evidence.proven and not evidence.held and not reading.period_s  # rule 2
-        return Step.BOUNCE if stands else Step.WAIT
+        if not may_bounce or evidence.held or reading.period_s:
+            return Step.WAIT
+        if evidence.proven:  # rule 2
+            return Step.BOUNCE
+        return Step.OBSERVE if client_waits and not observed else Step.WAIT
     if may_bounce and evidence.proven:  # rule 2
         return Step.BOUNCE
     leaves = _may_leave(reading, evidence)
     if leaves and alternative:
-        unsure = about is About.UNKNOWN and reading.stage is Stage.RCPT and not (evidence.held or observed)
-        return Step.OBSERVE if unsure else Step.ELSEWHERE
+        unsure = about is About.UNKNOWN and reading.stage is Stage.RCPT
+        return Step.OBSERVE if unsure and not (evidence.held or observed or client_waits) else Step.ELSEWHERE
     doubted_enough = evidence.age_s >= DOUBT_S and (about is About.UNKNOWN or evidence.others_pass)
     if may_bounce and not evidence.held and (doubted_enough or client_waits):
         return Step.BOUNCE
@@ -152,12 +158,17 @@ def decide_at_mx(reading: Reading, *, alternative: bool = False, age_s: float = 
     `age_s` is the time since the message first got a 5yz reply that blamed the address.
     """
     if reading.about in ABOUT_A_LIMIT:
-        return Step.THROTTLE
+        return _decide_for_limit(reading)
     if blames_address(reading):
         if alternative:
             return Step.ELSEWHERE
         return Step.BOUNCE if reading.permanent and age_s >= DOUBT_S else Step.WAIT
     return Step.BOUNCE if reading.permanent else Step.WAIT
+
+
+def _decide_for_limit(reading: Reading) -> Step:
+    """Let the limiter pace a message. It does not hear of a stranger's, which waits unless a new connection helps."""
+    return Step.WAIT if reading.of_stranger and not reading.per_session else Step.THROTTLE
 
 
 def is_final_word(reading: Reading) -> bool:
@@ -207,6 +218,8 @@ class Run:
     pause_s: float = 0.0
     kept_mail: bool = False
     """True if mail was deferred because of the hold, and so must be woken when the hold ends."""
+    blamed_exit_at: float = math.inf
+    """When a reply to this sender first blamed the whole exit, if none of its mail has been accepted since."""
 
     def add(self, refusal: Refusal, now: float) -> None:
         """Add a refusal to the run."""
@@ -256,19 +269,24 @@ class ExitRecord:
                 run.release()
         for run in filter(None, (self.all, self.senders.get(sender))):
             run.release()
-            run.long, run.taken_at = False, max(run.taken_at, began)
+            run.long, run.taken_at, run.blamed_exit_at = False, max(run.taken_at, began), math.inf
 
     def note_refused(self, refusal: Refusal, now: float) -> None:
         """Add a refusal to the runs, and hold the exit if they call for that.
 
         A retry is left out if the exit has accepted mail since its first refusal, unless the reply blames the exit.
-        So is greylisting, which says nothing about other mail, and which an early retry does not shorten.
+        So is greylisting, which says nothing about other mail, and which an early retry does not shorten. If the
+        exit has accepted only other senders since a reply to this one blamed it, such replies are about the sender.
         """
-        if refusal.reading.is_greylisting:
+        if refusal.reading.is_greylisting or refusal.reading.of_stranger:
             return
         own = self.senders[refusal.sender] = self.senders.pop(refusal.sender, Run())
         if len(self.senders) > SENDERS_MAX:
             del self.senders[next(iter(self.senders))]
+        if refusal.reading.about in ABOUT_THE_EXIT and is_firm(refusal.reading):
+            own.blamed_exit_at = min(own.blamed_exit_at, now)
+            if own.blamed_exit_at < self.all.taken_at:
+                refusal = replace(refusal, reading=replace(refusal.reading, about=About.SENDER))
         about = refusal.reading.about
         if self.all.taken_at <= refusal.first_at or about in ABOUT_THE_EXIT:
             self.all.add(refusal, now)
@@ -288,7 +306,7 @@ class ExitRecord:
     def weigh(self, refusal: Refusal, now: float) -> Evidence:
         """Return what other mail shows about a refusal."""
         own, hold = self.senders.get(refusal.sender), self.find_hold(refusal.sender)
-        witness = self.all if refusal.reading.about in ABOUT_THE_MESSAGE else own
+        witness = self.all if refusal.reading.about in ABOUT_THE_MESSAGE or refusal.reading.of_stranger else own
         return Evidence(
             takes_nothing=self.all.long,
             proven=witness is not None and witness.taken_at > refusal.first_at,

@@ -7,8 +7,8 @@ accepts a message:
     open         the pause is over: the next message that is routed to the exit tests it, and closes it again
     advertised   no message has come for `ADVERTISE_AFTER_S`, so other relays are invited to send one
 
-A retry of a message that the exit has refused before does not close it. Otherwise a few bad messages could use up all
-trials, while good mail waits. A hold for one sender is never advertised, and is applied to each message by
+Neither a stranger's message nor a retry of one that the exit has refused before closes it. Otherwise bad messages could
+use up all trials, while good mail waits. A hold for one sender is never advertised, and is applied to each message by
 `choice.refused_mail`.
 """
 

@@ -65,7 +65,7 @@ async def _restore(context: Context) -> None:
         after = page.after
         for claim in page.found:
             delivery, note = claim.delivery, claim.delivery.wait.refusal
-            if note is None or not note.in_run or not note.refused_by:
+            if note is None or not note.in_run or not note.refused_by or claim.entry.stranger:
                 continue
             hop_id = delivery.last_hop if delivery.last_hop in note.refused_by else note.refused_by[-1]
             if hop_id.startswith("host:") and hop_id != "host:":

@@ -410,7 +410,8 @@ class Node:
         return Services(
             name,
             self.identity.node_id,
-            lambda: self.settings.dns.servers,
+            lambda: self.settings,
+            lambda: self.configuration.reader,
             lambda: self.hostname,
             self.settings.node.data_dir / "sinks",
             lambda: self.acceptor,

@@ -7,12 +7,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote
 
+from router.reading import Stage
+from smtp_edge.base.replies.reader import ReplyContext, ReplyReader
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.features.senders.control import SenderControl
+from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Mail
 
 
@@ -23,7 +28,8 @@ class Services:
     name: str
     """The sink's name in the configuration."""
     node_id: str
-    _dns_servers: Callable[[], Sequence[str]]
+    _settings: Callable[[], Settings]
+    _reader: Callable[[], ReplyReader]
     _hostname: Callable[[], str]
     _folder: Path
     _acceptor: Callable[[], QueueAcceptor]
@@ -38,7 +44,7 @@ class Services:
     @property
     def dns_servers(self) -> Sequence[str]:
         """The resolvers that are configured now."""
-        return self._dns_servers()
+        return self._settings().dns.servers
 
     @property
     def data_dir(self) -> Path:
@@ -46,6 +52,12 @@ class Services:
         folder = self._folder / quote(self.name, safe="")
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         return folder
+
+    def read_refusal(self, reply: Reply, recipient: str, server: str = "") -> str:
+        """Read a reply to RCPT as if the smart host at `server` had given it to a message."""
+        hosts = (host for host in self._settings().smart_host if str(Endpoint(host.host, host.port)) == server)
+        context = ReplyContext(host=next((host.name for host in hosts), ""), addresses=[recipient])
+        return self._reader().read(reply, Stage.RCPT, context).about
 
     async def submit(self, mail: Mail) -> str:
         """Queue a new message and return its queue id."""

@@ -45,6 +45,7 @@ class ClientLoad:
     """If more than 1, the messages go in turn to this many subdomains of the recipient's domain: d0, d1 and so on."""
     user: str = ""
     """The name with which the clients log in, if they do."""
+    stranger: bool = False
 
     def __post_init__(self) -> None:
         if not callable(self.rate_mps):
@@ -112,10 +113,9 @@ class LoadGenerator:
             await asyncio.sleep(RATE_STEP_S)
 
     async def _submit(self, name: str) -> None:
-        recipient = self._load.find_recipient(next(self._numbers))
-        message = build_message(
-            name, self._load.sender or f"{name}@client.test", [recipient], self._data, self._load.user
-        )
+        load = self._load
+        sender, recipient = load.sender or f"{name}@client.test", load.find_recipient(next(self._numbers))
+        message = build_message(name, sender, [recipient], self._data, load.user, stranger=load.stranger)
         await submit(message, self._relays, self._ledger, self._audit, self._now())
 
 

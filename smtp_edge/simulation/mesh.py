@@ -434,6 +434,7 @@ class Mesh:
         fallback: Sequence[str] = (),
         domains: int = 1,
         user: str = "",
+        stranger: bool = False,
     ) -> None:
         """Make clients submit `rate_mps` messages a second to a relay, at random times or evenly spaced.
 
@@ -441,11 +442,11 @@ class Mesh:
         Without `sender`, each message has its own address at client.test. Without `recipient`, mail goes to an address
         at `domain`. When the relay is dead or answers 4yz, clients try the relays in `fallback`, in order.
         With `domains` above 1, the messages go in turn to that many subdomains: `d0.DOMAIN`, `d1.DOMAIN` and so on.
-        With `user`, the clients have logged in with that name.
+        With `user`, the clients have logged in with that name. With `stranger`, they may not relay, as at a gateway.
         """
         to = recipient or f"r@{domain}"
         load = ClientLoad(
-            (relay, *_names(fallback)), rate_mps, sender, to, since, until, size_bytes, even, domains, user
+            (relay, *_names(fallback)), rate_mps, sender, to, since, until, size_bytes, even, domains, user, stranger
         )
         if self._built and until <= self.now:
             raise MeshError(f"a load until {until:g} s is over: it is {self.now:g} s")

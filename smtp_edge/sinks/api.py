@@ -531,6 +531,13 @@ class NodeServices(Protocol):
         """A directory that only this configured sink uses. It already exists, and its files survive restarts."""
         ...
 
+    def read_refusal(self, reply: Reply, recipient: str, server: str = "") -> str:
+        """Return what a 4yz or 5yz reply to RCPT is about, such as `recipient` or `unknown` (`docs/refusals.md`).
+
+        If `server` is the `HOST:PORT` of a smart host, the `[[reply]]` entries for that host apply too.
+        """
+        ...
+
     async def submit(self, mail: Mail) -> str:
         """Send a message, and return its queue id once it is on stable storage.
 

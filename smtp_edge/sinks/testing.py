@@ -34,6 +34,8 @@ from typing import TYPE_CHECKING
 
 from router.limits.limit import Limit
 from router.limits.sender_counts import SenderCounts
+from router.reading import Stage
+from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyContext
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing, unstuff
 from smtp_edge.base.storage.spool import Spool
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
@@ -78,6 +80,10 @@ class FakeNode:
     flushed: list[tuple[str, ...]] = field(default_factory=list)
     dns_servers: Sequence[str] = ()
     _counts: dict[float, SenderCounts] = field(default_factory=dict, repr=False)
+
+    def read_refusal(self, reply: Reply, recipient: str, server: str = "") -> str:
+        """Read a reply to RCPT with the shipped table."""
+        return SHIPPED_READER.read(reply, Stage.RCPT, ReplyContext(addresses=[recipient])).about
 
     async def submit(self, mail: Mail) -> str:
         """Record the message in `submitted` instead of sending it."""

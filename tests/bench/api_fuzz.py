@@ -27,7 +27,7 @@ STATUSES = (200, 400, 429, 503)
 
 def one_input(data: bytes) -> None:
     """Check that a message reaches only its recipients, and that any response becomes a result."""
-    from smtp_edge.base.replies.reader import SHIPPED_READER
+    from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyContext
     from smtp_edge.features.provider_apis import results, ses
     from smtp_edge.features.provider_apis.client import APIS
     from smtp_edge.features.provider_apis.header_rule import Message
@@ -44,10 +44,10 @@ def one_input(data: bytes) -> None:
     response = Response(STATUSES[len(data) % len(STATUSES)], body=data)
     ses.read_limits(response)
     for api in APIS.values():
-        answer = api.read_response(response)
+        answer = results.read_answer(api, response, data[:40])
         description = results.describe(response, answer, Credentials("dummy"))
         wait_s = results.find_wait_s(response, description, datetime(2026, 1, 1, tzinfo=UTC))
-        result = results.build_result(answer, description, wait_s, RECIPIENTS, SHIPPED_READER, "api")
+        result = results.build_result(answer, description, wait_s, RECIPIENTS, SHIPPED_READER, ReplyContext())
         assert b"\n" not in f"{result.reply} {result.reason}".encode()
 
 

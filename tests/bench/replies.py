@@ -39,9 +39,9 @@ from pathlib import Path
 from typing import cast
 
 from router.reading import ABOUT_THE_MESSAGE, About, Reading, Stage
-from smtp_edge.base.replies.reader import SHIPPED_READER
+from smtp_edge.base.replies.parsing import parse_refusal
+from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyContext
 from smtp_edge.config.text_files import read_text
-from smtp_edge.core.send.readings import parse_refusal
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.simulation.smtp import host
 from tests.bench import refusing_host
@@ -67,7 +67,7 @@ class Sample:
     @property
     def reading(self) -> Reading:
         """What the shipped table makes of the reply."""
-        return SHIPPED_READER.read(parse_refusal(self.reply), self.stage, from_destination=not self.smart_host)
+        return SHIPPED_READER.read(parse_refusal(self.reply), self.stage, ReplyContext(not self.smart_host))
 
     @property
     def score(self) -> str:

@@ -22,11 +22,11 @@ SEEDS = (
 def one_input(data: bytes) -> None:
     """Check that any text is read without an exception, and that a reply cannot forge or break a note."""
     from router.reading import Stage
-    from smtp_edge.base.replies.reader import ReplyReader
+    from smtp_edge.base.replies.parsing import parse_refusal
+    from smtp_edge.base.replies.reader import ReplyContext, ReplyReader
     from smtp_edge.config.sections.replies import ReplySettings, parse_phrase
     from smtp_edge.core.queue.wait import RefusalNote, Wait
     from smtp_edge.core.queue.wait_text import parse_note, parse_text, write_text
-    from smtp_edge.core.send.readings import parse_refusal
 
     phrase, _, text = data.decode("utf-8", "replace").partition("\n")
     parse_text(text, "default", held=bool(len(data) % 2))
@@ -34,7 +34,9 @@ def one_input(data: bytes) -> None:
         reader, reply = ReplyReader([ReplySettings("rate", (parse_phrase(phrase),))]), parse_refusal(text)
     except ValueError:
         return
-    reading = reader.read(reply, list(Stage)[len(data) % len(Stage)], echoed={"example.org"})
+    reading = reader.read(
+        reply, list(Stage)[len(data) % len(Stage)], ReplyContext(addresses=["a@example.org"], header=data[:40])
+    )
     assert parse_note(write_text(Wait(reply=str(reply)))) is None
     note = parse_note(write_text(Wait(reply=str(reply), refusal=RefusalNote(reading))))
     assert note is not None

@@ -10,14 +10,14 @@ Only words are compared; case and punctuation do not matter. A phrase may use th
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Sequence
 from functools import cached_property
 
 GAP_WORDS_MAX = 6
 _WORD = re.compile(r"[\u2e80-\u9fff]|[^\W_\u2e80-\u9fff]+")
 """Matches a word. Chinese and Japanese have no spaces, so each of their characters counts as one."""
 _MAILBOX = re.compile(r"""<[^<>]*@[^<>]*>|(?:"[^"]*"|(?<![\w.+=%!#$&*/?^{|}~'-])[\w.+=%!#$&*/?^{|}~'-]+)@[\w.-]+""")
-_QUOTED = re.compile(r"""<([^<>]*)>|"([^"]*)"|(?<!\w)'([^']*)'""")
+_QUOTED = re.compile(r"""<[^<>]*>|"[^"]*"|(?<!\w)['`][^']*'""")
 _DOMAIN = re.compile(r"(?<![\w-])[\w-]+(?:\.[\w-]+)+")
 _LINK = re.compile(r"https?://([\w.-]+)\S*")
 _NETWORK_ADDRESS = re.compile(r"\b[\dx]{1,3}(?:\.[\dx]{1,3}){3}\b|\b(?:[\da-f]{1,4}::?){2,7}[\da-f]{1,4}\b")
@@ -29,18 +29,28 @@ def join_words(text: str) -> str:
     return " ".join(_WORD.findall(text.lower().replace("'", "").replace("\u2019", "")))
 
 
-def extract_words(text: str, echoed: Collection[str] = ()) -> str:
+def extract_words(text: str, addresses: Sequence[str] = ()) -> str:
     """Return the server's own words in the text of a reply, as `join_words` does.
 
     A server often repeats what the client sent, and a client must not be able to choose the reading. So mail addresses
-    are left out, and so are the lower-case domains and quoted local parts in `echoed`. A link is reduced to its host,
-    and each network address becomes the word `ip`.
+    are left out, and so are the domains and quoted local parts of `addresses`. A link is reduced to its host, and each
+    network address becomes the word `ip`.
     """
     text = _MAILBOX.sub(" ", _LINK.sub(r" \1 ", text.lower()))
-    if echoed:
+    if echoed := {part for address in addresses for part in address.lower().rsplit("@", 1)}:
         text = _QUOTED.sub(lambda found: " " if found[0][1:-1] in echoed else found[0], text)
         text = _DOMAIN.sub(lambda found: " " if found[0] in echoed else found[0], text)
     return join_words(_NETWORK_ADDRESS.sub(lambda found: " " if _TIME_OF_DAY.fullmatch(found[0]) else " ip ", text))
+
+
+def remove_echo(text: str, header: bytes) -> str:
+    """Return the text of a reply in lower case, without the field values and quotations that it has from `header`."""
+    fields = [" ".join(field.split()) for field in re.split(r"\n(?![ \t])", header.decode("utf-8", "replace").lower())]
+    text, whole = " ".join(text.lower().split()), "\n".join(fields)
+    for value in sorted({field.partition(":")[2].strip() for field in fields}, key=len, reverse=True):
+        if value in text and any(map(str.isalpha, value)):
+            text = re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", "", text)
+    return _QUOTED.sub(lambda found: "" if found[0][1:-1] in whole else found[0], text)
 
 
 class Phrase:

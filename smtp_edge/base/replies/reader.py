@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import cache
 from importlib.resources import files
 
 from router.reading import ABOUT_A_LIMIT, ABOUT_THE_MESSAGE, About, Reading, Stage
-from smtp_edge.base.replies.phrases import Phrase, extract_words
+from smtp_edge.base.replies.phrases import Phrase, extract_words, remove_echo
 from smtp_edge.config.sections.replies import ReplySettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.reply import TEXT_MAX, Reply
@@ -45,6 +45,21 @@ _STATUS_IN_TEXT = re.compile(r"^#?[45]\.(\d{1,3}\.\d{1,3})\b(?!\.\d)|\(#[45]\.(\
 
 
 @dataclass(frozen=True, slots=True)
+class ReplyContext:
+    """Who has given a reply, and to which message. The default is a smart host, and nothing known of the message."""
+
+    from_destination: bool = False
+    """True for an MX host or an LMTP server."""
+    host: str = ""
+    """The configured name of a smart host."""
+    addresses: Sequence[str] = ()
+    """The sender and the recipients. If the reply repeats them or the header, those words are not the server's."""
+    header: bytes = b""
+    stranger: bool = False
+    """True if the message is from a client that may not relay."""
+
+
+@dataclass(frozen=True, slots=True)
 class Entry:
     """A `[[reply]]` entry that is ready to be matched against replies."""
 
@@ -58,13 +73,13 @@ class Entry:
         """Prepare the phrases of a `[[reply]]` section for matching."""
         return cls(settings, tuple(map(Phrase, settings.text)), place)
 
-    def applies(self, code: int, stage: Stage, *, from_destination: bool, host: str) -> bool:
+    def applies(self, code: int, stage: Stage, context: ReplyContext) -> bool:
         """Return True if the entry is meant for such a reply code, stage and server."""
         entry = self.settings
         return (
-            entry.hop in ("any", "mx" if from_destination else "host")
+            entry.hop in ("any", "mx" if context.from_destination else "host")
             and (not entry.stage or stage in entry.stage)
-            and (not entry.hosts or host in entry.hosts)
+            and (not entry.hosts or context.host in entry.hosts)
             and entry.class_ in (0, code // 100)
             and not (stage is Stage.CONNECT and (entry.about in ABOUT_THE_MESSAGE or entry.about == "sender"))
         )
@@ -82,29 +97,25 @@ class ReplyReader:
     def __init__(self, entries: Sequence[ReplySettings] = ()) -> None:
         self._own = tuple(Entry.build(entry, f"reply[{number}]") for number, entry in enumerate(entries))
 
-    def read(
-        self,
-        reply: Reply,
-        stage: Stage,
-        *,
-        from_destination: bool = False,
-        host: str = "",
-        echoed: Collection[str] = (),
-    ) -> Reading:
+    def read(self, reply: Reply, stage: Stage, context: ReplyContext) -> Reading:
         """Return what a 4yz or 5yz reply is about.
 
-        `from_destination` is True for an MX host or an LMTP server, and `host` is the configured name of a smart host.
-        `echoed` has the lower-case domains and local parts of the envelope, which are not read as the server's words.
+        Words from the message's header may blame the message, but nothing else.
         """
-        words, status = extract_words(reply.text[:TEXT_MAX], echoed), _find_status(reply)
+        text = reply.text[:TEXT_MAX]
+        reading = self._read_text(text, reply, stage, context)
+        if stage is Stage.DOT and context.header and reading.about not in ABOUT_THE_MESSAGE:
+            reading = self._read_text(remove_echo(text, context.header), reply, stage, context)
+        return replace(reading, of_stranger=_is_strangers(reading, context))
+
+    def _read_text(self, text: str, reply: Reply, stage: Stage, context: ReplyContext) -> Reading:
+        words, status = extract_words(text, context.addresses), _find_status(reply)
         for entry in (*self._own, *load_shipped()):
-            if entry.applies(reply.code, stage, from_destination=from_destination, host=host) and (
-                matched := entry.match(words, reply.code, status)
-            ):
-                return _build_reading(entry, matched, words, reply, stage, from_destination)
-        about = _read_status(reply.code, status, stage, from_destination)
+            if entry.applies(reply.code, stage, context) and (matched := entry.match(words, reply.code, status)):
+                return _build_reading(entry, matched, words, reply, stage, context.from_destination)
+        about = _read_status(reply.code, status, stage, context.from_destination)
         matched = f"status {reply.code // 100}.{status}" if status else f"code {reply.code}"
-        return Reading(about, stage, reply.permanent, matched, from_destination=from_destination)
+        return Reading(about, stage, reply.permanent, matched, from_destination=context.from_destination)
 
     def is_operators(self, reading: Reading) -> bool:
         """Return True if one of the operator's `[[reply]]` entries has led to a reading."""
@@ -131,6 +142,16 @@ def suggest_entry(text: str) -> str:
     phrase = " ".join(max(runs, key=len)[:SUGGESTED_WORDS_MAX])
     choices = "or: sender, address, rate, host, content, recipient"
     return phrase and f'[[reply]]\nabout = "account"  # {choices}\ntext = ["{phrase}"]'
+
+
+def _is_strangers(reading: Reading, context: ReplyContext) -> bool:
+    """Return True if a stranger's message can have caused a reply: any after the login, but one about connections.
+
+    A bounce goes to an address that anybody may have given as the sender, so the reply to its RCPT counts too.
+    """
+    if reading.stage is Stage.CONNECT or (reading.about is About.CONNECTIONS and not reading.per_session):
+        return False
+    return context.stranger or (reading.stage is Stage.RCPT and "" in context.addresses)
 
 
 def _build_reading(entry: Entry, matched: str, words: str, reply: Reply, stage: Stage, destination: bool) -> Reading:

@@ -65,8 +65,8 @@ def reply(text: tuple[str, ...], stage: str, hop: str, config: Path | None, name
     TEXT is the reply with its code, such as "550 5.7.1 Sending paused". Without TEXT, one reply a line is read from
     standard input. No node is needed. The exit code is 1 if a line is not a 4yz or 5yz reply.
     """
-    from smtp_edge.base.replies.reader import ReplyReader, suggest_entry
-    from smtp_edge.core.send.readings import parse_refusal
+    from smtp_edge.base.replies.parsing import parse_refusal
+    from smtp_edge.base.replies.reader import ReplyContext, ReplyReader, suggest_entry
 
     reader, failed = ReplyReader(load_for_reading(config).reply if config is not None else ()), False
     for number, line in enumerate([" ".join(text)] if text else _read_lines()):
@@ -79,7 +79,7 @@ def reply(text: tuple[str, ...], stage: str, hop: str, config: Path | None, name
             else:
                 click.echo(f"smtpmesh: {error}", err=True)
             continue
-        reading = reader.read(refusal, Stage(stage), from_destination=hop == "mx", host=name)
+        reading = reader.read(refusal, Stage(stage), ReplyContext(hop == "mx", name))
         found = {"reply": str(refusal), "at": stage, "hop": hop, **_describe(reading, refusal.code)}
         found["entry"] = suggest_entry(refusal.text) if reading.about is About.UNKNOWN else ""
         click.echo(json.dumps(found) if as_json else ("\n" if number else "") + _show(found))

@@ -9,9 +9,9 @@
                 └──the disk fails─────────> the message is not here. When the attempt has ended, the client gets 250
                                             if the next hop has accepted all recipients, else 4yz
 
-This saves a commit for each message, and disk space. A client waits up to `PASS_S` longer (more for large mail) if the
-next hop is slow. A class that was too slow is paused: its next message is stored at once, after another failure two,
-then four, up to `PAUSE_COUNT_MAX`.
+This saves a commit for each message, and disk space. A client waits up to `PASS_S` longer (more for large mail, and
+`STRANGER_S` if it may not relay) if the next hop is slow. A class that was too slow is paused: its next message is
+stored at once, after another failure two, then four, up to `PAUSE_COUNT_MAX`.
 
 If the process is killed while a message is passing, the client has no answer and the next hop may have the message. A
 second copy is possible then, as after every lost answer (RFC 1047).
@@ -44,6 +44,11 @@ PASS_S, PASS_BYTES_PER_S, PASS_MAX_S = 0.05, 2 * 1024 * 1024, 1.0
 """Limits on how long a client waits for the next hop's reply before its message is stored instead.
 
 The wait is `PASS_S`, plus one second for each `PASS_BYTES_PER_S` bytes of the message, and at most `PASS_MAX_S`.
+"""
+STRANGER_S = 10.0
+"""How long a client that may not relay waits instead, so that a refusal reaches it and not a forged sender.
+
+That allows for Microsoft Exchange, which delays the refusal of a recipient by 5 seconds.
 """
 PEER_S = 0.1
 """Extra time to wait before storing a cut-through message whose next hop is a peer.
@@ -79,6 +84,8 @@ This spares most messages a check on disk for whether they are repeats.
 """
 INACCURATE_S = 2.0
 """How much older a message from a peer may be than the age that the peer states, which is in whole seconds."""
+Group = tuple[str, bool]
+"""The messages whose cut-through is paused together: those of one class id, either of strangers or of other clients."""
 
 
 class CutThroughStage(enum.Enum):
@@ -103,14 +110,15 @@ class CutThroughMessage(msgspec.Struct, eq=False):
     """The token by which a repeated transfer from a peer is recognised; empty if the message is from a client."""
     ends_at: float
     """Loop time at which the message is stored if the next hop has not answered."""
+    answers_refusals: bool
+    """True if a refusal by the next hop is passed to the waiting client, so that a forged sender gets no bounce."""
+    group: Group
     on_answer: Callable[[bool | StoreError], None] | None = None
     """Called with `outcome` as soon as it is known what reply the client is to get."""
     stage: CutThroughStage = _PASSING
     kept: asyncio.Future[None] | None = None
     """A future that is done when the message has been stored or the disk has failed. None until storing begins."""
     error: StoreError | None = None
-    answers_refusals: bool = False
-    """True if a refusal by the next hop is passed to the waiting client, so that a forged sender gets no bounce."""
     offered_to: str = ""
     """The peer to which the message is being sent. This is written to disk only if the message is stored."""
     extended: bool = False
@@ -153,27 +161,27 @@ class _Pause:
 class _Pauses:
     """Tracks the destination classes for which cut-through is suspended because their next hop was too slow."""
 
-    of: dict[str, _Pause] = field(default_factory=dict)
+    of: dict[Group, _Pause] = field(default_factory=dict)
 
-    def begin(self, class_id: str) -> None:
-        pause = self._find(class_id)
+    def begin(self, group: Group) -> None:
+        pause = self._find(group)
         pause.size = pause.left = min(PAUSE_COUNT_MAX, pause.size * 2 or 1)
 
-    def note_extended(self, class_id: str) -> None:
+    def note_extended(self, group: Group) -> None:
         """Count a message for which a peer needed extra time. Too many in a row suspend cut-through for the class."""
-        pause = self._find(class_id)
+        pause = self._find(group)
         pause.extended_count += 1
         if pause.extended_count > EXTENDED_COUNT_MAX:
-            self.begin(class_id)
+            self.begin(group)
 
-    def _find(self, class_id: str) -> _Pause:
-        if class_id not in self.of and len(self.of) >= PAUSED_CLASSES_MAX:
+    def _find(self, group: Group) -> _Pause:
+        if group not in self.of and len(self.of) >= PAUSED_CLASSES_MAX:
             self.of.clear()
-        return self.of.setdefault(class_id, _Pause())
+        return self.of.setdefault(group, _Pause())
 
-    def take(self, class_id: str) -> bool:
+    def take(self, group: Group) -> bool:
         """Count a message of a class. Returns True if the class is paused, so that the message has to be stored."""
-        pause = self.of.get(class_id)
+        pause = self.of.get(group)
         if pause is None or pause.left == 0:
             return False
         pause.left -= 1
@@ -230,12 +238,13 @@ class CutThrough:
 
     def begin(self, new: NewEntry, accept_token: str = "") -> CutThroughMessage | None:
         """Start cut-through for a message with one delivery. Returns None if it should be stored at once."""
-        class_id = new.deliveries[0].class_id
-        if self._pauses.take(class_id) or len(self._unwritten) + self._being_written >= UNWRITTEN_COUNT_MAX:
+        group = class_id, stranger = new.deliveries[0].class_id, new.entry.stranger and not accept_token
+        if self._pauses.take(group) or len(self._unwritten) + self._being_written >= UNWRITTEN_COUNT_MAX:
             return None
         pass_s = PASS_S + new.entry.data.size_bytes / PASS_BYTES_PER_S
-        ends_at = self._loop.time() + (pass_s if pass_s < PASS_MAX_S else PASS_MAX_S)
-        message = self._open[new.entry.queue_id] = CutThroughMessage(new, claim_fresh(new), accept_token, ends_at)
+        ends_at = self._loop.time() + (STRANGER_S if stranger else pass_s if pass_s < PASS_MAX_S else PASS_MAX_S)
+        message = CutThroughMessage(new, claim_fresh(new), accept_token, ends_at, stranger, group)
+        self._open[new.entry.queue_id] = message
         if accept_token:
             self.transfers.add(accept_token)
         else:
@@ -243,6 +252,11 @@ class CutThrough:
         if ends_at + LOOK_S < self._looks_at:
             self._look_at(ends_at)
         return message
+
+    def can_refuse(self, queue_id: str) -> bool:
+        """Return True if a refusal of the message would be passed to its waiting client, instead of bouncing."""
+        message = self._open.get(queue_id)
+        return message is not None and message.stage is _PASSING and message.answers_refusals
 
     def offer(self, queue_id: str, hop: str) -> bool:
         """Record the peer to which a cut-through message is being sent, or an empty string for none.
@@ -350,9 +364,9 @@ class CutThrough:
             message.new, message.claims = _without_large_body(message.new), ()
         self._end(message, _OVER)
         if message.extended:
-            self._pauses.note_extended(message.new.deliveries[0].class_id)
+            self._pauses.note_extended(message.group)
         elif self._pauses.of:
-            self._pauses.of.pop(message.new.deliveries[0].class_id, None)
+            self._pauses.of.pop(message.group, None)
         self._unwritten.append(CutThroughResult(message.new, settlement, self._clock(), message.accept_token))
         if len(self._unwritten) >= HISTORY_COUNT_MAX:
             self._begin_writing()
@@ -372,17 +386,17 @@ class CutThrough:
 
     def _on_time(self) -> None:
         """Store, in one commit, the messages whose next hop has not replied by their deadline."""
-        now, late = self._loop.time(), set[str]()
+        now, late = self._loop.time(), set[Group]()
         for message in self._list_passing():
             if message.ends_at > now:
                 continue
             if message.offered_to and not message.extended:
                 message.extended, message.ends_at = True, now + PEER_S
             else:
-                late.add(message.new.deliveries[0].class_id)
+                late.add(message.group)
                 self._begin_storing(message)
-        for class_id in late:
-            self._pauses.begin(class_id)
+        for group in late:
+            self._pauses.begin(group)
         self._timer, self._looks_at = None, math.inf
         if passing := self._list_passing():
             self._look_at(max(now + LOOK_S, min(message.ends_at for message in passing)))

@@ -90,6 +90,8 @@ class DeliveryJob:
     """
     no_able_exit: bool = False
     """Whether every exit of the route, including those that are down, is known to be unable to take the message."""
+    stranger: bool = False
+    """Whether the message is from a client that may not relay."""
 
 
 class SoftenedRefusal(Reply):

@@ -2,28 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from dataclasses import replace
 
 from router.decision import MX, PEER
 from router.reading import ABOUT_THE_MESSAGE, Reading, Stage
+from smtp_edge.base.replies.reader import ReplyContext
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
-from smtp_edge.core.send.connection.reply_stream import build_reply
 from smtp_edge.reply import Reply
-
-_LINE = re.compile(r"([45][0-9][0-9])(?:[ -]|$)(.*)")
-
-
-def parse_refusal(text: str) -> Reply:
-    """Parse a negative reply that a person has written down, on one line or several. Raises ValueError."""
-    lines = [line.strip() for line in text.strip().splitlines()]
-    first = _LINE.match(lines[0]) if lines else None
-    if first is None:
-        raise ValueError(f"a refusal begins with a code from 400 to 599, as in '550 5.7.1 text', not {text[:40]!r}")
-    code = first[1]
-    joined = re.split(rf"(?:^|\n){code}(?:[ -]|(?=\n)|$)| {code}[ -](?=[45]\.\d)", "\n".join(lines))[1:]
-    return build_reply([(int(code), line.replace("\n", " ")) for line in joined])
 
 
 def add_readings(result: AttemptResult, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
@@ -38,20 +24,19 @@ def add_readings(result: AttemptResult, target: DeliveryTarget, job: DeliveryJob
     negative = [reply for reply in dict.fromkeys((last, *result.replies)) if reply is not None and reply.code >= 400]
     if not negative:
         return result
-    addresses = (job.envelope.sender, *(recipient.address for recipient in job.envelope.recipients))
-    echoed = {part for address in addresses for part in address.lower().rsplit("@", 1)}
-    direct = target.hop.kind is MX
+    context = build_context(target, job)
     found: dict[Reply | None, Reading] = {
-        reply: job.reader.read(
-            reply,
-            stage if reply == last else Stage.RCPT,
-            from_destination=direct or target.protocol == "lmtp",
-            host="" if direct else target.hop.name,
-            echoed=echoed,
-        )
-        for reply in negative
+        reply: job.reader.read(reply, stage if reply == last else Stage.RCPT, context) for reply in negative
     }
     return replace(result, reading=find_widest(found.values()), readings=tuple(map(found.get, result.replies)))
+
+
+def build_context(target: DeliveryTarget, job: DeliveryJob) -> ReplyContext:
+    """Describe an attempt for the reader of replies."""
+    direct, envelope = target.hop.kind is MX, job.envelope
+    addresses = (envelope.sender, *(recipient.address for recipient in envelope.recipients))
+    host = "" if direct else target.hop.name
+    return ReplyContext(direct or target.protocol == "lmtp", host, addresses, job.data.header, job.stranger)
 
 
 def find_widest(readings: Iterable[Reading | None]) -> Reading | None:

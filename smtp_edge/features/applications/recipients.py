@@ -21,6 +21,7 @@ import structlog
 from router.addresses import canonical_address, split_address
 from router.patterns import ADDRESSES, DOMAINS, EVERYTHING, PatternMap, PatternSet
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.replies.parsing import build_reply
 from smtp_edge.base.tables.file import list_watched, watch_table
 from smtp_edge.config.tables import Line, split_fields, split_lines
 from smtp_edge.config.values.endpoints import Endpoint
@@ -40,14 +41,10 @@ ANSWERS_MAX = 20_000
 TIMEOUT_S = 10.0
 QUESTIONS_MAX = 10
 """Most simultaneous connections to the mail store."""
-OF_VALID_ADDRESSES = frozenset({"5.1.7", "5.1.8", "5.2.2", "5.2.3", "5.2.4"})
-"""The 5.1.x and 5.2.x status codes (RFC 3463) that do not mean an unknown recipient.
-
-These codes report a problem with the sender, or with a mailbox that exists.
-"""
+OF_VALID_ADDRESSES = frozenset({"5.2.2", "5.2.3", "5.2.4"})
+"""The status codes (RFC 3463) that report a problem with a mailbox that exists."""
 _MAP_ENTRY = re.compile(r"(?:\*?\.|[^\s,;@]*@)[^\s,;]*\s+[^\s,;]")
 """Matches a line that begins with a pattern and has a value after a blank, as in Postfix's maps."""
-_STATUS = re.compile(r"5\.(\d{1,3})\.\d{1,3}\b")
 
 
 class AnswerCache:
@@ -145,6 +142,8 @@ class Recipients(Sink):
         self._store = Endpoint.parse(ask, default_port=25) if ask else None
         self._hello = b"LHLO" if lmtp else b"EHLO"
         self._cache, self._slots = AnswerCache(), asyncio.Semaphore(QUESTIONS_MAX)
+        self._known = ""
+        """The address that the mail store has last accepted."""
         self._now: Callable[[], float] = time.monotonic
 
     async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Reject | None:
@@ -177,8 +176,7 @@ class Recipients(Sink):
                 for words in ((self._hello, self.node.hostname.encode()), (b"MAIL", b"FROM:<>")):
                     if (await server.execute_command(*words)).code != 250:
                         return None
-                reply = await server.execute_command(b"RCPT", f"TO:<{address}>".encode())
-                return _judge(reply.code, reply.message)
+                return await self._judge(server, address)
         except (aiosmtplib.SMTPException, OSError, TimeoutError) as error:
             log.warning("recipients.store_silent", store=str(self._store), reason=describe_error(error))
             return None
@@ -187,13 +185,22 @@ class Recipients(Sink):
                 cast(asyncio.Transport, server.transport).write(b"QUIT\r\n")
             server.close()
 
+    async def _judge(self, server: aiosmtplib.SMTP, address: str) -> bool | None:
+        """Send RCPT, and return whether the address exists, or None if the reply is about something else.
 
-def _judge(code: int, text: str) -> bool | None:
-    """Return whether a reply to RCPT shows that the address exists, or None if the reply is about something else."""
-    if code < 300:
-        return True
-    status = _STATUS.match(text)
-    if status is None:
-        return False if code in (550, 551, 553) else None
-    about_address = status[1] in ("1", "2") and status[0] not in OF_VALID_ADDRESSES
-    return False if code >= 500 and about_address else None
+        A 5yz reply that does not blame the recipient stands if the mail store still accepts an address that it knew.
+        """
+        said = await server.execute_command(b"RCPT", f"TO:<{address}>".encode())
+        code, text = said.code, said.message
+        if code < 300:
+            self._known = address
+            return True
+        reply = build_reply([(code, line) for line in text.split("\n")]) if 500 <= code < 600 else None
+        if reply is None or reply.status in OF_VALID_ADDRESSES:
+            return None
+        about = self.node.read_refusal(reply, address, str(self._store))
+        if about == "recipient":
+            return False
+        if self._known and about in ("unknown", "account", "address"):
+            return False if (await server.execute_command(b"RCPT", f"TO:<{self._known}>".encode())).code < 300 else None
+        return False if about == "unknown" and not reply.status and code in (550, 551, 553) else None

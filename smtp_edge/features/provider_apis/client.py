@@ -21,6 +21,7 @@ from typing import TypeVar
 from router.decision import ACCEPTED, Hop, OutcomeKind
 from router.limits.limit import Limit
 from router.reading import About
+from smtp_edge.base.replies.phrases import remove_echo
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.runtime.content_thread import run_in_content_thread
 from smtp_edge.config.settings import Settings, SmartHostSettings
@@ -28,6 +29,7 @@ from smtp_edge.config.text_files import TextFileError
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.access_tokens import AccessTokens, TokenFault
 from smtp_edge.core.send.credential_files import CredentialFiles
+from smtp_edge.core.send.readings import build_context
 from smtp_edge.core.send.transaction.mail_data import read_content
 from smtp_edge.core.send.transaction.parameters import NO_BINARY, NO_REQUIRETLS, NO_UTF8
 from smtp_edge.envelope import BodyType
@@ -164,12 +166,13 @@ class ApiClient:
             response, took_s = await self.transport.fetch(target, request, job.is_own)
         except (TokenFault, NoResponse) as error:
             return _describe_failure(error)
-        answer = api.read_response(response)
+        answer = results.read_answer(api, response, job.data.header)
         if answer.meaning is Meaning.LOGIN_REFUSED and target.oauth is not None and not refused_token:
             return await self._send_mail(target, host, job, mail, credentials.secret)
         description = results.describe(response, answer, credentials)
-        wait_s = results.find_wait_s(response, description, datetime.now(UTC))
-        result = results.build_result(answer, description, wait_s, mail.recipients, job.reader, host.name)
+        own_words = remove_echo(description, job.data.header) if answer.meaning is not Meaning.ACCEPTED else ""
+        wait_s, context = results.find_wait_s(response, own_words, datetime.now(UTC)), build_context(target, job)
+        result = results.build_result(answer, description, wait_s, mail.recipients, job.reader, context)
         return replace(result, latency_s=took_s if result.kind is ACCEPTED else 0.0)
 
     async def probe(self, target: DeliveryTarget) -> AttemptResult:

@@ -6,16 +6,7 @@ from datetime import datetime
 from urllib.parse import quote
 
 from smtp_edge.config.settings import SmartHostSettings
-from smtp_edge.features.provider_apis.provider import (
-    Answer,
-    Credentials,
-    Mail,
-    Meaning,
-    Request,
-    Response,
-    read_status,
-    read_text,
-)
+from smtp_edge.features.provider_apis.provider import Answer, Credentials, Mail, Meaning, Request, Response, read_status
 
 RECIPIENTS_FROM_HEADER = True
 ERRORS = {
@@ -40,7 +31,4 @@ def read_response(response: Response) -> Answer:
     if response.status == 200 and (message_id := response.find_text("id")):
         return Answer(Meaning.ACCEPTED, message_id=message_id)
     error, text = response.find_text("error", "errors", 0, "reason"), response.find_text("error", "message")
-    meaning = ERRORS.get(error) or read_status(response.status)
-    if meaning is Meaning.UNCLEAR:
-        meaning = read_text(text, TEXTS) or meaning
-    return Answer(meaning, error, text)
+    return Answer(ERRORS.get(error) or read_status(response.status), error, text)

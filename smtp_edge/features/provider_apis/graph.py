@@ -25,6 +25,7 @@ ERRORS = {
     "ErrorSendAsDenied": Meaning.SENDER,
     "MailboxNotEnabledForRESTAPI": Meaning.ACCOUNT,
 }
+TEXTS: dict[str, Meaning] = {}
 ERRORS_WITH_503 = {
     "CommandConcurrencyLimitReached": Meaning.LIMIT,
     "ErrorServerBusy": Meaning.LIMIT,

@@ -7,16 +7,7 @@ import hashlib
 from datetime import datetime
 
 from smtp_edge.config.settings import SmartHostSettings
-from smtp_edge.features.provider_apis.provider import (
-    Answer,
-    Credentials,
-    Mail,
-    Meaning,
-    Request,
-    Response,
-    read_status,
-    read_text,
-)
+from smtp_edge.features.provider_apis.provider import Answer, Credentials, Mail, Meaning, Request, Response, read_status
 
 RECIPIENTS_FROM_HEADER = False
 THROTTLED = 420
@@ -47,9 +38,5 @@ def read_response(response: Response) -> Answer:
     """Read the response to a request that sends a message. Mailgun's errors have a text, but no name."""
     if response.status == 200 and (message_id := response.find_text("id").strip("<>")):
         return Answer(Meaning.ACCEPTED, message_id=message_id)
-    meaning, text = read_status(response.status), response.find_text("message")
-    if response.status == THROTTLED:
-        meaning = Meaning.LIMIT
-    elif meaning in (Meaning.UNCLEAR, Meaning.ACCOUNT):
-        meaning = read_text(text, TEXTS) or meaning
-    return Answer(meaning, text=text)
+    meaning = Meaning.LIMIT if response.status == THROTTLED else read_status(response.status)
+    return Answer(meaning, text=response.find_text("message"))

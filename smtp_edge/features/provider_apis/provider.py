@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import enum
 import json
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -111,6 +110,8 @@ class Api(Protocol):
 
     RECIPIENTS_FROM_HEADER: bool
     """Whether the provider sends to the addresses in To, Cc and Bcc, because a request has no list of recipients."""
+    TEXTS: dict[str, Meaning]
+    """Regular expressions in lower case for the texts of errors whose name or status stands for many faults."""
 
     def build_request(self, host: SmartHostSettings, mail: Mail, credentials: Credentials, at: datetime) -> Request:
         """Build the request that sends a message at the time `at`."""
@@ -130,11 +131,6 @@ _STATUS_MEANINGS = {
     429: Meaning.LIMIT,
     **dict.fromkeys((405, 407, 408, 410, 421, 501, 503), Meaning.UNAVAILABLE),
 }
-
-
-def read_text(text: str, meanings: Mapping[str, Meaning]) -> Meaning | None:
-    """Return the meaning of the first regular expression in `meanings` that occurs in a text, ignoring case."""
-    return next((meaning for pattern, meaning in meanings.items() if re.search(pattern, text, re.IGNORECASE)), None)
 
 
 def read_status(status: int) -> Meaning:

@@ -15,14 +15,16 @@ from datetime import UTC, datetime
 
 from router.decision import ACCEPTED, OutcomeKind
 from router.reading import ABOUT_A_LIMIT, About, Reading, Stage
-from smtp_edge.base.replies.reader import DAY_S, ReplyReader
+from smtp_edge.base.replies.phrases import remove_echo
+from smtp_edge.base.replies.reader import DAY_S, ReplyContext, ReplyReader
 from smtp_edge.base.runtime.http_client import RETRY_AFTER_MAX_S, parse_retry_after
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.core.send.readings import find_widest
-from smtp_edge.features.provider_apis.provider import Answer, Credentials, Meaning, Response
+from smtp_edge.features.provider_apis.provider import Answer, Api, Credentials, Meaning, Response
 from smtp_edge.reply import TEXT_MAX, Reply, clean_text
 
 DESCRIPTION_MAX = 400
+BY_RESPONSE = "the response of the API"
 QUEUED_AS = "Ok: queued as "
 """The words before the provider's id in a positive reply, which carries the id into the log, the history and events."""
 FAULTS = {
@@ -85,10 +87,25 @@ def build_unable(refusal: Reply, count: int) -> AttemptResult:
     return AttemptResult(OutcomeKind.MESSAGE_REFUSED, replies, refusal, str(refusal), own_reply=True, unable=True)
 
 
+def read_answer(api: Api, response: Response, header: bytes) -> Answer:
+    """Read a response. Words that it repeats from the message's `header` have no meaning."""
+    answer = api.read_response(response)
+    if answer.meaning not in (Meaning.UNCLEAR, Meaning.ACCOUNT):
+        return answer
+    text = remove_echo(answer.text[:TEXT_MAX], header)
+    found = (meaning for pattern, meaning in api.TEXTS.items() if re.search(pattern, text))
+    return replace(answer, meaning=next(found, answer.meaning))
+
+
 def build_result(
-    answer: Answer, description: str, wait_s: float, recipients: Sequence[str], reader: ReplyReader, host: str
+    answer: Answer,
+    description: str,
+    wait_s: float,
+    recipients: Sequence[str],
+    reader: ReplyReader,
+    context: ReplyContext,
 ) -> AttemptResult:
-    """Build the result of one request to the smart host named `host`."""
+    """Build the result of one request."""
     meaning, count = answer.meaning, len(recipients)
     if meaning is Meaning.ACCEPTED:
         reply = Reply(250, QUEUED_AS + _clean(answer.message_id) if answer.message_id else "Ok", "2.0.0")
@@ -108,11 +125,11 @@ def build_result(
     if about is None and not (answer.error or answer.text):  # a proxy's words, which must not bounce the message
         code, status, about = 451, "4.0.0", About.UNKNOWN
     reply = Reply(code, description, status)
-    echoed = {part for address in recipients for part in address.lower().split("@")}
-    reading = reader.read(reply, stage, host=host, echoed=echoed)
+    reading = reader.read(reply, stage, context)
     if about is not None and not reader.is_operators(reading):
         period_s = DAY_S if about is About.RATE and "daily" in description.lower() else reading.period_s
-        reading = Reading(about, stage, reply.permanent, "the response of the API", period_s, wait_s)
+        of_stranger = reading.of_stranger and about is not About.RATE  # no message can choose the status of a limit
+        reading = Reading(about, stage, reply.permanent, BY_RESPONSE, period_s, wait_s, of_stranger=of_stranger)
     return AttemptResult(
         OutcomeKind.MESSAGE_REFUSED,
         (reply,) * count,
@@ -122,7 +139,7 @@ def build_result(
         reading=reading,
         readings=(reading,) * count,
         after_dot=stage is Stage.DOT,
-        retry_after_s=wait_s if reading.about in ABOUT_A_LIMIT else 0.0,
+        retry_after_s=wait_s if reading.about in ABOUT_A_LIMIT and not reading.of_stranger else 0.0,
     )
 
 

@@ -14,16 +14,7 @@ from urllib.parse import quote, urlsplit
 from router.limits.limit import COUNT_MAX, UNITS_S, Limit
 from smtp_edge.config.settings import SmartHostSettings
 from smtp_edge.features.provider_apis.header_rule import is_plain_address
-from smtp_edge.features.provider_apis.provider import (
-    Answer,
-    Credentials,
-    Mail,
-    Meaning,
-    Request,
-    Response,
-    read_status,
-    read_text,
-)
+from smtp_edge.features.provider_apis.provider import Answer, Credentials, Mail, Meaning, Request, Response, read_status
 from smtp_edge.reply import TEXT_MAX
 
 RECIPIENTS_FROM_HEADER = False
@@ -49,13 +40,13 @@ TEXTS = {
     "^(sending is paused for )?configuration set": Meaning.SETUP,  # a message or its sender selects the set
     "^sending (paused|suspended)": Meaning.ACCOUNT,
     "not verified|authority to send|not authorized to perform .*:identity/": Meaning.SENDER,
+    "not authorized to perform .*:configuration-set/": Meaning.SETUP,
     "^recipient count exceeds": Meaning.TOO_MANY_RECIPIENTS,
     "^message length is more than": Meaning.TOO_LARGE,
     # These faults are in the header, because `is_plain_address` allows none of them in a recipient.
     "^(duplicate header|empty header|extra route-addr|missing final)|control or whitespace": Meaning.UNSUITABLE,
     "^(illegal address|invalid email address|missing domain)|contains illegal character": Meaning.RECIPIENT,
 }
-"""The meanings of the texts of errors. Names such as `BadRequest` and `MessageRejected` stand for many faults."""
 _XML_CODE = re.compile(rb"<Code>(\w{1,100})</Code>")
 
 
@@ -81,10 +72,7 @@ def read_response(response: Response) -> Answer:
     error = qualified.partition(":")[0].rpartition("#")[2]
     text = response.find_text("message") or response.find_text("Message")
     text = text.partition("\n")[0][:TEXT_MAX]  # further lines repeat a wrongly signed request
-    meaning = ERRORS.get(error.removesuffix("Exception")) or read_status(response.status)
-    if meaning in (Meaning.UNCLEAR, Meaning.ACCOUNT):
-        meaning = read_text(text, TEXTS) or meaning
-    return Answer(meaning, error, text)
+    return Answer(ERRORS.get(error.removesuffix("Exception")) or read_status(response.status), error, text)
 
 
 def build_account_request(host: SmartHostSettings, credentials: Credentials, at: datetime) -> Request:

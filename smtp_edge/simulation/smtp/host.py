@@ -18,8 +18,8 @@ from typing import Literal, get_args
 
 from router.decision import Hop, HopKind
 from router.limits.limit import Limit
+from smtp_edge.base.replies.parsing import parse_refusal
 from smtp_edge.core.send.attempt import DeliveryJob
-from smtp_edge.core.send.readings import parse_refusal
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.smtp.server import EnvelopeReplies, ModelledServer
 

@@ -30,12 +30,15 @@ class Parcel(NamedTuple):
         return f"{self.name} to {self.recipient}"
 
 
-def build_message(name: str, sender: str, recipients: Sequence[str], data: bytes, user: str = "") -> ReceivedMessage:
+def build_message(
+    name: str, sender: str, recipients: Sequence[str], data: bytes, user: str = "", *, stranger: bool = False
+) -> ReceivedMessage:
     """Return a message as a client submits it."""
     return ReceivedMessage(
         Client("192.0.2.9", helo="client.test", protocol="ESMTP", user=user, listener="smtp"),
         Envelope(sender, tuple(map(Recipient, recipients)), envid=name),
         MailData(len(data), inline=data, header=HEADER),
+        stranger=stranger,
     )
 
 

@@ -137,6 +137,21 @@ def test_unexplained_refusals_after_the_dot_use_another_exit_only_if_they_have_t
     assert [play(many, refusal(n, "unknown", f"s{n}"), 0.0, alternative=True) for n in range(3)][2] is ELSEWHERE
 
 
+def test_a_sender_whose_mail_alone_fails_holds_the_exit_for_everybody_only_once() -> None:
+    seen = ExitRecord()
+    for number in (1, 2):
+        seen.note_refused(refusal(number, "account"), 0.0)
+    assert seen.find_hold("bob") is not None
+    seen.note_accepted("bob", 1.0)
+    for number in (3, 4, 5):
+        seen.note_refused(refusal(number, "account", at=2.0), 2.0)
+    assert (seen.find_hold("ann") is not None, seen.find_hold("bob")) == (True, None)
+    seen.note_accepted("ann", 3.0)
+    for number in (6, 7):
+        seen.note_refused(refusal(number, "account", at=4.0), 4.0)
+    assert seen.find_hold("bob") is not None, "mail fails that has worked"
+
+
 def test_the_memory_for_senders_is_bounded() -> None:
     seen = ExitRecord()
     for number in range(SENDERS_MAX + 5):

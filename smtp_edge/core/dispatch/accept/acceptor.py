@@ -177,7 +177,7 @@ class QueueAcceptor:
             self._context.counters.passed += outcome
             on_reply(self._reply(message, new, "queued as", new.entry.queue_id))
 
-        cut_through.on_answer, cut_through.answers_refusals = answer, message.stranger
+        cut_through.on_answer = answer
         if message.transfer is None:
             self._context.observer.arrived(new.deliveries[0].class_id)
         self._dispatcher.submit_soon(cut_through.claims[0])

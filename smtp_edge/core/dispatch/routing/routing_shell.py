@@ -277,10 +277,10 @@ class RoutingShell:
         return self._engine.extra_slots(hop)
 
     def _note_trials(self, deliveries: Sequence[WaitingDelivery], hop: Hop, class_id: str) -> None:
-        """Count the deliveries that a held exit has not refused before as its trials."""
+        """Count the deliveries that a held exit has not refused before as its trials, except those of strangers."""
         for waiting in deliveries:
             note = waiting.claim.delivery.wait.refusal
-            if note is None or hop.id not in note.refused_by:
+            if not waiting.claim.entry.stranger and (note is None or hop.id not in note.refused_by):
                 changes = self._engine.begin_trial(hop, class_id, waiting.claim.entry.envelope.sender, self._now())
                 if changes.links_changed:  # `act` must not run while the scheduler is starting attempts
                     self._publish_at = min(self._publish_at, self._published_until)
@@ -569,9 +569,11 @@ class RoutingShell:
 
 def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> AttemptOutcome:
     """Describe an attempt that failed, or whose replies may reveal a limit."""
-    kind, of_message = result.kind, result.reading is not None and result.reading.about in ABOUT_THE_MESSAGE
-    if of_message and kind is OutcomeKind.HOP_TEMPFAIL and hop.kind is HopKind.SMART_HOST:
-        kind = OutcomeKind.MESSAGE_REFUSED  # a 421 that blames the message must not take the link out of use
+    kind, reading = result.kind, result.reading
+    of_stranger = reading is not None and reading.of_stranger
+    of_message = reading is not None and reading.about in ABOUT_THE_MESSAGE and hop.kind is HopKind.SMART_HOST
+    if kind is OutcomeKind.HOP_TEMPFAIL and (of_message or of_stranger):
+        kind = OutcomeKind.MESSAGE_REFUSED  # a 421 that the message may have caused must not take the link out of use
     return AttemptOutcome(
         hop,
         kind,
@@ -580,7 +582,7 @@ def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult,
         waiting.claim.entry.data.size_bytes,
         message=_name_cause(hop, waiting.claim.delivery, result),
         reason=result.reason,
-        reading=None if result.own_reply else result.reading,  # the failure of a sink says nothing about a host
+        reading=None if result.own_reply or of_stranger else reading,  # these say nothing about the host
         retry_after_s=result.retry_after_s,
         recipients_max=result.recipients_max,
         recipients=len(waiting.claim.delivery.recipients),

@@ -242,6 +242,7 @@ class Attempts:
             last_resort,
             is_own=lambda: not waiting.lost and store.owns(delivery.queue_id),
             surplus=surplus,
+            stranger=entry.stranger,
             reader=self._context.configuration.reader,
             no_able_exit=last_resort
             and target.hop.id in waiting.unable

@@ -37,17 +37,15 @@ from smtp_edge.sinks.api import Unreachable
 log = structlog.get_logger()
 
 OBSERVE_S = 3.0
-"""How long a message that was refused at RCPT for an unknown reason waits before it is offered to another exit.
+"""How long a message whose refusal may or may not be about the exit waits for other mail to show which it is.
 
-If the host accepts other mail in this time, the recipient is probably the reason, and the message stays.
+If the host accepts other mail in this time, the message is probably the reason.
 """
 THROTTLES_MAX = 32
 """How often a smart host may refuse a message because of a limit before that counts as a failed attempt.
 
 The limiter spaces these attempts, so that they last for over a minute, the longest period of a rate.
 """
-CLIENT_WAITS_S = 1.0
-"""The client of a message that is younger than this may still be waiting for its reply (cut-through)."""
 REFUSING = frozenset({OutcomeKind.MESSAGE_REFUSED, OutcomeKind.HOP_TEMPFAIL})
 """The results of an attempt in which an exit has replied, and has certainly not taken the message."""
 Steps = dict[Reading, Step]
@@ -159,8 +157,7 @@ class Outcomes:
             age_s = (context.clock() - since).total_seconds() if since is not None else 0.0
             moves = may_move and any(map(blames_address, readings)) and context.observer.has_alternative(waiting, hop)
             return {reading: decide_at_mx(reading, alternative=moves, age_s=age_s) for reading in readings}
-        entry = waiting.claim.entry
-        client_waits = entry.stranger and context.clock() - entry.received_at < timedelta(seconds=CLIENT_WAITS_S)
+        client_waits = context.store.can_refuse(waiting.key[0])
         suspect = bool(_find_content_mark(attempt))
         steps = {
             reading: decide(
@@ -202,7 +199,8 @@ class Outcomes:
         repeated = Step.THROTTLE in chosen and waiting.throttles > 0
         if not repeated:
             waiting.notes.append(note_of_attempt(hop, result, context.clock(), delivery.recipients))
-        if Step.THROTTLE in chosen and hop.kind is not MX and waiting.throttles < THROTTLES_MAX:
+        is_paced = hop.kind is not MX and not any(reading.of_stranger for reading in steps)
+        if Step.THROTTLE in chosen and is_paced and waiting.throttles < THROTTLES_MAX:
             waiting.throttles, waiting.tries = waiting.throttles + 1, waiting.tries - 1
         if Step.THROTTLE not in chosen:
             waiting.note_refusal(hop, context.now())

@@ -312,6 +312,10 @@ class DatabaseStore:
         """False if a new message may be refused: while the store fails, and always if it requires a second copy."""
         return self.trouble is None
 
+    def can_refuse(self, queue_id: str) -> bool:
+        """Return True if a refusal of the message would be passed to its waiting client, instead of bouncing."""
+        return self._cut is not None and self._cut.can_refuse(queue_id)
+
     def end_cut_through(self, queue_id: str) -> None:
         """Store a cut-through message now, because no next hop can take it soon. Does nothing for other messages."""
         if self._cut is not None:

@@ -12,13 +12,14 @@ import re
 import socket
 import ssl
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import lru_cache
 from operator import call
 from typing import Any, cast
 
+from smtp_edge.base.replies.parsing import build_reply
 from smtp_edge.base.runtime.end_of_turn import end_of_turn
-from smtp_edge.reply import TEXT_MAX, Reply, clean_text
+from smtp_edge.reply import TEXT_MAX, Reply
 
 LINE_MAX = 4096
 SHORT_BYTES_MAX = 512
@@ -35,7 +36,6 @@ _LINE = re.compile(rb"([2-5]\d\d)([ -]?)([^\r\n]*)\r?")
 _PLAIN_LINE = re.compile(
     r"(?P<code>([2-5])\d\d) (?:(?P<status>(?!3)\2\.\d{1,3}\.\d{1,3})(?: |(?=\r)))?(?P<text>[ -~]*)\r"
 )
-_STATUS = re.compile(r"([245])\.(\d{1,3})\.(\d{1,3})(?: |$)")
 
 
 class ConnectionLost(Exception):
@@ -298,21 +298,6 @@ def _parse_plain(line: bytes) -> Reply | None:
     """Parse a one-line reply of printable ASCII. Return None for any other line."""
     match = _PLAIN_LINE.fullmatch(line.decode("latin-1"))
     return None if match is None else Reply(int(match["code"]), match["text"], match["status"] or "")
-
-
-def build_reply(lines: Sequence[tuple[int, str]], text_max: int = TEXT_MAX) -> Reply:
-    """Build a reply from its lines, taking the enhanced status from the front of each (RFC 2034 section 4)."""
-    code = lines[-1][0]
-    status = ""
-    texts: list[str] = []
-    for _, line in lines:
-        text = clean_text(line)
-        match = _STATUS.match(text)
-        if match is not None and match[1] == str(code)[0]:
-            status = match.group().strip()
-            text = text[match.end() :]
-        texts.append(text)
-    return Reply(code, "\n".join(texts)[:text_max], status)
 
 
 def as_transport(transport: asyncio.BaseTransport | None) -> asyncio.Transport:

@@ -11,7 +11,8 @@ import contextlib
 import os
 import re
 
-from smtp_edge.core.send.connection.reply_stream import REPLY_BYTES_MAX, ReplyStream, build_reply
+from smtp_edge.base.replies.parsing import build_reply
+from smtp_edge.core.send.connection.reply_stream import REPLY_BYTES_MAX, ReplyStream
 from smtp_edge.core.send.tls.sessions import ResumingTls
 from smtp_edge.reply import Reply
 

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from router.decision import Hop, OutcomeKind
 from router.reading import ABOUT_THE_MESSAGE, About, Reading, Stage
-from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyReader, suggest_entry
+from smtp_edge.base.replies.parsing import build_reply
+from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyContext, ReplyReader, suggest_entry
 from smtp_edge.config.sections.replies import ReplySettings, find_problems
 from smtp_edge.config.values.section import SectionError, parse_section
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
-from smtp_edge.core.send.connection.reply_stream import build_reply
 from smtp_edge.core.send.readings import add_readings
 from smtp_edge.envelope import Envelope, MailData, Recipient
 from smtp_edge.reply import Reply
@@ -22,7 +22,7 @@ from smtp_edge.reply import Reply
 
 def read(line: str, stage: str = "dot", hop: str = "host", reader: ReplyReader = SHIPPED_READER) -> Reading:
     reply = build_reply([(int(line[:3]), line[4:])])
-    return reader.read(reply, Stage(stage), from_destination=hop == "mx", host="a")
+    return reader.read(reply, Stage(stage), ReplyContext(hop == "mx", "a"))
 
 
 def reader_of(**entry: object) -> ReplyReader:
@@ -76,6 +76,38 @@ def test_words_status_stage_and_hop_decide_together(line: str, stage: str, hop: 
 def test_a_limit_has_the_period_and_wait_that_it_names(line: str, about: str, period_s: int, wait_s: int) -> None:
     reading = read(line)
     assert (reading.about, reading.period_s, reading.wait_s) == (about, period_s, wait_s)
+
+
+@pytest.mark.parametrize(
+    ("line", "stage", "about"),
+    [
+        ("450 4.2.1 mailbox busy", "rcpt", "recipient"),
+        ("450 mailbox busy", "dot", "recipient"),
+        ("450 4.2.1 temporary failure", "rcpt", "recipient"),
+        ("450 4.3.2 server busy", "rcpt", "host"),
+        ("550 5.4.1 Recipient address rejected: Access denied", "rcpt", "recipient"),
+        ("550 5.4.1 Relay access denied", "rcpt", "account"),
+        ("554 5.7.1 Recipient address rejected: Access denied", "rcpt", "unknown"),
+    ],
+)
+def test_a_smart_host_can_mean_the_mailbox_by_words_that_elsewhere_blame_the_host(
+    line: str, stage: str, about: str
+) -> None:
+    assert read(line, stage).about == about
+
+
+@pytest.mark.parametrize(
+    ("text", "field", "about"),
+    [
+        ("bad name <Rate  limit>", "X-Set: a, rate\r\n limit", "unknown"),
+        ("cannot parse: account is paused", "To: Account is paused", "unknown"),
+        ("rate limit exceeded", "Subject: about the rate limit", "rate"),
+        ("virus found, so your account may be locked", "Subject: virus", "content"),
+    ],
+)
+def test_words_from_the_header_blame_only_the_message(text: str, field: str, about: str) -> None:
+    context = ReplyContext(header=f"X-Priority: 1\r\n{field}\r\n\r\n".encode())
+    assert SHIPPED_READER.read(Reply(554, text), Stage.DOT, context).about == about
 
 
 def test_a_limit_for_one_connection_is_marked() -> None:
@@ -147,7 +179,7 @@ WORDS = st.sampled_from(["virus", "per", "9" * 12, "hours", "retry", "mailbox", 
 @given(st.lists(WORDS | st.text(max_size=8), max_size=12).map(" ".join), st.sampled_from(Stage))
 def test_any_text_is_read_and_its_suggested_entry_matches_it(text: str, stage: Stage) -> None:
     reply = Reply(550, text)
-    reading = SHIPPED_READER.read(reply, stage)
+    reading = SHIPPED_READER.read(reply, stage, ReplyContext())
     assert stage is not Stage.CONNECT or reading.about not in ABOUT_THE_MESSAGE
     if entry := suggest_entry(text):
-        assert "reply[0]" in reader_of(**tomllib.loads(entry)["reply"][0]).read(reply, stage).matched
+        assert "reply[0]" in reader_of(**tomllib.loads(entry)["reply"][0]).read(reply, stage, ReplyContext()).matched

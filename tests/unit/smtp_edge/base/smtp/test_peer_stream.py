@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smtp_edge.base.replies.parsing import build_reply
 from smtp_edge.base.smtp.peer_extension import build_parameters, parse_transfer
 from smtp_edge.base.smtp.peer_stream import (
     FRAME_BYTES_MAX,
@@ -24,7 +25,6 @@ from smtp_edge.base.smtp.peer_stream import (
     split_frames,
 )
 from smtp_edge.core.receive.session.command_parser import parse_path_argument
-from smtp_edge.core.send.connection.reply_stream import build_reply
 from smtp_edge.envelope import BodyType, Envelope, Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
 

@@ -46,6 +46,22 @@ async def test_mail_waits_for_a_store_that_cannot_say(script: Script) -> None:
         assert await reply_to(Recipients(ask=f"127.0.0.1:{server.port}"), "ann@example.org") == ""
 
 
+async def test_the_reply_of_microsoft_365_shows_an_unknown_user() -> None:
+    async with smtp_server(Script(rcpt=lambda _line: "550 5.4.1 Recipient address rejected: Access denied")) as server:
+        assert (await reply_to(Recipients(ask=f"127.0.0.1:{server.port}"), "ann@example.org")).startswith("550 5.1.1")
+
+
+async def test_an_unclear_refusal_stands_only_while_the_store_accepts_a_known_address() -> None:
+    known = ["ann@"]
+    script = Script(rcpt=lambda line: "250 Ok" if any(name in line for name in known) else "550 5.7.1 no")
+    async with smtp_server(script) as server:
+        sink = Recipients(ask=f"127.0.0.1:{server.port}")
+        replies = [await reply_to(sink, f"{name}@example.org") for name in ("first", "ann", "gone")]
+        known.clear()
+        replies.append(await reply_to(sink, "bob@example.org"))
+    assert [reply[:3] for reply in replies] == ["", "", "550", ""]
+
+
 async def test_a_file_is_complete_for_the_domains_in_it(tmp_path: Path) -> None:
     file = tmp_path / "recipients"
     file.write_text("# valid\nAnn@example.org\na#b@example.org  OK\n@example.net  # all\n")

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.base.replies.reader import SHIPPED_READER
+from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyContext
 from smtp_edge.core.send.connection.access_tokens import RETRY_S, AccessTokens, TokenFault
 from smtp_edge.features.provider_apis import results
 from smtp_edge.features.provider_apis.client import APIS
-from smtp_edge.features.provider_apis.provider import Credentials, Response
+from smtp_edge.features.provider_apis.provider import Credentials, Meaning, Response
 from tests.unit.smtp_edge.core.send.connection.test_oauth import Clock, open_endpoint
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
@@ -42,6 +42,8 @@ SES = [
     # symfony/symfony#51461, and cloudposse/terraform-aws-ses#40 for a recipient
     (403, "AccessDeniedException", DENIED + "identity/app@example.org'", "550 sender"),
     (403, "AccessDeniedException", DENIED + "identity/ann@example.net'", "451 sender"),
+    # AWS's list of IAM resources for SES
+    (403, "AccessDeniedException", DENIED + "configuration-set/news'", "451 sender"),
     # floci-io/floci#1193
     (400, "SendingPausedException", "Sending is paused for configuration set news", "451 sender"),
     (404, "NotFoundException", "Configuration set <news> does not exist.", "451 sender"),
@@ -162,10 +164,10 @@ def build_response(protocol: str, status: int, name: str | None, text: str) -> R
 
 def read(protocol: str, response: Response) -> str:
     """Describe the result of an attempt that gets this response, in the form of the tables."""
-    answer = APIS[protocol].read_response(response)
+    answer = results.read_answer(APIS[protocol], response, b"")
     description = results.describe(response, answer, Credentials("dummy"))
     wait_s = results.find_wait_s(response, description, NOW)
-    result = results.build_result(answer, description, wait_s, ["ann@example.net"], SHIPPED_READER, "api")
+    result = results.build_result(answer, description, wait_s, ["ann@example.net"], SHIPPED_READER, ReplyContext())
     if result.reading is None:
         return f"{result.reply.code} unable" if result.unable else result.kind.value
     period = " for a day" if result.reading.period_s == 86400 else ""
@@ -197,6 +199,11 @@ async def test_an_error_of_the_token_endpoint_is_shown_on_one_line_and_causes_a_
             await AccessTokens(Clock()).get(endpoint.settings)
     assert str(caught.value) == f"the token endpoint answers {status} {name} " + words.replace("\r\n", " ")
     assert caught.value.retry_after_s == RETRY_S
+
+
+def test_words_that_a_provider_repeats_from_the_header_have_no_meaning() -> None:
+    response = build_response("mailgun", 400, "", "Invalid tag 'domain not found'")
+    assert results.read_answer(APIS["mailgun"], response, b"X-Tag: domain not found\r\n").meaning is Meaning.UNCLEAR
 
 
 def test_a_success_with_retry_after_is_not_sent_again() -> None:  # microsoftgraph/msgraph-sdk-java#1487

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from router.decision import OutcomeKind
-from smtp_edge.core.send.connection.reply_stream import build_reply
+from smtp_edge.base.replies.parsing import build_reply
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import Notify, Recipient
 from smtp_edge.reply import Reply
