@@ -50,6 +50,7 @@ APT_PEERS = {
     "lmtp": "dovecot-lmtpd",
     "pg_ctlcluster": "postgresql",
     "pgbouncer": "pgbouncer",
+    "mariadbd": "mariadb-server-core",
     "curl": "curl",
     "dot": "graphviz",
     "msmtp": "msmtp",
@@ -62,8 +63,15 @@ APT_PEERS = {
     "chromium": "chromium",
 }
 """Commands that tests drive, and the Debian packages that bring them."""
-APT_LIBRARIES = {"swaks": "libnet-ssleay-perl", "playwright": "libatomic1"}
-"""Libraries that programs of the tests need and nothing else brings: for TLS in swaks, and for playwright's driver."""
+APT_LIBRARIES = {
+    "TLS in swaks": "libnet-ssleay-perl",
+    "playwright's driver": "libatomic1",
+    "ldap: in postmap": "postfix-ldap",
+    "mysql: in postmap": "postfix-mysql",
+    "pgsql: in postmap": "postfix-pgsql",
+    "sqlite: in postmap": "postfix-sqlite",
+}
+"""Libraries that programs of the tests need and nothing else brings, by their purpose."""
 APT_UNPACKED = {
     "exim4-daemon-light": "usr/sbin/exim4",
     "opensmtpd": "usr/sbin/smtpd",

@@ -2,69 +2,82 @@
 
 from __future__ import annotations
 
+import re
 import ssl
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from smtp_edge.base.tables.database import (
-    SERVER_TIMEOUT_S,
-    Database,
-    DatabaseTable,
-    check_template,
-    fill,
-    import_library,
-)
+from smtp_edge.base.tables.cf_file import CfFile, fill, has_placeholder
+from smtp_edge.base.tables.database import Database, DatabaseTable, import_library
+from smtp_edge.base.tables.servers import LAST_TIMEOUT_S, SERVER_TIMEOUT_S
 from smtp_edge.base.tables.table import LookupFailed, LookupTable
-from smtp_edge.config.tables import TableError
-from smtp_edge.config.values.table_names import TableName, split_names
+from smtp_edge.config.values.table_names import TableName
 
 SUCCESS, NO_SUCH_OBJECT = 0, 32
-NESTING_MAX = 100
-"""Most levels of groups within groups."""
 _SCOPES = {"sub": "SUBTREE", "one": "LEVEL", "base": "BASE"}
 _DEREFERENCE = {"0": "NEVER", "1": "SEARCH", "2": "FINDING_BASE", "3": "ALWAYS"}
+_KINDS = ("terminal_", "leaf_", "", "special_")
+"""The prefixes of `result_attribute`. An attribute that several settings name is of the first kind."""
+_URL = re.compile(r"(ldap[si]?)://([^/@]*)(?:/(.*))?", re.IGNORECASE)
 _ANY = "(objectClass=*)"
 
 
-class _Directory(Database):
-    def __init__(self, settings: Mapping[str, str]) -> None:
-        super().__init__(settings, split_names(settings.get("server_host", "localhost")))
-        self._library, self._settings = import_library("ldap3", "ldap"), settings
-        self._base = check_template(settings.get("search_base", ""))
-        self._filter = check_template(settings.get("query_filter", "mailacceptinggeneralid=%s"))
-        self._scope = _SCOPES.get(settings.get("scope", "sub").lower())
-        self._bind = settings.get("bind", "yes").lower()
-        if self._scope is None:
-            raise TableError("scope must be sub, one or base")
-        if self._bind == "sasl" or self._is_on("chase_referrals"):
-            raise TableError("bind = sasl and chase_referrals = yes are not supported")
-        self._results = split_names(settings.get("result_attribute", "maildrop"))
-        self._special, self._terminal, self._leaf = (
-            split_names(settings.get(f"{kind}_result_attribute", "")) for kind in ("special", "terminal", "leaf")
-        )
+class _Search(NamedTuple):
+    base: str
+    scope: str
+    condition: str
+    attributes: list[str]
 
-    def connect(self, server: str) -> Any:
-        library, settings = self._library, self._settings
-        tls = library.Tls(
-            local_private_key_file=settings.get("tls_key") or None,
-            local_certificate_file=settings.get("tls_cert") or None,
-            validate=ssl.CERT_REQUIRED if self._is_on("tls_require_cert") else ssl.CERT_NONE,
-            ca_certs_file=settings.get("tls_ca_cert_file") or None,
-            ca_certs_path=settings.get("tls_ca_cert_dir") or None,
-        )
-        port = None if ":" in server else int(settings.get("server_port", "389"))
-        logs_in = self._bind not in ("no", "none") and settings.get("bind_dn")
+
+class _Directory(Database):
+    def __init__(self, settings: CfFile) -> None:
+        self._library = import_library("ldap3", "ldap")
+        settings.required("server_host", "localhost")
+        port = settings.number("server_port", 389)
+        self.server_names = [_build_url(host, port, settings) for host in settings.names("server_host", "localhost")]
+        self.templates = [
+            settings.check_template(name, settings.text(name, default))
+            for name, default in (("search_base", ""), ("query_filter", "mailacceptinggeneralid=%s"))
+        ]
+        self._scope = _SCOPES[settings.choice("scope", _SCOPES, "sub")]
+        self._dereference = _DEREFERENCE[settings.choice("dereference", _DEREFERENCE, "0")]
+        self._entries_max = settings.number("size_limit", settings.number("expansion_limit", 0))
+        self._depth_max = settings.number("recursion_limit", 1000, 1)
+        self.silence_s = min(settings.number("timeout", SERVER_TIMEOUT_S, 1), LAST_TIMEOUT_S)
+        settings.number("version", 3, 2)
+        if settings.flag("chase_referrals"):
+            raise settings.refuse("chase_referrals", "is not supported")
+        self._kinds: dict[str, str] = {}
+        for kind in _KINDS:
+            for name in settings.names(f"{kind}result_attribute", "" if kind else "maildrop"):
+                self._kinds.setdefault(name.lower(), kind)
+        binds = settings.choice("bind", ("yes", "simple", "no", "none"), "yes") in ("yes", "simple")
+        user, password = settings.text("bind_dn"), settings.text("bind_pw")
+        self._login = (user, password.encode()) if binds and user else ()  # ldap3 would normalise a text
+        self._starts_tls = settings.flag("start_tls")
+        self._tls = {
+            "validate": ssl.CERT_REQUIRED if settings.flag("tls_require_cert") else ssl.CERT_NONE,
+            "local_private_key_file": settings.text("tls_key") or None,
+            "local_certificate_file": settings.text("tls_cert") or None,
+            "ca_certs_file": settings.text("tls_ca_cert_file") or None,
+            "ca_certs_path": settings.text("tls_ca_cert_dir") or None,
+        }
+
+    def connect(self, position: int) -> Any:
+        library, url = self._library, self.server_names[position]
+        tls = library.Tls(**self._tls) if self._starts_tls or url.startswith("ldaps:") else None
         connection = library.Connection(
-            library.Server(server, port, tls=tls, get_info=library.NONE, connect_timeout=SERVER_TIMEOUT_S),
-            *((settings["bind_dn"], settings.get("bind_pw", "")) if logs_in else ()),
+            library.Server(url, tls=tls, get_info=library.NONE, connect_timeout=self.silence_s),
+            *self._login,
             auto_referrals=False,
             auto_escape=False,
+            check_names=False,  # ldap3 refuses names that servers accept, such as those with a blank after a comma
             read_only=True,
-            receive_timeout=SERVER_TIMEOUT_S,
+            receive_timeout=self.silence_s,
         )
         connection.open()
-        if (self._is_on("start_tls") and not connection.start_tls()) or (logs_in and not connection.bind()):
+        if (self._starts_tls and not connection.start_tls()) or (self._login and not connection.bind()):
             reason = connection.last_error
             connection.unbind()
             raise LookupFailed(f"STARTTLS or the login failed: {reason}")
@@ -74,41 +87,42 @@ class _Directory(Database):
         connection.unbind()
 
     def query(self, connection: Any, key: str) -> list[str]:
-        base, condition = fill(self._base, key, key, _escape), fill(self._filter, key, key, _escape)
-        if base is None or condition is None:
-            return []
-        return list(self._search(connection, (base, self._scope, condition), set(), 0))
+        base, condition = (fill(template, key, key, _escape) or "" for template in self.templates)
+        return list(self._search(connection, _Search(base, self._scope, condition, list(self._kinds)), set(), 1))
 
-    def _search(self, connection: Any, search: tuple[str, Any, str], seen: set[str], depth: int) -> Iterator[str]:
-        """Yield the values of the entries that a base, scope and filter select, and those of their members."""
-        base, scope, condition = search
-        connection.search(
-            base,
-            condition if condition.startswith("(") else f"({condition})",
-            scope,
-            _DEREFERENCE.get(self._settings.get("dereference", "0"), "NEVER"),
-            [*self._results, *self._special, *self._terminal, *self._leaf],
-            size_limit=int(self._settings.get("size_limit", "0")),
-        )
+    def _search(self, connection: Any, search: _Search, seen: set[str], depth: int) -> Iterator[str]:
+        """Yield the values of the entries that a search finds and those of their members, in the server's order."""
+        base, scope, condition, attributes = search
+        condition = condition if condition.startswith("(") else f"({condition})"
+        connection.search(base, condition, scope, self._dereference, attributes, size_limit=self._entries_max)
         code = connection.result["result"]
         # A base that is always the same must exist. Otherwise a typing error in it would refuse every recipient.
-        if code != SUCCESS and not (code == NO_SUCH_OBJECT and (depth or "%" in self._base)):
+        if code != SUCCESS and not (code == NO_SUCH_OBJECT and (depth > 1 or has_placeholder(self.templates[0]))):
             raise LookupFailed(f"the search failed: {connection.result['description']}")
-        if depth > NESTING_MAX:
-            raise LookupFailed(f"groups are nested more than {NESTING_MAX} levels deep")
         for entry in [item["raw_attributes"] for item in connection.response if item["type"] == "searchResEntry"]:
-            if terminal := _read(entry, self._terminal):
-                yield from terminal
-                continue
-            members = _read(entry, self._special)
-            yield from _read(entry, self._results if members else self._results + self._leaf)
-            for member in members:
-                if member not in seen:
-                    seen.add(member)
-                    yield from self._search(connection, _parse_member(member), seen, depth + 1)
+            values = [(self._find_kind(name), value) for name, found in entry.items() for value in found or ()]
+            kinds = {kind for kind, _ in values}
+            wanted = ("terminal_",) if "terminal_" in kinds else ("", "special_" if "special_" in kinds else "leaf_")
+            for kind, value in ((kind, value.decode()) for kind, value in values if kind in wanted):
+                if kind != "special_":
+                    yield value
+                elif depth >= self._depth_max:
+                    raise LookupFailed(f"groups are nested deeper than the recursion_limit of {self._depth_max}")
+                elif value not in seen and (member := self._parse_member(value)).attributes:
+                    seen.add(value)
+                    yield from self._search(connection, member, seen, depth + 1)
 
-    def _is_on(self, name: str) -> bool:
-        return self._settings.get(name, "no").lower() in ("yes", "true")
+    def _find_kind(self, attribute: str) -> str | None:
+        """Return the kind of an attribute. `mail;lang-de` also counts as `mail`."""
+        return self._kinds.get(attribute.lower(), self._kinds.get(attribute.lower().partition(";")[0]))
+
+    def _parse_member(self, member: str) -> _Search:
+        """Return the search for a member, which is a distinguished name or an LDAP URL (RFC 4516)."""
+        if not (url := _URL.fullmatch(member)):
+            return _Search(member, "BASE", _ANY, list(self._kinds))
+        base, names, scope, condition, *_ = map(unquote, (url[3] or "").split("?") + [""] * 3)
+        attributes = [name for name in names.split(",") if self._find_kind(name) is not None] if names else self._kinds
+        return _Search(base, _SCOPES[scope.lower() or "base"], condition or _ANY, list(attributes))
 
 
 def open_ldap(name: TableName) -> LookupTable:
@@ -116,18 +130,15 @@ def open_ldap(name: TableName) -> LookupTable:
     return DatabaseTable(name, _Directory)
 
 
-def _read(entry: Mapping[str, list[bytes]], names: list[str]) -> list[str]:
-    return [value.decode() for name in names for value in entry.get(name) or ()]
-
-
-def _parse_member(member: str) -> tuple[str, str, str]:
-    """Return the base, scope and filter for a member, which is a distinguished name or an LDAP URL (RFC 4516)."""
-    if not member.startswith(("ldap://", "ldaps://")):
-        return member, "BASE", _ANY
-    base, _, scope, condition, *_ = map(unquote, f"{member}/".split("/", 3)[3].removesuffix("/").split("?") + [""] * 3)
-    return base, _SCOPES[scope.lower() or "base"], condition or _ANY
+def _build_url(host: str, port: int, settings: CfFile) -> str:
+    """Return an item of `server_host` as a URL without a path. Raises TableError."""
+    if "://" not in host:
+        host = f"ldap://{host}" if ":" in host else f"ldap://{host}:{port}"
+    if not (url := _URL.fullmatch(host)):
+        raise settings.refuse("server_host", "must have hosts, or URLs such as ldaps://ldap.example.org")
+    return f"{url[1].lower()}://{url[2] or 'localhost'}"
 
 
 def _escape(text: str) -> str:
     """Write each special character as a backslash and its hexadecimal code, which is valid in names and filters."""
-    return "".join(f"\\{ord(sign):02x}" if sign in ' "#()*+,;<=>\\~' else sign for sign in text)
+    return "".join(f"\\{ord(sign):02x}" if sign in '"#()*+,;<=>\\~' or sign <= " " else sign for sign in text)

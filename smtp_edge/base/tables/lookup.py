@@ -33,7 +33,8 @@ _OPENERS = {
     "tcp": "sockets.TcpTable",
     "socketmap": "sockets.SocketmapTable",
     "ldap": "ldap.open_ldap",
-    **dict.fromkeys(("pgsql", "mysql", "sqlite"), "sql.open_sql"),
+    **dict.fromkeys(("pgsql", "sqlite"), "sql.open_sql"),
+    "mysql": "mysql.open_mysql",
 }
 """For each type, the module of this package and the function or class in it that opens a `TableName`."""
 

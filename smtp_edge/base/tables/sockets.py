@@ -6,7 +6,9 @@ import asyncio
 from abc import abstractmethod
 from urllib.parse import quote, unquote
 
-from smtp_edge.base.tables.table import LookupFailed, LookupTable
+from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
+from smtp_edge.base.tables.servers import Servers
+from smtp_edge.base.tables.table import LookupTable
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.config.values.section import show_value
 from smtp_edge.config.values.table_names import TableName
@@ -28,24 +30,26 @@ class _SocketTable(LookupTable):
         if not (self._server.path or self._server.port):
             raise ValueError(f"{name} has no port")
         self._slots = asyncio.Semaphore(CONNECTIONS_MAX)
+        self._servers = Servers([str(name)], self._exchange)
 
     async def lookup(self, key: str) -> str | None:
-        server = self._server
+        return await self._servers.ask(key)
+
+    async def _exchange(self, server: OutsideServer, _position: int, key: str) -> str | None:
+        place = self._server
         async with self._slots:
-            if server.path:
-                reader, writer = await asyncio.open_unix_connection(server.path, limit=REPLY_BYTES_MAX)
-            else:
-                reader, writer = await asyncio.open_connection(server.host, server.port, limit=REPLY_BYTES_MAX)
+            connected = await server.connect(str(place.path) if place.path else (place.host, place.port))
+            reader, writer = await asyncio.open_connection(sock=connected, limit=REPLY_BYTES_MAX)
             try:
                 return await self._ask(key.encode("utf-8", "surrogateescape"), reader, writer)
             except (EOFError, asyncio.LimitOverrunError):
-                raise LookupFailed("the server's reply is cut off or too long") from None
+                raise ServerOut("the server's reply is cut off or too long") from None
             finally:
                 writer.transport.abort()
 
     @abstractmethod
     async def _ask(self, key: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str | None:
-        """Send a key, and return the value in the reply. Raises LookupFailed."""
+        """Send a key, and return the value in the reply. Raises ServerOut."""
 
 
 class TcpTable(_SocketTable):
@@ -59,7 +63,7 @@ class TcpTable(_SocketTable):
         reply = (await reader.readuntil(b"\n")).decode("utf-8", "surrogateescape").rstrip("\r\n")
         code, _, value = reply.partition(" ")
         if code not in ("200", "500"):
-            raise LookupFailed(f"the server answered {show_value(reply)}")
+            raise ServerOut(f"the server answered {show_value(reply)}")
         return unquote(value, errors="surrogateescape") if code == "200" else None
 
 
@@ -77,9 +81,9 @@ class SocketmapTable(_SocketTable):
         writer.write(b"%d:%s," % (len(request), request))
         length = (await reader.readuntil(b":"))[:-1]
         if not (length.isdigit() and len(length) < 10 and int(length) <= REPLY_BYTES_MAX):
-            raise LookupFailed(f"the server's reply is not a netstring of at most {REPLY_BYTES_MAX} bytes")
+            raise ServerOut(f"the server's reply is not a netstring of at most {REPLY_BYTES_MAX} bytes")
         reply = (await reader.readexactly(int(length) + 1)).decode("utf-8", "surrogateescape")
         status, _, value = reply[:-1].partition(" ")
         if status not in ("OK", "NOTFOUND") or reply[-1] != ",":
-            raise LookupFailed(f"the server answered {show_value(reply)}")
+            raise ServerOut(f"the server answered {show_value(reply)}")
         return value if status == "OK" else None

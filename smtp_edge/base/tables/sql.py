@@ -1,4 +1,4 @@
-"""`pgsql:`, `mysql:` and `sqlite:` tables, through psycopg, PyMySQL and sqlite3.
+"""What SQL tables share, and the tables `pgsql:` and `sqlite:`, through psycopg and sqlite3.
 
 Postfix escapes a key and writes it into the query. Here each string of the query that has a placeholder, such as
 `'%u@%d'`, becomes a parameter of the statement, so that no key can change the query.
@@ -7,113 +7,129 @@ Postfix escapes a key and writes it into the query. Here each string of the quer
 from __future__ import annotations
 
 import re
+import select
 import sqlite3
-from collections.abc import Mapping
-from functools import partial
+import time
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.base.tables.database import (
-    SERVER_TIMEOUT_S,
-    Database,
-    DatabaseTable,
-    check_template,
-    fill,
-    import_library,
-)
-from smtp_edge.base.tables.table import LookupTable
-from smtp_edge.config.tables import TableError
+from smtp_edge.base.tables.cf_file import CfFile, fill, has_placeholder
+from smtp_edge.base.tables.database import Database, DatabaseTable, import_library
+from smtp_edge.base.tables.servers import LAST_TIMEOUT_S
+from smtp_edge.base.tables.table import LookupFailed, LookupTable
 from smtp_edge.config.values.endpoints import Endpoint
-from smtp_edge.config.values.table_names import TableName, split_names
+from smtp_edge.config.values.table_names import TableName
 
-_TOKEN = re.compile(r"""'(?:[^']|'')*'|"[^"]*"|.""")
-_LIBRARIES = {"pgsql": ("psycopg", "postgres"), "mysql": ("pymysql", "mysql")}
-"""For each type of server, the library and the extra of this package that installs it."""
-_MYSQL_OPTIONS = {
-    "option_file": "read_default_file", "option_group": "read_default_group",
-    "tls_cert_file": "ssl_cert", "tls_key_file": "ssl_key", "tls_CAfile": "ssl_ca",
-}  # fmt: skip
-"""The names that PyMySQL has for settings of mysql_table(5)."""
+SQLITE_STEPS = 100_000
+"""The number of SQLite's instructions between two looks at the clock."""
+_STRING = re.compile(r"""('(?:[^']|'')*'|"[^"]*")""")
 
 
-class _SqlDatabase(Database):
-    def __init__(self, kind: str, settings: Mapping[str, str]) -> None:
-        super().__init__(settings, split_names(settings.get("hosts", "")) or ["localhost"])
-        self._kind, self._settings = kind, settings
-        self._library: Any = sqlite3 if kind == "sqlite" else import_library(*_LIBRARIES[kind])
-        if not settings.get("dbpath" if kind == "sqlite" else "dbname") and "://" not in settings.get("hosts", ""):
-            raise TableError(f"{'dbpath' if kind == 'sqlite' else 'dbname'} is missing")
-        self._statement = ""
-        self._parameters: list[str] = []
-        for position, piece in enumerate(_split_query(check_template(_find_query(settings)))):
-            if "%" not in piece.replace("%%", ""):
-                self._statement += piece.replace("%%", "%") if kind == "sqlite" else piece
-            elif position % 2:
-                self._statement += "?" if kind == "sqlite" else "%s"
-                self._parameters.append(piece[1:-1].replace("''", "'"))
+class SqlDatabase(Database):
+    """A database whose `statement` has a parameter for each of the `templates`. Raises TableError."""
+
+    def __init__(self, settings: CfFile, kind: str) -> None:
+        self.statement, templates = "", []
+        for position, piece in enumerate(_STRING.split(settings.check_template("query", _find_query(settings, kind)))):
+            if not has_placeholder(piece):
+                self.statement += piece.replace("%%", "%") if kind == "sqlite" else piece
+            elif position % 2 == 0 or (kind == "pgsql" and piece[0] == '"'):  # to PostgreSQL, that is a column's name
+                raise settings.refuse("query", "has a placeholder that must be within quotes, as in '%s'")
+            elif "\\" in piece and (kind == "mysql" or re.search(r"\b[Ee]$", self.statement)):
+                raise settings.refuse("query", "has a backslash and a placeholder in one string; join two with CONCAT")
             else:
-                raise TableError("a placeholder in the query must be within quotes, as in '%s'")
+                self.statement += "?" if kind == "sqlite" else "%s"
+                templates.append(piece[1:-1].replace(piece[0] * 2, piece[0]))
+        self.templates = templates
 
-    def connect(self, server: str) -> Any:
-        settings, library = self._settings, self._library
-        if self._kind == "sqlite":
-            uri = f"{Path(settings['dbpath']).absolute().as_uri()}?mode=ro"
-            return library.connect(uri, SERVER_TIMEOUT_S, uri=True, check_same_thread=False)
-        options: dict[str, Any] = {"autocommit": True, "connect_timeout": SERVER_TIMEOUT_S}
-        options |= {name: settings[name] for name in ("user", "password") if name in settings}
-        if self._kind == "mysql":
-            place = Endpoint.parse(server.removeprefix("inet:"), default_port=3306)
-            options |= {"unix_socket": str(place.path)} if place.path else {"host": place.host, "port": place.port}
-            options |= {ours: settings[name] for name, ours in _MYSQL_OPTIONS.items() if settings.get(name)}
-            if "ssl_ca" in options:
-                verify = settings.get("tls_verify_cert", "yes").lower() == "yes"
-                options |= {"ssl_verify_cert": True, "ssl_verify_identity": verify}
-            return library.connect(database=settings["dbname"], read_timeout=SERVER_TIMEOUT_S, **options)
-        if "://" not in server:
-            place = Endpoint.parse(server.removeprefix("inet:"), default_port=5432)
-            options |= {"host": str(place.path)} if place.path else {"host": place.host, "port": place.port}
-        options |= {"dbname": settings.get("dbname") or None, "tcp_user_timeout": SERVER_TIMEOUT_S * 1000}
-        connection = library.connect(server if "://" in server else "", cursor_factory=library.ClientCursor, **options)
-        connection.execute(f"SET statement_timeout = '{SERVER_TIMEOUT_S}s'")
+    def list_parameters(self, key: str) -> list[str | None]:
+        """Return the parameters of the statement for a key."""
+        return [fill(template, key, key) for template in self.templates]
+
+
+class _Sqlite(SqlDatabase):
+    keeps_connections = False  # an open connection would go on reading a file that has been replaced
+
+    def __init__(self, settings: CfFile) -> None:
+        super().__init__(settings, "sqlite")
+        self.server_names = [settings.required("dbpath")]
+
+    def connect(self, position: int) -> Any:
+        uri = f"{Path(self.server_names[position]).absolute().as_uri()}?mode=ro"
+        connection, ends = sqlite3.connect(uri, self.silence_s, uri=True), time.monotonic() + LAST_TIMEOUT_S
+        connection.set_progress_handler(lambda: time.monotonic() > ends, SQLITE_STEPS)
         return connection
 
-    def release(self, connection: Any) -> None:
-        if self._kind == "sqlite":  # an open connection would go on reading a file that has been replaced
-            connection.close()
-        else:
-            super().release(connection)
+    def query(self, connection: Any, key: str) -> list[str]:
+        rows = connection.execute(self.statement, self.list_parameters(key))
+        # Postfix takes only the first column of SQLite, and lets SQLite spell its numbers.
+        return [connection.execute("SELECT CAST(? AS TEXT)", row[:1]).fetchone()[0] or "" for row in rows]
+
+
+class _Postgresql(SqlDatabase):
+    def __init__(self, settings: CfFile) -> None:
+        super().__init__(settings, "pgsql")
+        self._library = import_library("psycopg", "postgres")
+        self._options = [self._parse_host(host, settings) for host in settings.names("hosts") or ["localhost"]]
+        self.server_names = [f"{item.get('host', '')}:{item.get('port', 5432)}" for item in self._options]
+
+    def _parse_host(self, host: str, settings: CfFile) -> dict[str, Any]:
+        """Return the options of libpq for an item of `hosts`. A URL has its own user and database."""
+        user, password, _ = map(settings.text, ("user", "password", "dbname"))
+        if "://" not in host:
+            place = parse_host(host, settings)
+            where = {"host": str(place.path)} if place.path else {"host": place.host, "port": place.port or 5432}
+            return where | {"user": user or None, "password": password or None, "dbname": settings.required("dbname")}
+        try:
+            options: dict[str, Any] = self._library.conninfo.conninfo_to_dict(host)
+        except self._library.Error:
+            options = {}
+        # With an `@` or `/` in the password, libpq would take a part of it for the host, and show that in its errors.
+        if not options or "@" in options.get("host", "") + options.get("dbname", ""):
+            raise settings.refuse("hosts", "has a wrong URL; write postgresql://, and %25, %2F, %40 for %, /, @")
+        return {"password": password or None} | options
+
+    def connect(self, position: int) -> Any:
+        options = {"connect_timeout": self.silence_s, **self._options[position], "client_encoding": "UTF8"}
+        return self._library.connect(**options)
 
     def query(self, connection: Any, key: str) -> list[str]:
-        values = [fill(template, key, key) for template in self._parameters]
-        if None in values:
-            return []
-        cursor = connection.cursor()
-        cursor.execute(self._statement, values)
-        cells = (cell for row in cursor.fetchall() for cell in row if cell is not None)
-        return [cell.decode() if isinstance(cell, bytes) else str(cell) for cell in cells]
+        """Use libpq directly, because psycopg waits for a server without a time limit, and converts the values."""
+        statement = self._library.ClientCursor(connection).mogrify(self.statement, self.list_parameters(key))
+        link, poller, cells = connection.pgconn, select.poll(), []
+        poller.register(link.socket, select.POLLIN)
+        # Without a limit of its own, the server would go on with a query that has been given up.
+        link.send_query(f"SET LOCAL statement_timeout = '{self.silence_s}s'; {statement}".encode())
+        while True:
+            while link.is_busy():
+                if not poller.poll(self.silence_s * 1000):
+                    raise TimeoutError
+                link.consume_input()
+            if (result := link.get_result()) is None:
+                return [cell.decode() for cell in cells if cell]
+            if result.error_message:
+                raise LookupFailed(result.error_message.decode(errors="replace").partition("\n")[0])
+            cells = [result.get_value(row, column) for row in range(result.ntuples) for column in range(result.nfields)]
 
 
 def open_sql(name: TableName) -> LookupTable:
     """Open the table that a `.cf` file describes. Raises ValueError or OSError."""
-    return DatabaseTable(name, partial(_SqlDatabase, name.type))
+    return DatabaseTable(name, _Sqlite if name.type == "sqlite" else _Postgresql)
 
 
-def _split_query(query: str) -> list[str]:
-    """Split a query into pieces, of which every second is a string with its quotes."""
-    pieces = [""]
-    for token in _TOKEN.findall(query):
-        if len(token) > 1 and token[0] in "'\"":
-            pieces += [token, ""]
-        else:
-            pieces[-1] += token
-    return pieces
+def parse_host(host: str, settings: CfFile) -> Endpoint:
+    """Parse an item of `hosts`. The port is 0 if there is none. Raises TableError."""
+    try:
+        return Endpoint.parse(f"unix:{host}" if host.startswith("/") else host.removeprefix("inet:"), default_port=0)
+    except ValueError:
+        raise settings.refuse("hosts", "must have items such as db.example.org:5432 or unix:/path") from None
 
 
-def _find_query(settings: Mapping[str, str]) -> str:
+def _find_query(settings: CfFile, kind: str) -> str:
     """Return the query, which files for Postfix before 2.2 give in parts. Raises TableError."""
-    if "query" in settings:
-        return settings["query"]
-    if not {"select_field", "table", "where_field"} <= settings.keys():
-        raise TableError("query is missing")
-    query = "SELECT {select_field} FROM {table} WHERE {where_field} = '%s' ".format_map(settings)
-    return query + settings.get("additional_conditions", "")
+    if kind == "pgsql" and not settings.text("query") and (function := settings.text("select_function")):
+        return f"SELECT {function}('%s')"
+    if settings.text("query") or not settings.text("table"):
+        return settings.required("query")
+    field, table, column = map(settings.required, ("select_field", "table", "where_field"))
+    return f"SELECT {field} FROM {table} WHERE {column} = '%s' {settings.text('additional_conditions')}"

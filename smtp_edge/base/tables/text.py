@@ -7,7 +7,6 @@ the file has no other lines or the table is written in its name.
 
 from __future__ import annotations
 
-import asyncio
 import pwd
 import re
 from collections.abc import Callable
@@ -16,8 +15,10 @@ from functools import partial
 from typing import Generic, Protocol, TypeVar
 
 from router.addresses import fold_text
+from smtp_edge.base.runtime.outside_server import OutsideServer
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.base.tables.file import watch_table
+from smtp_edge.base.tables.servers import Servers
 from smtp_edge.base.tables.table import LookupFailed, LookupTable
 from smtp_edge.config.tables import Skip, TableError, skip_nothing, split_postfix_lines
 from smtp_edge.config.values.table_names import TableName, split_names, strip_braces
@@ -164,9 +165,13 @@ class AccountTable(LookupTable):
     def __init__(self, name: TableName) -> None:
         if name.source != "passwd.byname":
             raise TableError(f"{name} is not supported; the only table of this type is unix:passwd.byname")
+        self._servers = Servers([str(name)], self._ask)  # the accounts may be in a directory
 
     async def lookup(self, key: str) -> str | None:
+        return await self._servers.ask(key)
+
+    async def _ask(self, server: OutsideServer, _position: int, key: str) -> str | None:
         try:
-            return ":".join(map(str, await asyncio.to_thread(pwd.getpwnam, key.lower())))
+            return ":".join(map(str, await server.in_thread(pwd.getpwnam, key.lower())))
         except (KeyError, ValueError):
             return None

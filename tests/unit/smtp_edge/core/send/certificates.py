@@ -6,6 +6,7 @@ import hashlib
 import ssl
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
 from pathlib import Path
 
 from cryptography import x509
@@ -51,6 +52,7 @@ def issue(
     by: Pair | None = None,
     *,
     names: tuple[str, ...] = (),
+    addresses: tuple[str, ...] = (),
     ca: bool = False,
     begins: datetime = NOW - DAY,
     ends: datetime = NOW + DAY,
@@ -86,10 +88,8 @@ def issue(
             False,
         )
         builder = builder.add_extension(x509.KeyUsage(key_cert_sign=True, **bits), critical=True)
-    if names:
-        builder = builder.add_extension(
-            x509.SubjectAlternativeName([x509.DNSName(each) for each in names]), critical=False
-        )
+    if others := [*map(x509.DNSName, names), *(x509.IPAddress(ip_address(each)) for each in addresses)]:
+        builder = builder.add_extension(x509.SubjectAlternativeName(others), critical=False)
     if usage is not None and not ca:
         builder = builder.add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
     if by is not None:

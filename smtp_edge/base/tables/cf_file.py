@@ -1,0 +1,119 @@
+"""Reads the `.cf` file of an LDAP or SQL table as strictly as Postfix does, and fills in its `%` placeholders.
+
+    %s  the key      %u  its local part      %d  its domain      %1 to %9  the labels of its domain, from the right
+
+A key that lacks a part which the query needs is not found. In `result_format`, the small letters stand for the parts of
+a result, and the capitals and digits for those of the key (ldap_table(5), pgsql_table(5)).
+
+An error names the line but never shows the value, which may be a password.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection
+
+from smtp_edge.config.tables import Line, TableError, split_postfix_lines
+from smtp_edge.config.values.table_names import split_names
+
+PLACEHOLDER = re.compile(r"%(.?)")
+WITHOUT_EFFECT = frozenset({
+    "version", "debuglevel", "cache", "cache_expiry", "cache_size", "tls_random_file", "charset", "encoding",
+    "idle_interval", "retry_interval",
+})  # fmt: skip
+"""Settings of Postfix that only tune its own client, so that ignoring them needs no warning."""
+_SETTING = re.compile(r"([^\s=]+)\s*=\s*(.*)", re.ASCII)
+
+
+class CfFile:
+    """The settings in the text of a file. The constructor and all methods raise TableError."""
+
+    def __init__(self, text: str) -> None:
+        self._values: dict[str, Line] = {}
+        self._read = set(WITHOUT_EFFECT)
+        self._warnings: list[str] = []
+        for line in split_postfix_lines(text):
+            if not (setting := _SETTING.fullmatch(line.text)):
+                raise line.refuse("expected name = value; a line that continues a value must be indented")
+            self._values[setting[1]] = Line(line.number, setting[2])
+
+    def text(self, name: str, default: str = "") -> str:
+        """Return the value of a setting, which may be empty."""
+        self._read.add(name)
+        return self._values[name].text if name in self._values else default
+
+    def required(self, name: str, default: str = "") -> str:
+        """Return a value that must not be empty."""
+        if not (value := self.text(name, default)):
+            raise self.refuse(name, "needs a value")
+        return value
+
+    def names(self, name: str, default: str = "") -> list[str]:
+        """Return the items of a list."""
+        try:
+            return split_names(self.text(name, default))
+        except ValueError:
+            raise self.refuse(name, "has braces that do not pair up") from None
+
+    def choice(self, name: str, choices: Collection[str], default: str) -> str:
+        """Return one of the choices, which the file may have in any case."""
+        if (value := self.text(name, default).lower()) not in choices:
+            raise self.refuse(name, f"must be {' or '.join(choices)}, without a comment after it")
+        return value
+
+    def flag(self, name: str, default: str = "no") -> bool:
+        """Return True for `yes` and False for `no`."""
+        return self.choice(name, ("yes", "no"), default) == "yes"
+
+    def number(self, name: str, default: int, least: int = 0) -> int:
+        """Return a whole number."""
+        if not re.fullmatch(r"\+?[0-9]{1,9}", value := self.text(name, str(default))) or int(value) < least:
+            raise self.refuse(name, f"must be a whole number of at least {least}, without a unit")
+        return int(value)
+
+    def check_template(self, name: str, template: str) -> str:
+        """Return the text of a setting with placeholders unchanged, if they are all known."""
+        if any(not letter or letter not in "%sudSUD123456789" for letter in PLACEHOLDER.findall(template)):
+            raise self.refuse(name, "has an unknown placeholder; write %% for a percent sign")
+        return template
+
+    def refuse(self, name: str, reason: str) -> TableError:
+        """Return the error to raise for a mistake in a setting."""
+        line = self._values.get(name)
+        return line.refuse(f"{name} {reason}") if line else TableError(f"{name} {reason}")
+
+    def warn(self, name: str, reason: str) -> None:
+        """Record a doubt about a setting."""
+        self._warnings.append(str(self.refuse(name, reason)))
+
+    def list_warnings(self) -> list[str]:
+        """Return the doubts, and a warning for each setting that has not been read, which may be misspelt."""
+        unread = [name for name, line in self._values.items() if line.text and name not in self._read]
+        return self._warnings + [str(self.refuse(name, "is ignored")) for name in unread]
+
+
+def has_placeholder(template: str) -> bool:
+    """Return True if a text depends on the key."""
+    return "%" in template.replace("%%", "")
+
+
+def fill(template: str, value: str, key: str, quote: Callable[[str], str] = str) -> str | None:
+    """Replace the placeholders with the quoted parts of `value` and `key`. Return None if a part is missing."""
+    pieces = PLACEHOLDER.split(template)
+    for at in range(1, len(pieces), 2):
+        letter = pieces[at]
+        part = "%" if letter == "%" else _find_part(letter.lower(), value if letter.islower() else key)
+        if not part:
+            return None
+        pieces[at] = part if letter == "%" else quote(part)
+    return "".join(pieces)
+
+
+def _find_part(letter: str, text: str) -> str:
+    local, at, domain = text.rpartition("@")
+    if letter in "su":
+        return local if letter == "u" and at else text
+    labels = domain.split(".") if at else []
+    if letter == "d":
+        return ".".join(labels)
+    return labels[-int(letter)] if int(letter) <= len(labels) else ""

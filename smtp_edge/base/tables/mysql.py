@@ -1,0 +1,109 @@
+"""`mysql:` tables, through PyMySQL (mysql_table(5))."""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from pathlib import Path
+from typing import Any
+
+from smtp_edge.base.tables.cf_file import CfFile
+from smtp_edge.base.tables.database import DatabaseTable, import_library
+from smtp_edge.base.tables.sql import SqlDatabase, parse_host
+from smtp_edge.base.tables.table import LookupFailed, LookupTable
+from smtp_edge.config.values.table_names import TableName
+
+OPTION_FILES = ("/etc/my.cnf", "/etc/mysql/my.cnf")
+SOCKETS = ("/run/mysqld/mysqld.sock", "/var/lib/mysql/mysql.sock")
+"""Where Debian and Red Hat have the socket that `localhost` stands for."""
+_OPTIONS = {
+    "user": "user", "password": "password", "tls_cert_file": "ssl-cert", "tls_key_file": "ssl-key",
+    "tls_CAfile": "ssl-ca", "tls_CApath": "ssl-capath", "tls_ciphers": "ssl-cipher",
+}  # fmt: skip
+"""The names that settings have in an option file."""
+_OPTION = re.compile(r"""([\w-]+)(?:\s*=\s*(?:"(.*)"|'(.*)'|(.*?)))?(?:\s+#.*)?""")
+
+
+class _Mysql(SqlDatabase):
+    def __init__(self, settings: CfFile) -> None:
+        super().__init__(settings, "mysql")
+        self._library, self._name = import_library("pymysql", "mysql"), settings.required("dbname")
+        self._needs_result = settings.flag("require_result_set", "yes")
+        self._options = options = _read_options(settings)
+        options |= {option: value for name, option in _OPTIONS.items() if (value := settings.text(name))}
+        by_option = options.get("ssl-verify-server-cert", "0").lower() not in ("0", "off", "false")
+        self._verifies_name = settings.flag("tls_verify_cert", "yes" if by_option else "no")
+        self.server_names = settings.names("hosts") or ["localhost"]
+        self._places = [parse_host(host, settings) for host in self.server_names]
+
+    def connect(self, position: int) -> Any:
+        place, options, tls = self._places[position], self._options, self._build_tls()
+        host, socket = place.host, str(place.path or "")
+        if host.lower() == "localhost" and (host := options.get("host", "localhost")) == "localhost":
+            socket = options.get("socket") or next((path for path in SOCKETS if Path(path).exists()), "")
+        connection = self._library.connect(
+            host=host,
+            port=place.port or int(options.get("port", 0)),
+            unix_socket=socket or None,
+            user=options.get("user"),
+            password=options.get("password", "").encode(),  # PyMySQL would encode a text as Latin-1
+            database=self._name,
+            ssl=tls,
+            autocommit=True,
+            use_unicode=False,
+            conv=self._library.converters.encoders,  # without decoders, values stay as the server has written them
+            connect_timeout=self.silence_s,
+            read_timeout=self.silence_s,
+            write_timeout=self.silence_s,
+        )
+        if tls and not connection.server_capabilities & self._library.constants.CLIENT.SSL:  # older versions go on
+            connection.close()
+            raise LookupFailed("the server does not offer TLS")
+        return connection
+
+    def _build_tls(self) -> ssl.SSLContext | None:
+        """Return None unless the settings ask for TLS. If they name authorities, the certificate must come from one."""
+        names = ("ca", "capath", "cert", "key", "cipher")
+        ca, folder, own, key, ciphers = (self._options.get(f"ssl-{name}") or None for name in names)
+        if not (ca or folder or own or ciphers or self._verifies_name):
+            return None
+        context = ssl.create_default_context(cafile=ca, capath=folder)
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the certificates that MySQL makes for itself would fail
+        context.check_hostname = self._verifies_name
+        context.verify_mode = ssl.CERT_REQUIRED if ca or folder or self._verifies_name else ssl.CERT_NONE
+        if own:
+            context.load_cert_chain(own, key)
+        if ciphers:
+            context.set_ciphers(ciphers)
+        return context
+
+    def query(self, connection: Any, key: str) -> list[str]:
+        cursor = connection.cursor()
+        cursor.execute(self.statement, self.list_parameters(key))
+        results = [cursor.fetchall()] if cursor.description else []
+        while cursor.nextset():  # a stored procedure ends with a status
+            results += [cursor.fetchall()] if cursor.description else []
+        if len(results) > 1 or (self._needs_result and not results):
+            raise LookupFailed(f"the query has returned {len(results)} result sets instead of one")
+        return [cell.decode() for rows in results for row in rows for cell in row if cell]
+
+
+def open_mysql(name: TableName) -> LookupTable:
+    """Open the table that a `.cf` file describes. Raises ValueError or OSError."""
+    return DatabaseTable(name, _Mysql)
+
+
+def _read_options(settings: CfFile) -> dict[str, str]:
+    """Return the options of `[client]` and of `option_group`. Raises OSError if `option_file` cannot be read."""
+    own, group = settings.text("option_file"), settings.text("option_group", "client")
+    paths = [own] if own else [path for path in OPTION_FILES if group and os.access(path, os.R_OK)]
+    options, is_wanted = {}, False
+    for line in (line.strip() for path in paths for line in Path(path).read_text("utf-8", "replace").split("\n")):
+        if line.startswith("["):
+            is_wanted = line[1:].partition("]")[0] in ("client", "client-server", "client-mariadb", group)
+        elif line.startswith("!") and own:
+            settings.warn("option_file", "includes other files, which are not read")
+        elif is_wanted and (option := _OPTION.fullmatch(line)):
+            options[option[1].replace("_", "-")] = option[2] or option[3] or option[4] or ""
+    return options
