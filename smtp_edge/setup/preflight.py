@@ -5,11 +5,13 @@ With these checks, `check-config` and `reload` report all mistakes at once. A st
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
 
+import structlog
 from cryptography import x509
 
 from gossip.pki.expiry import CertificateEnd, find_ending, find_ends
@@ -21,6 +23,7 @@ from smtp_edge.auth.api import AuthError
 from smtp_edge.auth.backends import load_authenticator
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import UsersFile
+from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.settings import OutboundSettings, QueueSettings, Settings, SinkSettings, SmartHostSettings
@@ -88,6 +91,18 @@ def find_warnings(settings: Settings, at: datetime) -> Iterator[str]:
             yield f"{owner}: {path} has expired on {ends_at:%Y-%m-%d}"
         elif ends_at - at < timedelta(days=CERTIFICATE_DAYS_LEFT):
             yield f"{owner}: {path} expires in {(ends_at - at).days} days, on {ends_at:%Y-%m-%d}"
+
+
+def find_open_tables(settings: Settings) -> Iterator[str]:
+    """Yield a warning for each list with tables that would let anybody relay. This contacts the tables' servers."""
+    for listener in (listener for listener in settings.listener if listener.uses_tables):
+        try:
+            with structlog.testing.capture_logs():  # the warning has the reason of a failure
+                names = asyncio.run(RelayPolicy(listener).list_open_settings())
+        except LookupFailed as error:
+            yield f"listener {listener.name}: a table cannot be tested: {error}"
+        else:
+            yield from (f"listener {listener.name} is an open relay: {name} matches a random key" for name in names)
 
 
 def _warn_name(settings: Settings) -> Iterator[str]:

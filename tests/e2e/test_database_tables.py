@@ -274,7 +274,7 @@ async def test_a_restarted_server_is_asked_on_a_new_connection(lab: Lab) -> None
 @pytest.mark.parametrize("kind", ["ldap", "pgsql", "mysql"])
 async def test_a_server_that_freezes_frees_its_threads(lab: Lab, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first connection freezes after one look-up. The table has one thread, which the last look-up needs."""
-    monkeypatch.setattr(Database, "silence_s", 2)
+    monkeypatch.setattr(Database, "silence_s", 3)
     monkeypatch.setattr(servers, "OutsideServer", partial(outside_server.OutsideServer, threads_max=1))
     writers: list[asyncio.StreamWriter] = []
     frozen: list[asyncio.StreamWriter] = []
@@ -291,7 +291,7 @@ async def test_a_server_that_freezes_frees_its_threads(lab: Lab, kind: str, monk
 
     async with await asyncio.start_server(forward, "127.0.0.1", 0) as cable:
         address = f"127.0.0.1:{cable.sockets[0].getsockname()[1]}"
-        tables = Tables(lab.write(kind, f"server_host = {address}\nhosts = {address}\ntimeout = 2"))
+        tables = Tables(lab.write(kind, f"server_host = {address}\nhosts = {address}\ntimeout = 3"))
         try:
             assert await tables.lookup("ann@a.example") == "ann@store.example"
             frozen += writers

@@ -98,8 +98,13 @@ class OutsideServer:
                 yield
         finally:
             self._calls_count -= 1
-            if self.fault and self._probe is not None and self._probing is None:
-                self._probing = asyncio.create_task(self._probe_until_answered(self._probe))
+            self.keep_probing()
+
+    def keep_probing(self) -> None:
+        """Go on probing a server that is out, also while another server gets its calls."""
+        self._called_at = asyncio.get_running_loop().time()
+        if self.fault and self._probe is not None and self._probing is None:
+            self._probing = asyncio.create_task(self._probe_until_answered(self._probe))
 
     async def in_thread(self, function: Callable[..., T], *arguments: object) -> T:
         """Run a blocking function in one of this server's threads, which never keep the process from ending.

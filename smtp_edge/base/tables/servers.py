@@ -44,6 +44,8 @@ class Servers(Generic[T]):
                 reasons.append(str(error))
             else:
                 self._good_key = key
+                for other in self._servers:
+                    other.keep_probing()
                 return answer
         raise LookupFailed("; ".join(reasons))
 

@@ -96,7 +96,7 @@ class _Postgresql(SqlDatabase):
     def query(self, connection: Any, key: str) -> list[str]:
         """Use libpq directly, because psycopg waits for a server without a time limit, and converts the values."""
         statement = self._library.ClientCursor(connection).mogrify(self.statement, self.list_parameters(key))
-        link, poller, cells = connection.pgconn, select.poll(), []
+        link, poller, cells = connection.pgconn, select.poll(), list[bytes | None]()
         poller.register(link.socket, select.POLLIN)
         # Without a limit of its own, the server would go on with a query that has been given up.
         link.send_query(f"SET LOCAL statement_timeout = '{self.silence_s}s'; {statement}".encode())

@@ -38,13 +38,13 @@ def check_config(config: Path, as_json: bool) -> None:
 
     from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
     from smtp_edge.config.load import ConfigurationError
-    from smtp_edge.setup.preflight import find_problems, find_warnings, load_identities
+    from smtp_edge.setup.preflight import find_open_tables, find_problems, find_warnings, load_identities
 
     warnings: list[str] = []
     mistakes = find_problems(settings, warnings=warnings)
     if mistakes:
         fail(str(ConfigurationError(config, mistakes)), EXIT_BAD_CONFIGURATION)
-    for warning in (*warnings, *find_warnings(settings, datetime.now(UTC))):
+    for warning in (*warnings, *find_warnings(settings, datetime.now(UTC)), *find_open_tables(settings)):
         click.echo(f"smtpmesh: {config}: warning: {warning}", err=True)
     if has_slow_python():
         click.echo(f"smtpmesh: warning: {NOT_OPTIMISED}", err=True)
@@ -57,14 +57,14 @@ def check_config(config: Path, as_json: bool) -> None:
 def _examine(config: Path) -> dict[str, Any]:
     from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
     from smtp_edge.config.load import ConfigurationError, load_configuration
-    from smtp_edge.setup.preflight import find_problems, find_warnings, load_identities
+    from smtp_edge.setup.preflight import find_open_tables, find_problems, find_warnings, load_identities
 
     problems, warnings, nodes, cluster = [], list[str](), list[dict[str, str]](), ""
     try:
         settings, warnings = load_configuration(config)
         problems = find_problems(settings, warnings=warnings)
         if not problems:
-            warnings = [*warnings, *find_warnings(settings, datetime.now(UTC))]
+            warnings = [*warnings, *find_warnings(settings, datetime.now(UTC)), *find_open_tables(settings)]
             warnings += [NOT_OPTIMISED] if has_slow_python() else []
             for name, identity in load_identities(settings).items():
                 nodes.append({"name": name, "node_id": identity.node_id})

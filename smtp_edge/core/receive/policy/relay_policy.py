@@ -14,7 +14,9 @@ look-alikes of a relay domain, such as a name in full-width letters, which a nex
 from __future__ import annotations
 
 import copy
+import secrets
 import unicodedata
+from ipaddress import IPv4Address, IPv6Address
 
 from router.addresses import is_look_alike
 from router.patterns import DOMAINS, PatternSet
@@ -63,6 +65,16 @@ class RelayPolicy(FileOwner):
         own = copy.copy(self)
         own.networks, own._domains = map(SessionList, self._lists)
         return own
+
+    async def list_open_settings(self) -> list[str]:
+        """Return the names of the settings whose tables match a key that nobody would list. Raises LookupFailed."""
+        networks, domains = self._lists
+        trials = (
+            ("allow_networks", networks, str(IPv4Address(b"\xf0" + secrets.token_bytes(3)))),  # both are reserved
+            ("allow_networks", networks, str(IPv6Address(b"\x40" + secrets.token_bytes(15)))),
+            ("relay_domains", domains, f"{secrets.token_hex(8)}.invalid"),
+        )
+        return sorted({name for name, items, key in trials if await items.matches(key)})
 
     def permits(self, client: Client, recipient: Recipient) -> Reply | None:
         """Return None if the client may send to the recipient, else the refusal. Raises LookupNeeded."""

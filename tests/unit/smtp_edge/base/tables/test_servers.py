@@ -9,7 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime import outside_server
+from smtp_edge.base.runtime.outside_server import OutsideServer, show_outages
 from smtp_edge.base.tables import lookup
+from smtp_edge.base.tables.servers import Servers
 from smtp_edge.sinks.api import LookupFailed, Tables
 
 FAILS = "fails"
@@ -94,3 +98,75 @@ async def test_a_replaced_sqlite_file_is_noticed(tmp_path: Path) -> None:
 def test_a_placeholder_outside_of_quotes_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="must be within quotes"):
         open_sqlite(tmp_path, "query = SELECT target FROM alias WHERE name = %s")
+
+
+@pytest.mark.parametrize(
+    ("kind", "line"),
+    [
+        ("pgsql", "hosts = postgresql://ann:hunter2%@db/mail"),
+        ("pgsql", "hosts = postgresql://ann:a@hunter2@db/mail"),
+        ("pgsql", "hosts = postgresql://ann:hunter2/a@db/mail"),
+        ("pgsql", "hosts = pgsql://ann:hunter2@db/mail"),
+        ("mysql", "hosts = mysql://ann:hunter2@db/mail"),
+        ("ldap", "server_host = ldap://ann:hunter2@db"),
+        ("ldap", "bind_pw hunter2"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:ldap3")
+def test_a_mistake_near_a_password_is_named_by_its_line(tmp_path: Path, kind: str, line: str) -> None:
+    (tmp_path / "cf").write_text(f"dbname = mail\nquery = SELECT '%s'\n{line}\n")
+    with pytest.raises(ValueError, match="line 3") as raised:
+        Tables(f"{kind}:{tmp_path}/cf")
+    assert "hunter2" not in str(raised.value)
+
+
+class Pair:
+    """The servers `a` and `b`, which answer with their names. They fail for the key `odd`, and hang for `slow`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        for name in ("SERVER_TIMEOUT_S", "LAST_TIMEOUT_S"):
+            monkeypatch.setattr(f"smtp_edge.base.tables.servers.{name}", 0.02)
+        monkeypatch.setattr(outside_server, "PROBE_S", 0.01)
+        self.servers, self.problems, self.frozen = (
+            Servers("ab", self._ask),
+            Problems(asyncio.get_running_loop().time),
+            "",
+        )
+        show_outages(self.problems)
+
+    async def _ask(self, _server: OutsideServer, position: int, key: str) -> str:
+        if key == "slow" or "ab"[position] in self.frozen:
+            await asyncio.Event().wait()
+        if key != "good":
+            raise ConnectionError("not a valid key")
+        return "ab"[position]
+
+    async def ask_for_a_while(self) -> tuple[str, list[str]]:
+        """Return the last of some answers, and what `health` shows then."""
+        for _ in range(20):
+            await asyncio.sleep(0.01)
+            answer = await self.servers.ask("good")
+        return answer, [problem.text for problem in self.problems.current()]
+
+
+@pytest.mark.parametrize("key", ["odd", "slow"])
+async def test_a_key_that_fails_is_no_outage(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    pair = Pair(monkeypatch)
+    assert await pair.servers.ask("good") == "a"
+    for _ in range(6):
+        with pytest.raises(LookupFailed):
+            await pair.servers.ask(key)
+    await asyncio.sleep(0.05)
+    assert pair.problems.current() == []
+    assert await pair.servers.ask("good") == "a"
+
+
+async def test_a_frozen_server_is_shown_and_avoided_until_it_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outside_server, "REMEMBERED_S", 0.1)
+    pair = Pair(monkeypatch)
+    pair.frozen = "a"
+    answer, (shown,) = await pair.ask_for_a_while()
+    assert answer == "b"
+    assert shown.startswith("table a is out")
+    pair.frozen = ""
+    assert await pair.ask_for_a_while() == ("a", [])

@@ -205,3 +205,27 @@ def test_a_hook_that_cannot_be_awaited_is_a_mistake(check: Check, section: str, 
 
 def test_an_async_hook_may_have_a_decorator(check: Check) -> None:
     assert check(f'[[sink]]\nuse = "{__name__}:DecoratedHandler"') == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("condition", "words"),
+    [
+        ("'%s' = 'example.org'", ""),
+        ("'%s' = 'example.org' OR 1", "is an open relay: relay_domains matches a random key"),
+        ("1", "line 2: query has no placeholder"),
+        ("'%s' = missing", "a table cannot be tested"),
+    ],
+)
+def test_a_table_that_lets_anybody_relay_is_reported(check: Check, node: Path, condition: str, words: str) -> None:
+    (node / "db").touch()
+    (node / "domains.cf").write_text(f"dbpath = {node}/db\nquery = SELECT 1 WHERE {condition}\n")
+    code, said = check(listener=f'relay_domains = ["sqlite:{node}/domains.cf"]')
+    assert (code, bool(said)) == (0, bool(words))
+    assert words in said
+
+
+@pytest.mark.parametrize("network", ["0.0.0.0/0", "::/0"])
+def test_a_table_with_all_clients_is_reported(check: Check, node: Path, network: str) -> None:
+    (node / "clients").write_text(f"{network} REJECT\n")
+    listener = f'[[listener]]\nname = "b"\nlisten = "127.0.0.1:2526"\nallow_networks = ["cidr:{node}/clients"]'
+    assert "listener b is an open relay: allow_networks matches a random key" in check(listener)[1]
