@@ -67,4 +67,4 @@ class Problems:
 
 def tidy_line(text: str) -> str:
     """Return text, which may quote an error or a remote server, as one bounded line that can be encoded."""
-    return " ".join(tidy_error_text(text[:TEXT_CHARACTERS_MAX]).split()).encode("utf-8", "replace").decode()
+    return " ".join(tidy_error_text(text)[:TEXT_CHARACTERS_MAX].split()).encode("utf-8", "replace").decode()

@@ -8,6 +8,7 @@ import pytest
 
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.monitoring.log_formats import ColouredFormat, JsonFormat, LineFormat, TextFormat
+from smtp_edge.base.monitoring.problems import tidy_line
 
 
 @pytest.mark.parametrize(
@@ -78,3 +79,7 @@ def test_neither_a_traceback_nor_a_library_logs_a_secret(form: type[LineFormat])
     assert "hunter2" not in line
     assert "ann:***@db" in line
     assert "bob:***@db" in line
+
+
+def test_a_secret_is_removed_before_a_line_is_cut() -> None:
+    assert "hunter2" not in tidy_line(f"db://ann:{'hunter2' * 60}@db")
