@@ -26,6 +26,8 @@ uses it has ended.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from smtp_edge.base.runtime.watched_files import FileOwner
 from smtp_edge.envelope import Client
 
@@ -45,6 +47,9 @@ class Authenticator(FileOwner):
 
     The constructor gets the settings of the [[auth]] section as keyword arguments, and may raise AuthError.
     """
+
+    probe: Callable[[], Awaitable[object]] | None = None
+    """An optional async method that tests the backend's server harmlessly. While it hangs too, logins fail at once."""
 
     async def start(self) -> None:
         """Prepare for the first login. Called once, on the node's event loop. Raise AuthError if it can never work."""

@@ -41,6 +41,7 @@ class Dovecot(Authenticator):
         self._reading: asyncio.Task[None] | None = None
         self._answers: dict[str, asyncio.Future[list[str]]] = {}
         self._asked = 0
+        self.probe = self._try_unknown_user
 
     async def stop(self) -> None:
         """Close the connection."""
@@ -50,7 +51,14 @@ class Dovecot(Authenticator):
 
     async def verify(self, user: str, password: str, client: Client) -> str | None:
         """Return the user's name as Dovecot has it, or None if Dovecot refuses the login. Raises AuthUnavailable."""
-        answer = await self._ask(user, password, client)
+        return await self._check(user, password, f"rip={client.address}")
+
+    async def _try_unknown_user(self) -> None:
+        """Make a login that reaches Dovecot's password database, and whose failure is held against nobody."""
+        await self._check("smtpmesh-probe", os.urandom(16).hex(), "no-penalty")
+
+    async def _check(self, user: str, password: str, origin: str) -> str | None:
+        answer = await self._ask(user, password, origin)
         fields = dict(word.partition("=")[::2] for word in answer[2:])
         if answer[0] == "OK":
             return fields.get("user") or user
@@ -58,14 +66,14 @@ class Dovecot(Authenticator):
             return None
         raise AuthUnavailable(f"Dovecot answers {answer[0]} {fields.get('reason', 'for now')}")
 
-    async def _ask(self, user: str, password: str, client: Client) -> list[str]:
+    async def _ask(self, user: str, password: str, origin: str) -> list[str]:
         if len(self._answers) >= REQUESTS_MAX:
             raise AuthUnavailable("too many requests to Dovecot are open")
         writer = await self._connect()
         self._asked += 1
         number = str(self._asked % 2**31)
         response = base64.b64encode(f"\0{user}\0{password}".encode()).decode()
-        words = ["AUTH", number, "PLAIN", f"service={self._service}", "secured", f"rip={client.address}"]
+        words = ["AUTH", number, "PLAIN", f"service={self._service}", "secured", origin]
         future = self._answers[number] = asyncio.get_running_loop().create_future()
         try:
             writer.write(("\t".join([*words, f"resp={response}"]) + "\n").encode())

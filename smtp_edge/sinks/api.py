@@ -607,6 +607,8 @@ class Sink(FileOwner):
 
     Such fields are removed from incoming messages before any `data` sink runs, even if this sink then fails.
     """
+    outside_servers: Sequence[OutsideServer] = ()
+    """The servers that the sink calls. The node keeps their time limits below the sink's own, and closes them."""
     setting_warnings: Sequence[str] = ()
     """Warnings about settings that work, but probably not as intended. The constructor may set them.
 

@@ -6,13 +6,13 @@
     the block                                   the caller gets    the server
     ends                                        its result         is in order
     raises OSError, EOFError or ServerOut       ServerOut          is out
-    exceeds the time limit                      ServerOut          is out and avoided: further calls fail at once
+    exceeds the time limit                      ServerOut          is out, and avoided if it has a probe
     raises anything else, as for a bad key      that exception     stays as it was
 
 A client may be able to choose a request on which a healthy server fails or hangs. So a failure says nothing about the
 server if another call was answered meanwhile, and the owner can supply a `probe`, a request that no client chooses. The
-probe is made at once and then repeated, and the server is out only for as long as the probe fails too. Without a probe,
-one call at a time is let through to a server that is avoided.
+probe is made at once and then repeated, and the server is out only for as long as the probe fails too. Calls to a
+server that is avoided fail at once. One without a probe is never avoided, because a client could bring that about.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import math
 import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextvars import ContextVar
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -43,12 +44,18 @@ THREADS_MAX = 4
 """The default for the most threads of one server. Further work waits, within the time limit of its call."""
 PROBE_S = 2.0
 """The pause between two probes."""
-PATIENCE_S = 1.0
+PROBE_TIMEOUT_S = 5.0
+TRIAL_S = 30.0
+"""A server that is avoided still gets one call in this time, in case it only ignores the probe."""
+PATIENCE_S = 3.0
 """How long calls wait for the first probe, so that one slow request does not make them fail."""
 REMEMBERED_S = 300.0
 """An outage is forgotten this long after the last call. That also ends the probes of a server that a reload removed."""
 CONNECT_S = 5.0
 """The time limit for connecting to each address of a host."""
+SLOW_S = 0.05
+on_slow_call: ContextVar[Callable[[], None] | None] = ContextVar("on_slow_call", default=None)
+"""Called when a call of this task has taken `SLOW_S`, so that the task can leave its place to other work."""
 
 _problems: WeakKeyDictionary[asyncio.AbstractEventLoop, Problems] = WeakKeyDictionary()
 """Where the outages of each event loop are shown. Tables and sinks are built without a reference to their node."""
@@ -61,7 +68,8 @@ class ServerOut(Exception):
 class OutsideServer:
     """The state of one server. `name` is shown to the operator, and must not contain a secret.
 
-    `probe` makes a harmless request without using `call`, and fails in the same ways as a call.
+    `probe` makes a harmless request without using `call`, and fails in the same ways as a call. `errors` are further
+    exceptions with which a library says that the server has failed.
     """
 
     def __init__(
@@ -70,6 +78,7 @@ class OutsideServer:
         timeout_s: float,
         *,
         probe: Callable[[], Awaitable[object]] | None = None,
+        errors: tuple[type[Exception], ...] = (),
         threads_max: int = THREADS_MAX,
     ) -> None:
         self.name, self.timeout_s, self._probe = name, timeout_s, probe
@@ -77,27 +86,28 @@ class OutsideServer:
         """Why the server is out, or an empty string. Of several servers, ask those with a fault last."""
         self._threads = asyncio.Semaphore(threads_max)
         self._hangs = self._shown = False
-        self._calls_count = self._answers_count = 0
-        self._called_at = self._out_since = -math.inf
+        self._errors: tuple[type[Exception], ...] = (OSError, EOFError, ServerOut, *errors)
+        self._answers_count = 0
+        self._called_at = self._out_since = self._tried_at = -math.inf
         self._probing: asyncio.Task[None] | None = None
 
     @contextlib.asynccontextmanager
     async def call(self, timeout_s: float | None = None) -> AsyncIterator[None]:
         """Guard one exchange with the server, within `timeout_s` or else the server's own limit. Raises ServerOut."""
-        now = asyncio.get_running_loop().time()
-        if now - self._called_at > REMEMBERED_S:
-            self._hangs = False
-        self._called_at = now
-        if self._hangs and self._probing is not None and (left_s := self._out_since + PATIENCE_S - now) > 0:
-            await asyncio.wait([self._probing], timeout=left_s)
-        if self._hangs and (self._probing is not None or self._calls_count):
-            raise ServerOut(f"{self.name}: {self.fault}")
-        self._calls_count += 1
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        timer = loop.call_later(SLOW_S, on_slow) if (on_slow := on_slow_call.get()) else None
         try:
+            if self._hangs and self._probing is not None and (left_s := self._out_since + PATIENCE_S - now) > 0:
+                await asyncio.wait([self._probing], timeout=left_s)
+            if self._hangs and self._probing is not None and now - self._tried_at < TRIAL_S:
+                raise ServerOut(f"{self.name}: {self.fault}")
+            self._tried_at = now
             async with self._judge(timeout_s or self.timeout_s, shows=self._probe is None):
                 yield
         finally:
-            self._calls_count -= 1
+            if timer is not None:
+                timer.cancel()
             self.keep_probing()
 
     def keep_probing(self) -> None:
@@ -130,6 +140,13 @@ class OutsideServer:
                     return await _connect(family, where)
         return await _connect(last[0], last[4])
 
+    async def open_stream(
+        self, address: Address, limit: int = 2**16
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect, and return streams as `asyncio.open_connection` does. Raises OSError."""
+        opener = asyncio.open_unix_connection if isinstance(address, str) else asyncio.open_connection
+        return await opener(sock=await self.connect(address), limit=limit)
+
     def close(self) -> None:
         """Stop probing the server and showing its outage, because it is no longer used."""
         if self._probing is not None:
@@ -143,12 +160,12 @@ class OutsideServer:
         try:
             async with asyncio.timeout(timeout_s):
                 yield
-        except (OSError, EOFError, ServerOut) as error:
+        except self._errors as error:
             hangs = isinstance(error, TimeoutError)
             reason = "no answer in time" if hangs else describe_error(error)
             if answers_count == self._answers_count:
                 if hangs and not self._hangs:
-                    self._out_since = asyncio.get_running_loop().time()
+                    self._out_since = self._tried_at = asyncio.get_running_loop().time()
                 self.fault, self._hangs = reason, hangs
                 if shows:
                     self._show()
@@ -163,7 +180,7 @@ class OutsideServer:
         try:
             while self.fault and asyncio.get_running_loop().time() - self._called_at <= REMEMBERED_S:
                 try:
-                    async with self._judge(self.timeout_s, shows=True):
+                    async with self._judge(min(self.timeout_s, PROBE_TIMEOUT_S), shows=True):
                         await probe()
                 except ServerOut:
                     await asyncio.sleep(PROBE_S)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import base64
 import codecs
 import json
+import math
 import re
 import ssl
 from collections.abc import AsyncIterator, Sequence
@@ -30,6 +31,7 @@ from smtp_edge.sinks.api import (
     Disconnect,
     Envelope,
     Message,
+    OutsideServer,
     Quarantine,
     Recipient,
     Reject,
@@ -81,10 +83,13 @@ class MTAHooks(Sink):
         self._header = self.watch_files(lambda: _build_header(auth_file), auth_file)
         self._tls = self.watch_files(lambda: ssl.create_default_context(cafile=ca_file or None), ca_file)
         self._session: aiohttp.ClientSession | None = None
+        name, errors = f"the MTA hook at {self._url.origin()}", (aiohttp.ClientError, HookError)
+        self._server = OutsideServer(name, math.inf, probe=self._probe, errors=errors)
+        self.outside_servers = (self._server,)
 
     async def start(self) -> None:
         """Create the HTTP client; it connects with the first request."""
-        self._session = open_session()  # the binding's time limit applies
+        self._session = open_session()
 
     async def stop(self) -> None:
         """Close all connections."""
@@ -114,7 +119,7 @@ class MTAHooks(Sink):
     async def data(self, message: Message) -> Verdict | None:
         """Ask the hook about the message and apply its modifications (stage `data`).
 
-        Raises HookError, ProtectedError, StoreError or MailDataLost.
+        Raises ServerOut, HookError, ProtectedError, StoreError or MailDataLost.
         """
         said = describe("data", message.client, self.node.hostname, message.envelope)
         answer = await self._post(_build_body(said, message, contents=self._contents))
@@ -132,15 +137,28 @@ class MTAHooks(Sink):
 
     async def _post(self, body: bytes | AsyncIterator[bytes]) -> HookAnswer:
         assert self._session is not None
-        async with self._session.post(
-            self._url, data=body, headers=self._header.value, allow_redirects=False, ssl=self._tls.value
-        ) as answer:
+        async with (
+            self._server.call(),
+            self._session.post(
+                self._url, data=body, headers=self._header.value, allow_redirects=False, ssl=self._tls.value
+            ) as answer,
+        ):
             if not 200 <= answer.status < 300:
                 raise HookError(f"the hook answered {answer.status}")
             text = await read_body(answer, ANSWER_BYTES_MAX + 1)
         if len(text) > ANSWER_BYTES_MAX:
             raise HookError(f"the answer is larger than {ANSWER_BYTES_MAX} bytes")
         return parse_answer(text)
+
+    async def _probe(self) -> None:
+        """Ask the hook about a connection from this machine. It may object if it does not know that stage."""
+        assert self._session is not None
+        body, header = _encode(describe("connect", Client("127.0.0.1"), self.node.hostname)), self._header.value
+        async with self._session.post(
+            self._url, data=body, headers=header, allow_redirects=False, ssl=self._tls.value
+        ) as answer:
+            if answer.status >= 500:
+                raise HookError(f"the hook answered {answer.status}")
 
 
 # -- requests ----------------------------------------------------------------------------------------------------------

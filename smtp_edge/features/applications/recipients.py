@@ -20,13 +20,12 @@ import structlog
 
 from router.addresses import canonical_address, split_address
 from router.patterns import ADDRESSES, DOMAINS, EVERYTHING, PatternMap, PatternSet
-from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.replies.parsing import build_reply
 from smtp_edge.base.tables.file import list_watched, watch_table
 from smtp_edge.config.tables import Line, split_fields, split_lines
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.envelope import Client, Envelope, Recipient
-from smtp_edge.sinks.api import MatchList, Reject, Sink, Tables, find_address
+from smtp_edge.sinks.api import MatchList, OutsideServer, Reject, ServerOut, Sink, Tables, find_address
 
 log = structlog.get_logger()
 
@@ -140,6 +139,9 @@ class Recipients(Sink):
         self._checks_senders = senders
         self.watched_files = list_watched(self, self._tables, self._domains, self._local)
         self._store = Endpoint.parse(ask, default_port=25) if ask else None
+        errors = (aiosmtplib.SMTPException,)
+        self._server = OutsideServer(f"the mail store {ask}", TIMEOUT_S, probe=lambda: self._talk(""), errors=errors)
+        self.outside_servers = (self._server,)
         self._hello = b"LHLO" if lmtp else b"EHLO"
         self._cache, self._slots = AnswerCache(), asyncio.Semaphore(QUESTIONS_MAX)
         self._known = ""
@@ -166,20 +168,23 @@ class Recipients(Sink):
 
     async def _ask(self, address: str) -> bool | None:
         """Ask the mail store whether it knows the address. Return None if it cannot tell now."""
-        assert self._store is not None
-        server = aiosmtplib.SMTP(
-            hostname=self._store.host, port=self._store.port, timeout=TIMEOUT_S, start_tls=False, use_tls=False
-        )
         try:
-            async with self._slots, asyncio.timeout(TIMEOUT_S):
-                await server.connect()
-                for words in ((self._hello, self.node.hostname.encode()), (b"MAIL", b"FROM:<>")):
-                    if (await server.execute_command(*words)).code != 250:
-                        return None
-                return await self._judge(server, address)
-        except (aiosmtplib.SMTPException, OSError, TimeoutError) as error:
-            log.warning("recipients.store_silent", store=str(self._store), reason=describe_error(error))
+            async with self._server.call(), self._slots:
+                return await self._talk(address)
+        except ServerOut as error:
+            log.warning("recipients.store_silent", store=str(self._store), reason=str(error))
             return None
+
+    async def _talk(self, address: str) -> bool | None:
+        """Hold a session with the mail store. Without an address it ends after MAIL."""
+        assert self._store is not None
+        server = aiosmtplib.SMTP(hostname=self._store.host, port=self._store.port, timeout=None, start_tls=False)
+        try:
+            await server.connect()
+            for words in ((self._hello, self.node.hostname.encode()), (b"MAIL", b"FROM:<>")):
+                if (await server.execute_command(*words)).code != 250:
+                    return None
+            return await self._judge(server, address) if address else None
         finally:
             if server.transport is not None:  # the mail store would log a missing QUIT as an error
                 cast(asyncio.Transport, server.transport).write(b"QUIT\r\n")

@@ -20,7 +20,20 @@ from router.addresses import list_spellings
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.config.values.database_urls import has_password
 from smtp_edge.features.applications.secret import load_password
-from smtp_edge.sinks.api import Client, Delivery, Envelope, Recipient, Reject, Reply, Sink, TempFail, Verdict, Watched
+from smtp_edge.sinks.api import (
+    Client,
+    Delivery,
+    Envelope,
+    OutsideServer,
+    Recipient,
+    Reject,
+    Reply,
+    ServerOut,
+    Sink,
+    TempFail,
+    Verdict,
+    Watched,
+)
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -63,6 +76,9 @@ class Sql(Sink):
         self._tables = _Tables()
         password = self.watch_files(lambda: load_password(password_file), password_file)
         self._engine = _open(url, password, timeout_s, connections_max)
+        name, nobody = f"the database {self._engine.url.database}", Recipient("nobody@probe.invalid")
+        self._server = OutsideServer(name, timeout_s, probe=lambda: self._knows(nobody), errors=_faults())
+        self.outside_servers = (self._server,)
         self._ready = False
         self._tries: set[asyncio.Task[Reply]] = set()
 
@@ -80,9 +96,9 @@ class Sql(Sink):
         if not self._listed:
             return None
         try:
-            async with asyncio.timeout(self._timeout_s):
+            async with self._server.call():
                 known = await self._knows(recipient)
-        except _faults() as error:
+        except ServerOut as error:
             _note("rcpt", error)
             return UNAVAILABLE
         return None if known else UNKNOWN

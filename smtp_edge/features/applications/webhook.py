@@ -26,11 +26,10 @@ import aiohttp
 import structlog
 from yarl import URL
 
-from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.http_client import open_session, parse_retry_after
 from smtp_edge.features.applications.http_url import parse_http_url
 from smtp_edge.features.applications.secret import is_standard_webhook_secret, load_webhook_secrets
-from smtp_edge.sinks.api import Delivery, Quarantine, Recipient, Reply, Sink
+from smtp_edge.sinks.api import Delivery, OutsideServer, Quarantine, Recipient, Reply, ServerOut, Sink
 
 log = structlog.get_logger()
 
@@ -100,13 +99,17 @@ class Webhook(Sink):
                 "they decode every secret as base64; write whsec_ followed by at least 16 random bytes in base64",
             )
         self._tls = self.watch_files(lambda: ssl.create_default_context(cafile=ca_file or None), ca_file)
-        self._refused, self._timeout_s, self._now = refused, timeout_s, now
+        self._refused, self._now = refused, now
+        # There is no probe, because the router avoids an exit that does not answer.
+        errors = aiohttp.ClientError, ValueError
+        self._server = OutsideServer(f"the endpoint at {self._url.origin()}", timeout_s, errors=errors)
+        self.outside_servers = (self._server,)
         self._wait_until = 0.0
         self._session: aiohttp.ClientSession | None = None
 
     async def start(self) -> None:
         """Create the HTTP client; it connects with the first request."""
-        self._session = open_session(self._timeout_s)
+        self._session = open_session()
 
     async def stop(self) -> None:
         """Close all connections."""
@@ -136,9 +139,8 @@ class Webhook(Sink):
             return Reply(451, f"the endpoint wants to be asked again in {left_s:.0f} s", "4.3.2")
         try:
             answer = await self._post(key, content_type, body)
-        except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
-            reason = "no answer in time" if isinstance(error, TimeoutError) else describe_error(error)[:200]
-            log.warning("webhook.unanswered", queue_id=queue_id, reason=reason)
+        except ServerOut as error:
+            log.warning("webhook.unanswered", queue_id=queue_id, reason=str(error)[:300])
             return UNANSWERED
         log.debug("webhook.answered", queue_id=queue_id, status=answer.status, text=answer.text)
         if answer.wait_s and answer.later:
@@ -162,9 +164,12 @@ class Webhook(Sink):
             "Webhook-Timestamp": at,
             "Webhook-Signature": " ".join(f"v1,{base64.b64encode(one.digest()).decode()}" for one in signatures),
         }
-        async with self._session.post(
-            self._url, data=body(), headers=header, allow_redirects=False, ssl=self._tls.value
-        ) as answer:
+        async with (
+            self._server.call(),
+            self._session.post(
+                self._url, data=body(), headers=header, allow_redirects=False, ssl=self._tls.value
+            ) as answer,
+        ):
             text = (await answer.content.read(ANSWER_BYTES_MAX)).decode("utf-8", "replace").partition("\n")[0]
             wait_s = parse_retry_after(answer.headers.get("Retry-After", ""), datetime.fromtimestamp(self._now(), UTC))
             return WebhookAnswer(answer.status, "".join(filter(str.isprintable, text))[:TEXT_MAX].strip(), wait_s)

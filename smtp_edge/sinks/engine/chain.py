@@ -43,6 +43,8 @@ from smtp_edge.sinks.loop_watchdog import steps
 log = structlog.get_logger()
 
 TIMEOUT_BEFORE_250_S, TIMEOUT_AFTER_250_S = 30.0, 300.0
+SERVER_SHARE = 0.95
+"""The part of a sink's time limit that one of its servers may use, so that the server is blamed and not the sink."""
 START_S, STOP_S = 30.0, 5.0
 """Time limits for one sink to start and to stop."""
 FAILURE_RETRY_S = 30.0
@@ -309,6 +311,9 @@ class SinkChain:
         for number, binding in enumerate(self.bindings):
             if services is not None:
                 binding.sink.node = services(binding.name)
+            for server in binding.sink.outside_servers:
+                limit_s = max(map(binding.limit_s, filter(binding.handles, EVENTS)))
+                server.timeout_s = min(server.timeout_s, SERVER_SHARE * limit_s)
             for text in binding.sink.setting_warnings:
                 log.warning("sink.doubtful_setting", sink=binding.name, reason=text)
             try:
@@ -463,6 +468,8 @@ def _build_facts(delivery: RouteRequest) -> MessageFacts:
 
 async def _stop(bindings: Sequence[Binding]) -> None:
     for binding in reversed(bindings):
+        for server in binding.sink.outside_servers:
+            server.close()
         try:
             async with asyncio.timeout(STOP_S):
                 await binding.sink.stop()

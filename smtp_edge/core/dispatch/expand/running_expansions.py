@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import structlog
 
+from smtp_edge.base.runtime.outside_server import on_slow_call
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import MailDataLost
 from smtp_edge.core.dispatch.class_queues import WaitingDelivery
@@ -19,6 +21,8 @@ log = structlog.get_logger()
 
 AT_ONCE_MAX = 8
 """Most expansions that run at the same time, because each may look up thousands of recipients."""
+STALLED_MAX = 500
+"""Most further expansions that have had to wait for an outside server. They do not keep other mail waiting."""
 
 
 class RunningExpansions:
@@ -28,21 +32,29 @@ class RunningExpansions:
         """Start with no running expansions. `on_room` is called whenever one ends, so that another may start."""
         self._context, self._committer, self._on_room = context, committer, on_room
         self._originator = Originator(context)
-        self._count = 0
+        self._running: set[WaitingDelivery] = set()
+        self._stalled: set[WaitingDelivery] = set()
 
     def start(self, waiting: WaitingDelivery) -> bool:
         """Start to expand a delivery. Returns False if `AT_ONCE_MAX` expansions are running."""
-        if self._count >= AT_ONCE_MAX:
+        if len(self._running) >= AT_ONCE_MAX:
             return False
-        self._count += 1
+        self._running.add(waiting)
         self._committer.run_for(waiting, self._run(waiting))
         return True
+
+    def _set_aside(self, waiting: WaitingDelivery) -> None:
+        if len(self._stalled) < STALLED_MAX and waiting in self._running:
+            self._running.remove(waiting)
+            self._stalled.add(waiting)
+            self._on_room()
 
     async def _run(self, waiting: WaitingDelivery) -> None:
         context, claim = self._context, waiting.claim
         sinks, reporting, at = context.configuration.sinks, context.configuration.reporting, context.clock()
         classifier = context.configuration.classifier
         sinks.hold()
+        on_slow_call.set(partial(self._set_aside, waiting))
         try:
             ending = await expand(claim, sinks, self._originator, reporting.reporter, at)
         except SinkOutage as outage:
@@ -54,6 +66,7 @@ class RunningExpansions:
             ending = postpone(claim, str(error), reporting.policy, at, context.rng)
         finally:
             sinks.release()
-            self._count -= 1
+            self._stalled.discard(waiting)
+            self._running.discard(waiting)
             self._on_room()
         await self._committer.write(waiting, ending, classifier)

@@ -134,7 +134,9 @@ class Listener(ListenerSocket):
             MailDataOptions.from_settings(settings, limits, shared.queue),
             access=access,
             proxies=Networks(settings.proxy_networks),
-            login=None if authenticator is None else PasswordCheck(authenticator, guard, limits, timeout_s=timeout_s),
+            login=None
+            if authenticator is None
+            else PasswordCheck(authenticator, guard, limits, timeout_s=timeout_s, name=settings.auth),
             completion=Completion.from_settings(settings, shared.hostname),
             legacy_networks=Networks(settings.legacy_networks),
             sinks=shared.sinks,

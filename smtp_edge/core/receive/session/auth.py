@@ -6,7 +6,6 @@ for a wrong one, 454 if it cannot be checked now.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import time
 from collections.abc import Awaitable, Callable
@@ -18,6 +17,7 @@ from aiosmtpd.smtp import AuthResult, LoginPassword
 from smtp_edge.auth.api import Authenticator, AuthUnavailable
 from smtp_edge.auth.guard import Guard
 from smtp_edge.auth.users import USER_CHARACTERS_MAX
+from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
 from smtp_edge.config.sections.listeners import LimitsSettings
 from smtp_edge.config.values.networks import ClientKeys
 from smtp_edge.core.receive.session.protocol import BAD_SEQUENCE, ProtocolState
@@ -46,8 +46,13 @@ class Credentials:
 class PasswordCheck:
     """Checks passwords for one listener, and throttles clients that guess them. Implements `options.Login`."""
 
-    def __init__(self, authenticator: Authenticator, guard: Guard, limits: LimitsSettings, *, timeout_s: float) -> None:
-        self._authenticator, self._guard, self._timeout_s = authenticator, guard, timeout_s
+    def __init__(
+        self, authenticator: Authenticator, guard: Guard, limits: LimitsSettings, *, timeout_s: float, name: str = ""
+    ) -> None:
+        self._authenticator, self._guard = authenticator, guard
+        self._server = OutsideServer(
+            f"the password backend {name}".strip(), timeout_s, probe=authenticator.probe, errors=(AuthUnavailable,)
+        )
         self._keys = ClientKeys(limits.client_prefix_v4, limits.client_prefix_v6)
 
     async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
@@ -59,10 +64,10 @@ class PasswordCheck:
         if not self._guard.may_try(user, key, time.monotonic()):
             return self._refuse(TOO_OFTEN, "too many failures", user, client)
         try:
-            async with asyncio.timeout(self._timeout_s):
+            async with self._server.call():
                 known_as = await self._authenticator.verify(user, password, client)
-        except (AuthUnavailable, TimeoutError) as error:
-            return self._refuse(UNAVAILABLE, str(error) or "timeout", user, client)
+        except ServerOut as error:
+            return self._refuse(UNAVAILABLE, str(error), user, client)
         except Exception:
             log.exception("auth.bug", client=client.address, user=user)
             return UNAVAILABLE, ""

@@ -26,6 +26,7 @@ import structlog
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.http_client import parse_retry_after, read_body
 from smtp_edge.base.runtime.late_import import import_late
+from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
 from smtp_edge.config.settings import OAuthSettings
 from smtp_edge.config.text_files import TextFileError
 from smtp_edge.core.send.connection.refresh_tokens import RefreshTokens
@@ -63,6 +64,8 @@ class TokenFault(Exception):
 class _Source:
     """The cached access token of one [[oauth]] section, and the last failure to renew it."""
 
+    server: OutsideServer
+    """It has no probe, because `retry_at` spares a failing endpoint and every request may count towards a lockout."""
     token: str = ""
     renew_at: float = 0.0
     expires_at: float = 0.0
@@ -97,7 +100,9 @@ class AccessTokens:
 
     async def get(self, settings: OAuthSettings, *, refused: str = "") -> str:
         """Return a valid token. If the cached one equals `refused`, fetch a new one. Raises TokenFault."""
-        source, now = self._sources.setdefault(settings, _Source()), self._now()
+        if settings not in self._sources:
+            self._sources[settings] = _Source(OutsideServer(f"the token source of oauth {settings.name}", TIMEOUT_S))
+        source, now = self._sources[settings], self._now()
         if source.token == refused or now >= source.expires_at:
             source.token = ""
         if source.token and now < source.renew_at:
@@ -125,16 +130,17 @@ class AccessTokens:
     async def _renew(self, settings: OAuthSettings, source: _Source) -> None:
         began = self._now()
         try:
-            token, lifetime_s = await (
-                _run_command(settings)
-                if settings.command
-                else _ask_endpoint(settings, self._refresh_tokens, self._files)
-            )
+            async with source.server.call():
+                token, lifetime_s = await (
+                    _run_command(settings)
+                    if settings.command
+                    else _ask_endpoint(settings, self._refresh_tokens, self._files)
+                )
             if not _is_token(token):
                 raise TokenFault("the answer has no usable access token")
-        except (TokenFault, OSError) as error:  # a TimeoutError is an OSError
+        except (TokenFault, ServerOut) as error:
             now, asked_s = self._now(), error.retry_after_s if isinstance(error, TokenFault) else 0.0
-            source.fault = clean_text(describe_error(error))
+            source.fault = clean_text(source.server.fault if isinstance(error, ServerOut) else describe_error(error))
             source.retry_at = now + max(RETRY_S, asked_s)
             source.renew_at = (now + source.expires_at) / 2  # a few tries suffice while the old token works
             log.warning("oauth.failed", oauth=settings.name, reason=source.fault)
@@ -157,8 +163,7 @@ async def _run_command(settings: OAuthSettings) -> tuple[str, float]:
         *settings.command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
     )
     try:
-        async with asyncio.timeout(TIMEOUT_S):
-            output, errors = await process.communicate()
+        output, errors = await process.communicate()
     except BaseException:
         with suppress(ProcessLookupError):
             process.kill()
@@ -211,10 +216,9 @@ async def _post_form(url: str, form: dict[str, str]) -> tuple[int, str, bytes]:
     await import_late("aiohttp")  # it is large, so it is imported for the first token
     import aiohttp
 
-    limit = aiohttp.ClientTimeout(total=TIMEOUT_S)
     try:
         async with (
-            aiohttp.ClientSession(timeout=limit, trust_env=True) as session,
+            aiohttp.ClientSession(trust_env=True) as session,
             session.post(url, data=form, allow_redirects=False) as response,
         ):
             body = await read_body(response, RESPONSE_BYTES_MAX)

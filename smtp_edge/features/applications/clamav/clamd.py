@@ -19,7 +19,6 @@ import struct
 import zipfile
 from collections.abc import AsyncIterable, AsyncIterator
 from dataclasses import dataclass
-from typing import Any
 
 from smtp_edge.config.values.endpoints import Endpoint, check_host
 
@@ -31,8 +30,6 @@ _UNSCANNED = {
     "Heuristics.Limits.Exceeded": "beyond the limits of clamd",
 }
 """Maps the prefixes of the names that clamd reports for unscanned content (clamd.conf(5)) to a reason."""
-CONNECT_S = 5.0
-"""The timeout for connecting to each address of clamd's host."""
 NESTED_ZIPS = 30
 """The nesting depth of a test zip file, which is scanned to learn whether clamd reports what it cannot unpack.
 
@@ -64,48 +61,16 @@ def parse_address(text: str) -> tuple[str, int] | str:
     return endpoint.path or (endpoint.host, endpoint.port)
 
 
-async def scan(address: tuple[str, int] | str, chunks: AsyncIterable[bytes]) -> Scan:
-    """Have clamd scan a stream of bytes. The caller must set a timeout. Raises ClamdError."""
+async def scan(asked: socket.socket, chunks: AsyncIterable[bytes]) -> Scan:
+    """Have clamd scan a stream of bytes, and close the connection. Raises ClamdError or OSError.
+
+    This uses a plain socket, because an asyncio stream loses received data when a write fails.
+    """
     loop = asyncio.get_running_loop()
-    try:
-        asked = await _connect(loop, address)
-    except OSError as error:
-        raise ClamdError(f"clamd cannot be reached: {error.strerror or error}") from error
     with asked:
         with contextlib.suppress(ConnectionError):  # clamd hangs up on an overlong stream, but has answered
             await _send(loop, asked, chunks)
         return parse_answer(await _read(loop, asked))
-
-
-async def _connect(loop: asyncio.AbstractEventLoop, address: tuple[str, int] | str) -> socket.socket:
-    """Connect to the first of clamd's addresses that answers. Raises OSError.
-
-    This uses a plain socket, because an asyncio stream loses received data when a write fails.
-    """
-    if isinstance(address, str):
-        return await _connect_to(loop, socket.AF_UNIX, address)
-    found = await loop.getaddrinfo(*address, type=socket.SOCK_STREAM)
-    failure = OSError("the host has no address")
-    for family, _, _, _, where in found:
-        try:
-            async with asyncio.timeout(CONNECT_S):
-                return await _connect_to(loop, family, where)
-        except TimeoutError:
-            failure = OSError("it does not answer in time")
-        except OSError as error:
-            failure = error
-    raise failure
-
-
-async def _connect_to(loop: asyncio.AbstractEventLoop, family: int, where: Any) -> socket.socket:
-    connected = socket.socket(family, socket.SOCK_STREAM)
-    connected.setblocking(False)
-    try:
-        await loop.sock_connect(connected, where)
-    except BaseException:
-        connected.close()
-        raise
-    return connected
 
 
 async def _send(loop: asyncio.AbstractEventLoop, asked: socket.socket, chunks: AsyncIterable[bytes]) -> None:
@@ -142,7 +107,7 @@ def parse_answer(answer: bytes) -> Scan:
     raise ClamdError(f"clamd answered {text[:80]!r}" if text else "clamd hung up without an answer")
 
 
-async def reports_limits(address: tuple[str, int] | str) -> bool:
+async def reports_limits(asked: socket.socket) -> bool:
     """Return True if clamd reports content that exceeds its limits (AlertExceedsMax).
 
     The test is a scan of a deeply nested, empty archive.
@@ -154,7 +119,7 @@ async def reports_limits(address: tuple[str, int] | str) -> bool:
     async def chunks() -> AsyncIterator[bytes]:
         yield archive
 
-    return bool((await scan(address, chunks())).unscanned)
+    return bool((await scan(asked, chunks())).unscanned)
 
 
 def _zip(content: bytes) -> bytes:

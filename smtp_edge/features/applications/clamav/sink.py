@@ -1,7 +1,7 @@
 """The `clamav` sink, which scans messages for viruses with clamd and adds a header with the result.
 
 A message is marked as clean only if clamd has read all of it. If clamd is down, hangs or gives an unknown answer, the
-sink fails, and its `on_failure` setting decides what happens to the message.
+sink's `on_failure` setting decides what happens to the message.
 
 Settings: docs/builtin-sinks.md.
 """
@@ -9,12 +9,13 @@ Settings: docs/builtin-sinks.md.
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Literal
 
 import structlog
 
 from smtp_edge.features.applications.clamav.clamd import ClamdError, Scan, parse_address, reports_limits, scan
-from smtp_edge.sinks.api import Discard, Message, Quarantine, Reject, Sink, TempFail, Verdict
+from smtp_edge.sinks.api import Discard, Message, OutsideServer, Quarantine, Reject, Sink, TempFail, Verdict
 from smtp_edge.sinks.message.fields import make_field
 
 log = structlog.get_logger()
@@ -46,6 +47,8 @@ class ClamAV(Sink):
                 raise ValueError(f"{name} = {value!r} must be one of: {', '.join(sorted(known))}")
         make_field(header, "Clean")
         self._address = parse_address(address)
+        self._server = OutsideServer(f"clamd at {address}", math.inf, probe=self._probe, errors=(ClamdError,))
+        self.outside_servers = (self._server,)
         self._infected, self._unscanned, self._header = infected, unscanned, header
         self._stream_bytes_max = stream_bytes_max
         self.owns = (header,)
@@ -58,19 +61,22 @@ class ClamAV(Sink):
             await asyncio.wait({self._check}, timeout=CHECK_S)
             self._check.cancel()
 
+    async def _probe(self) -> bool:
+        return await reports_limits(await self._server.connect(self._address))
+
     async def _check_settings(self) -> None:
         """Log a warning if clamd is set to call a message clean when it is too large or too nested to scan."""
         try:
             async with asyncio.timeout(CHECK_S):
-                reported = await reports_limits(self._address)
-        except (ClamdError, TimeoutError):
+                reported = await self._probe()
+        except (ClamdError, OSError):
             self._check = None
             return
         if not reported:
             log.warning("clamav.limits_not_reported", advice="set AlertExceedsMax yes in clamd.conf")
 
     async def data(self, message: Message) -> Verdict | None:
-        """Scan the message, and return the configured verdict if it is infected or unscanned. Raises ClamdError."""
+        """Scan the message, and return the configured verdict if it is infected or unscanned. Raises ServerOut."""
         found = await self._scan(message)
         if found.malware:
             client, sender = message.client.address, message.envelope.sender
@@ -82,7 +88,8 @@ class ClamAV(Sink):
     async def _scan(self, message: Message) -> Scan:
         if message.size_bytes > self._stream_bytes_max:
             return Scan(unscanned=f"larger than {self._stream_bytes_max} bytes")
-        found = await scan(self._address, message.content())
+        async with self._server.call():
+            found = await scan(await self._server.connect(self._address), message.content())
         if self._check is None:
             self._check = asyncio.create_task(self._check_settings())
         if not found.malware and not found.unscanned and is_encrypted(message.headers.get("content-type")):

@@ -1,7 +1,4 @@
-"""Connects to a milter and exchanges packets with it. The caller must set a timeout.
-
-Every failure of the filter or the network raises `MilterError`.
-"""
+"""Connects to a milter and exchanges packets with it. The caller must set a timeout."""
 
 from __future__ import annotations
 
@@ -10,12 +7,11 @@ import contextlib
 import re
 from collections.abc import AsyncIterator
 
+from smtp_edge.base.runtime.outside_server import Address, OutsideServer
 from smtp_edge.config.values.endpoints import check_host
 from smtp_edge.features.applications.milter.replies import decode, decode_length
 from smtp_edge.features.applications.milter.wire import LENGTH_BYTES, Answer, MilterCommand, MilterError, encode
 
-Address = tuple[str, int] | str
-"""The address of a milter: (host, port), or the path of a Unix socket."""
 _INET = re.compile(r"inet6?:(?:(?P<port>\d{1,5})@(?P<host>.+)|(?P<first>.+):(?P<last>\d{1,5}))")
 
 
@@ -42,34 +38,23 @@ class MilterConnection:
         self._reader, self._writer = reader, writer
 
     async def send(self, packets: bytes) -> None:
-        """Send encoded packets to the filter. Raises MilterError."""
-        try:
-            self._writer.write(packets)
-            await self._writer.drain()
-        except OSError as error:
-            raise MilterError(f"the filter is gone: {error.strerror or error}") from error
+        """Send encoded packets to the filter. Raises OSError."""
+        self._writer.write(packets)
+        await self._writer.drain()
 
     async def receive(self) -> Answer:
-        """Read and decode the filter's next packet. Raises MilterError."""
+        """Read and decode the filter's next packet. Raises MilterError or OSError."""
         try:
             length = decode_length(await self._reader.readexactly(LENGTH_BYTES))
             return decode(await self._reader.readexactly(length))
         except asyncio.IncompleteReadError:
             raise MilterError("the filter hung up") from None
-        except OSError as error:
-            raise MilterError(f"the filter is gone: {error.strerror or error}") from error
 
 
 @contextlib.asynccontextmanager
-async def connect(address: Address) -> AsyncIterator[MilterConnection]:
-    """Connect to a filter. On exit, send QUIT, or abort the connection after an exception. Raises MilterError."""
-    try:
-        if isinstance(address, str):
-            reader, writer = await asyncio.open_unix_connection(address)
-        else:
-            reader, writer = await asyncio.open_connection(*address)
-    except OSError as error:
-        raise MilterError(f"the filter cannot be reached: {error.strerror or error}") from error
+async def connect(server: OutsideServer, address: Address) -> AsyncIterator[MilterConnection]:
+    """Connect to a filter. On exit, send QUIT, or abort the connection after an exception. Raises OSError."""
+    reader, writer = await server.open_stream(address)
     try:
         yield MilterConnection(reader, writer)
         writer.write(encode(MilterCommand.QUIT))

@@ -17,6 +17,8 @@ Settings: docs/builtin-sinks.md.
 
 from __future__ import annotations
 
+import io
+import math
 import secrets
 import tempfile
 from collections.abc import AsyncIterable, AsyncIterator, Mapping, Sequence
@@ -40,13 +42,14 @@ from smtp_edge.features.applications.milter.wire import (
     BODY_BYTES_MAX,
     OFFERED,
     MilterCommand,
+    MilterError,
     QuarantineMessage,
     ReplaceBody,
     build_connect,
     build_options,
     build_texts,
 )
-from smtp_edge.sinks.api import Message, Quarantine, Signed, Sink, Verdict, offload
+from smtp_edge.sinks.api import Message, OutsideServer, Quarantine, Signed, Sink, Verdict, offload
 from smtp_edge.sinks.message.fields import make_field
 
 log = structlog.get_logger()
@@ -68,18 +71,20 @@ class Milter(Sink):
         for name in owns:
             make_field(name, "")
         self._address = parse_address(address)
+        self._server = OutsideServer(f"the milter at {address}", math.inf, probe=self._probe, errors=(MilterError,))
+        self.outside_servers = (self._server,)
         self.signs, self.owns = signs, tuple(owns)
         self._choice = None if signed == REFUSE else Signed(signed)
 
     async def data(self, message: Message) -> Verdict | None:
         """Send the message to the filter, apply its changes, and return its verdict.
 
-        Raises MilterError if the filter fails, and ProtectedError, StoreError or MailDataLost if the body cannot be
-        read or replaced.
+        Raises ServerOut if the filter fails, MilterError if its changes are invalid, and ProtectedError, StoreError or
+        MailDataLost if the body cannot be read or replaced.
         """
         message_id = secrets.token_hex(6)
         with tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX) as new_body:
-            async with connect(self._address) as filter_:
+            async with self._server.call(), connect(self._server, self._address) as filter_:
                 session = MilterSession(filter_, new_body)
                 await session.negotiate()
                 await session.tell(message, message_id, self.node.hostname)
@@ -93,6 +98,10 @@ class Milter(Sink):
         changes, new_body_bytes = len(dialogue.changes), dialogue.new_body_bytes
         log.info("milter.answered", milter_id=message_id, verdict=word, changes=changes, new_body_bytes=new_body_bytes)
         return verdict
+
+    async def _probe(self) -> None:
+        async with connect(self._server, self._address) as filter_:
+            await MilterSession(filter_, io.BytesIO()).negotiate()
 
 
 def _hold(dialogue: Dialogue) -> Quarantine | None:

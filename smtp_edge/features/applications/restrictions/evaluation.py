@@ -39,9 +39,9 @@ from smtp_edge.features.applications.restrictions.lists import (
     Restriction,
     parse_result,
 )
-from smtp_edge.features.applications.restrictions.lookups import ClientNames, DnsFailure, DomainKind, Resolver
-from smtp_edge.features.applications.restrictions.policy import PolicyFailure, PolicyService
-from smtp_edge.sinks.api import Accept, Client, MatchList, Reject, Tables, TempFail, find_address
+from smtp_edge.features.applications.restrictions.lookups import ClientNames, DomainKind, Resolver
+from smtp_edge.features.applications.restrictions.policy import PolicyService
+from smtp_edge.sinks.api import Accept, Client, MatchList, Reject, ServerOut, Tables, TempFail, find_address
 
 log = structlog.get_logger()
 
@@ -79,7 +79,6 @@ class Setup:
     parent_matches: bool
     plus: str
     codes: Mapping[str, int]
-    policy_timeout_s: float
 
 
 @dataclass(slots=True)
@@ -155,8 +154,8 @@ class Evaluation:
                 return await self._ask_list(argument, DNS_LIST_WORDS[word], permits=word.startswith("permit"))
             case PolicyService():
                 try:
-                    action = await argument.ask(await self._describe(), self._setup.policy_timeout_s)
-                except PolicyFailure as failure:
+                    action = await argument.ask(await self._describe())
+                except ServerOut as failure:
                     return self._give_up(str(failure))
                 return await self._act(action, subject, depth)
             case None if word in self._setup.classes:
@@ -227,7 +226,7 @@ class Evaluation:
         try:
             if names.is_hostname(helo) and await self._resolver.classify(helo) is not DomainKind.UNKNOWN:
                 return None
-        except DnsFailure as failure:
+        except ServerOut as failure:
             self._defer_for_dns(failure, "4.7.1", "helo")
             return None
         return self._refuse("unknown_hostname", "4.7.1", "helo", "Host not found")
@@ -248,7 +247,7 @@ class Evaluation:
         status = "4.1.8" if is_sender else "4.1.2"
         try:
             kind = await self._resolver.classify(domain)
-        except DnsFailure as failure:
+        except ServerOut as failure:
             self._defer_for_dns(failure, status, subject)
             return None
         if kind is DomainKind.NULL_MX:  # RFC 7505 section 4
@@ -310,7 +309,7 @@ class Evaluation:
         if needs_name and not name and (await self._find_names()).failed:
             found = None
             if by_address is None or split_action(by_address.value)[0] != "OK":  # the name might permit or refuse
-                self._defer_for_dns(DnsFailure("the client's name"), "4.7.25", subject, may_permit=True)
+                self._defer_for_dns(ServerOut("the client's name"), "4.7.25", subject, may_permit=True)
         found = found or by_address
         return None if found is None else found.value
 
@@ -373,8 +372,8 @@ class Evaluation:
             return None  # a third party must not be able to skip reject_unauth_destination
         try:
             label = await self._find_label(subject)
-            answers = await self._resolver.ask(f"{label}.{dns_list.zone}", "A") if label else []
-        except DnsFailure as failure:
+            answers = await self._resolver.ask_list(dns_list, label) if label else []
+        except ServerOut as failure:
             log.warning("restrictions.dns_failed", list=dns_list.public_name, reason=str(failure))
             deferral = self._refuse(450, "4.7.1", subject, "Temporary DNS failure")
             if permits:
@@ -390,13 +389,13 @@ class Evaluation:
         return Accept() if permits else build_refusal(self._setup.codes["maps_rbl"], "5.7.1", text)
 
     async def _find_label(self, subject: str) -> str:
-        """Return what is put before the zone of a DNS list, or "" if there is nothing to ask. Raises DnsFailure."""
+        """Return what is put before the zone of a DNS list, or "" if there is nothing to ask. Raises ServerOut."""
         if subject == "address":
             return reverse_address(self._request.client.address)
         if subject in ("client", "reverse_client"):
             name = await self._find_name(subject)
             if not name and (await self._find_names()).failed:
-                raise DnsFailure("the client's name")
+                raise ServerOut("the client's name")
         else:
             name = self._request.client.helo if subject == "helo" else split_address(self._get_address(subject))[2]
         return canonical_domain(name) if names.is_hostname(canonical_domain(name)) else ""
@@ -412,7 +411,7 @@ class Evaluation:
             transaction.names = given or await self._resolver.find_names(client.address)
         return transaction.names
 
-    def _defer_for_dns(self, failure: DnsFailure, status: str, subject: str, *, may_permit: bool = False) -> None:
+    def _defer_for_dns(self, failure: ServerOut, status: str, subject: str, *, may_permit: bool = False) -> None:
         """Defer the request unless it is refused anyway. With `may_permit`, the answer might have prevented that."""
         log.warning("restrictions.dns_failed", subject=subject, reason=str(failure))
         deferral = self._refuse(450, status, subject, "Temporary DNS failure")

@@ -122,4 +122,4 @@ def _parse_words(words: Iterator[str], classes: Collection[str], implied: str) -
 def _open(word: str, argument: str) -> Tables | DnsList | PolicyService:
     if word in ACCESS_WORDS:
         return Tables(argument)
-    return DnsList.parse(argument) if word in DNS_LIST_WORDS else PolicyService.parse(argument)
+    return DnsList.parse(argument) if word in DNS_LIST_WORDS else PolicyService(argument)

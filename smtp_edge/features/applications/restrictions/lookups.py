@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
+import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 import dns.asyncresolver
 import dns.exception
+import dns.name
+import dns.rdataclass
+import dns.rdatatype
 import dns.resolver
 
-from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.config.values.networks import parse_address
 from smtp_edge.features.applications.authres.lookups import NO_NAME, QUESTION_S_MAX, parse_servers
+from smtp_edge.features.applications.restrictions.dns_lists import DnsList
 from smtp_edge.features.applications.restrictions.names import is_hostname
+from smtp_edge.sinks.api import OutsideServer, ServerOut
 
 CACHE_MAX = 10_000
 """Most answers that are kept for their time to live. The one that was used longest ago is dropped first."""
 NAMES_MAX = 3
 """Most PTR names of a client whose addresses are looked up."""
-
-
-class DnsFailure(Exception):
-    """A DNS query has failed or timed out. A later one may succeed."""
 
 
 class DomainKind(enum.Enum):
@@ -57,22 +59,52 @@ class Resolver:
             self._resolver = dns.asyncresolver.Resolver(configure=False)
         if servers:
             self._resolver.nameservers = parse_servers(servers)
-        self._resolver.cache = dns.resolver.LRUCache(CACHE_MAX)
+        self._resolver.cache = self._cache = dns.resolver.LRUCache(CACHE_MAX)
+        self._server = OutsideServer("the DNS resolver", QUESTION_S_MAX, probe=self._probe)
+        self._lists: dict[str, OutsideServer] = {}
 
-    async def ask(self, name: str, kind: str) -> list[str]:
-        """Return the records of one type for a name, as text. Raises DnsFailure."""
+    async def ask(self, name: str, kind: str, server: OutsideServer | None = None) -> list[str]:
+        """Return the records of one type for a name, as text. A failure counts against `server`. Raises ServerOut."""
         try:
-            answer = await self._resolver.resolve(
-                name, kind, lifetime=QUESTION_S_MAX, raise_on_no_answer=False, search=False
+            absolute = dns.name.from_text(name)
+        except NO_NAME:
+            return []
+        keys = ((absolute, dns.rdatatype.from_text(each), dns.rdataclass.IN) for each in (kind, "ANY"))
+        if any(self._cache.get(key) is not None for key in keys):  # a cached answer says nothing about the server
+            return await self._query(name, kind)
+        async with (server or self._server).call():
+            return await self._query(name, kind)
+
+    async def ask_list(self, dns_list: DnsList, label: str) -> list[str]:
+        """Return the addresses with which a list answers for a label. Raises ServerOut."""
+        zone = dns_list.zone
+        if zone not in self._lists:  # the probe asks for a name that no cache has
+            self._lists[zone] = OutsideServer(
+                f"the DNS list {dns_list.public_name}",
+                QUESTION_S_MAX,
+                probe=lambda: self._query(f"{secrets.token_hex(6)}.invalid.{zone}", "A"),
+            )
+        return await self.ask(f"{label}.{zone}", "A", self._lists[zone])
+
+    async def _query(self, name: str, kind: str) -> list[str]:
+        try:
+            answer = await self._resolver.resolve(  # the time limit of the call ends first
+                name, kind, lifetime=2 * QUESTION_S_MAX, raise_on_no_answer=False, search=False
             )
         except (dns.resolver.NXDOMAIN, *NO_NAME):
             return []
         except (dns.exception.DNSException, OSError) as error:
-            raise DnsFailure(f"query for {kind}: {describe_error(error)}") from error
+            # The library's text quotes the name, which may contain a subscriber's key.
+            raise ServerOut(f"the query for {kind} has failed") from error
         return [record.to_text() for record in answer.rrset or ()]
 
+    async def _probe(self) -> None:
+        """Wait for any reply to a query that a resolver answers by itself (RFC 6761 section 6.4)."""
+        with contextlib.suppress(ServerOut):
+            await self._query(f"{secrets.token_hex(6)}.invalid", "A")
+
     async def classify(self, domain: str) -> DomainKind:
-        """Find out whether a domain has an MX, A or AAAA record. Raises DnsFailure."""
+        """Find out whether a domain has an MX, A or AAAA record. Raises ServerOut."""
         hosts = [record.split()[-1] for record in await self.ask(domain, "MX")]
         if hosts:
             return DomainKind.NULL_MX if set(hosts) == {"."} else DomainKind.KNOWN
@@ -93,6 +125,6 @@ class Resolver:
                 reverse = reverse or name
                 if parsed in map(parse_address, await self.ask(name, "A" if parsed.version == 4 else "AAAA")):
                     return ClientNames(name, name)
-        except DnsFailure:
+        except ServerOut:
             return ClientNames(reverse, failed=True)
         return ClientNames(reverse)

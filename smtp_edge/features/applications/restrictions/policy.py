@@ -7,53 +7,46 @@ that a late answer can never be taken for the answer to another request.
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 
+from smtp_edge.base.runtime.outside_server import Address, OutsideServer, ServerOut
 from smtp_edge.config.values.endpoints import Endpoint
 
 ANSWER_BYTES_MAX = 64 * 1024
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
+_PROBE = {"protocol_state": "CONNECT", "client_address": "127.0.0.1", "client_name": "localhost"}
+"""A request without a sender or recipient, so that the service counts nothing."""
 
 
-class PolicyFailure(Exception):
-    """A policy service cannot be reached, or has not given a complete answer in time."""
-
-
-@dataclass(frozen=True, slots=True)
 class PolicyService:
-    """The address of a policy service: the path of a Unix socket, or a host and port."""
+    """A policy service at `inet:HOST:PORT` or `unix:/PATH`. Raises ValueError."""
 
-    address: str | Endpoint
-
-    @classmethod
-    def parse(cls, text: str) -> PolicyService:
-        """Parse `inet:HOST:PORT` or `unix:/PATH`. Raises ValueError."""
+    def __init__(self, text: str) -> None:
         kind, _, rest = text.partition(":")
+        self._address: Address
         if kind == "unix" and rest.startswith("/"):
-            return cls(rest)
-        if kind == "inet" and (endpoint := Endpoint.parse(rest)).host and endpoint.port:
-            return cls(endpoint)
-        raise ValueError(f"{text!r} is not a policy service such as inet:127.0.0.1:10023 or unix:/run/policy.sock")
+            self._address = rest
+        elif kind == "inet" and (endpoint := Endpoint.parse(rest)).host and endpoint.port:
+            self._address = endpoint.host, endpoint.port
+        else:
+            raise ValueError(f"{text!r} is not a policy service such as inet:127.0.0.1:10023 or unix:/run/policy.sock")
+        name, errors = f"the policy service at {text}", (asyncio.LimitOverrunError,)
+        self.server = OutsideServer(name, math.inf, probe=lambda: self._exchange(_PROBE), errors=errors)
 
-    async def ask(self, attributes: Mapping[str, object], timeout_s: float) -> str:
-        """Send a request, and return the action of the answer. Raises PolicyFailure."""
+    async def ask(self, attributes: Mapping[str, object]) -> str:
+        """Send a request, and return the action of the answer. Raises ServerOut."""
+        async with self.server.call():
+            return await self._exchange(attributes)
+
+    async def _exchange(self, attributes: Mapping[str, object]) -> str:
+        reader, writer = await self.server.open_stream(self._address, ANSWER_BYTES_MAX)
         try:
-            async with asyncio.timeout(timeout_s):
-                reader, writer = await self._connect()
-                try:
-                    writer.write(build_request(attributes))
-                    return parse_answer(await reader.readuntil(b"\n\n"))
-                finally:
-                    writer.transport.abort()
-        except (OSError, EOFError, asyncio.LimitOverrunError) as error:  # TimeoutError is an OSError
-            raise PolicyFailure(f"{self.address}: {str(error) or 'no answer in time'}") from error
-
-    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        if isinstance(self.address, str):
-            return await asyncio.open_unix_connection(self.address, limit=ANSWER_BYTES_MAX)
-        return await asyncio.open_connection(self.address.host, self.address.port, limit=ANSWER_BYTES_MAX)
+            writer.write(build_request(attributes))
+            return parse_answer(await reader.readuntil(b"\n\n"))
+        finally:
+            writer.transport.abort()
 
 
 def build_request(attributes: Mapping[str, object]) -> bytes:
@@ -63,8 +56,8 @@ def build_request(attributes: Mapping[str, object]) -> bytes:
 
 
 def parse_answer(answer: bytes) -> str:
-    """Return the action of an answer. As in Postfix, an empty one means OK. Raises PolicyFailure if there is none."""
+    """Return the action of an answer. As in Postfix, an empty one means OK. Raises ServerOut if there is none."""
     for line in answer.decode("utf-8", "replace").split("\n"):
         if line.startswith("action="):
             return line.removeprefix("action=").strip() or "OK"
-    raise PolicyFailure("the answer has no action")
+    raise ServerOut("the answer has no action")

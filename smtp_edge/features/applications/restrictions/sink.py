@@ -18,6 +18,7 @@ from smtp_edge.features.applications.authres.lookups import parse_servers
 from smtp_edge.features.applications.restrictions.evaluation import CODES, Evaluation, Request, Setup, Transaction
 from smtp_edge.features.applications.restrictions.lists import Restriction, check_class_name, parse_list
 from smtp_edge.features.applications.restrictions.lookups import Resolver
+from smtp_edge.features.applications.restrictions.policy import PolicyService
 from smtp_edge.sinks.api import Client, Envelope, LookupFailed, MatchList, Message, Recipient, Sink, Tables, Verdict
 
 TOTAL_S = 28.0
@@ -77,7 +78,6 @@ class Restrictions(Sink):
             parent_matches,
             plus,
             {**CODES, **codes},
-            policy_timeout_s,
         )
         self._dns_servers = dns_servers
         self._get_resolver = lru_cache(maxsize=1)(Resolver)
@@ -88,6 +88,9 @@ class Restrictions(Sink):
         steps = [restriction for restrictions in lists for restriction in restrictions]
         tables = [step.argument for step in steps if isinstance(step.argument, Tables)]
         self.watched_files = list_watched(self._setup.networks, self._setup.domains, self._setup.sender_logins, *tables)
+        self.outside_servers = [step.argument.server for step in steps if isinstance(step.argument, PolicyService)]
+        for server in self.outside_servers:
+            server.timeout_s = policy_timeout_s
         words = {step.word for step in steps}
         self.setting_warnings = [
             f"{word} is used, but `{setting}` is empty"

@@ -183,7 +183,7 @@ class Restrictions:
                 DnsList.parse(argument)
             elif word == "check_policy_service":
                 argument = self._find_policy_service(parameter, argument)
-                PolicyService.parse(argument)
+                PolicyService(argument)
         except ValueError:
             raise Unusable("its argument is not supported") from None
         return Step(parameter, word, argument, table, step.only_warns)

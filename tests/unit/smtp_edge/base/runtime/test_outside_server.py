@@ -64,12 +64,12 @@ async def test_frozen_server_is_shown_and_avoided_until_a_probe_is_answered() ->
     assert await directory.ask("bob") == "found"
 
 
-async def test_without_a_probe_one_call_at_a_time_goes_to_a_frozen_server() -> None:
+async def test_without_a_probe_a_frozen_server_is_shown_but_not_avoided() -> None:
     directory = Directory(probes=False)
     directory.state = "frozen"
     await directory.ask("ann")
     assert await asyncio.gather(directory.ask("bob"), directory.ask("cat")) == [SILENT, SILENT]
-    assert directory.asked == ["ann", "bob"]
+    assert (directory.asked, len(directory.shown)) == (["ann", "bob", "cat"], 1)
     directory.state = "up"
     assert await directory.ask("bob") == "found"
     assert directory.shown == []
@@ -99,6 +99,15 @@ async def test_slow_key_is_not_blamed_on_a_server_that_answers_other_calls() -> 
     directory = Directory(probes=False)
     assert await asyncio.gather(directory.ask("slow"), directory.ask("ann")) == [SILENT, "found"]
     assert (directory.server.fault, directory.shown) == ("", [])
+
+
+async def test_server_that_only_ignores_the_probe_is_not_avoided_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outside_server, "TRIAL_S", 0.1)
+    directory = Directory(probes=True)
+    directory.server = OutsideServer("the directory", 0.02, probe=asyncio.Event().wait)
+    assert [await directory.ask("slow"), await directory.ask("ann")] == [SILENT, SILENT]
+    await asyncio.sleep(0.1)
+    assert await directory.ask("ann") == "found"
 
 
 async def test_error_about_a_key_passes_and_says_nothing_about_the_server() -> None:

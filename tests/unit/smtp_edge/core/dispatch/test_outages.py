@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -10,10 +11,11 @@ import msgspec
 import pytest
 
 from smtp_edge.core.dispatch.expand import expansion
+from smtp_edge.core.dispatch.expand.running_expansions import AT_ONCE_MAX
 from smtp_edge.core.dispatch.schedule import sink_delivery
 from smtp_edge.core.dispatch.settle import faults
 from smtp_edge.core.send.attempt import DeliveryTarget
-from smtp_edge.sinks.api import LookupFailed, ServerOut, Sink
+from smtp_edge.sinks.api import LookupFailed, Message, OutsideServer, ServerOut, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
 
@@ -75,3 +77,19 @@ async def test_mail_expires_in_an_outage_that_outlasts_it(tmp_path: Path, event:
         bench.reload()
         await bench.acceptor.accept(message())
         await until(lambda: bench.counters.failed > 0, limit_s=20)
+
+
+async def test_expansions_that_wait_for_a_server_do_not_keep_other_mail_waiting(tmp_path: Path) -> None:
+    server = OutsideServer("the database", 3600)
+
+    class Aliases(Dependent):
+        async def expand(self, seen: Message) -> None:
+            if seen.envelope.recipients[0].domain == "example.org":
+                async with server.call():
+                    await asyncio.Event().wait()
+
+    async with bench_of(tmp_path, Aliases("expand", None)) as bench:
+        for _ in range(AT_ONCE_MAX + 1):
+            await bench.acceptor.accept(message("ann@example.org"))
+        await bench.acceptor.accept(message("bob@o.test"))
+        await until(lambda: bench.counters.relayed == 1, limit_s=20)

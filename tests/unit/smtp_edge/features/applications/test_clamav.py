@@ -191,8 +191,8 @@ async def test_every_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPatch)
             closed.bind(("127.0.0.1", 0))
             wheres = [("127.0.0.1", closed.getsockname()[1]), ("127.0.0.1", port)]
 
-            async def resolve(*_: object, **__: object) -> list[tuple[object, ...]]:
+            def resolve(*_: object, **__: object) -> list[tuple[object, ...]]:
                 return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", where) for where in wheres]
 
-            monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", resolve)
+            monkeypatch.setattr(socket, "getaddrinfo", resolve)
             assert (await ask(ClamAV("clamd.test:3310"), MAIL)).reply == "550 5.7.1 the message contains malware"
