@@ -260,7 +260,7 @@ class ReceivedMessage:
     stranger: bool = False
     """True if the client may not relay. The sender may then be forged, so an SMTP refusal is preferred to a bounce."""
     completed: bool = False
-    """True if Date and Message-ID headers are to be added when they are missing."""
+    """Has no effect, as missing fields are added while a message arrives. It stays because the name is public."""
     anonymous: bool = False
     """True if the Received header must not name the client."""
     traced: bool = True

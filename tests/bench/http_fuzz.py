@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import email
 import io
-from datetime import UTC, datetime
 from pathlib import Path
 
 from tests.bench.lab.fuzzing import Target, main
@@ -34,7 +33,7 @@ def one_input(data: bytes) -> None:
             draft = parse(io.BytesIO(data))
         except Problem:
             continue
-        draft.complete("1", "relay.test", datetime(2026, 1, 1, tzinfo=UTC))
+        draft.complete("1", "relay.test")
         names = [field.name for field in draft.fields]
         assert "bcc" not in map(str.lower, names)
         if all(field.raw.startswith(field.name.encode() + b":") for field in draft.fields):  # `email` needs this form

@@ -31,7 +31,7 @@ SEEDS = (
 def one_input(data: bytes) -> None:
     """Check that each parser takes any bytes quickly, and raises only its own error."""
     from smtp_edge.base.smtp.drop_folder import NotMail, parse_envelope
-    from smtp_edge.cli.mail.local_message import Failure, check_address, normalise, prepare_message
+    from smtp_edge.cli.mail.local_message import Failure, check_address, prepare_message
     from smtp_edge.cli.mail.local_session import LocalSession
     from smtp_edge.cli.mail.sendmail import parse_arguments
     from smtp_edge.features.applications.header_checks import PartScanner, TooComplex
@@ -40,7 +40,9 @@ def one_input(data: bytes) -> None:
     from smtp_edge.sinks.message.mime import MediaType
 
     began, text = time.process_time(), data.decode("utf-8", "replace")
-    content, recipients = prepare_message(normalise(data), "root", text, "host")
+    content, recipients = b"", list[str]()
+    with contextlib.suppress(Failure):
+        content, recipients = prepare_message(data, "root", text, "host")
     assert content.count(b"\r") == content.count(b"\n") == content.count(b"\r\n")
     for address in recipients:
         with contextlib.suppress(Failure):

@@ -6,27 +6,26 @@ The caller is a local program, so all its recipients are accepted, and lines may
 from __future__ import annotations
 
 import os
-import re
 import socket
 import sys
 from collections.abc import Callable
 from functools import partial
 from typing import BinaryIO
 
+from smtp_edge.base.smtp.address import SyntaxFault
 from smtp_edge.base.smtp.drop_folder import LocalEnvelope
+from smtp_edge.base.smtp.loose_path import read_loose_path
 from smtp_edge.cli.mail.local_message import (
     SIZE_BYTES_MAX,
     Failure,
     check_address,
     find_user,
-    normalise,
     prepare_message,
 )
 
 LINE_BYTES_MAX = 4096
 RECIPIENTS_MAX = 1000
 OK = "250 2.0.0 Ok"
-_PATH = re.compile(r'(FROM|TO): *(?:<((?:"(?:[^"\\]|\\.)*"|[^">])*)>|([^\s<>]+))(?: .*)?', re.IGNORECASE)
 
 HandOver = Callable[[LocalEnvelope, bytes], None]
 
@@ -81,16 +80,16 @@ class LocalSession:
         return "500 5.5.1 command not recognised"
 
     def _take_address(self, keyword: str, argument: str) -> str:
-        found = _PATH.fullmatch(argument)
-        if found is None or found[1].upper() != keyword:
+        head, _, path = argument.partition(":")
+        if head.upper() != keyword or not path:
             return f"501 5.5.4 syntax: {keyword}:<address>"
-        written = found[2] or found[3] or ""
         try:
+            written = read_loose_path(path.strip())[0]
             if keyword == "TO":
                 self._recipients.append(check_address(written, self._domain))
             else:
                 self._sender = written and check_address(written, self._domain)
-        except Failure:
+        except (Failure, SyntaxFault):
             return "501 5.1.3 bad address syntax"
         return OK
 
@@ -103,7 +102,7 @@ class LocalSession:
             return "552 5.3.4 message exceeds the size limit"
         try:
             author = envelope.sender or check_address(find_user(), self._domain)
-            self._hand_over(envelope, prepare_message(normalise(given), author, "", self._hostname)[0])
+            self._hand_over(envelope, prepare_message(given, author, "", self._hostname)[0])
         except Failure as failure:
             code = "451 4.3.0" if failure.code == os.EX_TEMPFAIL else "554 5.0.0"
             return f"{code} {' '.join(str(failure).split())[:400]}"

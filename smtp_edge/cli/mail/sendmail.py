@@ -25,7 +25,6 @@ from smtp_edge.cli.mail.local_message import (
     UsageFault,
     check_address,
     find_user,
-    normalise,
     prepare_message,
 )
 
@@ -181,7 +180,7 @@ def _send(options: SendmailOptions, destination: Destination) -> None:
     domain = destination.find_domain()
     user = check_address(find_user(), domain)
     sender = user if options.sender is None else options.sender and check_address(options.sender, domain)
-    text = normalise(_read_input(dot_ends=options.dot_ends))
+    text = _read_input(dot_ends=options.dot_ends)
     content, named = prepare_message(text, sender or user, options.name, domain or os.uname().nodename)
     recipients, faults = [], []
     for address in (*options.recipients, *(named if options.from_header else ())):

@@ -84,8 +84,8 @@ def _check_tls(key: str, listener: ListenerSettings) -> Iterator[Problem]:
 
 def _check_auth(key: str, listener: ListenerSettings, known: Sequence[str]) -> Iterator[Problem]:
     offers = bool(listener.auth or listener.auth_users)
-    for name, value in (("auth_users", listener.auth_users), ("auth", listener.auth)):
-        if value and listener.tls == "none" and not listener.legacy_networks:
+    for name in ("auth_users", "auth", "auth_any_password"):
+        if getattr(listener, name) and listener.tls == "none" and not listener.legacy_networks:
             tls = "implicit" if listener.protocol == "http" else "starttls"
             text = f'needs TLS, because passwords are not accepted unencrypted; set tls = "{tls}", or list old devices'
             yield Problem(f"{key}.{name}", f"{text} in legacy_networks")
@@ -96,6 +96,10 @@ def _check_auth(key: str, listener: ListenerSettings, known: Sequence[str]) -> I
         yield Problem(f"{key}.auth", f"no [[auth]] is named {listener.auth!r}; {hint}", depends_on=("auth",))
     if listener.auth_required and not offers:
         yield Problem(f"{key}.auth_required", "would refuse every client: neither auth nor auth_users is set")
+    if listener.auth_required and listener.auth_any_password:
+        yield Problem(
+            f"{key}.auth_any_password", "cannot be combined with auth_required, as such a login grants nothing"
+        )
     if listener.senders is not None and not offers:
         yield Problem(f"{key}.senders", "has no effect without auth or auth_users")
 

@@ -123,6 +123,8 @@ class ListenerSettings(Section):
     """A file of `user:hash` lines, made with `smtpmesh hash-password`. AUTH is offered only under TLS."""
     auth: str = ""
     """The name of an [[auth]] section to use instead of auth_users."""
+    auth_any_password: bool = False
+    """Let clients in allow_networks log in with any user and password. Such a login grants nothing."""
     auth_required: bool = False
     """Refuse mail without AUTH, even from allow_networks. This is meant for submission."""
     senders: Path | None = None
@@ -141,9 +143,9 @@ class ListenerSettings(Section):
     pipelining: Literal["strict", "lenient"] = "strict"
     """`strict` disconnects a client that talks out of turn: before the greeting, or after EHLO, DATA or AUTH."""
     syntax: Literal["strict", "lenient"] = "strict"
-    """`lenient` accepts local parts with dots anywhere, EHLO without a usable name, and addresses without a domain."""
+    """`lenient` reads the commands of known clients as Postfix does (docs/old-devices.md)."""
     add_missing_headers: bool = False
-    """Add Date and Message-ID, if they are missing, to the mail of clients that may relay."""
+    """Add From, Date and Message-ID, if they are missing, to the mail of clients that may relay."""
     remove_bcc: bool | None = None
     """Remove Bcc and Resent-Bcc from the mail of clients that may relay. The default is `add_missing_headers`."""
     origin_domain: Hostname = ""

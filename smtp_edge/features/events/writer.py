@@ -18,7 +18,7 @@ import structlog
 from router.decision import PEER
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
-from smtp_edge.base.smtp.missing_fields import find_message_id
+from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.config.sections.events import CLIENT, DOMAIN, EventSettings, EventType
 from smtp_edge.core.dispatch.dsn import Reporter, is_report

@@ -15,7 +15,7 @@ from smtp_edge.base.smtp.address import SyntaxFault
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.policy.relay_policy import NO_RELAY
 from smtp_edge.core.receive.policy.session_lists import LOOKUP_FAILED, LookupNeeded
-from smtp_edge.core.receive.session.auth import AuthCommand, Credentials
+from smtp_edge.core.receive.session.auth import NOT_OFFERED, AuthCommand, Credentials
 from smtp_edge.core.receive.session.command_parser import decode_line
 from smtp_edge.core.receive.session.data_commands import Answer, DataReceiver
 from smtp_edge.core.receive.session.options import Acceptor, SessionOptions
@@ -72,11 +72,11 @@ class Dialogue:
             return await self._sinks.auth() if self._sinks is not None else None
 
         try:
-            reply = await AuthCommand(self.state, give, approve).run("") if self.state.options.login else NO_LOGIN
+            reply = await AuthCommand(self.state, give, approve).run("")
         except Goodbye as goodbye:
             reply = goodbye.reply
         if not reply.positive:
-            self.refuse(b"AUTH", reply)
+            self.refuse(b"AUTH", NO_LOGIN if reply is NOT_OFFERED else reply)
 
     def screen(self, size_bytes: int) -> None:
         """Refuse a request before its body is read, if MAIL or RCPT would certainly be refused."""

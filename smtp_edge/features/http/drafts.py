@@ -14,8 +14,6 @@ import re
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
-from email.utils import format_datetime
 from itertools import pairwise
 from typing import IO, Annotated
 from urllib.parse import quote
@@ -24,11 +22,17 @@ import msgspec
 
 from smtp_edge.base.smtp.address_list import find_addresses
 from smtp_edge.base.smtp.header_encoding import CannotConvert, encode_field, encode_words
-from smtp_edge.base.smtp.missing_fields import find_message_id
+from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.base.smtp.transfer_encoding import encode_base64
-from smtp_edge.core.receive.session.completion import BLIND_FIELDS
+from smtp_edge.core.receive.data.repair import (
+    EMPTY_LINE,
+    CannotRepair,
+    add_missing,
+    read_header,
+    remove_blind,
+)
 from smtp_edge.features.http.problems import Problem
-from smtp_edge.sinks.message.fields import Field, join_header, make_field, split_header
+from smtp_edge.sinks.message.fields import Field, join_header, make_field
 
 ATTACHMENTS_MAX = 1000
 BASE64_BLOCK_BYTES = 1000 * 57
@@ -41,7 +45,6 @@ _FIELD_NAME = re.compile(r"[!-9;-~]{1,76}")
 _MEDIA_TYPE = re.compile(r'(?!multipart/)[\w.+-]+/[\w.+-]+( *; *[\w-]+=([\w.+-]+|"[ !#-\[\]-~]*"))*', re.A | re.I)
 _NAMED = re.compile(r'(?:"((?:[^"\\]|\\.)*+)"\s*+|([^<>]*+))<([^<>]*+)>')
 _PLAIN_DOMAIN = re.compile(r"[A-Za-z0-9.-]+")
-_EMPTY_LINE = re.compile(rb"\n\r?\n")
 _ENCLOSED = re.compile(
     r'("(?:[^"\\]|\\.)*+"|\[[^\[\]\s]*+\])|(\((?:[^()\\]|\\.|\((?:[^()\\]|\\.)*+\))*+\))|["(].*', re.DOTALL
 )
@@ -51,7 +54,6 @@ _ADDRESS = rf"{_WORD}(?:\s*+@\s*+{_WORD})?+"
 _ENTRY = re.compile(rf"(?:{_PHRASE}:)?\s*+(?:({_ADDRESS})(?:\s*+<\1>)?|{_PHRASE}<\s*+{_ADDRESS}\s*+>)?\s*+")
 """Matches one entry of an address list (RFC 5322 section 3.4) whose quoted strings and comments are masked."""
 _JSON_TOKEN = re.compile(rb'("(?:[^"\\]++|\\.)*+")\s*+(:)?|[{}]')
-_MBOX_LINE = re.compile(rb"From (?![ \t]*:)[^\n]*\n")
 
 ShortText = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 
@@ -97,19 +99,15 @@ class Draft:
     recipients: Sequence[str]
     fields: list[Field]
 
-    def complete(self, unique: str, hostname: str, at: datetime) -> str:
-        """Add Date and Message-ID if they are missing, and return the Message-ID. `unique` begins a new one."""
-        if not any(field.is_named("date") for field in self.fields):
-            self.fields.append(make_field("Date", format_datetime(at)))
-        for field in self.fields:
-            if field.is_named("message-id") and field.value.strip("<> \t"):
-                plain = find_message_id(field.raw) if field.raw.isascii() else ""  # as in delivery events
-                return plain or field.value.encode("utf-8", "replace").decode()
+    def complete(self, unique: str, hostname: str) -> str:
+        """Add From, Date and Message-ID if they are missing, and return the Message-ID. `unique` begins a new one."""
         domain = self.sender.partition("@")[2].removesuffix(".")[:255]
-        message_id = f"<{unique}@{domain if _PLAIN_DOMAIN.fullmatch(domain) else hostname}>"
-        self.fields = [field for field in self.fields if not field.is_named("message-id")]
-        self.fields.append(make_field("Message-ID", message_id))
-        return message_id
+        self.fields = add_missing(
+            self.fields, self.sender, domain if _PLAIN_DOMAIN.fullmatch(domain) else hostname, unique
+        )
+        field = next(field for field in self.fields if field.is_named("message-id"))
+        plain = find_message_id(field.raw) if field.raw.isascii() else ""  # as in delivery events
+        return plain or field.value.encode("utf-8", "replace").decode()
 
 
 def parse_raw(file: IO[bytes], sender: str | None, recipients: Sequence[str], header_bytes_max: int) -> Draft:
@@ -118,22 +116,13 @@ def parse_raw(file: IO[bytes], sender: str | None, recipients: Sequence[str], he
     Without `sender` or `recipients`, they are taken from the header.
     """
     start = file.read(header_bytes_max + 1)
-    text = _remove_bom(start)
-    if separator := _MBOX_LINE.match(text):
-        text = text[separator.end() :]
-    if end := _EMPTY_LINE.search(text):
-        file.seek(len(start) - len(text) + end.end())
-        text = text[: end.end()]
-    elif len(start) > header_bytes_max:
-        raise Problem(413, f"the header is larger than {header_bytes_max} bytes")
-    text = text.replace(b"\r\n", b"\n")
-    if b"\r" in text:
-        raise Problem(400, "the header has a CR without LF; lines must end in LF or CRLF")
-    text = text.replace(b"\n", b"\r\n")
-    header = split_header(text)
-    if not header.fields or header.length < len(text):  # a Bcc field after such a line would become body text
-        raise Problem(400, "the message must begin with header fields, followed by an empty line")
-
+    _remove_bom(start)  # this refuses UTF-16
+    is_whole = len(start) <= header_bytes_max or EMPTY_LINE.search(start) is not None
+    try:
+        header = read_header(start, is_whole=is_whole, names_recipients=not recipients)
+    except CannotRepair as error:
+        raise Problem(400 if is_whole else 413, str(error)) from None
+    file.seek(header.length)
     if sender is None:
         sender = next(iter(_read_addresses(header.fields, "from")), None)
     if sender is None:
@@ -142,8 +131,7 @@ def parse_raw(file: IO[bytes], sender: str | None, recipients: Sequence[str], he
         recipients = _read_addresses(resending, "resent-to", "resent-cc", "resent-bcc")
     elif not recipients:
         recipients = _read_addresses(header.fields, "to", "cc", "bcc")
-    fields = [field for field in header.fields if field.name.lower() not in BLIND_FIELDS]
-    return Draft(_split_mailbox(sender)[1], _list_addresses(recipients), fields)
+    return Draft(_split_mailbox(sender)[1], _list_addresses(recipients), remove_blind(header.fields))
 
 
 def parse_json(file: IO[bytes], header_bytes_max: int) -> Draft:

@@ -17,7 +17,6 @@ import secrets
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from functools import partial
 from itertools import chain
 from typing import IO
@@ -113,12 +112,12 @@ class Submission:
                 dialogue.refuse(b"DATA", NO_SPACE)
             # With a key the Message-ID is the same at every relay, so that a recipient can recognise a second copy.
             unique = hashlib.sha256(token.encode()).hexdigest()[:32] if key else secrets.token_hex(16)
-            message_id = draft.complete(unique, self._options.hostname, datetime.now(UTC))
+            message_id = draft.complete(unique, self._options.hostname)
             if earlier is not None:
                 queue_id = earlier.queue_id
                 log.info("request.repeated", queue_id=queue_id, client=dialogue.state.client.address)
             else:
-                header = join_header(tuple(draft.fields))
+                header = join_header(draft.fields)
                 is_ascii = is_ascii and header.isascii()
                 await dialogue.address(draft.sender, draft.recipients, len(header) + body_bytes, is_ascii=is_ascii)
                 queue_id = await dialogue.send_data(chain([header], _read_chunks(file)), token if key else "")

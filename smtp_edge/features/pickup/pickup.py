@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
 from email.utils import format_datetime
+from functools import partial
 
 import structlog
 
@@ -23,15 +24,15 @@ from router.policy import Submission
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.smtp.address import can_exist, parse_mailbox
 from smtp_edge.base.smtp.drop_folder import Dropped, LocalEnvelope, NotMail, open_dropped, prepare_folder
+from smtp_edge.base.smtp.line_ends import TextChunks
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import MailDataLost
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.receive.data.parser import TextChunks
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
-from smtp_edge.core.receive.data.writer import MailDataOptions, MailDataWriter, find_header_end
+from smtp_edge.core.receive.data.writer import Edit, MailDataOptions, MailDataWriter, find_header_end
 from smtp_edge.core.receive.session.command_parser import take_mail_parameters, take_rcpt_parameters
 from smtp_edge.core.receive.session.completion import Completion
 from smtp_edge.core.receive.session.protocol import NO_SUCH_DOMAIN
@@ -155,23 +156,21 @@ class Pickup:
     async def _queue(self, dropped: Dropped) -> Reply:
         """Queue the mail of a file, or a bounce for it. Raises OSError, StoreError or MailDataLost."""
         listener = next(iter(self._settings().listener), None) or ListenerSettings()
-        completion = Completion(
-            listener.origin_domain or self._context.configuration.hostname, listener.parent_domain, remove_bcc=True
-        )
+        hostname = self._context.configuration.hostname
+        completion = Completion(listener.origin_domain or hostname, listener.parent_domain, True, hostname)
         try:
             envelope = _build_envelope(dropped.envelope, completion)
         except ValueError as error:  # without a valid envelope there can be no bounce, so the operator must decide
             return Reply(451, f"a file of userid {dropped.user_id} has a bad envelope: {error}", "4.1.0")
         if (full := self._acceptor.admit(0)) is not None:
             return full
-        data, header, is_ascii = await self._read(dropped, listener)
+        data, header, is_ascii = await self._read(dropped, listener, partial(completion.edit, envelope.sender))
         envelope = replace(envelope, body_type=BodyType.SEVEN_BIT if is_ascii else BodyType.EIGHT_BIT_MIME)
         if isinstance(data, Reply):
             reply = data
         else:
-            data = await completion.apply(data, self._acceptor.spool)
             traced = "sendmail" not in listener.omit_received
-            message = ReceivedMessage(CLIENT, envelope, data, completed=True, anonymous=True, traced=traced)
+            message = ReceivedMessage(CLIENT, envelope, data, anonymous=True, traced=traced)
             reply = await self._offer(message)
         if not reply.permanent:
             return reply
@@ -179,13 +178,15 @@ class Pickup:
         only_header = MailData(len(header), inline=header, header=header)
         return await self._acceptor.accept(ReceivedMessage(CLIENT, envelope, only_header, refused=refused))
 
-    async def _read(self, dropped: Dropped, listener: ListenerSettings) -> tuple[MailData | Reply, bytes, bool]:
+    async def _read(
+        self, dropped: Dropped, listener: ListenerSettings, edit: Edit
+    ) -> tuple[MailData | Reply, bytes, bool]:
         """Return the message or its refusal, the header for a bounce, and whether the message is ASCII."""
         settings, hostname = self._settings(), self._context.configuration.hostname
         limits = settings.limits.overridden_by(listener.limits)
         options = MailDataOptions.from_settings(listener, limits, settings.queue)
         options = replace(options, bare_newlines="normalise", line_bytes_max=0, kept_bytes_max=0)
-        writer = MailDataWriter(options, self._acceptor.spool, self._memory, TextChunks(repair=True))
+        writer = MailDataWriter(options, self._acceptor.spool, self._memory, TextChunks(repair=True), edit)
         origin = f"by {hostname} (smtpmesh sendmail, from userid {dropped.user_id})"
         chunk = f"Received: {origin};\r\n\t{format_datetime(datetime.now(UTC))}\r\n".encode()
         try:

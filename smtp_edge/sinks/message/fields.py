@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 _NAME = re.compile(rb"([!-9;-~]+)[ \t]*:")
@@ -79,6 +80,6 @@ def make_field(name: str, value: str) -> Field:
     return Field(raw)
 
 
-def join_header(fields: tuple[Field, ...]) -> bytes:
+def join_header(fields: Iterable[Field]) -> bytes:
     """Join fields into a header that ends with its empty line."""
-    return b"".join(field.raw if field.raw.endswith(b"\n") else field.raw + b"\r\n" for field in fields) + b"\r\n"
+    return b"".join([field.raw if field.raw.endswith(b"\n") else field.raw + b"\r\n" for field in fields]) + b"\r\n"

@@ -7,12 +7,12 @@ doubled. It is therefore never BINARYMIME.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass
 
-from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
+from smtp_edge.base.smtp.dot_stuffing import Unstuff
+from smtp_edge.base.smtp.line_ends import TextChunks, has_bare
 from smtp_edge.base.smtp.transfer_encoding import split_pieces
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import SpoolWriter, read_stored
@@ -23,31 +23,9 @@ MEMORY_BYTES_MAX = 100 * 1024
 """The largest replacement body that is kept in memory. A larger one goes to a spool file."""
 BODY_BYTES_MAX = 1 << 30
 """The largest replacement body that a sink may write. This stops a sink that writes endlessly."""
-_BARE = re.compile(rb"\r\n|\r|\n")
-_STRAY = re.compile(rb"\r(?!\n)|(?<!\r)\n")
 
 Source = bytes | Iterable[bytes] | AsyncIterable[bytes]
 """The forms in which a sink can supply a replacement body: bytes, or an iterable or async iterable of chunks."""
-
-
-class CrlfConverter:
-    """Converts every line end to CRLF, in text that arrives in chunks."""
-
-    def __init__(self) -> None:
-        self._cr = False
-        self._last = b"\r\n"
-
-    def feed(self, chunk: bytes) -> bytes:
-        """Return the converted chunk. A trailing CR is held back until the next call."""
-        text = b"\r" + chunk if self._cr else chunk
-        self._cr = text.endswith(b"\r")
-        text = _BARE.sub(b"\r\n", text[:-1] if self._cr else text)
-        self._last = (self._last + text[-2:])[-2:]
-        return text
-
-    def finish(self) -> bytes:
-        """Return a CRLF if the text does not end in one yet."""
-        return b"\r\n" if self._cr or self._last != b"\r\n" else b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +46,7 @@ class NewBody:
         A BINARYMIME message becomes 8BITMIME, unless `header` has a bare CR or LF.
         """
         if before is BodyType.BINARY_MIME:
-            return before if _STRAY.search(header) else BodyType.EIGHT_BIT_MIME
+            return before if has_bare(header) else BodyType.EIGHT_BIT_MIME
         return BodyType.EIGHT_BIT_MIME if self.eight_bit else before
 
 
@@ -125,15 +103,15 @@ class Scratch:
 
         Raises StoreError, ValueError if the body exceeds `BODY_BYTES_MAX`, and RuntimeError after `close`.
         """
-        stuffing, ends, eight_bit = DotStuffing(), CrlfConverter(), False
+        lines, eight_bit = TextChunks(repair=True), False
 
         async def text() -> AsyncIterator[bytes]:
             nonlocal eight_bit
             async for chunk in chunks_of(source):
-                out = stuffing.feed(ends.feed(chunk))
+                out = lines.feed(chunk)
                 eight_bit = eight_bit or not out.isascii()
                 yield out
-            yield stuffing.feed(ends.finish())
+            yield lines.finish()
 
         data = await self.keep_raw(text())
         return NewBody(data, eight_bit)

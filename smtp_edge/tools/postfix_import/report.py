@@ -15,10 +15,12 @@ NAME_WIDTH = 38
 ON_PURPOSE = (
     "The texts of replies, Received fields and bounces differ, and so can the digits of a reply code after the first.",
     "An attempt to relay is refused as such, even if Postfix found another reason first.",
-    "Clients must send HELO or EHLO. A client that may not relay must give addresses with a domain.",
-    "An address that is not ASCII is refused unless the client uses SMTPUTF8.",
-    "Header addresses are completed, Date and Message-ID are added, and Bcc is removed for all clients that may relay, "
-    "and for no others. A missing From is not added, and Return-Path and Content-Length stay.",
+    "A client that may not relay must send HELO or EHLO, give addresses with a domain, and use SMTPUTF8 for an address "
+    "that is not ASCII. Other clients need not, even with smtpd_helo_required.",
+    "A final dot ends a message only between two CRLF, or if a client that may relay has ended DATA in LF too.",
+    "Clients log in with PLAIN or LOGIN. CRAM-MD5 is not offered, because it needs passwords in the clear.",
+    "Header addresses are completed, From, Date and Message-ID are added, and Bcc is removed for all clients that may "
+    "relay, and for no others. Return-Path and Content-Length stay.",
     "An address to which several recipients of a message are forwarded may get one copy where Postfix sent several.",
     "Routing by `user%domain` and `host!user` is not supported.",
     "Retries follow the measured state of the next hop, and TLS is version 1.2 or later with Python's ciphers.",

@@ -8,7 +8,6 @@ from datetime import datetime, timedelta
 from router.policy import ANY_WAY, Submission
 from router.priority import NORMAL
 from router.waiting import WaitReason
-from smtp_edge.base.smtp.missing_fields import build_missing
 from smtp_edge.base.smtp.received import build_received
 from smtp_edge.config.own_classes import REFUSED
 from smtp_edge.core.dispatch.transfer import NO_RECORD, Record, receive_wait
@@ -53,8 +52,6 @@ def build_entry(
     )
     if not message.traced:
         received = b""
-    if message.completed:
-        received += build_missing(message.data.header, queue_id=queue_id, hostname=hostname, at=at)
     if transfer is None:
         origin, received_at = f"{node_id}/{queue_id}", at
         base = f"{origin}/0"

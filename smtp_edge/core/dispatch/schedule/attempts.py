@@ -24,7 +24,7 @@ from smtp_edge.base.monitoring.log_formats import Record
 from smtp_edge.base.monitoring.logs import record_writer, round_s
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.runtime.end_of_turn import Batch
-from smtp_edge.base.smtp.missing_fields import find_message_id
+from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.refusals import build_refusal

@@ -22,7 +22,7 @@ import msgspec
 
 from router.policy import ANY_WAY, RoutePolicy
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.smtp.missing_fields import find_message_id
+from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.core.queue.entry import EPOCH_AT, EVENTS_BODY_TYPE, DeliveryState, Key, QueueEntry
 from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Original, Recipient
 

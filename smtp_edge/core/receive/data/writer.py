@@ -4,29 +4,33 @@ Mail that may be passed on without being stored stays in memory up to `kept_byte
 reading it back costs much more. Its memory is counted until the last reference to it is gone.
 
 Size, lines, header and line ends are checked while the data arrives. After a refusal the rest is only counted, so that
-the client gets the reply at the end. Nothing is decoded, and only line ends are changed (`bare_newlines`).
+the client gets the reply at the end. Nothing is decoded. Line ends may be repaired (`bare_newlines`), and so may the
+header of submitted mail, which is held back until it is complete.
 """
 
 from __future__ import annotations
 
 import re
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 import structlog
 
 from smtp_edge.base.smtp.dot_stuffing import DotCount
+from smtp_edge.base.smtp.line_ends import CRS_MAX, LineEnds, has_bare
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.cut_through import PASS_BYTES_MAX
-from smtp_edge.core.receive.data.parser import BdatConversion, LineEnds
+from smtp_edge.core.receive.data.parser import BdatConversion
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
+from smtp_edge.core.receive.data.repair import EMPTY_LINE, CannotRepair, read_header
 from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
+from smtp_edge.sinks.message.fields import Field, join_header
 
 log = structlog.get_logger()
 
@@ -39,6 +43,8 @@ LOOPING = Reply(554, "too many hops, this message is looping", "5.4.6")
 PARTS_MAX = 64
 """When a message in memory consists of more pieces than this, they are joined, since tiny pieces waste memory."""
 _FIELD = re.compile(rb"^([!-9;-~]+)[ \t]*:", re.MULTILINE)
+
+Edit = Callable[[Sequence[Field]], Sequence[Field]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +108,8 @@ def check_header(header: bytes, options: MailDataOptions) -> Reply | None:
 class MailDataWriter:
     """Checks one incoming message against the limits, and collects it in memory or in a spool file.
 
-    Call `feed` for each piece, then `finish` or `abort`. Call `close` once the queue has the data.
+    Call `feed` for each piece, then `finish` or `abort`. Call `close` once the queue has the data. If
+    `edit` is given, the header is repaired, and gets the fields that `edit` returns.
     """
 
     def __init__(
@@ -111,9 +118,11 @@ class MailDataWriter:
         begin_spool: Callable[[], SpoolWriter],
         memory: ReceiveMemory,
         conversion: BdatConversion | None = None,
+        edit: Edit | None = None,
     ) -> None:
         self._options, self._begin_spool, self._memory = options, begin_spool, memory
         self._conversion = conversion or LineEnds(repair=options.bare_newlines == "normalise")
+        self._edit, self._unedited = edit, bytearray()
         self._header_so_far = bytearray()
         self._header: bytes | None = None
         """The first `HEADER_KEPT_MAX` bytes of the header; None until its end has arrived."""
@@ -134,6 +143,13 @@ class MailDataWriter:
 
     def feed(self, chunk: bytes) -> None:
         """Check and keep a piece of mail data. After a refusal, only count it."""
+        if self._edit is not None:
+            searched = max(0, len(self._unedited) - CRS_MAX - 1)
+            self._unedited += chunk
+            is_whole = EMPTY_LINE.search(self._unedited, searched) is not None
+            if not is_whole and len(self._unedited) <= self._options.header_bytes_max:
+                return
+            chunk = self._repair_header(is_whole=is_whole)
         self._add(self._conversion.feed(chunk))
 
     def refuse(self, refusal: Reply) -> None:
@@ -143,6 +159,8 @@ class MailDataWriter:
 
     def finish(self) -> MailData | Reply | None:
         """Return the complete data or the refusal. If there is a spool file, return None: call `finish_file` then."""
+        if self._edit is not None:
+            self.feed(self._repair_header(is_whole=True))
         if rest := self._conversion.finish():
             self._add(rest)
         if self._conversion.bare and self._options.bare_newlines == "refuse":
@@ -187,6 +205,21 @@ class MailDataWriter:
         give_back = self._memory.give_back_large if self._large else self._memory.give_back
         give_back(self._taken_bytes)
         self._taken_bytes = 0
+
+    def _repair_header(self, *, is_whole: bool) -> bytes:
+        """Return the data that was held back, with its header repaired and edited, or refuse the message."""
+        assert self._edit is not None
+        text, edit, self._edit = bytes(self._unedited), self._edit, None
+        self._unedited.clear()
+        try:
+            header = read_header(text, is_whole=is_whole)
+        except CannotRepair as error:
+            self.refuse(Reply(550, str(error), "5.6.0") if is_whole else HEADER_TOO_LARGE)
+            return text
+        if self._options.bare_newlines == "refuse" and has_bare(text[: header.length]):
+            self.refuse(BARE_NEWLINE)
+        repaired = join_header(edit(header.fields)) + text[header.length :]
+        return text if repaired == text + b"\r\n" else repaired  # a message without a body needs no empty line
 
     def _add(self, chunk: bytes) -> None:
         """Check a converted piece against the limits, and keep it in memory or in the spool file."""

@@ -20,6 +20,7 @@ from smtp_edge.auth.users import USER_CHARACTERS_MAX
 from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
 from smtp_edge.config.sections.listeners import LimitsSettings
 from smtp_edge.config.values.networks import ClientKeys
+from smtp_edge.core.receive.policy.session_lists import LOOKUP_FAILED, LookupNeeded
 from smtp_edge.core.receive.session.protocol import BAD_SEQUENCE, ProtocolState
 from smtp_edge.envelope import Client
 from smtp_edge.reply import Goodbye, Reply
@@ -32,6 +33,7 @@ RIGHT = Reply(235, "authentication successful", "2.7.0")
 WRONG = Reply(535, "authentication credentials invalid", "5.7.8")
 TOO_OFTEN = Reply(454, "too many failures, come later", "4.7.0")
 UNAVAILABLE = Reply(454, "authentication is not possible now", "4.7.0")
+NOT_OFFERED = Reply(503, "AUTH is not offered", "5.5.1")
 UNKNOWN_MECHANISM = Reply(504, "mechanism not recognised", "5.5.4")
 
 
@@ -104,8 +106,12 @@ class AuthCommand:
     async def run(self, argument: str) -> Reply:
         """Answer AUTH. Raises Goodbye after too many failures."""
         state, login = self._state, self._state.options.login
-        if login is None or not state.extended:
-            return Reply(503, "AUTH is not offered", "5.5.1")
+        try:
+            unchecked = state.takes_any_password
+            if (login is None and not unchecked) or not (state.extended or state.is_device):
+                return NOT_OFFERED
+        except LookupNeeded as needed:
+            return await self.run(argument) if await needed.look_up() else LOOKUP_FAILED
         if not state.may_log_in:
             return Reply(538, "encryption required", "5.7.11")
         if state.client.user or state.transaction is not None:
@@ -114,6 +120,8 @@ class AuthCommand:
         credentials = await self._run_mechanism(argument)
         if isinstance(credentials, Reply):
             return self._count_failure(credentials)
+        if unchecked or login is None:
+            return RIGHT  # the client gets no user's name, because it could have chosen any
         reply, user = await login.check(credentials.user, credentials.password, state.client)
         if not reply.positive:
             return self._count_failure(reply)

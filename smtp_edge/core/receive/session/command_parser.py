@@ -24,6 +24,7 @@ from smtp_edge.base.smtp.address import (
     beyond_ascii,
     parse_mailbox,
 )
+from smtp_edge.base.smtp.loose_path import UNUSABLE
 from smtp_edge.envelope import NOTIFY_DEFAULT, BodyType, Notify
 
 PARAMETERS_MAX = 20
@@ -44,7 +45,6 @@ _VALUE = re.compile(f"{_ESMTP_VALUE}+")
 _XTEXT = re.compile(XTEXT)
 _ORCPT = re.compile(rf"(?:(?!(?i:utf-8;))[A-Za-z0-9-]{{1,40}};{XTEXT}|(?i:utf-8;){_ESMTP_VALUE}+)")
 """ORCPT is xtext, except for the `utf-8` address type, which has its own encoding (RFC 6533 section 3)."""
-_UNUSABLE_BYTES = re.compile(rb"[^ -~]")
 _JOINERS = str.maketrans("", "", "\u200c\u200d")
 """Removes zero-width joiners, which Python considers unprintable but which are part of words in some scripts."""
 
@@ -56,9 +56,10 @@ class UnknownParameter(SyntaxFault):
         super().__init__("parameter not recognised", code=555)
 
 
-def decode_hello(line: bytes) -> str:
-    """Decode the argument of HELO or EHLO from a device that may use any encoding. Unusable bytes become `?`."""
-    return _UNUSABLE_BYTES.sub(b"?", line).decode("ascii")
+def decode_loosely(line: bytes) -> str:
+    """Decode the argument of a command from a device that may use any encoding. Unusable bytes become `UNUSABLE`."""
+    text = line.decode("utf-8", "replace")
+    return "".join(each if each.isprintable() or ord(each) in _JOINERS else UNUSABLE for each in text)
 
 
 def decode_line(line: bytes) -> str:
@@ -80,35 +81,7 @@ class PathArgument:
     parameters: dict[str, str | None]
 
 
-def parse_path_argument(
-    argument: str,
-    keyword: str,
-    *,
-    null_allowed: bool,
-    lenient: bool = False,
-    complete: Callable[[str], str] = str,
-) -> PathArgument:
-    """Parse `FROM:<path> params` or `TO:<path> params`. Raises SyntaxFault.
-
-    `null_allowed` permits the empty path `<>`. `lenient` permits dots anywhere in the local part, as old devices send
-    them. `complete` may add what an address lacks of its domain, before the address is checked.
-    """
-    plain = PLAIN_PATH.match(argument)
-    if plain is not None and plain[1].upper() == keyword and len(plain[2]) <= ADDRESS_BYTES_MAX:
-        if len(argument) == plain.end():
-            return PathArgument(plain[2], {})
-        if argument[plain.end()] == " ":
-            return PathArgument(plain[2], _parse_parameters(argument[plain.end() :]))
-    head, colon, rest = argument.partition(":")
-    if not colon or head.strip().upper() != keyword:
-        raise SyntaxFault(f"syntax: {keyword}:<address>")
-    rest = rest.strip(" ")
-    path, parameters = _split_path(rest)
-    address = _parse_path(path and complete(path), null_allowed=null_allowed and rest.startswith("<"), lenient=lenient)
-    return PathArgument(address, _parse_parameters(parameters))
-
-
-def _split_path(text: str) -> tuple[str, str]:
+def split_path(text: str) -> tuple[str, str]:
     """Split an argument into the text between its angle brackets and the rest. Quoted brackets do not count."""
     if not text.startswith("<"):
         path, _, rest = text.partition(" ")
@@ -127,6 +100,34 @@ def _split_path(text: str) -> tuple[str, str]:
                 raise SyntaxFault("syntax error after the address")
             return text[1:index], rest
     raise SyntaxFault("unbalanced angle brackets or quotes", "5.1.3")
+
+
+def parse_path_argument(
+    argument: str,
+    keyword: str,
+    *,
+    null_allowed: bool,
+    lenient: bool = False,
+    read: Callable[[str], tuple[str, str]] = split_path,
+) -> PathArgument:
+    """Parse `FROM:<path> params` or `TO:<path> params`. Raises SyntaxFault.
+
+    `null_allowed` permits the empty path `<>`, and `lenient` dots anywhere in the local part. `read` splits an argument
+    that does not have the usual simple form into the address and the parameters, before the address is checked.
+    """
+    plain = PLAIN_PATH.match(argument)
+    if plain is not None and plain[1].upper() == keyword and len(plain[2]) <= ADDRESS_BYTES_MAX:
+        if len(argument) == plain.end():
+            return PathArgument(plain[2], {})
+        if argument[plain.end()] == " ":
+            return PathArgument(plain[2], _parse_parameters(argument[plain.end() :]))
+    head, colon, rest = argument.partition(":")
+    if not colon or head.strip().upper() != keyword:
+        raise SyntaxFault(f"syntax: {keyword}:<address>")
+    rest = rest.strip(" ")
+    path, parameters = read(rest)
+    address = _parse_path(path, null_allowed=null_allowed and rest.startswith("<"), lenient=lenient)
+    return PathArgument(address, _parse_parameters(parameters))
 
 
 def _parse_path(path: str, *, null_allowed: bool, lenient: bool) -> str:

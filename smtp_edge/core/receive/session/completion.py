@@ -1,26 +1,23 @@
-"""Completes the addresses in mail from clients that may relay, and removes a Bcc field that they have left in.
+"""Completes the mail of clients that may relay as a listener's settings say: domains, missing fields, a left-over Bcc.
 
 Devices and scripts write `root` or `root@web1` where a next hop demands a whole address (RFC 6409 sections 4.2 and 8).
-The message is changed before any sink sees it, so that a DKIM signature covers the result.
+The message is changed while it arrives and before any sink sees it, so that filters and signatures cover the result.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from smtp_edge.base.smtp.address_list import find_addresses
-from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.sections.listeners import ListenerSettings
-from smtp_edge.envelope import MailData
+from smtp_edge.core.receive.data.repair import add_missing, remove_blind
 from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, Field
-from smtp_edge.sinks.message.message import Content, parse_header, rewrite
-from smtp_edge.sinks.message.new_body import remove
 
-BLIND_FIELDS = frozenset({"bcc", "resent-bcc"})
-ADDRESS_FIELDS = BLIND_FIELDS | {
+ADDRESS_FIELDS = {
     "from", "sender", "reply-to", "to", "cc", "errors-to", "return-receipt-to", "disposition-notification-to",
-    "mail-followup-to", "resent-from", "resent-sender", "resent-reply-to", "resent-to", "resent-cc",
+    "mail-followup-to", "resent-from", "resent-sender", "resent-reply-to", "resent-to", "resent-cc", "bcc",
+    "resent-bcc",
 }  # fmt: skip
 FIELD_BYTES_MAX = 64 * 1024
 """A longer header field is left as it is, because reading it would hold up other sessions."""
@@ -35,15 +32,17 @@ class Completion:
     parent_domain: str
     """The domain that is appended to a domain without a dot."""
     remove_bcc: bool
+    id_domain: str
+    """The domain of a new Message-ID. If it is empty, missing fields are not added."""
 
     @classmethod
     def from_settings(cls, settings: ListenerSettings, hostname: str) -> Completion | None:
         """Return the changes that a listener's settings ask for, or None if they ask for none."""
         origin = settings.origin_domain or (hostname if settings.syntax == "lenient" else "")
         remove_bcc = settings.add_missing_headers if settings.remove_bcc is None else settings.remove_bcc
-        if not (origin or settings.parent_domain or remove_bcc):
+        if not (origin or settings.parent_domain or remove_bcc or settings.add_missing_headers):
             return None
-        return cls(origin, settings.parent_domain, remove_bcc)
+        return cls(origin, settings.parent_domain, remove_bcc, hostname if settings.add_missing_headers else "")
 
     def find_suffix(self, address: str) -> str:
         """Return the text that an address lacks at its end, such as `@example.org`, or an empty string."""
@@ -55,36 +54,13 @@ class Completion:
             suffix += f".{self.parent_domain}"
         return suffix
 
-    def concerns(self, data: MailData) -> bool:
-        """Return False if `apply` would certainly leave the message as it is."""
-        if not data.header.endswith(b"\r\n\r\n"):  # the header is not completely in memory
-            return True
-        fields = parse_header(data.header)[0].fields
-        return self._edit(fields) != fields
-
-    async def apply(self, data: MailData, begin_file: Callable[[], SpoolWriter]) -> MailData:
-        """Return the message with its new header. Raises OSError, StoreError or MailDataLost.
-
-        The spool file of `data` is deleted unless `data` itself is returned.
-        """
-        try:
-            content = await Content.load(data)
-            fields = self._edit(content.header.fields)
-            if fields == content.header.fields:
-                return data
-            edited = await rewrite(content, fields, begin_file)
-        except BaseException:
-            await remove(data)
-            raise
-        await remove(data)
-        return edited
-
-    def _edit(self, fields: tuple[Field, ...]) -> tuple[Field, ...]:
+    def edit(self, sender: str, fields: Sequence[Field]) -> Sequence[Field]:
+        """Return the header fields for a message with this envelope sender."""
         if self.remove_bcc:
-            fields = tuple(field for field in fields if field.name.lower() not in BLIND_FIELDS)
+            fields = remove_blind(fields)
         if self.origin_domain or self.parent_domain:
-            fields = tuple(map(self._complete_field, fields))
-        return fields
+            fields = list(map(self._complete_field, fields))
+        return add_missing(fields, sender, self.id_domain) if self.id_domain else fields
 
     def _complete_field(self, field: Field) -> Field:
         if field.name.lower() not in ADDRESS_FIELDS or len(field.raw) > FIELD_BYTES_MAX:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Coroutine
-from dataclasses import replace
+from functools import partial
 from typing import TypeAlias
 
 import msgspec
@@ -20,16 +20,14 @@ import structlog
 
 from smtp_edge.base.monitoring.log_formats import Record
 from smtp_edge.base.monitoring.logs import record_writer, round_s
-from smtp_edge.base.storage.errors import StoreError, StoreFull
-from smtp_edge.base.storage.spool import MailDataLost
-from smtp_edge.core.receive.data.parser import BdatConversion, BinaryChunks, DataReader, TextChunks
+from smtp_edge.base.smtp.line_ends import TextChunks
+from smtp_edge.core.receive.data.parser import BdatConversion, BinaryChunks, DataReader
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.data.writer import TOO_LARGE, MailDataWriter
-from smtp_edge.core.receive.session.completion import Completion
 from smtp_edge.core.receive.session.options import Acceptor
 from smtp_edge.core.receive.session.protocol import OK, InboundTransaction, ProtocolState
 from smtp_edge.envelope import BodyType, Client, MailData, ReceivedMessage
-from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Goodbye, Reply
+from smtp_edge.reply import Goodbye, Reply
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 
 log = structlog.get_logger()
@@ -91,13 +89,20 @@ class DataReceiver:
 
         The next reply is then the final one, and must be passed to `end_message`.
         """
+        self.odd_line_end = False
+        """Whether the current command has ended in something other than CRLF. The session sets this."""
+
+    @property
+    def seems_finished(self) -> bool:
+        """True if the client may be waiting for the reply to a dot that has not ended the mail data."""
+        return isinstance(self._source, DataReader) and self._source.seems_finished
 
     def data(self, argument: str) -> Reply:
         """Answer DATA. Raises SyntaxFault if the command is not allowed now."""
         transaction = self._state.begin_data(argument)
-        writer = MailDataWriter(self._options, self._acceptor.spool, self._memory)
-        self.message = IncomingMessage(transaction, writer, time.monotonic())
-        self._source, self.in_data = DataReader(), True
+        odd = self.odd_line_end and self._options.bare_newlines == "normalise" and not self._state.is_stranger
+        self.message = self._begin_message(transaction, None)
+        self._source, self.in_data = DataReader(any_line_end=odd), True
         return GO_AHEAD
 
     def bdat(self, argument: str) -> Answer:
@@ -116,9 +121,7 @@ class DataReceiver:
         self._source, self.in_data = chunk, True
         if not isinstance(transaction, Reply):
             if self.message is None:
-                conversion = self._choose_conversion(transaction)
-                writer = MailDataWriter(self._options, self._acceptor.spool, self._memory, conversion)
-                self.message = IncomingMessage(transaction, writer, time.monotonic())
+                self.message = self._begin_message(transaction, self._choose_conversion(transaction))
             if size_bytes > self._options.size_bytes_max:
                 self.message.writer.refuse(TOO_LARGE)
         return None if size_bytes else self._read_chunk(chunk, bytearray())
@@ -157,6 +160,13 @@ class DataReceiver:
         if message is not None:
             await message.writer.abort()
 
+    def _begin_message(self, transaction: InboundTransaction, conversion: BdatConversion | None) -> IncomingMessage:
+        edit = None
+        if self._completion is not None and not self._state.is_stranger:
+            edit = partial(self._completion.edit, transaction.sender)
+        writer = MailDataWriter(self._options, self._acceptor.spool, self._memory, conversion, edit)
+        return IncomingMessage(transaction, writer, time.monotonic())
+
     def _choose_conversion(self, transaction: InboundTransaction) -> BdatConversion:
         if transaction.mail.body_type is BodyType.BINARY_MIME:
             return BinaryChunks()
@@ -188,21 +198,8 @@ class DataReceiver:
             return data
         message.size_bytes = data.size_bytes
         received = self._state.build_message(message.transaction, data, time.monotonic() - message.began)
-        if self._completion is not None and not received.stranger and self._completion.concerns(data):
-            return self._complete_header(self._completion, received)
         if self.hooks is not None and self.hooks.concerns(received):
             return self.hooks.data(received, self._acceptor.spool)
-        return received
-
-    async def _complete_header(self, completion: Completion, received: ReceivedMessage) -> Answer:
-        """Apply the listener's changes to the header of a message, and then ask the sinks about it."""
-        try:
-            received = replace(received, data=await completion.apply(received.data, self._acceptor.spool))
-        except (OSError, StoreError, MailDataLost) as error:
-            log.error("session.header_not_completed", reason=str(error))
-            return NO_SPACE if isinstance(error, StoreFull) else LOCAL_ERROR
-        if self.hooks is not None and self.hooks.concerns(received):
-            return await self.hooks.data(received, self._acceptor.spool)
         return received
 
     async def _finish_file(self, message: IncomingMessage) -> Answer:

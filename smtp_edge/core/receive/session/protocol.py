@@ -21,7 +21,7 @@ import structlog
 
 from router.policy import Submission
 from smtp_edge.base.smtp.address import SyntaxFault, can_exist
-from smtp_edge.base.smtp.missing_fields import has_empty_id, remove_empty_id
+from smtp_edge.base.smtp.loose_path import read_loose_path
 from smtp_edge.base.smtp.peer_extension import (
     KEYWORD,
     PRIORITY,
@@ -44,6 +44,7 @@ from smtp_edge.core.receive.session.command_parser import (
     PathArgument,
     UnknownParameter,
     parse_path_argument,
+    split_path,
     take_mail_parameters,
     take_rcpt_parameters,
 )
@@ -144,6 +145,16 @@ class ProtocolState:
         return not (client.user or client.peer_id or self.options.policy.networks.hold(client.address))
 
     @property
+    def is_device(self) -> bool:
+        """True if the client's commands are read as Postfix reads them: it is known, and the listener is lenient."""
+        return self._lenient and (self.options.legacy_networks.hold(self.client.address) or not self.is_stranger)
+
+    @property
+    def takes_any_password(self) -> bool:
+        """True if the client's network admits it, and its login is therefore not checked."""
+        return self.options.settings.auth_any_password and self.options.policy.networks.hold(self.client.address)
+
+    @property
     def may_log_in(self) -> bool:
         """True if the client may send a password: under TLS, or from a network of old devices."""
         return bool(self.client.tls) or self.options.legacy_networks.hold(self.client.address)
@@ -208,7 +219,7 @@ class ProtocolState:
             words.append("REQUIRETLS")
         elif options.starttls is not None:
             words.append("STARTTLS")
-        if options.login is not None and self.may_log_in and not self.client.user:
+        if (options.login is not None or self.takes_any_password) and self.may_log_in and not self.client.user:
             words.append("AUTH PLAIN LOGIN")
         words += self.sink_keywords()
         if options.mesh:
@@ -269,9 +280,9 @@ class ProtocolState:
             return HELLO_NEEDED
         if self.transaction is not None:
             return BAD_SEQUENCE
-        path = parse_path_argument(argument, "FROM", null_allowed=True, lenient=self._lenient, complete=self._complete)
+        path = parse_path_argument(argument, "FROM", null_allowed=True, lenient=self._lenient, read=self._read_path)
         transaction = self._parse_mail(path)
-        if not (path.address.isascii() or transaction.mail.smtputf8):
+        if not (path.address.isascii() or self._allow_utf8(transaction)):
             return SENDER_NEEDS_UTF8
         refusal = self._refuse_mail(transaction)
         if refusal is not None:
@@ -280,14 +291,24 @@ class ProtocolState:
         self.transaction = transaction
         return SENDER_OK
 
-    def _complete(self, address: str) -> str:
-        """Add the listener's domain to an address such as `root` or `root@web1`, if the client may relay."""
+    def _allow_utf8(self, transaction: InboundTransaction) -> bool:
+        """Return True if the addresses may be other than ASCII. A device need not have declared SMTPUTF8 for that."""
+        if self.options.settings.smtputf8 and self.is_device:
+            transaction.mail = replace(transaction.mail, smtputf8=True)
+        return transaction.mail.smtputf8
+
+    def _read_path(self, text: str) -> tuple[str, str]:
+        """Split an argument into its address and its parameters, by the grammar for this client.
+
+        An address such as `root` or `root@web1` gets the listener's domain, if the client may relay.
+        """
+        address, parameters = read_loose_path(text) if self.is_device else split_path(text)
         completion = self.options.completion
-        if completion is None or self.is_stranger:
-            return address
+        if not address or completion is None or self.is_stranger:
+            return address, parameters
         if address.lower() == "postmaster" and self.transaction and completion.origin_domain == self.options.hostname:
-            return address  # as a recipient it means this node's postmaster already, and rules may name it so
-        return address + completion.find_suffix(address)
+            return address, parameters  # as a recipient it means this node's postmaster, and rules may name it so
+        return address + completion.find_suffix(address), parameters
 
     def _parse_mail(self, path: PathArgument) -> InboundTransaction:
         if not path.parameters:
@@ -332,9 +353,9 @@ class ProtocolState:
             return MAIL_NEEDED
         if transaction.chunked:
             return BAD_SEQUENCE
-        path = parse_path_argument(argument, "TO", null_allowed=False, lenient=self._lenient, complete=self._complete)
-        recipient = self._parse_recipient(path)
-        if not (path.address.isascii() or transaction.mail.smtputf8):
+        path = parse_path_argument(argument, "TO", null_allowed=False, lenient=self._lenient, read=self._read_path)
+        recipient = self._parse_recipient(path) if path.parameters else Recipient(path.address)
+        if not (path.address.isascii() or self._allow_utf8(transaction)):
             return RECIPIENT_NEEDS_UTF8
         if len(transaction.recipients) >= self.options.settings.recipients_max:
             return TOO_MANY_RECIPIENTS
@@ -346,8 +367,6 @@ class ProtocolState:
         return RECIPIENT_OK
 
     def _parse_recipient(self, path: PathArgument) -> Recipient:
-        if not path.parameters:
-            return Recipient(path.address)
         parameters = self._parameters(path)
         notify, orcpt = take_rcpt_parameters(parameters)
         if parameters:
@@ -378,7 +397,7 @@ class ProtocolState:
 
     def _parameters(self, path: PathArgument) -> dict[str, str | None]:
         """Return a copy of a path's parameters. Raises SyntaxFault if there are any without EHLO, or switched off."""
-        if not self._extended:
+        if not (self._extended or self.is_device):
             raise SyntaxFault("parameters need EHLO")
         if not path.parameters.keys().isdisjoint(self._switched_off):
             raise UnknownParameter
@@ -531,10 +550,6 @@ class ProtocolState:
         if client.protocol != word:
             client = self.client = _amend(client, client.helo, word)
         submitted = bool(client.user) or self.options.policy.networks.hold(client.address)
-        completed = submitted and self.options.settings.add_missing_headers
-        if completed and data.inline is not None and has_empty_id(data.header):
-            inline, header = remove_empty_id(data.inline, data.header)
-            data = MailData(len(inline), inline=inline, header=header)
         transfer = transaction.transfer
         if transfer is not None and took_s >= 1:
             transfer = replace(transfer, age_s=transfer.age_s + int(took_s))
@@ -544,7 +559,6 @@ class ProtocolState:
             data,
             transfer,
             stranger=not (submitted or client.peer_id),
-            completed=completed,
             anonymous=submitted and self.options.settings.hide_clients,
             traced=word not in self.options.settings.omit_received,
         )

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import ssl
 import time
 from collections.abc import Callable, Coroutine
@@ -39,7 +40,7 @@ from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.policy.client_limits import ClientEvent
 from smtp_edge.core.receive.policy.session_lists import LOOKUP_FAILED, LookupNeeded
 from smtp_edge.core.receive.session import auth
-from smtp_edge.core.receive.session.command_parser import decode_hello, decode_line
+from smtp_edge.core.receive.session.command_parser import decode_line, decode_loosely
 from smtp_edge.core.receive.session.data_commands import Answer, DataReceiver
 from smtp_edge.core.receive.session.options import Acceptor, SessionOptions
 from smtp_edge.core.receive.session.protocol import BAD_SEQUENCE, BYE, UNKNOWN_VERB, ProtocolState
@@ -71,6 +72,9 @@ Closing a socket with unread data would reset the connection, and the client cou
 LAST_IN_GROUP = frozenset({b"HELO", b"EHLO", b"DATA", b"AUTH"})
 """Commands after which a client has to wait for the reply (RFC 2920 3.1, RFC 4954). STARTTLS has a stricter check."""
 HELLO_VERBS = frozenset({b"HELO", b"EHLO"})
+NEED_HELLO = frozenset({b"MAIL", b"AUTH"})
+_PLAIN_LINE = re.compile(rb"[!-~][ -~]*\r\n")
+"""Matches the usual command line, which is the same for every client and needs no check of its characters."""
 HTTP_VERBS = frozenset({b"GET", b"POST", b"PUT", b"HEAD", b"CONNECT", b"OPTIONS", b"DELETE"})
 """The HTTP methods, which end a session at once.
 
@@ -78,7 +82,7 @@ A web page can make a browser connect to this port, and the rest of its request 
 """
 BAD_CODES = frozenset({500, 501, 502, 503, 504, 555})
 LINE_TOO_LONG = Reply(500, "line too long", "5.5.2")
-BARE_LF = Reply(500, "lines end in CRLF", "5.5.2")
+BARE_LF = Reply(500, 'lines must end in CRLF, unless bare_newlines = "normalise"', "5.5.2")
 BROKEN = Reply(421, "local error, closing", "4.3.0")
 OUT_OF_TURN = Reply(554, "talking before your turn", "5.5.0")
 
@@ -251,7 +255,7 @@ class SmtpSession(SMTP):
     def check_timeout(self, now: float) -> None:
         """End the session if the client has been silent or slow for too long."""
         self.watch.between_transactions = self.state.transaction is None
-        reply = self.watch.find_timeout(now)
+        reply = self.watch.find_timeout(now, seems_finished=self.receiver.seems_finished)
         if reply is not None:
             self._hang_up(reply)
             if self._paused:
@@ -328,7 +332,7 @@ class SmtpSession(SMTP):
 
     def _run_command(self) -> Answer:
         """Take a command line from the read buffer and call its handler. Return None if the line is incomplete."""
-        state, buffer = self.state, self.read_buffer
+        buffer = self.read_buffer
         if self._stream_receiver is not None:
             self._stream_receiver.read(buffer)
             return None
@@ -341,30 +345,58 @@ class SmtpSession(SMTP):
         del buffer[:end]
         if end > self.options.limits.command_line_bytes_max:
             return LINE_TOO_LONG
+        try:
+            return self._answer_line(line)
+        except LookupNeeded as needed:
+            return self._look_up_and_repeat(needed, line)
+
+    def _answer_line(self, line: bytes) -> Answer:
+        """Call the handler of a command line. Raises LookupNeeded before anything has changed."""
+        state, is_plain, text = self.state, _PLAIN_LINE.fullmatch(line), line.rstrip(b"\r\n")
         if not line.endswith(b"\r\n") and self.options.mail_data.bare_newlines == "refuse":
             return BARE_LF
-        verb, _, argument = line.rstrip(b"\r\n").partition(b" ")
+        self.receiver.odd_line_end = len(line) - len(text) != len(b"\r\n")
+        loose = not is_plain and state.is_device
+        if loose:
+            text = self._line = text.strip().replace(b"\t", b" ")
+        verb, _, argument = text.partition(b" ")
         verb, argument = verb.upper(), argument.strip(b" ")
-        if buffer and verb in LAST_IN_GROUP:
+        if not state.client.helo and verb in NEED_HELLO and state.is_device:
+            return self._greet_and_repeat(state.helo("") if verb == b"MAIL" else state.ehlo(""), line)
+        if self.read_buffer and verb in LAST_IN_GROUP:
             self._demand_turn(verb.decode("ascii"))
         handler = state.verbs.get(verb)
-        if handler is None:
-            if verb in self._verbs:
-                return self._verbs[verb](decode_line(argument))
+        if handler is None and verb not in self._verbs:
             if verb in HTTP_VERBS:
                 raise Goodbye(UNKNOWN_VERB)
             return UNKNOWN_VERB
-        try:
-            odd = verb in HELLO_VERBS and state.takes_odd_names
-            reply = handler(state, decode_hello(argument) if odd else decode_line(argument))
-        except LookupNeeded as needed:
-            return self._look_up_and_repeat(needed, line)
+        if is_plain:
+            decoded = argument.decode("ascii")
+        elif loose or (verb in HELLO_VERBS and state.takes_odd_names):
+            decoded = decode_loosely(argument)
+        else:
+            decoded = decode_line(argument)
+        if handler is None:
+            return self._verbs[verb](decoded)
+        reply = handler(state, decoded)
         if reply is BYE:
             self._end(BYE)
             return None
         if self._sinks is not None and self._sinks.may_refuse(verb, reply):
             return self._sinks.review(verb, reply)
         return reply
+
+    async def _greet_and_repeat(self, reply: Reply, line: bytes) -> Reply | None:
+        """Finish the greeting that a device has left out, and put its command back, or return the refusal.
+
+        `reply` is the server's answer to that greeting. Rules and sinks judge it like a HELO without a name.
+        """
+        if self._sinks is not None and self._sinks.may_refuse(b"HELO", reply):
+            reply = await self._sinks.review(b"HELO", reply)
+        if not reply.positive:
+            return reply
+        self.read_buffer[:0] = line
+        return None
 
     async def _look_up_and_repeat(self, needed: LookupNeeded, line: bytes) -> Reply | None:
         """Do the table look-up that a command needs, and put the command back to be run again, or return 451."""

@@ -18,8 +18,8 @@ from router.policy import Submission
 from smtp_edge.base.monitoring.logs import record_writer
 from smtp_edge.base.runtime.end_of_turn import end_of_turn
 from smtp_edge.base.smtp.dot_stuffing import is_stuffed
+from smtp_edge.base.smtp.line_ends import has_bare
 from smtp_edge.base.smtp.peer_stream import DECLINED, FrameFault, build_numbered, parse_frame, split_frames
-from smtp_edge.core.receive.data.parser import has_bare
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.data.writer import MailDataOptions, check_header, find_header_end
 from smtp_edge.core.receive.session.data_commands import describe_transaction

@@ -14,6 +14,13 @@ from smtp_edge.reply import Reply
 IDLE = Reply(421, "idle for too long", "4.4.2")
 DATA_TIMEOUT = Reply(421, "timeout in mail data", "4.4.2")
 DATA_SLOW = Reply(421, "mail data comes too slowly", "4.4.2")
+ODD_END = Reply(
+    421,
+    'end data with CRLF.CRLF; LF.LF needs a trusted client, LF after DATA, and bare_newlines = "normalise"',
+    "4.5.2",
+)
+ODD_END_S = 10
+"""A client that is silent for so long after a dot between other line ends than CRLF is told why it gets no reply."""
 SESSION_OVER = Reply(421, "the session has lasted for long, connect again", "4.4.2")
 
 
@@ -64,12 +71,17 @@ class SlowClientWatch:
         """Suspend the idle timeout while the server itself is busy with the client's command."""
         self._silent_since, self._data = None, False
 
-    def find_timeout(self, now: float) -> Reply | None:
-        """Return the reply that ends the session if the client has been too slow, else None."""
+    def find_timeout(self, now: float, *, seems_finished: bool = False) -> Reply | None:
+        """Return the reply that ends the session if the client has been too slow, else None.
+
+        `seems_finished` says that the mail data so far ends in a dot which the client may take for the final one.
+        """
         if self._silent_since is None:
             return None
         if self._data and self.received_count != self._seen:  # a command must be complete in time, mail data must go on
             self._silent_since, self._seen = now, self.received_count
+        if seems_finished and now - self._silent_since >= min(ODD_END_S, self._idle_s):
+            return ODD_END
         if now - self._silent_since >= self._idle_s:
             return DATA_TIMEOUT if self._data else IDLE
         return self._check_rate(now) if self._data else self._check_session(now)

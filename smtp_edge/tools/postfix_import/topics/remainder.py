@@ -61,7 +61,7 @@ NOT_NEEDED = {
     """,
     "the node never confirms addresses with VRFY": "disable_vrfy_command",
     "the node offers ETRN only with the etrn sink": "smtpd_etrn_restrictions",
-    "the node always requires HELO or EHLO": "smtpd_helo_required",
+    "the node requires HELO or EHLO of all clients that may not relay": "smtpd_helo_required",
     "the node never routes by `%` or `!`": "allow_percent_hack swap_bangpath",
     "only restrictions that are not in use need it": """
         *_reject_code *_defer_code unverified_* address_verify_* body_checks_size_limit smtpd_sender_login_maps

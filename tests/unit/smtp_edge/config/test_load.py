@@ -122,6 +122,7 @@ def warnings(folder: Path, text: str) -> list[str]:
         ("[[listener]]", '[[listener]]\ntls = "starttls"', 'listener[0].certificate: is required with tls = "starttls": a PEM file'),
         ("[[listener]]", '[[listener]]\ncertificate = "node.crt"', 'listener[0].tls: is "none", so the certificate would not be used; set "starttls" or "implicit"'),
         ("[[listener]]", '[[listener]]\nkey = "node.key"', "listener[0].key: has no effect without certificate"),
+        ("[[listener]]", "[[listener]]\nauth_any_password = true", 'listener[0].auth_any_password: needs TLS, because passwords are not accepted unencrypted; set tls = "starttls", or list old devices in legacy_networks'),
         ("[[listener]]", '[[listener]]\nauth_users = "node.crt"', 'listener[0].auth_users: needs TLS, because passwords are not accepted unencrypted; set tls = "starttls", or list old devices in legacy_networks'),
         ("[[listener]]", '[[listener]]\nrelay_domains = ["*"]', 'listener[0].relay_domains: "*" would make this an open relay; list your own domains, or trusted clients in allow_networks'),
         # smart hosts

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import re
 import subprocess
 import tracemalloc
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -19,8 +18,6 @@ import pytest
 import structlog
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from smtp_edge.base.smtp.dot_stuffing import Unstuff
 from smtp_edge.base.storage.errors import StoreFull
@@ -30,7 +27,7 @@ from smtp_edge.features.applications.dkim import DKIM
 from smtp_edge.sinks.api import Message, Reject, Sink, TempFail, Verdict
 from smtp_edge.sinks.engine.chain import ACCEPT, Binding, SinkChain
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
-from smtp_edge.sinks.message.new_body import MEMORY_BYTES_MAX, CrlfConverter, NewBody
+from smtp_edge.sinks.message.new_body import MEMORY_BYTES_MAX, NewBody
 from smtp_edge.sinks.message.protection import ProtectedError, Signed
 from smtp_edge.sinks.message.smime import SmimeIdentity
 from smtp_edge.sinks.testing import ask
@@ -137,16 +134,6 @@ async def test_a_stream_may_read_the_old_body_while_it_writes_the_new(tmp_path: 
     result = await screen(tmp_path, await spooled(old, tmp_path), Edits(edit), Edits(edit))
     assert text_of(result) == b"Subject: x\r\n\r\nfirst\r\nfirst\r\n" + b"line\r\n" * 50_000 + b"last\r\nlast\r\n"
     assert files_in(tmp_path) == [result.data.path]
-
-
-@settings(deadline=None)
-@given(st.lists(st.sampled_from([b"\r", b"\n", b"\r\n", b".", b"x", b""]), max_size=20))
-def test_every_line_end_becomes_crlf_however_it_is_cut(pieces: list[bytes]) -> None:
-    ends, whole = CrlfConverter(), CrlfConverter()
-    text = b"".join(map(ends.feed, pieces)) + ends.finish()
-    assert text == whole.feed(b"".join(pieces)) + whole.finish()
-    wanted = re.sub(rb"\r\n|\r|\n", b"\r\n", b"".join(pieces))
-    assert text == wanted + (b"" if wanted.endswith(b"\r\n") or not wanted else b"\r\n")
 
 
 @pytest.mark.parametrize(

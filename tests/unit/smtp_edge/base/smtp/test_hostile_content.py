@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from router.patterns import TEXTS, PatternSet
 from smtp_edge.base.smtp.conversion import PARTS_COUNT_MAX, SEVEN_BIT, CannotConvert, Capabilities, convert_message
 from smtp_edge.base.smtp.header_encoding import encode_field, find_parameter
-from smtp_edge.base.smtp.missing_fields import has_empty_id
+from smtp_edge.core.receive.data.repair import add_missing, read_header
 from smtp_edge.features.applications.lists.bounces import is_hard
 
 FIELDS = ["From", "Subject", "Content-Type", "Content-Disposition"]
@@ -130,7 +130,8 @@ def test_excess_is_refused(content: bytes) -> None:
 
 
 def test_blanks_in_a_message_id_are_scanned_once() -> None:
-    assert not has_empty_id(b"Message-ID:" + b" " * 1_000_000 + b"x\r\n\r\n")
+    fields = read_header(b"Message-ID:" + b" " * 1_000_000 + b"x\r\n\r\n").fields
+    assert add_missing(fields, "", "relay.test")[-1:] == list(fields)
 
 
 def test_glob_with_several_stars_does_not_backtrack() -> None:

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from smtp_edge.base.smtp.drop_folder import LocalEnvelope, open_dropped
 from smtp_edge.cli import cli
-from smtp_edge.cli.mail.local_message import Failure, UsageFault, normalise, prepare_message
+from smtp_edge.cli.mail.local_message import Failure, UsageFault, prepare_message
 from smtp_edge.cli.mail.local_session import LocalSession
 from smtp_edge.cli.mail.sendmail import parse_arguments
 from smtp_edge.cli.shared.common import SYSTEM_CONFIG, find_config
@@ -141,6 +141,10 @@ def test_calls_that_send_nothing(call: Call, words: list[str], code: int) -> Non
     assert call(words, b"Subject: x\n") == (code, [])
 
 
+def test_a_message_that_would_show_its_blind_copies_is_not_sent(call: Call) -> None:
+    assert call(["-t"], b"To: a\nbroken\nBcc: b\n\ntext\n") == (65, [])
+
+
 def test_mailq_finds_the_configuration_although_its_folder_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     def stat(path: Path, **options: bool) -> os.stat_result:
         if path == SYSTEM_CONFIG:
@@ -161,7 +165,10 @@ def test_a_full_disk_is_reported_and_leaves_nothing(call: Call, monkeypatch: pyt
 
 @given(st.lists(st.sampled_from([b"\r", b"\n", b" ", b"To:", b"Bcc: e", b"From ", b"a", b"\xff"]), max_size=15))
 def test_any_input_becomes_a_message_without_bcc(pieces: list[bytes]) -> None:
-    content, _ = prepare_message(normalise(b"".join(pieces)), "root", "", "host")
+    try:
+        content, _ = prepare_message(b"".join(pieces), "root", "", "host")
+    except Failure:
+        return
     assert content.count(b"\r") == content.count(b"\n") == content.count(b"\r\n")
     header = split_header(content)
     assert content[: header.length].endswith(b"\r\n\r\n")

@@ -23,6 +23,7 @@ import smtp_edge
 from router.policy import NO_SENDER, Submission
 from smtp_edge.auth.api import Authenticator, AuthUnavailable
 from smtp_edge.auth.guard import Guard
+from smtp_edge.base.smtp.address import parse_mailbox
 from smtp_edge.base.storage.errors import StoreFull
 from smtp_edge.config.sections.listeners import AccessSettings, LimitsSettings, ListenerSettings
 from smtp_edge.config.values.section import parse_section
@@ -32,11 +33,14 @@ from smtp_edge.core.receive.data.writer import MailDataOptions
 from smtp_edge.core.receive.policy.access_rules import AccessRules
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.receive.session.auth import PasswordCheck
+from smtp_edge.core.receive.session.command_parser import decode_line
+from smtp_edge.core.receive.session.completion import Completion
 from smtp_edge.core.receive.session.options import SessionOptions
 from smtp_edge.core.receive.session.session import SmtpSession
 from smtp_edge.envelope import BodyType, Client, MailData, ReceivedMessage, Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.message.fields import split_header
 from tests.unit.smtp_edge.core.receive.listening import chain_of
 
 HOSTNAME = "relay.test"
@@ -52,6 +56,8 @@ SIZE_BYTES_MAX, INLINE_BYTES_MAX = 4096, 256
 TLS, LENIENT, REPAIR, TRUSTED, SMALL, BROKEN, FULL, PEER = (1 << n for n in range(8))
 """Bits of the first byte: TLS with AUTH; lenient pipelining; bare newlines repaired; XCLIENT; small limits; an acceptor
 that fails; a disk that is full; a peer."""
+DEVICE = LENIENT | REPAIR
+"""With both bits, the client is a trusted old device: its commands are read leniently, and its header is repaired."""
 
 _LINE = re.compile(rb"[2-5]\d\d[- ][ -~]*\r\n")
 _STATUS = re.compile(r"[245]\.\d{1,3}\.\d{1,3} ")
@@ -210,6 +216,8 @@ def build_options(flags: int) -> SessionOptions:
     rules = [{"helo": ["refused.test"], "action": "reject"}, {"sender": ["refused.test"], "action": "defer"}]
     repair = "normalise" if flags & REPAIR else "refuse"
     keys = {"name": "ordeal", "relay_domains": [OURS, NOWHERE], "recipients_max": 3 if flags & SMALL else 100}
+    if flags & DEVICE == DEVICE:
+        keys |= {"syntax": "lenient", "add_missing_headers": True, "allow_networks": ["127.0.0.1"]}
     settings = parse_section(ListenerSettings, keys | {"pipelining": "lenient" if flags & LENIENT else "strict"})
     return SessionOptions(
         settings=settings,
@@ -228,6 +236,7 @@ def build_options(flags: int) -> SessionOptions:
         access=AccessRules([parse_section(AccessSettings, rule) for rule in rules], "ordeal"),
         login=PasswordCheck(_Users(), Guard(per_client=0, per_user=0), limits, timeout_s=10) if flags & TLS else None,
         sinks=trusting_chain() if flags & TRUSTED else None,
+        completion=Completion.from_settings(settings, HOSTNAME),
         mesh=bool(flags & PEER),
     )
 
@@ -339,8 +348,17 @@ class SessionOrdeal:
             assert not _BARE.search(data)
             assert not data or data.endswith(b"\r\n")
         assert message.envelope.recipients
+        is_device = self._flags & DEVICE == DEVICE and message.client.address == "127.0.0.1"
         for recipient in message.envelope.recipients:
-            assert message.client.user or message.client.peer_id or recipient.domain == OURS, recipient
+            assert is_device or message.client.user or message.client.peer_id or recipient.domain == OURS, recipient
+        for address in filter(None, (message.envelope.sender, *(item.address for item in message.envelope.recipients))):
+            assert parse_mailbox(address) == address
+            assert decode_line(address.encode()) == address
+        if is_device:
+            header = split_header(data)
+            names = {field.name.lower() for field in header.fields}
+            assert header.length == len(data) or data[: header.length].endswith(b"\r\n\r\n")
+            assert names & {"from", "date", "message-id", "bcc"} == {"from", "date", "message-id"}
 
 
 def _is_keyword(words: str) -> bool:

@@ -140,7 +140,7 @@ async def test_json_arrives_as_it_was_written_and_without_bcc(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf", b"From me Mon Jan  5 10:00:00 2026\n"])
-@pytest.mark.parametrize("end", [b"\n", b"\r\n"])
+@pytest.mark.parametrize("end", [b"\n", b"\r\n", b"\r\r\n"])
 async def test_a_raw_message_may_be_saved_in_any_usual_way(tmp_path: Path, start: bytes, end: bytes) -> None:
     kept = b"From: Me <me@example.org>\nDate: today\nMessage-ID: <1@x>\nTo: ann@example.net\n"
     async with open_http(tmp_path) as door:
@@ -180,7 +180,8 @@ async def test_bad_requests_are_refused_with_their_status(tmp_path: Path) -> Non
         (400, json.dumps(MESSAGE).encode("utf-16"), {}),
         (400, b'{"to":' + b"[" * 50_000, {}),
         (400, b"From: a@b.test\nTo: c@d.test\nbroken\nBcc: e@f.test\n\n", RAW),
-        (400, b"From: a@b.test\r\r\nTo: c@d.test\r\r\n\r\r\n", RAW),
+        (400, b"From: a@b.test\nTo: c@d.test\nbroken\nCc: e@f.test\n\n", RAW),
+        (400, b"From: a@b.test\rTo: c@d.test\r\rtext\r", RAW),
         (400, MESSAGE, {"X-Long": "x" * 5000}),
         (403, MESSAGE, {"Origin": "null"}),
         (403, MESSAGE, login("secret")),

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.core.receive.data.parser import BdatConversion, BinaryChunks, DotStuffing, TextChunks
+from smtp_edge.base.smtp.line_ends import TextChunks
+from smtp_edge.core.receive.data.parser import BdatConversion, BinaryChunks, DotStuffing
 from tests.unit.smtp_edge.core.receive.data.test_data_parser import PIECES, cut
 
 

@@ -7,8 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.base.smtp.dot_stuffing import DotCount
+from smtp_edge.base.smtp.line_ends import LineEnds, has_bare
 from smtp_edge.core.receive.data import parser as data_parser
-from smtp_edge.core.receive.data.parser import DataReader, LineEnds
+from smtp_edge.core.receive.data.parser import DataReader
 
 PIECES = st.lists(st.sampled_from([b"\r", b"\n", b".", b"\r\n", b"a", b"\x00", b"\r\n.", b"\n."]), max_size=30)
 
@@ -98,8 +99,8 @@ def test_bare_line_ends_are_found_at_every_place_of_small_and_large_segments(
 ) -> None:
     chunk = b"".join(pieces)
     bare = not chunk.count(b"\r\n") == chunk.count(b"\n") == chunk.count(b"\r")
-    assert data_parser.has_bare(chunk + padding) is bare
-    assert data_parser.has_bare(padding + chunk) is bare
+    assert has_bare(chunk + padding) is bare
+    assert has_bare(padding + chunk) is bare
 
 
 @given(st.lists(st.sampled_from([b".", b"\r\n", b"x", b"\r\n.\r\n", b"\r\n.", b"\r", b"\n"]), max_size=20))
@@ -110,3 +111,34 @@ def test_the_first_end_is_found(pieces: list[bytes]) -> None:
 
 def test_a_repair_leaves_no_lone_dot_even_in_consecutive_lines() -> None:
     assert LineEnds(repair=True).feed(b"a\r\n.\r\n.\r\n.\n\r\n") == b"a\r\n..\r\n..\r\n..\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("sent", "kept"),
+    [
+        (b"a=\r\r\nb\nc\r\n", b"a=\r\nb\r\nc\r\n"),
+        (b"50%\r100%\r\n", b"50%\r\n100%\r\n"),
+        (b"a\n..b\r\r\n..c\r.d\r\n", b"a\r\n..b\r\n..c\r\n..d\r\n"),
+        (b"a\r\r\n.\r\r\nb\r\n", b"a\r\n..\r\nb\r\n"),
+    ],
+)
+def test_an_lf_ends_one_line_however_many_crs_precede_it(sent: bytes, kept: bytes) -> None:
+    assert LineEnds(repair=True).feed(sent) == kept
+
+
+@given(st.lists(st.sampled_from([b"\r", b"\r" * 7, b"\n", b".", b"a"])), st.lists(st.integers(0, 9)), st.booleans())
+def test_a_repair_is_the_same_however_the_data_is_cut(pieces: list[bytes], sizes: list[int], stuffed: bool) -> None:
+    sent, whole, parts = b"".join(pieces), LineEnds(True, stuffed), LineEnds(True, stuffed)
+    assert b"".join(map(parts.feed, cut(sent, sizes))) + parts.finish() == whole.feed(sent) + whole.finish()
+
+
+def test_endless_crs_are_not_held_back() -> None:
+    assert len(LineEnds(repair=False).feed(b"\r" * 1000)) == 992
+
+
+@pytest.mark.parametrize("size", [1, 2, 5, 100])
+@pytest.mark.parametrize("end", [b"\n", b"\r\n", b"\r\r\n"])
+def test_a_client_with_other_line_ends_can_end_its_data_with_them(end: bytes, size: int) -> None:
+    reader, sent = DataReader(any_line_end=True), b"a\r.\rb|..|.|".replace(b"|", end)
+    data = b"".join(reader.feed(sent[at : at + size]) for at in range(0, len(sent), size))
+    assert (data, reader.rest) == (b"a\r.\rb|..|".replace(b"|", end), b"")

@@ -38,6 +38,16 @@ async def test_an_exception_comes_before_its_network_and_subdomains_are_a_settin
         assert (await ask(door))[1] == ["250", "250", "550"]
 
 
+@pytest.mark.parametrize("first", ["MAIL FROM:<Desk <a@x.example>>", "\tNOOP", "EHLO a", "AUTH PLAIN AGEAYg=="])
+async def test_a_device_is_recognised_by_a_table_at_its_first_command(tmp_path, first):
+    settings = {"syntax": "lenient", "auth_any_password": True, "legacy_networks": ["127.0.0.1"]}
+    (tmp_path / "nets").write_text("127.0.0.0/8 OK\n")
+    async with open_listener(tmp_path, allow_networks=[f"cidr:{tmp_path}/nets"], **settings) as door:
+        client = await door.dial()
+        await client.reply()
+        assert (await client.say(first)).startswith("2")
+
+
 async def test_a_failed_look_up_defers_the_recipient(tmp_path):
     async with open_listener(tmp_path, allow_networks=[], relay_domains=["ours.example", "fail:down"]) as door:
         assert (await ask(door))[1] == ["250", "451", "451"]

@@ -4,10 +4,20 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.smtp_edge.core.receive.listening import INLINE_BYTES_MAX, OpenListener, open_listener
+from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
+from smtp_edge.sinks.api import Message, Reject, Sink, Verdict
+from tests.unit.smtp_edge.core.receive.listening import (
+    HOSTNAME,
+    INLINE_BYTES_MAX,
+    QUEUE,
+    OpenListener,
+    chain_of,
+    open_listener,
+)
 
 DOMAINS = {"origin_domain": "example.org", "parent_domain": "lan.example"}
-BLIND = b"To: ann@example.org\r\nBCC: lawyer@example.net,\r\n boss@example.net\r\nResent-Bcc: x@example.net\r\n"
+WHOLE = b"From: a@example.org\r\nDate: today\r\nMessage-ID: <1@device>\r\n"
+BLIND = WHOLE + b"To: ann@example.org\r\nBCC: lawyer@example.net,\r\n boss@example.net\r\nResent-Bcc: x@example.net\r\n"
 
 
 async def submit(door: OpenListener, data: bytes, sender: str = "a@example.org", to: str = "b@example.org") -> bytes:
@@ -28,6 +38,7 @@ async def submit(door: OpenListener, data: bytes, sender: str = "a@example.org",
         (DOMAINS, "root@[IPv6:::1]", "root@[IPv6:::1]"),
         ({"origin_domain": "web1", "parent_domain": "lan.example"}, "root", "root@web1.lan.example"),
         ({"syntax": "lenient"}, "ups.", '"ups."@relay.test'),
+        ({"syntax": "lenient"}, "Cron <root>", "root@relay.test"),
         ({"syntax": "lenient"}, "root@web1", "root@web1"),
     ],
 )
@@ -69,8 +80,22 @@ async def test_a_line_that_grows_too_long_is_folded(tmp_path: Path) -> None:
 async def test_bcc_is_removed(tmp_path: Path, settings: dict[str, bool], lines: int) -> None:
     body = b"\r\n" + b"..Bcc: stays\r\n" * lines
     async with open_listener(tmp_path, **settings) as door:
-        assert await submit(door, BLIND + body) == b"To: ann@example.org\r\n" + body
+        assert await submit(door, BLIND + body) == WHOLE + b"To: ann@example.org\r\n" + body
         assert sum(path.is_file() for path in tmp_path.rglob("*")) == (lines > 1)  # noqa: ASYNC240
+
+
+class WantsFields(Sink):
+    """Refuses mail that lacks a field which the listener adds."""
+
+    async def data(self, message: Message) -> Verdict | None:
+        return None if all(name in message.headers for name in ("from", "date", "message-id")) else Reject("incomplete")
+
+
+@pytest.mark.parametrize(("sender", "author"), [("a@example.org", "a@example.org"), ("", "MAILER-DAEMON@relay.test")])
+async def test_sinks_see_the_fields_that_are_added(tmp_path: Path, sender: str, author: str) -> None:
+    shared = SharedListenerOptions(HOSTNAME, QUEUE, sinks=chain_of(tmp_path, {"use": f"{__name__}:WantsFields"}))
+    async with open_listener(tmp_path, shared, add_missing_headers=True, remove_bcc=False) as door:
+        assert (await submit(door, b"text\r\n", sender)).startswith(f"From: {author}\r\nDate: ".encode())
 
 
 async def test_bcc_can_be_kept(tmp_path: Path) -> None:
@@ -82,7 +107,7 @@ async def test_nothing_changes_for_a_client_that_may_not_relay(tmp_path: Path) -
     settings = {**DOMAINS, "remove_bcc": True, "allow_networks": [], "relay_domains": ["example.org"]}
     async with open_listener(tmp_path, **settings) as door:
         assert await (await door.client()).say("MAIL FROM:<root>") == "501 5.1.3 bad address syntax"
-        assert await submit(door, b"From: root\r\n" + BLIND + b"\r\n") == b"From: root\r\n" + BLIND + b"\r\n"
+        assert await submit(door, b"Cc: root\r\n" + BLIND + b"text\r\n") == b"Cc: root\r\n" + BLIND + b"text\r\n"
 
 
 async def test_only_mail_with_a_listed_protocol_gets_no_received_field(tmp_path: Path) -> None:

@@ -12,11 +12,12 @@ from smtp_edge.core.receive.session.timeouts import (
     DATA_SLOW,
     DATA_TIMEOUT,
     IDLE,
+    ODD_END,
     SESSION_OVER,
     SlowClientWatch,
     find_check_interval_s,
 )
-from tests.unit.smtp_edge.core.receive.fuzz_harness import TLS, SessionOrdeal
+from tests.unit.smtp_edge.core.receive.fuzz_harness import REPAIR, TLS, SessionOrdeal
 
 SETTINGS = ListenerSettings(idle_timeout_s=300)
 LIMITS = LimitsSettings(session_s_max=7200, data_bytes_per_s_min=100, data_window_s=60)
@@ -110,3 +111,21 @@ def test_a_line_that_comes_in_drops_gets_no_more_time(said: list[bytes]) -> None
     assert ordeal.session.watch.find_timeout(waits_since + SETTINGS.idle_timeout_s) == IDLE
     ordeal.end()
     loop.close()
+
+
+@pytest.mark.parametrize(
+    ("end", "is_told"),
+    [(b"\n.\n", True), (b"\n.\r\n", True), (b"\r\n.\nQUIT\r\n", True), (b"\r\r\n.\r\r\n", True), (b"\n.\nx", False)],
+)
+def test_a_client_that_waits_after_an_odd_final_dot_is_told_the_cause(end: bytes, is_told: bool) -> None:
+    loop = asyncio.new_event_loop()
+    ordeal = SessionOrdeal(loop, REPAIR)
+    for line in (b"HELO a\r\n", b"MAIL FROM:<>\r\n", b"RCPT TO:<a@here.test>\r\n", b"DATA\n", b"text" + end):
+        ordeal.say(line)
+    for later_s in (0, 11):
+        loop.call_soon(ordeal.session.check_timeout, time.monotonic() + later_s)
+    replies = ordeal.say(b"")
+    ordeal.end()
+    loop.close()
+    assert replies == [ODD_END.line] * is_told
+    assert ordeal.acceptor.messages == []

@@ -15,7 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from router.decision import OutcomeKind
-from smtp_edge.core.receive.data.parser import DataReader, LineEnds, TextChunks
+from smtp_edge.base.smtp.line_ends import LineEnds, TextChunks
+from smtp_edge.core.receive.data.parser import DataReader
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import MailData

@@ -1,0 +1,85 @@
+"""Repairs the header of submitted mail in the same way for SMTP, HTTP and `sendmail` (RFC 6409 section 8).
+
+A header that is well formed and complete keeps every byte. The header ends at the first line that is not a field. A CR
+within a field becomes a blank, so that text from a web form cannot add a field. `smtp_edge.base.smtp.line_ends` repairs
+the body.
+
+The text may be dot-stuffed: no line is changed at its start, so no repair can make a line that ends the mail data.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Sequence
+
+from smtp_edge.base.smtp.line_ends import LINE_END, end_lines
+from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, Field, Header
+
+EMPTY_LINE = re.compile(rb"\n%b" % LINE_END)
+"""Matches an empty line, with the LF before it."""
+_NAME = rb"[!-9;-~]++[ \t]*+:"
+_PREFIX = re.compile(rb"(?:\xef\xbb\xbf)?(?:>?From (?![ \t]*+:).*+\n)?(?=[A-Za-z])(?=%b)" % _NAME)
+"""Matches a byte-order mark, and the line that begins a message in a mailbox file, if a field follows."""
+_FIELDS = re.compile(rb"(?:%b.*+(?:\n[ \t].*+)*(?:\n|\Z))*" % _NAME)
+_FIELD = re.compile(rb".*+(?:\n[ \t].*+)*\n")
+_SEPARATOR = re.compile(LINE_END)
+_BLIND = re.compile(rb"(?:Resent-)?Bcc[ \t]*+:", re.IGNORECASE)
+_EMPTY_ID = re.compile(rb"Message-ID[ \t]*+:\s*+(?:<\s*+>\s*+)?", re.IGNORECASE)
+_CR_ONLY = re.compile(rb"\r\r[^\r\n]")
+"""Matches the empty line of a message whose lines end in CR alone, and the start of its body."""
+_STRANDED = re.compile(rb"\n(?:(?:Resent-)?Bcc|MIME-Version|Content-Transfer-Encoding)[ \t]*+:", re.IGNORECASE)
+"""Matches the fields that must not become text: the recipients would see blind copies, or undecoded MIME."""
+_RECIPIENTS = re.compile(rb"\n(?:Resent-)?(?:To|Cc)[ \t]*+:", re.IGNORECASE)
+
+
+class CannotRepair(ValueError):
+    """Raised for a message that cannot be repaired without guessing. The text gives the cause to the client."""
+
+
+def read_header(text: bytes, *, is_whole: bool = True, names_recipients: bool = False) -> Header:
+    """Return the fields of a submitted message, with CRLF, and the offset of its body in `text`. Raises CannotRepair.
+
+    `is_whole` is False if the text was cut off before an empty line. The body must then begin well before the cut.
+    `names_recipients` says that the recipients are taken from the header, so that To and Cc must not become text.
+    """
+    start = prefix.end() if (prefix := _PREFIX.match(text)) else 0
+    end = found.end() if (found := _FIELDS.match(text, start)) else start
+    if not is_whole and end + LINE_BYTES_MAX > len(text):
+        raise CannotRepair("the header is too large")
+    separator = _SEPARATOR.match(text, end)
+    if not separator:
+        empty = EMPTY_LINE.search(text, end)
+        paragraph = text[end : empty.start() if empty else None]
+        if _STRANDED.search(paragraph) or (names_recipients and _RECIPIENTS.search(paragraph)):
+            raise CannotRepair("a line in the middle of the header is not a field")
+    header = text[start:end]
+    if _CR_ONLY.search(header):
+        raise CannotRepair("the lines of the header end in CR alone")
+    if header and not header.endswith(b"\n"):
+        header += b"\n"
+    fields = tuple(map(Field, _FIELD.findall(end_lines(header, b" "))))
+    return Header(fields, separator.end() if separator else end)
+
+
+def remove_blind(fields: Sequence[Field]) -> list[Field]:
+    """Return the fields without Bcc and Resent-Bcc."""
+    return [field for field in fields if not _BLIND.match(field.raw)]
+
+
+def add_missing(fields: Sequence[Field], author: str, domain: str, unique: str = "") -> list[Field]:
+    """Return the fields with From, Date and Message-ID above them, as far as these are missing.
+
+    An empty Message-ID is replaced. A new one is `<unique@domain>`, with a random `unique` unless one is given. Mail
+    without an `author` is from MAILER-DAEMON, as in Postfix.
+    """
+    kept = [field for field in fields if not _EMPTY_ID.fullmatch(field.raw)]
+    present, added = {field.raw.partition(b":")[0].rstrip().lower() for field in kept}, []
+    if b"from" not in present:
+        added.append(f"From: {author or f'MAILER-DAEMON@{domain}'}")
+    if b"date" not in present:  # Python leaves LC_TIME alone, so the names are English
+        added.append(time.strftime("Date: %a, %d %b %Y %H:%M:%S %z"))
+    if b"message-id" not in present:
+        added.append(f"Message-ID: <{unique or os.urandom(16).hex()}@{domain}>")
+    return [Field(f"{line}\r\n".encode("utf-8", "surrogateescape")) for line in added] + kept
