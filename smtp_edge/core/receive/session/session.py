@@ -48,7 +48,7 @@ from smtp_edge.core.receive.session.proxy_protocol import ProxiedClient
 from smtp_edge.core.receive.session.refusal_log import describe_refusal, log_refusal
 from smtp_edge.core.receive.session.sinks import SessionSinks
 from smtp_edge.core.receive.session.stream_receiver import StreamReceiver
-from smtp_edge.core.receive.session.timeouts import SlowClientWatch
+from smtp_edge.core.receive.session.timeouts import ODD_END, SlowClientWatch
 from smtp_edge.envelope import Client, ReceivedMessage
 from smtp_edge.reply import LOCAL_ERROR, Goodbye, Reply
 
@@ -318,7 +318,7 @@ class SmtpSession(SMTP):
                     if len(buffer) == size_bytes and answer is None:  # the line is incomplete
                         break
             if self._eof and not (self._waiting or self._paused):
-                raise ConnectionResetError("the client has left")
+                raise Goodbye(ODD_END) if receiver.seems_finished else ConnectionResetError("the client has left")
         except Exception as error:
             self._end_for(error)
             return
