@@ -47,9 +47,10 @@ def urgency_of(before: Iterable[LinkState], after: Iterable[LinkState]) -> Urgen
 
 
 def is_return(before: Iterable[LinkState], after: Iterable[LinkState]) -> bool:
-    """Return True if a link that was down is up again. Other nodes may be holding mail for it."""
-    down = {link.hop for link in before if link.status in TRIED}
-    return bool(down) and any(link.hop in down and link.status == LinkStatus.UP for link in after)
+    """Return True if a link is up that was down, or served fewer classes. Other nodes may be holding mail for it."""
+    old = {link.hop: link for link in before}
+    pairs = ((old[link.hop], link) for link in after if link.hop in old and link.status == LinkStatus.UP)
+    return any(was.status in TRIED or set(link.classes).difference(was.classes) for was, link in pairs)
 
 
 def _compare(was: LinkState, link: LinkState) -> Urgency | None:

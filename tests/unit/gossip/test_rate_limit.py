@@ -95,6 +95,11 @@ def test_a_link_is_back_when_it_was_down_and_is_up(before: LinkStatus, after: Li
     assert is_return([was], [link]) is returned
 
 
+def test_a_link_that_serves_a_further_class_is_advertised_as_quickly_as_one_that_is_back() -> None:
+    one, two = (LinkState("host:a", LinkStatus.UP, 1000, 1000, 10_000, 1000, classes=it) for it in (("x",), ("x", "y")))
+    assert (is_return([one], [two]), is_return([two], [one])) == (True, False)
+
+
 def test_scores_of_a_link_that_is_down_are_no_news() -> None:
     was = LinkState("host:a", LinkStatus.DOWN, 1000, 1000, 0, 1000)
     assert urgency_of([was], [replace(was, availability_permille=500)]) is None
