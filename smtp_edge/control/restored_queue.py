@@ -6,6 +6,7 @@ been delivered.
     it still waited                              it is delivered, or held with `run --hold`
     an operator held it                          it is held
     nothing, or no neighbour answers             it is held, if the backup was recognised or with `run --hold`
+    an older backup has run in the meantime      it is held, unless it had ended before that
 
 A restored queue is recognised by a memo that continues its history (`sql.queue_memo`). `run --hold` leaves a file in
 the data folder of each worker. A start that is interrupted can be repeated, because the new run is recorded, and the
@@ -92,16 +93,18 @@ async def begin_run(
     have kept. Call this before any mail is attempted or accepted. Raises StoreError or OSError.
     """
     order, runs = data_dir / FILE, store.runs
-    ordered = order.exists()
+    hold = ORDERED if order.exists() else ""
+    if hold:
+        await store.hold_stopped_relays(HistoryNote(clock(), "held", detail=hold))
     memos: list[KeptMemo] = []
-    if runs is not None and await runs.has_mail():
-        known = await runs.read()
-        memos = [item for item in _read(await recall()) if item.memo.continues(known)] if known else []
+    if runs is not None and await runs.has_mail() and (known := await runs.read()):
+        recalled = _read(await recall())
+        memos = [item for item in recalled if item.memo.continues(known)]
+        if not hold and any(item.memo.branches_from(known) for item in recalled):
+            hold = UNKNOWN
     restored = RestoredMail()
-    if ordered:
-        await store.hold_stopped_relays(HistoryNote(clock(), "held", detail=ORDERED))
-    if memos or ordered:
-        restored = await _sort(store, memos, clock(), hold=ordered)
+    if memos or hold:
+        restored = await _sort(store, memos, clock(), hold=hold)
         counts = {"ended": restored.ended, "waiting": restored.waiting, "held": restored.held}
         log.warning("queue.restored", **counts, known_by=[item.keeper for item in memos])
     if runs is not None:
@@ -122,7 +125,7 @@ def _read(answers: Sequence[Recalled]) -> list[KeptMemo]:
     return found
 
 
-async def _sort(store: DatabaseStore, memos: Sequence[KeptMemo], at: datetime, *, hold: bool) -> RestoredMail:
+async def _sort(store: DatabaseStore, memos: Sequence[KeptMemo], at: datetime, *, hold: str) -> RestoredMail:
     fates = Counter[Fate]()
     after: SearchPosition | None = FIRST
     while after is not None:
@@ -141,13 +144,11 @@ async def _sort(store: DatabaseStore, memos: Sequence[KeptMemo], at: datetime, *
 # -- pure --------------------------------------------------------------------------------------------------------------
 
 
-def decide(
-    claim: Claim, memos: Sequence[KeptMemo], at: datetime, *, hold: bool
-) -> tuple[Fate, OperatorDecision | None]:
+def decide(claim: Claim, memos: Sequence[KeptMemo], at: datetime, *, hold: str) -> tuple[Fate, OperatorDecision | None]:
     """Decide whether a delivery from a backup has already ended, is held for the operator, or is sent.
 
-    `memos` are other relays' summaries of this queue as it was before the loss. With `hold`, nothing is sent. The
-    second result is the change to store, or None.
+    `memos` are other relays' summaries of this queue as it was before the loss. If `hold` gives a reason, nothing
+    is sent. The second result is the change to store, or None.
     """
     delivery = claim.delivery
     left, keeper = _find_left(claim, memos)
@@ -168,7 +169,7 @@ def decide(
         return fate, OperatorDecision(delivery.state, rest)
     if wait == delivery.wait:
         return fate, None
-    note = HistoryNote(at, "held", detail=ORDERED if hold else WAS_HELD if was_held else UNKNOWN)
+    note = HistoryNote(at, "held", detail=hold or (WAS_HELD if was_held else UNKNOWN))
     return fate, OperatorDecision(delivery.state, plan_state(claim, DeliveryState.HELD, note, wait))
 
 

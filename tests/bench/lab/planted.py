@@ -59,7 +59,7 @@ BUGS: dict[str, Sequence[Patch]] = {
     "leave_ignores_copies": [Patch(drain_progress.read_progress, " or copies)", ")")],
     "leave_ignores_deferred_mail": [Patch(drain_progress.read_progress, "not (waiting or ", "not (")],
     "removed_worker_is_not_started": [Patch(retired_workers.find_stranded, "if item.count", "if False")],
-    "restore_ignores_memos": [Patch(restored_queue.begin_run, "if memos or ordered:", "if ordered:")],
+    "restore_ignores_memos": [Patch(restored_queue.begin_run, "if memos or hold:", "if hold:")],
     "restore_ignores_hold_option": [Patch(restored_queue.begin_run, "order.exists()", "False")],
     "release_ends_all_holds": [Patch(queue_transitions.plan_release, "wait.release(own)", "replace(wait, holds=())")],
     "sender_remove_deletes_all": [Patch(HeldMail.change, "if all(it.is_of_sender", "if any(it.is_of_sender")],

@@ -79,6 +79,13 @@ class QueueMemo:
                 return run.memos > copied.memos if run is self.runs[-1] else run.memos >= copied.memos
         return False
 
+    def branches_from(self, runs: Sequence[Run]) -> bool:
+        """Return True if this memo describes an older backup of the queue with the starts `runs`, which has run since.
+
+        That backup may have delivered any of the mail, and its memo says nothing about the mail that it never had.
+        """
+        return any(run.number == last.number and run.memos < last.memos for last in runs[-1:] for run in self.runs[:-1])
+
     def find_left(self, queue_id: str, recipients: Sequence[Recipient]) -> tuple[Recipient, ...] | None:
         """Return those of `recipients` for whom the message was still undelivered when this memo was written.
 

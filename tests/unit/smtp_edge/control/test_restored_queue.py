@@ -165,6 +165,22 @@ async def test_a_copy_of_a_running_queue_is_recognised_too(relay: Relay) -> None
         assert await states(store) == {"a": DeliveryState.RELAYED}
 
 
+async def test_a_queue_is_held_if_an_older_backup_of_it_has_run_in_the_meantime(relay: Relay, tmp_path: Path) -> None:
+    async with relay.run() as store:
+        await store.put(build_new("a"), claim=False)
+        await MemoWriter(store.runs, lambda: store.commits_count, relay.keep).write()
+        relay.back_up()
+        await store.put(build_new("b"), claim=False)
+    newer = shutil.copytree(relay.folder, tmp_path / "newer")
+    relay.restore()
+    async with relay.run() as store:
+        await store.settle([build_end(claim) for claim in await store.claim(1, AT)])
+    shutil.rmtree(relay.folder)
+    shutil.copytree(newer, relay.folder)
+    async with relay.run() as store:
+        assert await states(store) == {"a": DeliveryState.HELD, "b": DeliveryState.HELD}
+
+
 async def test_without_anybody_to_ask_an_order_holds_all_and_is_remembered_until_it_is_released(relay: Relay) -> None:
     async with relay.run() as store:
         await store.put(build_new("a"), claim=False)
