@@ -296,7 +296,7 @@ class Excuses:
             away += history.select({Trouble.CUT, Trouble.FROZEN, Trouble.RESETS}, relay, other)
             since = max([since, *(spell.began for spell in history.select(NEW_DISK, other))])
             has_heard = history.was_quiet(history.between(relay, other), since, MEMO_S, lost_at)
-            return has_heard and history.was_quiet(away, started_at, self._now() - started_at, math.inf)
+            return has_heard and not any(spell.ended >= started_at for spell in away)
 
         mail = [item for item in backup if item.content is Content.MAIL and not item.is_copy]
         while True:
