@@ -6,7 +6,7 @@ been delivered.
     it still waited                              it is delivered, or held with `run --hold`
     an operator held it                          it is held
     nothing, or no neighbour answers             it is held, if the backup was recognised or with `run --hold`
-    an older backup has run in the meantime      it is held, unless it had ended before that
+    an older backup ran, or mail was imported    it is held, unless it had ended before that
 
 A restored queue is recognised by a memo that continues its history (`sql.queue_memo`). `run --hold` leaves a file in
 the data folder of each worker. A start that is interrupted can be repeated, because the new run is recorded, and the

@@ -80,11 +80,17 @@ class QueueMemo:
         return False
 
     def branches_from(self, runs: Sequence[Run]) -> bool:
-        """Return True if this memo describes an older backup of the queue with the starts `runs`, which has run since.
+        """Return True if the queue with the starts `runs` was restored, and has something that this memo never saw.
 
-        That backup may have delivered any of the mail, and its memo says nothing about the mail that it never had.
+        Either mail was imported into it, which counts as a start without memos, or the memo is of an older backup that
+        has run in the meantime. The memo then cannot tell which mail has ended.
         """
-        return any(run.number == last.number and run.memos < last.memos for last in runs[-1:] for run in self.runs[:-1])
+        shared, numbers = list(runs), {run.number for run in self.runs}
+        while shared and not shared[-1].memos and shared[-1].number not in numbers:
+            shared.pop()
+        if len(shared) < len(runs) and self.continues(shared):
+            return True
+        return any(it.number == last.number and it.memos < last.memos for last in shared[-1:] for it in self.runs[:-1])
 
     def find_left(self, queue_id: str, recipients: Sequence[Recipient]) -> tuple[Recipient, ...] | None:
         """Return those of `recipients` for whom the message was still undelivered when this memo was written.

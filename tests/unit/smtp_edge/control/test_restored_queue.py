@@ -220,12 +220,13 @@ async def test_recipients_that_were_replaced_since_may_still_wait(relay: Relay) 
         assert await states(store) == {EXPANSION: DeliveryState.HELD}
 
 
-async def test_imported_mail_has_not_ended(relay: Relay, tmp_path: Path) -> None:
-    """It left the queue after the backup, and comes back from a file."""
-    async with relay.run():
-        pass
+async def test_an_import_neither_ends_mail_nor_hides_a_restore(relay: Relay, tmp_path: Path) -> None:
+    """The mail `a` left the queue after the backup, and comes back from a file. The mail `b` was delivered."""
+    async with relay.run() as store:
+        await store.put(build_new("b"), claim=False)
     relay.back_up()
     async with relay.run() as store:
+        await store.settle([build_end(claim) for claim in await store.claim(1, AT)])
         await store.put(build_new("a"), claim=False)
         assert await export_mail(store, tmp_path / "mail", AT) == 1
     relay.restore()
@@ -234,7 +235,7 @@ async def test_imported_mail_has_not_ended(relay: Relay, tmp_path: Path) -> None
     await import_mail(store, tmp_path / "mail", AT)
     await store.close()
     async with relay.run() as store:
-        assert await states(store) == {"a": DeliveryState.QUEUED}
+        assert await states(store) == {"a": DeliveryState.HELD, "b": DeliveryState.HELD}
 
 
 async def test_a_start_that_fails_half_way_is_repeated(relay: Relay, monkeypatch: pytest.MonkeyPatch) -> None:
