@@ -79,7 +79,7 @@ class Owner:
         self._suspected = set[NodeId]()
         self._number = self._ends = 0
         self._waiting: deque[tuple[int, Callable[[bool], None]]] = deque()
-        self._lost_at = self._unsure_at = now
+        self._lost_at, self._unsure_at = math.inf, now
         self._confirmed_at = self._sure_until = -math.inf
         self._avoided: dict[NodeId, float] = {}
 
@@ -288,7 +288,11 @@ class Owner:
             self._waiting.popleft()[1](True)
 
     def check_patience(self, now: float) -> None:
-        """Stop waiting for a relay to keep the copies if none has been found for `PATIENCE_S`."""
+        """Stop waiting for a relay to keep the copies if none has been found for `PATIENCE_S`.
+
+        After a start, that time begins with the first call, because a restored relay can take seconds to get so far.
+        """
+        self._lost_at = min(self._lost_at, now)
         if now - self._lost_at >= PATIENCE_S:
             self.go_alone()
 
