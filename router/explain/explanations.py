@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from gossip.linkstate import NodeId
 from router.choice.backlog import Backlogs
@@ -127,7 +128,9 @@ class Explanations:
     ) -> Callable[[], tuple[WhatIfAnswer, ...]]:
         """Return a function that forecasts each class. `RoutingEngine.what_if` describes the arguments."""
         drained = {self.node_id} if self.forwarding.draining else set()
-        relays = sorted(at) or sorted(self._names().keys() - self._leaving())
+        serving = self._names().keys() - self._leaving()
+        relays = sorted(at or serving)
+        fallback = set(at) - hypothesis.relays_down or serving
         classes = [
             (class_id, self.views.arcs(wanted, now), self.views.closed_to(wanted.policy) | drained)
             for class_id, wanted in sorted(self.views.classes.items())
@@ -139,8 +142,8 @@ class Explanations:
             demand: Mapping[str, float] = {relay: load / len(relays) for relay in relays}
             if offered_mps is not None:
                 demand = offered_mps.get(class_id, {})
-            today, then = (forecast(arcs, demand, changes, no_transit=closed) for changes in (Hypothesis(), hypothesis))
-            return WhatIfAnswer(class_id, today, then)
+            predict = partial(forecast, arcs, demand, no_transit=closed, relays=fallback)
+            return WhatIfAnswer(class_id, predict(Hypothesis()), predict(hypothesis))
 
         return lambda: tuple(compute(class_id, list_arcs(), closed) for class_id, list_arcs, closed in classes)
 

@@ -17,7 +17,7 @@ full. An exit that was never at its limit may carry more than the forecast says.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from router.decision import Hop, HopKind
@@ -84,14 +84,18 @@ def forecast(
     hypothesis: Hypothesis,
     *,
     no_transit: frozenset[str] = frozenset(),
+    relays: Collection[str] = (),
 ) -> Forecast:
-    """Forecast one class. `arcs` are its current links, and `demand_mps` is what clients submit, by node id."""
+    """Forecast one class. `arcs` are its current links, and `demand_mps` is what clients submit, by node id.
+
+    The clients of relays that fail turn in equal parts to the remaining `relays`, by default those in `demand_mps`.
+    """
     free = exit_capacities(arcs)
     for hop, factor in hypothesis.factors.items():
         if hop in free:
             free[hop] *= factor
     left = [arc for arc in arcs if _stands(arc, hypothesis)]
-    alive = {relay: mps for relay, mps in sorted(demand_mps.items()) if relay not in hypothesis.relays_down}
+    alive = _move_clients(demand_mps, relays or demand_mps.keys(), hypothesis.relays_down)
     capacities = {hop: mps for hop, mps in free.items() if any(arc.hop == hop for arc in left)}
     fluid = _Fluid(left, alive, dict(capacities), no_transit)
     fluid.settle()
@@ -99,7 +103,7 @@ def forecast(
     through = reaching - no_transit
     near = {arc.origin for arc in left if arc.hop.kind is HopKind.PEER and arc.hop.name in through}
     return Forecast(
-        offered_mps=sum(alive.values()),
+        offered_mps=sum(demand_mps.values()),
         delivered_mps=sum(fluid.delivered.values()),
         bound_mps=_bound(left, alive, capacities, no_transit),
         exits=tuple(ExitForecast(hop, fluid.delivered.get(hop, 0.0), mps) for hop, mps in sorted(capacities.items())),
@@ -115,6 +119,14 @@ def exit_capacities(arcs: Iterable[Arc]) -> dict[Hop, float]:
         if arc.hop.kind is not HopKind.PEER:
             found[arc.hop] = found.get(arc.hop, 0.0) + (arc.sustained_mmps or arc.capacity_mmps) / 1000
     return found
+
+
+def _move_clients(demand_mps: Mapping[str, float], relays: Collection[str], down: frozenset[str]) -> dict[str, float]:
+    demand = {relay: mps for relay, mps in demand_mps.items() if relay not in down}
+    moving_mps = sum(mps for relay, mps in demand_mps.items() if relay in down)
+    others = set(relays) - down if moving_mps else set()
+    demand |= {relay: demand.get(relay, 0.0) + moving_mps / len(others) for relay in others}
+    return dict(sorted(demand.items()))
 
 
 def _stands(arc: Arc, hypothesis: Hypothesis) -> bool:

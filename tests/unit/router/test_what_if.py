@@ -44,8 +44,7 @@ def test_own_exits_share_by_capacity_and_what_is_too_much_goes_to_peers_with_roo
 def test_an_exit_gives_to_those_who_are_left_what_it_gave_to_all() -> None:
     arcs = [*mesh("a", "b"), arc("a", host("s"), 10), arc("b", host("s"), 30)]
     then = forecast(arcs, {"a": 50, "b": 50}, Hypothesis(relays_down=frozenset({"b"})))
-    assert (then.offered_mps, then.delivered_mps, then.bound_mps) == pytest.approx((50, 40, 40))
-    assert then.offered_mps - then.delivered_mps == pytest.approx(10)
+    assert (then.offered_mps, then.delivered_mps, then.bound_mps) == pytest.approx((100, 40, 40))
 
 
 def test_an_exit_takes_what_it_was_seen_to_take_and_one_not_used_yet_what_is_hoped_for() -> None:

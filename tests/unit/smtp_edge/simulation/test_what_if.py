@@ -74,14 +74,20 @@ def test_predicted_throughput_and_shares_are_what_happens(
         assert answer.then.share(host(name)) == pytest.approx(shares[name], abs=0.1 * max(shares.values())), name
 
 
-def test_a_relay_that_dies_takes_its_clients_along_but_not_the_hosts(mesh: Mesh) -> None:
-    mesh.run(BUSY_S)
-    relay = mesh.relays["b"].node_id
-    answer = ask(mesh, Hypothesis(relays_down=frozenset({relay})))
-    mesh.kill("b")
-    mesh.run(END_S - mesh.now)
-    assert answer.then.offered_mps == pytest.approx(sum(LOAD.values()) * 2 / 3)
-    assert answer.then.delivered_mps == pytest.approx(sum(LOAD.values()) * 2 / 3, rel=0.1)
-    shares = mesh.shares(since=SETTLED_S)
-    for name in ("s1", "s2", "s3"):
-        assert answer.then.share(host(name)) == pytest.approx(shares[name], abs=0.15), name
+@pytest.mark.parametrize("load_mps", [45, 90], ids=["the others can carry the load", "mail waits"])
+def test_the_clients_of_a_relay_that_dies_turn_to_the_others(load_mps: float) -> None:
+    with Mesh(seed=3) as mesh:
+        for name in "abc":
+            mesh.host(f"s{name}", 30)
+            mesh.relay(name, exits=[f"s{name}"])
+        for name in "abc":
+            mesh.load(name, 31, until=BUSY_S, even=True)
+            for others in ("ac", "ca"):
+                mesh.load(name, load_mps / 6, since=BUSY_S, fallback=list(others), even=True)
+        mesh.run(BUSY_S)
+        asked, hypothesis = mesh.relays["a"], Hypothesis(relays_down=frozenset({mesh.relays["b"].node_id}))
+        (answer,) = asked.engine.what_if(hypothesis, asked.now(), load_mps=load_mps)()
+        mesh.kill("b")
+        mesh.run(END_S - mesh.now)
+        assert answer.then.offered_mps == pytest.approx(load_mps)
+        assert answer.then.delivered_mps == pytest.approx(mesh.throughput_mps(SETTLED_S, END_S), rel=0.1)

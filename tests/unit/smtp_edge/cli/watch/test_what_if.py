@@ -52,7 +52,7 @@ def test_without_a_load_it_is_about_what_clients_submit_now(served: Served, monk
     ]
     monkeypatch.setattr(served.view, "snapshot", lambda: replace(quiet, nodes=tuple(nodes)))
     text = show(served, *words)
-    assert cells(text, "offered") == ["offered", "5.0", "3.0"], "the clients of relay-b go with it"
+    assert cells(text, "offered") == ["offered", "5.0", "5.0"], "the clients of relay-b turn to the others"
     assert "The offered load is what clients submit now.\nCapacities are those measured" in text
     assert cells(show(served, *words, "--at", "relay-a"), "offered") == ["offered", "5.0", "5.0"]
 
