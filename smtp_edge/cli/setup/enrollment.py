@@ -219,6 +219,7 @@ def join(
         CONFIGURATION,
         START_COMMAND,
         STATE,
+        describe_copy,
         find_owner,
         give_files,
     )
@@ -248,7 +249,7 @@ def join(
         return
     click.echo("Next:")
     for file in node.files:
-        click.echo(f"  copy {file} from another node into {node.plan.folder}")
+        click.echo(f"  {describe_copy(file, 'another node', node.plan.folder, owner)}")
     for host in node.local_hosts:
         click.echo(
             f"  check smart_host {host} in {node.plan.folder}/node.toml: its address is the inviter's own machine"

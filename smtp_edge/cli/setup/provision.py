@@ -79,7 +79,7 @@ def init(
     from smtp_edge.setup.new_node.new_configuration import SmartHostLogin, build_exits
     from smtp_edge.setup.new_node.node_plan import PASSWORD_FILE, NodePlan
     from smtp_edge.setup.new_node.provision import create_node
-    from smtp_edge.setup.new_node.system_service import CONFIGURATION, STATE, find_owner, give_files
+    from smtp_edge.setup.new_node.system_service import CONFIGURATION, STATE, describe_copy, find_owner, give_files
 
     if system == (folder is not None):
         raise click.UsageError("name either FOLDER or --system")
@@ -118,7 +118,7 @@ def init(
         click.echo("Let others join with `smtpmesh invite`.")
         return
     click.echo(f"{folder} is ready. Next:")
-    for step in [*(f"copy {file} from {parent} into {folder}" for file in files), *steps]:
+    for step in [*(describe_copy(file, str(parent), folder, owner) for file in files), *steps]:
         click.echo(f"  {step}")
     if parent is None:
         click.echo(f"{folder / 'ca.key'} admits new nodes to the cluster: keep it safe. Running nodes do not need it.")

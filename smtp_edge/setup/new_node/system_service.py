@@ -13,6 +13,7 @@ from __future__ import annotations
 import grp
 import os
 import pwd
+import shlex
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -58,6 +59,12 @@ def give_files(plan: NodePlan, owner: Owner) -> None:
             path.chmod(mode)
     except OSError as error:
         raise ProvisionError(f"{error.filename}: {error.strerror}") from error
+
+
+def describe_copy(file: str, source: str, folder: Path, owner: Owner | None) -> str:
+    """Return the step by which an operator copies a secret file to a new node, so that its `owner` can read it."""
+    step, copy = f"copy {file} from {source} into {folder}", shlex.quote(str(folder / file))
+    return step if owner is None else f"{step}, and run: chown root:{ACCOUNT} {copy} && chmod 640 {copy}"
 
 
 def _list_owners(plan: NodePlan, owner: Owner) -> Iterator[tuple[Path, int, int, int]]:

@@ -13,7 +13,7 @@ from smtp_edge.config.load import load_configuration
 from smtp_edge.setup.new_node.new_configuration import build_exits
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 from smtp_edge.setup.new_node.provision import create_node
-from smtp_edge.setup.new_node.system_service import Owner, give_files
+from smtp_edge.setup.new_node.system_service import Owner, describe_copy, give_files
 
 
 def test_the_service_may_read_its_configuration_and_change_only_its_state(tmp_path: Path) -> None:
@@ -45,3 +45,9 @@ def test_the_service_may_read_its_configuration_and_change_only_its_state(tmp_pa
 def test_a_smart_host_that_is_no_address_is_refused() -> None:
     with pytest.raises(ProvisionError, match="--smart-host: "):
         build_exits(["smtp.example.net:99999"])
+
+
+def test_a_secret_that_is_copied_for_the_service_gets_its_group() -> None:
+    step = describe_copy("my host.password", "another node", Path("/etc/smtpmesh"), Owner(1, 1))
+    assert "chown root:smtpmesh '/etc/smtpmesh/my host.password' && chmod 640" in step
+    assert "chown" not in describe_copy("my host.password", "another node", Path("mx2"), None)
