@@ -387,7 +387,7 @@ class QueueSettings(Section):
     retry_first_s: Annotated[float, Meta(gt=0)] = 10
     retry_factor: Annotated[float, Meta(ge=1, le=10)] = 2
     retry_max_s: Annotated[float, Meta(gt=0)] = 3600
-    history_s: Seconds = 86400
+    history_s: Seconds = 7 * 86400
     """How long the records of finished messages are kept. They also reveal when another relay sends a message twice."""
     history_max: Annotated[int, Meta(ge=0)] = 1_000_000
     """Most finished messages that are remembered."""
