@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -23,9 +24,34 @@ class Problem:
 
 
 def suggest(wrong: str, known: Iterable[str], plural: str) -> str:
-    """Return a hint such as `did you mean name?`, or `known keys: name, zone` if no known word is similar."""
-    import difflib  # imported late, so that a node with a valid file never loads it
+    """Return a hint such as `did you mean name?`, or `known keys: name, zone` if `find_meant` finds nothing."""
+    names = sorted(known)
+    meant = find_meant(wrong, names)
+    return f"did you mean {meant}?" if meant else f"known {plural}: {', '.join(names) or 'none'}"
 
-    words = sorted(known)
-    near = difflib.get_close_matches(wrong, words, n=1, cutoff=0.5)
-    return f"did you mean {near[0]}?" if near else f"known {plural}: {', '.join(words) or 'none'}"
+
+def find_meant(wrong: str, known: Iterable[str]) -> str:
+    """Return the known name for which `wrong` is a slip, or an empty string if there is none or more than one.
+
+    A slip is a mistyped letter in a word, another order of the words, or a missing word after the first. A name with
+    any other word is never offered, because that word may reverse the meaning: `deny_networks` is no `allow_networks`.
+    """
+    typed, found = re.split("[-_]", wrong.lower()), dict[int, list[str]]()
+    for name in known:
+        words = re.split("[-_]", name.lower())
+        matched = {word for word in words if any(_is_typo(it, word) for it in typed)}
+        if _is_typo("".join(typed), "".join(words)):
+            found.setdefault(-1, []).append(name)
+        elif words[0] in matched and all(any(_is_typo(it, word) for word in words) for it in typed):
+            found.setdefault(len(words) - len(matched), []).append(name)
+    nearest = found[min(found)] if found else []
+    return nearest[0] if len(nearest) == 1 else ""
+
+
+def _is_typo(typed: str, word: str) -> bool:
+    """Return True if two words differ at most in one letter, or in the order of two adjacent letters."""
+    while typed and word and typed[0] == word[0]:
+        typed, word = typed[1:], word[1:]
+    if typed[1:] in (word, word[1:]) or typed == word[1:]:
+        return True
+    return typed[:2] == word[1::-1] and typed[2:] == word[2:]

@@ -8,7 +8,6 @@ The manual is `docs/deploy.md`.
 
 from __future__ import annotations
 
-import difflib
 import os
 import re
 import shutil
@@ -21,6 +20,7 @@ from smtp_edge.auth.users import hash_password
 from smtp_edge.config.environment import escape_variables, read_variable
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.toml_text import format_value
+from smtp_edge.config.values.problem import find_meant
 from smtp_edge.config.values.table_names import split_names
 from smtp_edge.setup.new_node.certificates import renew_node
 from smtp_edge.setup.new_node.new_configuration import SmartHostLogin, build_exits
@@ -80,9 +80,8 @@ def find_misspelt(environment: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each variable that resembles one of ours. Kubernetes sets others with the same prefix."""
     for name in environment:
         short = re.sub(r"(_\d+)?(_FILE)?$", "", name.removeprefix(PREFIX), count=1)
-        if name.startswith(PREFIX) and short not in _KNOWN:
-            for meant in difflib.get_close_matches(short, _KNOWN, n=1, cutoff=0.8):
-                yield f"{name} is ignored; did you mean {PREFIX}{meant}?"
+        if name.startswith(PREFIX) and short not in _KNOWN and (meant := find_meant(short, _KNOWN)):
+            yield f"{name} is ignored; did you mean {PREFIX}{meant}?"
 
 
 def _provide_identity(folder: Path, at: datetime) -> None:

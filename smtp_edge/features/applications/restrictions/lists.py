@@ -109,7 +109,8 @@ def _parse_words(words: Iterator[str], classes: Collection[str], implied: str) -
         elif ":" in written and implied:
             word, argument = implied, written
         elif word not in WORDS:
-            near = get_close_matches(word, [*WORDS, *classes], 1)
+            # A hint keeps the first letter, so that it never turns `reject_` or `defer_` into `permit_`.
+            near = get_close_matches(word, [known for known in (*WORDS, *classes) if known[0] == word[0]], 1)
             raise ValueError(f"unknown restriction {written!r}" + (f"; did you mean {near[0]}?" if near else ""))
         elif WORDS[word] and not (argument := next(words, "")):
             raise ValueError(f"{word} needs an argument")

@@ -334,6 +334,7 @@ async def test_a_permit_does_not_relay_and_sessions_keep_their_actions_apart(tmp
             {"helo": ["permit_mynetwork"]},
             "helo: unknown restriction 'permit_mynetwork'; did you mean permit_mynetworks",
         ),
+        ({"helo": ["reject_mynetworks"]}, "unknown restriction 'reject_mynetworks'(?!.*permit)"),
         ({"client": ["reject_rbl_client"]}, "needs an argument"),
         ({"client": ["reject_rbl_client list.test=127.0.0.[9..2]"]}, "is not a DNS list"),
         ({"client": ["check_policy_service unix:private/policy"]}, "is not a policy service"),
