@@ -156,8 +156,8 @@ class Excuses:
         defers = is_peer and relay.settings.queue.copies_missing == "defer"
         if has_failed or defers:
             stored = {item.parcel for item in relay.read_queue()}.intersection(parcels)
-            sent = (it for it in parcels if any(end.relay is relay and end.at >= since for end in self._endings[it]))
-            stored.update(sent if has_failed else ())  # by cut-through, for some of the recipients
+            since -= PATIENCE_S * defers  # it can have left by cut-through, or while the peer waited for the copy
+            stored.update(it for it in parcels if any(e.relay is relay and e.at >= since for e in self._endings[it]))
             self.grant(Excuse.KEPT, (it for it in stored if has_failed or not self._could_copy(relay, it, self._now())))
         if not is_peer and relay.settings.queue.copies_missing == "defer":  # its keeper may have got the message
             self.record_ending(Ending(relay, "", self._now()), parcels)
