@@ -42,6 +42,11 @@ from smtp_edge.envelope import Transfer
 
 KEYWORD, STATE, STRANGER, PRIORITY, REFUSAL = "XSMTPMESH", "STATE", "STRANGER", "PRIORITY", "REFUSAL"
 SUBMITTER, RECORD = "SUBMITTER", "RECORD"
+EXIT_REFUSED = "; refused=exit"
+"""Ends a 5yz reply to a transfer that passes on the refusal of an exit, which is final.
+
+Earlier releases defer the message, as after any 5yz reply of a peer. Their next transfer is stored, and then bounces.
+"""
 TRACE_MAX = 100
 """Most entries in the list of relays that a message has visited. Routing stops forwarding it long before that."""
 TOKEN_MAX = 200

@@ -2,7 +2,7 @@
 
     begin ─> passing ──relayed in time─────> the client gets 250: the next hop has the message
                 │                             its history is written later, many messages in one commit
-                ├──refused for all───────────> the client gets the refusal, if `answers_refusals`: no bounce is sent
+                ├──refused for all───────────> a client that may not relay gets the refusal: no bounce is sent
                 ├──timeout, no next hop, not relayed, reclassified, or the store closes
                 v
              storing ──committed──────────> the client gets 250: this store has the message, as after `put`
@@ -35,6 +35,7 @@ import structlog
 
 from router.value import value
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.smtp.peer_extension import EXIT_REFUSED
 from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreUncopied
 from smtp_edge.core.queue.entry import IS_RELAYED, Claim, DeliveryState, Key, NewEntry, Settlement, claim_fresh
 
@@ -45,10 +46,10 @@ PASS_S, PASS_BYTES_PER_S, PASS_MAX_S = 0.05, 2 * 1024 * 1024, 1.0
 
 The wait is `PASS_S`, plus one second for each `PASS_BYTES_PER_S` bytes of the message, and at most `PASS_MAX_S`.
 """
-STRANGER_S = 10.0
-"""How long a client that may not relay waits instead, so that a refusal reaches it and not a forged sender.
+STRANGER_S, STRANGER_TRANSFER_S = 10.0, 0.5
+"""The waits that replace `PASS_S` for mail of a client that may not relay, so that a refusal reaches that client.
 
-That allows for Microsoft Exchange, which delays the refusal of a recipient by 5 seconds.
+Microsoft Exchange delays the refusal of a recipient by 5 seconds. A peer must be answered before its link stalls.
 """
 PEER_S = 0.1
 """Extra time to wait before storing a cut-through message whose next hop is a peer.
@@ -84,8 +85,8 @@ This spares most messages a check on disk for whether they are repeats.
 """
 INACCURATE_S = 2.0
 """How much older a message from a peer may be than the age that the peer states, which is in whole seconds."""
-Group = tuple[str, bool]
-"""The messages whose cut-through is paused together: those of one class id, either of strangers or of other clients."""
+Group = tuple[str, float]
+"""The class id and the wait of the messages whose cut-through is paused together."""
 
 
 class CutThroughStage(enum.Enum):
@@ -110,8 +111,6 @@ class CutThroughMessage(msgspec.Struct, eq=False):
     """The token by which a repeated transfer from a peer is recognised; empty if the message is from a client."""
     ends_at: float
     """Loop time at which the message is stored if the next hop has not answered."""
-    answers_refusals: bool
-    """True if a refusal by the next hop is passed to the waiting client, so that a forged sender gets no bounce."""
     group: Group
     on_answer: Callable[[bool | StoreError], None] | None = None
     """Called with `outcome` as soon as it is known what reply the client is to get."""
@@ -238,13 +237,15 @@ class CutThrough:
 
     def begin(self, new: NewEntry, accept_token: str = "") -> CutThroughMessage | None:
         """Start cut-through for a message with one delivery. Returns None if it should be stored at once."""
-        group = class_id, stranger = new.deliveries[0].class_id, new.entry.stranger and not accept_token
+        wait_s = (STRANGER_TRANSFER_S if accept_token else STRANGER_S) if new.entry.stranger else PASS_S
+        group = (class_id := new.deliveries[0].class_id, wait_s)
         if self._pauses.take(group) or len(self._unwritten) + self._being_written >= UNWRITTEN_COUNT_MAX:
             return None
         pass_s = PASS_S + new.entry.data.size_bytes / PASS_BYTES_PER_S
-        ends_at = self._loop.time() + (STRANGER_S if stranger else pass_s if pass_s < PASS_MAX_S else PASS_MAX_S)
-        message = CutThroughMessage(new, claim_fresh(new), accept_token, ends_at, stranger, group)
-        self._open[new.entry.queue_id] = message
+        ends_at = self._loop.time() + max(wait_s, pass_s if pass_s < PASS_MAX_S else PASS_MAX_S)
+        message = self._open[new.entry.queue_id] = CutThroughMessage(
+            new, claim_fresh(new), accept_token, ends_at, group
+        )
         if accept_token:
             self.transfers.add(accept_token)
         else:
@@ -256,7 +257,7 @@ class CutThrough:
     def can_refuse(self, queue_id: str) -> bool:
         """Return True if a refusal of the message would be passed to its waiting client, instead of bouncing."""
         message = self._open.get(queue_id)
-        return message is not None and message.stage is _PASSING and message.answers_refusals
+        return message is not None and message.stage is _PASSING and message.new.entry.stranger
 
     def offer(self, queue_id: str, hop: str) -> bool:
         """Record the peer to which a cut-through message is being sent, or an empty string for none.
@@ -335,9 +336,9 @@ class CutThrough:
             return False
         relayed = settlement.state is IS_RELAYED and all(fate.state is IS_RELAYED for fate in settlement.fates)
         passes = settlement.state is IS_RELAYED and not settlement.reports
-        refused = settlement.state is DeliveryState.FAILED and message.answers_refusals
-        if message.stage is _PASSING and refused:
-            self._refuse(message, NextHopRefusal(settlement.reply))
+        if settlement.state is DeliveryState.FAILED and self.can_refuse(settlement.queue_id):
+            reply = settlement.reply.removesuffix(EXIT_REFUSED) + (EXIT_REFUSED if message.accept_token else "")
+            self._refuse(message, NextHopRefusal(reply))
             return True
         if message.stage is _PASSING and not passes:
             self._begin_storing(message)

@@ -570,10 +570,11 @@ class RoutingShell:
 def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> AttemptOutcome:
     """Describe an attempt that failed, or whose replies may reveal a limit."""
     kind, reading = result.kind, result.reading
-    of_stranger = reading is not None and reading.of_stranger
-    of_message = reading is not None and reading.about in ABOUT_THE_MESSAGE and hop.kind is HopKind.SMART_HOST
-    if kind is OutcomeKind.HOP_TEMPFAIL and (of_message or of_stranger):
-        kind = OutcomeKind.MESSAGE_REFUSED  # a 421 that the message may have caused must not take the link out of use
+    of_message = reading is not None and reading.about in ABOUT_THE_MESSAGE
+    if of_message and kind is OutcomeKind.HOP_TEMPFAIL and hop.kind is HopKind.SMART_HOST:
+        kind = OutcomeKind.MESSAGE_REFUSED  # a 421 that blames the message must not take the link out of use
+    if result.own_reply or (reading is not None and reading.of_stranger):
+        reading = None  # neither the failure of a sink nor a stranger's message says anything about the host
     return AttemptOutcome(
         hop,
         kind,
@@ -582,7 +583,7 @@ def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult,
         waiting.claim.entry.data.size_bytes,
         message=_name_cause(hop, waiting.claim.delivery, result),
         reason=result.reason,
-        reading=None if result.own_reply or of_stranger else reading,  # these say nothing about the host
+        reading=reading,
         retry_after_s=result.retry_after_s,
         recipients_max=result.recipients_max,
         recipients=len(waiting.claim.delivery.recipients),

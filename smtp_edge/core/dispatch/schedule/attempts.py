@@ -156,6 +156,8 @@ class Attempts:
         context, claim, hop = self._context, attempt.waiting.claim, attempt.hop
         try:
             result, reading = attempt.result, attempt.result.reading
+            if result.kind is OutcomeKind.HOP_TEMPFAIL and reading is not None and reading.of_stranger:
+                result = attempt.result = replace(result, kind=OutcomeKind.MESSAGE_REFUSED)  # a 421 for this message
             refused = result.kind is OutcomeKind.MESSAGE_REFUSED and hop.kind is not MX and not target.sink
             if refused and reading is not None and reading.about not in ABOUT_A_LIMIT and not is_final_word(reading):
                 reply = str(next(compress(result.replies, (it is reading for it in result.readings)), result.reply))

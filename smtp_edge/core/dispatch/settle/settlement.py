@@ -6,7 +6,8 @@ held (a sink on deliver)   HELD, once no other recipient of the delivery remains
 5yz from a foreign host    failed, reported by a DSN in the same commit; deferred if `router.refusals` says so
 5yz of this node, because  another hop is tried at once; after the second such result for the same hop: failed, or
 the hop lacks something    deferred while the route has an exit that has not been tried
-5yz from a peer            deferred: the peers' configurations may differ for a while, which must not bounce mail
+5yz from a peer            deferred: the peers' configurations may differ for a while, which must not bounce mail;
+                           failed if the peer passes on the refusal of its exit
 4yz, none                  tried elsewhere at once if only the hop was at fault, else deferred with back-off
 none, lost after the dot   deferred briefly, and the same peer is tried first (it recognises the transfer)
 """
@@ -20,6 +21,7 @@ from datetime import datetime, timedelta
 
 from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
 from router.waiting import WaitReason, find_reason
+from smtp_edge.base.smtp.peer_extension import EXIT_REFUSED
 from smtp_edge.core.dispatch.dsn import Reporting, build_dsn, is_report
 from smtp_edge.core.queue.entry import (
     IS_RELAYED,
@@ -156,7 +158,7 @@ def record_attempt(claim: Claim, result: AttemptResult, reply: Reply | None) -> 
         return replace(before.renew(WaitReason.SINK_FAILED, str(reply)), sink_failures=before.sink_failures + 1)
     if isinstance(reply, SoftenedRefusal):
         reason = WaitReason.TLS_REFUSED
-    elif reply is not None and reply.transient and reply.code != 421:
+    elif reply is not None and reply.transient and (reply.code != 421 or result.kind is OutcomeKind.MESSAGE_REFUSED):
         refuses_event = claim.entry.has_events and reply.status == "4.2.0"
         reason = WaitReason.ENDPOINT_REFUSED if refuses_event else WaitReason.DEFERRED
     return before.renew(reason, str(reply or result.reason or "no reply"))
@@ -387,7 +389,7 @@ def _sort_recipients(
 
 
 def _is_refusal(hop: Hop, reply: Reply) -> bool:
-    return reply.permanent and hop.kind is not PEER
+    return reply.permanent and (hop.kind is not PEER or reply.text.endswith(EXIT_REFUSED))
 
 
 def _author(result: AttemptResult) -> str:

@@ -55,6 +55,14 @@ def test_nine_refused_messages_for_each_good_one_delay_nothing(mesh: Mesh, reply
         assert (mesh.accepted, mesh.queued) == (mesh.delivered, 0), "each client has got its refusal"
 
 
+def test_retries_after_421_leave_the_connections_to_new_mail(mesh: Mesh) -> None:
+    mesh.answer("store", HostReply(REFUSALS[8][0], "dot", recipient="bad@*"))
+    mesh.load("a", rate_mps=30, until=1, recipient="bad@example.org", stranger=True)
+    mesh.run(3)
+    inflight = [mesh.run(0.1).inflight("a", "store") for _ in range(120)]
+    assert max(inflight) == 1
+
+
 def test_a_store_that_refuses_the_gateway_itself_loses_no_mail_and_is_reported(mesh: Mesh) -> None:
     mesh.answer("store", HostReply("554 5.7.1 Relay access denied"))
     mesh.load("a", rate_mps=2, until=5, stranger=True)
@@ -83,6 +91,17 @@ def test_strangers_do_not_use_up_the_trials_of_a_held_exit(mesh: Mesh) -> None:
     assert mesh.delivered == 5
 
 
+def test_a_refusal_reaches_the_stranger_through_other_relays(mesh: Mesh) -> None:
+    mesh.relay("middle")
+    mesh.relay("front")
+    mesh.apart("front", "a")
+    mesh.answer("store", HostReply("554 a virus was found", "dot", recipient="bad@*"))
+    mesh.load("front", rate_mps=9, since=3, until=6, recipient="bad@example.org", stranger=True)
+    mesh.load("front", rate_mps=1, since=3, until=6.5, even=True, stranger=True)
+    mesh.run(8)
+    assert (mesh.accepted, mesh.delivered, mesh.bounced, mesh.queued) == (3, 3, 0, 0)
+
+
 def test_stored_mail_is_still_a_strangers_after_a_transfer_and_a_restart(mesh: Mesh) -> None:
     mesh.relay("front")
     mesh.answer("store", HostReply("554 this account is paused", recipient="bad@*"))
@@ -96,13 +115,13 @@ def test_stored_mail_is_still_a_strangers_after_a_transfer_and_a_restart(mesh: M
 
 
 def test_bounces_to_forged_senders_hold_no_exit(mesh: Mesh) -> None:
-    mesh.relay("front")
-    mesh.answer("store", HostReply(550))
+    mesh.answer("store", HostReply(450), at=0)
+    mesh.answer("store", HostReply(550), at=3)
     mesh.answer("provider", HostReply("554 5.7.1 Relay access denied"))
-    mesh.load("front", rate_mps=5, until=2, stranger=True)
-    mesh.run(3)
+    mesh.load("a", rate_mps=5, since=0.1, until=2, stranger=True)
+    for _ in range(40):
+        assert not mesh.run(0.5).relays["a"].engine.refusals.held_classes
     assert mesh.queued == mesh.ledger.offered > 3
-    assert not mesh.relays["a"].engine.refusals.held_classes
 
 
 def test_forwarded_mail_of_strangers_does_not_slow_down_direct_delivery() -> None:
