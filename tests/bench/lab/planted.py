@@ -64,7 +64,7 @@ BUGS: dict[str, Sequence[Patch]] = {
     "release_ends_all_holds": [Patch(queue_transitions.plan_release, "wait.release(own)", "replace(wait, holds=())")],
     "sender_remove_deletes_all": [Patch(HeldMail.change, "if all(it.is_of_sender", "if any(it.is_of_sender")],
     "moved_class_is_forgotten": [Patch(Classifier.regroup, "delivery.wait.chosen_class, ", '"", ')],
-    "stop_misses_waiting_mail": [Patch(held_mail.identify_entry, "identify(user,", 'identify("",')],
+    "stop_misses_waiting_mail": [Patch(held_mail.find_name, "find_any(user,", 'find_any("",')],
     "stop_lifts_limit": [Patch(Gate.check, "or not recipients:", "or not recipients or ticket.holds:")],
     "refused_mail_is_counted": [Patch(Gate._reserve, "if answer is Answer.TAKEN:", "if False:")],
     "bounce_has_no_event": [Patch(writer.list_events, "(DeliveryState.FAILED, DeliveryState.EXPIRED)", "()")],
