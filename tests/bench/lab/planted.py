@@ -65,7 +65,7 @@ BUGS: dict[str, Sequence[Patch]] = {
     "sender_remove_deletes_all": [Patch(HeldMail.change, "if all(it.is_of_sender", "if any(it.is_of_sender")],
     "moved_class_is_forgotten": [Patch(Classifier.regroup, "delivery.wait.chosen_class, ", '"", ')],
     "stop_misses_waiting_mail": [Patch(held_mail.find_name, "find_any(user,", 'find_any("",')],
-    "stop_lifts_limit": [Patch(Gate.check, "or not recipients:", "or not recipients or ticket.holds:")],
+    "stop_lifts_limit": [Patch(Gate.check, "or not self.rules or", "or not self.rules or ticket.holds or")],
     "refused_mail_is_counted": [Patch(Gate._reserve, "if answer is Answer.TAKEN:", "if False:")],
     "bounce_has_no_event": [Patch(writer.list_events, "(DeliveryState.FAILED, DeliveryState.EXPIRED)", "()")],
     "health_hides_problems": [Patch(health._judge_node, "in status.problems:", "in ():")],
