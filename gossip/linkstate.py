@@ -119,6 +119,8 @@ class NodeInfo:
     """The node was shut down cleanly. This is its last advertisement until it starts again."""
     mx_sources: tuple[str, ...] = ()
     """The local addresses from which the node connects to MX hosts, if the operator has set any."""
+    section_digests: tuple[str, ...] = ()
+    """`SECTION=DIGEST` for further sections of the configuration that nodes compare; at most `DIGESTS_MAX`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +140,7 @@ class RevealedLimits:
 NO_LIMITS = RevealedLimits()
 
 
+DIGESTS_MAX = 40
 DISTANCE_MAX = 10.0
 """The largest `LinkState.distance`, which stands for a round-trip time of one second or more."""
 

@@ -96,6 +96,8 @@ class RoutingEngine:
 
         It is advertised, and peers send less as it falls.
         """
+        self.departed: Collection[Hop] = ()
+        """The peers that have left or were forgotten. Explanations leave them out while their links are down."""
         self._forwarding = ForwardingRule(node_id, settings, self._backlogs, self._rooms)
         self.refusals = HeldExits()
         """The record of which exits refuse which mail. Callers must not change it."""
@@ -341,7 +343,8 @@ class RoutingEngine:
         view = self.view(query.class_id, now)
         chosen, rule = self._choose(query, view, now)
         decision = self._explanations.describe(query, chosen, rule, now)
-        return replace(decision, candidates=tuple(self._direct.describe(item, now) for item in decision.candidates))
+        shown = (item for item in decision.candidates if item.usable or item.hop not in self.departed)
+        return replace(decision, candidates=tuple(self._direct.describe(item, now) for item in shown))
 
     def burst(self, hop: Hop, rule: str, query: RouteQuery, now: float) -> int:
         """Return how many messages with equal queries may be sent to `hop` at once without calling `pick` for each.
@@ -534,6 +537,10 @@ class RoutingEngine:
         There can be ten thousand, so process them in parts.
         """
         return list(self._adjacency.all())
+
+    def link(self, hop: Hop) -> MeasuredLink | None:
+        """Return this node's link to a hop, to be read only; None if there is none."""
+        return self._adjacency.get(hop)
 
     def describe(self, hop: Hop) -> str:
         """Return a hop's id for display, with a peer's name in place of its node id."""

@@ -1,21 +1,33 @@
 # Alerts for Prometheus; the scrape job is called `smtpmesh`. alerts_test.yml fires each of them.
+# Most alerts show the findings of `smtpmesh health`, with their levels. The others watch trends and the scrape itself.
 groups:
 - name: smtpmesh
   rules:
+  # The findings of all nodes, merged as `smtpmesh health --everywhere` does: the worst level counts.
+  - record: smtpmesh:finding
+    expr: >-
+      max by (cause, subject, level) (smtpmesh_finding{level="critical"})
+      or on (cause, subject) max by (cause, subject, level) (smtpmesh_finding{level="warning"})
+      or on (cause, subject) max by (cause, subject, level) (smtpmesh_finding)
+  # The targets whose node has left or was forgotten. The rule reads itself, to remember them until they answer again.
+  - record: smtpmesh:departed
+    expr: >-
+      max by (instance) (up{job="smtpmesh"} == 0) and on (instance)
+      (smtpmesh:departed or (last_over_time(smtpmesh_build_info[7d]) and on (node_id) smtpmesh_gossip_departed))
   - alert: SmtpmeshDown
-    expr: 'up{job="smtpmesh"} == 0'
+    expr: 'up{job="smtpmesh"} == 0 unless on (instance) smtpmesh:departed'
     for: 1m
     labels: {severity: critical}
     annotations:
       summary: '{{ $labels.instance }} does not answer'
       description: 'Its mail waits on its disk. systemctl status smtpmesh'
   - alert: SmtpmeshRefusesMail
-    expr: 'smtpmesh_overloaded == 1 or smtpmesh_queue_trouble == 1'
+    expr: 'smtpmesh:finding{cause=~"overloaded|queue-fails",level!="note"}'
     for: 1m
-    labels: {severity: critical}
-    annotations:
-      summary: '{{ $labels.instance }} refuses mail'
-      description: 'smtpmesh status says which limit it has reached, or what is wrong with its disk.'
+    labels: &level {severity: '{{ $labels.level }}'}
+    annotations: &finding
+      summary: '{{ $labels.cause }}: {{ $labels.subject }}'
+      description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#{{ $labels.cause }} says what to do.'
   - alert: SmtpmeshDiskFullSoon
     expr: 'smtpmesh_disk_free_bytes < 5e9 and predict_linear(smtpmesh_disk_free_bytes[1h], 24 * 3600) < 0'
     for: 10m
@@ -24,35 +36,41 @@ groups:
       summary: 'The disk of {{ $labels.instance }} is full within a day'
       description: 'smtpmesh queue shows what waits.'
   - alert: SmtpmeshMailWaits
-    expr: 'smtpmesh_queue_oldest_age_seconds > 1800'
+    expr: 'smtpmesh:finding{cause=~"mail-waits|events-wait",level!="note"}'
     for: 5m
-    labels: {severity: warning}
-    annotations:
-      summary: '{{ if eq $labels.class "delivery-events" }}Delivery events have{{ else }}Mail of route {{ $labels.class }} has{{ end }} waited for {{ $value | humanizeDuration }} on {{ $labels.instance }}'
-      description: 'smtpmesh queue, then smtpmesh why with the id of a message.'
+    labels: *level
+    annotations: *finding
   - alert: SmtpmeshQueueGrows
-    expr: 'sum by (class) (smtpmesh_queue_deliveries) > 1000 and sum by (class) (deriv(smtpmesh_queue_deliveries[15m])) > 0'
+    expr: 'sum by (class) (smtpmesh_queue_deliveries) > 1000 and sum by (class) (deriv(smtpmesh_queue_deliveries[15m])) > 0 unless on () smtpmesh:finding{cause=~"exit-.*|no-path",level="critical"}'
     for: 15m
     labels: {severity: warning}
     annotations:
       summary: 'The queue of route {{ $labels.class }} grows'
       description: 'More mail comes than its next hops take. smtpmesh routes'
   - alert: SmtpmeshSmartHostDown
-    expr: 'max by (name) (smtpmesh_next_hop_up{next_hop=~"host:.*"}) == 0'
+    # The hosts whose failure stops mail make one alert together.
+    expr: >-
+      max by (level) (smtpmesh:finding{cause=~"exit-down|exit-refusing",level="critical"})
+      or (smtpmesh:finding{cause=~"exit-down|exit-refusing",level="warning"}
+      unless on (subject) label_replace(smtpmesh_next_hop_up{next_hop=~"host:.*"} == 1, "subject", "$1", "name", "(.*)"))
     for: 2m
-    labels: {severity: critical}
+    labels: *level
     annotations:
-      summary: 'The smart host {{ $labels.name }} is down for every relay'
-      description: 'smtpmesh links shows the reason.'
+      summary: >-
+        {{ if $labels.subject }}{{ $labels.cause }}: {{ $labels.subject }}{{ else }}No way out for mail
+        {{- range query "smtpmesh:finding{cause=~'exit-down|exit-refusing',level='critical'}" | sortByLabel "subject" -}}
+        ; {{ .Labels.cause }}: {{ .Labels.subject }}{{ end }}{{ end }}
+      description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call says what to do.'
   - alert: SmtpmeshSmartHostUnreachable
-    expr: 'smtpmesh_next_hop_up{next_hop=~"host:.*"} == 0 and on (name) max by (name) (smtpmesh_next_hop_up) == 1'
+    # Other relays still use the host.
+    expr: >-
+      smtpmesh:finding{cause=~"exit-down|exit-refusing",level="warning"}
+      and on (subject) label_replace(smtpmesh_next_hop_up{next_hop=~"host:.*"} == 1, "subject", "$1", "name", "(.*)")
     for: 10m
-    labels: {severity: warning}
-    annotations:
-      summary: '{{ $labels.instance }} does not reach {{ $labels.name }}, and other relays do'
-      description: 'A firewall or a route near this relay.'
+    labels: *level
+    annotations: *finding
   - alert: SmtpmeshAttemptsFail
-    expr: 'sum by (next_hop) (rate(smtpmesh_attempts_total{outcome!="accepted",next_hop!~"peer:.*"}[10m])) > 0.2 * sum by (next_hop) (rate(smtpmesh_attempts_total[10m]))'
+    expr: 'sum by (next_hop) (rate(smtpmesh_attempts_total{outcome!="accepted",next_hop!~"peer:.*"}[10m])) > 0.2 * sum by (next_hop) (rate(smtpmesh_attempts_total[10m])) unless on (next_hop) (label_replace(smtpmesh:finding{cause=~"exit-.*"}, "next_hop", "host:$1", "subject", "(.*)") or label_replace(smtpmesh:finding{cause="domain-unreachable"}, "next_hop", "mx:$1", "subject", "(.*)"))'
     for: 10m
     labels: {severity: warning}
     annotations:
@@ -66,82 +84,62 @@ groups:
       summary: '{{ $labels.instance }} gets permanent refusals for more than 5 % of its mail'
       description: 'A blocklist, or a list of old addresses.'
   - alert: SmtpmeshMembersUnreachable
-    expr: 'max(smtpmesh_gossip_members{state="unreachable"}) > 0'
+    expr: 'smtpmesh:finding{cause=~"node-unreachable|node-stopped",level!="note"}'
     for: 5m
-    labels: {severity: warning}
-    annotations:
-      summary: '{{ $value }} nodes of the cluster are unreachable'
-      description: 'smtpmesh nodes names them.'
+    labels: *level
+    annotations: *finding
   - alert: SmtpmeshSessionsMissing
-    expr: 'smtpmesh_gossip_sessions < smtpmesh_gossip_sessions_wanted'
+    expr: 'smtpmesh_gossip_sessions < smtpmesh_gossip_sessions_wanted unless on () smtpmesh:finding{cause="node-unreachable"}'
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: '{{ $labels.instance }} lacks gossip sessions'
       description: 'It cannot reach other nodes. smtpmesh nodes'
   - alert: SmtpmeshOrderForgotten
-    expr: 'smtpmesh_draining == 1 or smtpmesh_pinned_classes > 0'
+    expr: 'smtpmesh:finding{cause=~"draining|pinned|host-drained",level="note"}'
     for: 12h
     labels: {severity: info}
-    annotations:
-      summary: '{{ $labels.instance }} has been draining, or has had a pin, for half a day'
-      description: 'smtpmesh status shows who ordered it.'
+    annotations: *finding
   - alert: SmtpmeshConfigurationDiffers
-    expr: 'smtpmesh_configuration_reload_successful == 0 or smtpmesh_configuration_restart_needed > 0'
+    expr: 'smtpmesh:finding{cause=~"reload-refused|restart-needed|configuration-differs|drains-differ",level!="note"}'
     for: 30m
-    labels: {severity: warning}
-    annotations:
-      summary: '{{ $labels.instance }} does not use the configuration in its file'
-      description: 'smtpmesh status says why.'
+    labels: *level
+    annotations: *finding
   - alert: SmtpmeshCertificateEnds
-    expr: 'smtpmesh_certificate_expires_timestamp_seconds{kind!~"listener|smart_host"} - time() < 30 * 24 * 3600'
+    expr: 'smtpmesh:finding{cause=~"cluster-certificate",level!="note"}'
     for: 1h
-    labels: {severity: warning}
-    annotations:
-      summary: 'The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
-      description: 'Run smtpmesh authority where ca.key is, or smtpmesh renew.'
+    labels: *level
+    annotations: *finding
   - alert: SmtpmeshMailCertificateEnds
-    expr: 'smtpmesh_certificate_expires_timestamp_seconds{kind=~"listener|smart_host"} - time() < 7 * 24 * 3600'
+    expr: 'smtpmesh:finding{cause=~"mail-certificate",level!="note"}'
     for: 10m
-    labels: {severity: critical}
-    annotations:
-      summary: 'The certificate for {{ $labels.name }} at {{ $labels.instance }} has expired, or will within a week'
-      description: 'Renew the file. The node uses the new one by itself.'
+    labels: *level
+    annotations: *finding
   - alert: SmtpmeshFileUnusable
-    expr: 'smtpmesh_files_unusable > 0'
+    expr: 'smtpmesh:finding{cause=~"file-unusable",level!="note"}'
     for: 5m
-    labels: {severity: warning}
-    annotations:
-      summary: '{{ $labels.instance }} cannot use a changed certificate, secret or table'
-      description: 'The previous content is in use until a restart, which will fail. smtpmesh health names the file.'
+    labels: *level
+    annotations: *finding
   - alert: SmtpmeshSenderAboveLimit
-    expr: 'increase(smtpmesh_sender_above_limit_total[15m]) > 0'
+    expr: 'smtpmesh:finding{cause=~"sender-above-limit",level!="note"}'
     for: 0m
-    labels: {severity: warning}
-    annotations:
-      summary: 'A sender is above its limit at {{ $labels.instance }}'
-      description: 'A password may have leaked. smtpmesh sender list'
+    labels: *level
+    annotations: *finding
   - alert: SmtpmeshSenderMailHeld
-    expr: 'smtpmesh_sender_held_deliveries > 0'
+    expr: 'smtpmesh:finding{cause=~"sender-mail-held",level!="note"}'
     for: 15m
-    labels: {severity: warning}
-    annotations:
-      summary: '{{ $labels.instance }} holds mail of a sender that was above its limit'
-      description: 'smtpmesh sender list, then sender release or sender remove'
+    labels: *level
+    annotations: *finding
   - alert: SmtpmeshSenderStopForgotten
-    expr: 'smtpmesh_senders_stopped > 0'
+    expr: 'smtpmesh:finding{cause=~"sender-stopped",level="note"}'
     for: 12h
     labels: {severity: info}
-    annotations:
-      summary: '{{ $labels.instance }} has had a sender stopped for half a day'
-      description: 'smtpmesh sender list shows who ordered it.'
+    annotations: *finding
   - alert: SmtpmeshDamagedMail
-    expr: 'smtpmesh_queue_corrupt_deliveries > 0'
+    expr: 'smtpmesh:finding{cause=~"damaged-mail",level!="note"}'
     for: 0m
-    labels: {severity: warning}
-    annotations:
-      summary: '{{ $labels.instance }} has mail that it cannot read'
-      description: 'smtpmesh queue repair'
+    labels: *level
+    annotations: *finding
   - alert: SmtpmeshTooSlow
     expr: 'smtpmesh_gossip_timer_lag_seconds > 0.5'
     for: 5m
@@ -149,3 +147,9 @@ groups:
     annotations:
       summary: '{{ $labels.instance }} runs {{ $value }} s late'
       description: 'It has too little processor time.'
+  - alert: SmtpmeshFinding
+    # Every other warning and critical finding.
+    expr: 'smtpmesh:finding{level!="note",cause!~"exit-down|exit-refusing|overloaded|queue-fails|mail-waits|events-wait|node-unreachable|node-stopped|reload-refused|restart-needed|configuration-differs|drains-differ|cluster-certificate|mail-certificate|file-unusable|sender-above-limit|sender-mail-held|damaged-mail"}'
+    for: 2m
+    labels: *level
+    annotations: *finding

@@ -7,6 +7,10 @@ tests:
   interval: 1m
   input_series:
   - {series: 'up{job="smtpmesh",instance="mx1"}', values: '1x5 0x10'}
+  # mx2 has left. The others stop saying so when its records expire.
+  - {series: 'up{job="smtpmesh",instance="mx2"}', values: '1x2 0x30'}
+  - {series: 'smtpmesh_build_info{instance="mx2",node_id="22"}', values: '1x2'}
+  - {series: 'smtpmesh_gossip_departed{instance="mx1",node_id="22"}', values: '_ _ _ 1x1 stale'}
   alert_rule_test:
   - eval_time: 12m
     alertname: SmtpmeshDown
@@ -18,15 +22,15 @@ tests:
 - name: SmtpmeshRefusesMail
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_overloaded{instance="mx1"}', values: '0x5 1x10'}
+  - {series: 'smtpmesh_finding{cause="overloaded",subject="mx1",level="critical",instance="mx1"}', values: '1x900'}
   alert_rule_test:
-  - eval_time: 12m
+  - eval_time: 70m
     alertname: SmtpmeshRefusesMail
     exp_alerts:
-    - exp_labels: {severity: critical, instance: 'mx1'}
+    - exp_labels: {severity: critical, cause: overloaded, subject: mx1, level: critical}
       exp_annotations:
-        summary: 'mx1 refuses mail'
-        description: 'smtpmesh status says which limit it has reached, or what is wrong with its disk.'
+        summary: 'overloaded: mx1'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#overloaded says what to do.'
 - name: SmtpmeshDiskFullSoon
   interval: 1m
   input_series:
@@ -42,20 +46,15 @@ tests:
 - name: SmtpmeshMailWaits
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_queue_oldest_age_seconds{class="default",instance="mx1"}', values: '0+60x60'}
-  - {series: 'smtpmesh_queue_oldest_age_seconds{class="delivery-events",instance="mx1"}', values: '0+60x60'}
+  - {series: 'smtpmesh_finding{cause="mail-waits",subject="default",level="warning",instance="mx1"}', values: '1x900'}
   alert_rule_test:
-  - eval_time: 50m
+  - eval_time: 70m
     alertname: SmtpmeshMailWaits
     exp_alerts:
-    - exp_labels: {severity: warning, instance: 'mx1', class: 'delivery-events'}
+    - exp_labels: {severity: warning, cause: mail-waits, subject: default, level: warning}
       exp_annotations:
-        summary: 'Delivery events have waited for 50m 0s on mx1'
-        description: 'smtpmesh queue, then smtpmesh why with the id of a message.'
-    - exp_labels: {severity: warning, instance: 'mx1', class: 'default'}
-      exp_annotations:
-        summary: 'Mail of route default has waited for 50m 0s on mx1'
-        description: 'smtpmesh queue, then smtpmesh why with the id of a message.'
+        summary: 'mail-waits: default'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#mail-waits says what to do.'
 - name: SmtpmeshQueueGrows
   interval: 1m
   input_series:
@@ -71,29 +70,30 @@ tests:
 - name: SmtpmeshSmartHostDown
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_next_hop_up{next_hop="host:a",name="a",instance="mx1"}', values: '1x5 0x10'}
-  - {series: 'smtpmesh_next_hop_up{next_hop="host:a",name="a",instance="mx2"}', values: '1x5 0x10'}
+  - {series: 'smtpmesh_finding{cause="exit-down",subject="a",level="critical",instance="mx1"}', values: '1x20'}
+  - {series: 'smtpmesh_finding{cause="exit-down",subject="a",level="warning",instance="mx2"}', values: '1x20'}
+  - {series: 'smtpmesh_finding{cause="exit-refusing",subject="b",level="critical",instance="mx1"}', values: '1x20'}
   alert_rule_test:
   - eval_time: 12m
     alertname: SmtpmeshSmartHostDown
     exp_alerts:
-    - exp_labels: {severity: critical, name: 'a'}
+    - exp_labels: {severity: critical, level: critical}
       exp_annotations:
-        summary: 'The smart host a is down for every relay'
-        description: 'smtpmesh links shows the reason.'
+        summary: 'No way out for mail; exit-down: a; exit-refusing: b'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call says what to do.'
 - name: SmtpmeshSmartHostUnreachable
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_next_hop_up{next_hop="host:a",name="a",instance="mx1"}', values: '0x20'}
-  - {series: 'smtpmesh_next_hop_up{next_hop="host:a",name="a",instance="mx2"}', values: '1x20'}
+  - {series: 'smtpmesh_finding{cause="exit-down",subject="a",level="warning",instance="mx1"}', values: '1x900'}
+  - {series: 'smtpmesh_next_hop_up{next_hop="host:a",name="a",instance="mx2"}', values: '1x900'}
   alert_rule_test:
-  - eval_time: 15m
+  - eval_time: 20m
     alertname: SmtpmeshSmartHostUnreachable
     exp_alerts:
-    - exp_labels: {severity: warning, name: 'a', next_hop: 'host:a', instance: 'mx1'}
+    - exp_labels: {severity: warning, cause: exit-down, subject: a, level: warning}
       exp_annotations:
-        summary: 'mx1 does not reach a, and other relays do'
-        description: 'A firewall or a route near this relay.'
+        summary: 'exit-down: a'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#exit-down says what to do.'
 - name: SmtpmeshAttemptsFail
   interval: 1m
   input_series:
@@ -123,15 +123,15 @@ tests:
 - name: SmtpmeshMembersUnreachable
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_gossip_members{state="unreachable",instance="mx1"}', values: '2x20'}
+  - {series: 'smtpmesh_finding{cause="node-unreachable",subject="mx3",level="warning",instance="mx1"}', values: '1x900'}
   alert_rule_test:
-  - eval_time: 10m
+  - eval_time: 70m
     alertname: SmtpmeshMembersUnreachable
     exp_alerts:
-    - exp_labels: {severity: warning}
+    - exp_labels: {severity: warning, cause: node-unreachable, subject: mx3, level: warning}
       exp_annotations:
-        summary: '2 nodes of the cluster are unreachable'
-        description: 'smtpmesh nodes names them.'
+        summary: 'node-unreachable: mx3'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#node-unreachable says what to do.'
 - name: SmtpmeshSessionsMissing
   interval: 1m
   input_series:
@@ -148,111 +148,111 @@ tests:
 - name: SmtpmeshOrderForgotten
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_draining{instance="mx1"}', values: '1x800'}
+  - {series: 'smtpmesh_finding{cause="draining",subject="mx1",level="note",instance="mx1"}', values: '1x900'}
   alert_rule_test:
   - eval_time: 13h
     alertname: SmtpmeshOrderForgotten
     exp_alerts:
-    - exp_labels: {severity: info, instance: 'mx1'}
+    - exp_labels: {severity: info, cause: draining, subject: mx1, level: note}
       exp_annotations:
-        summary: 'mx1 has been draining, or has had a pin, for half a day'
-        description: 'smtpmesh status shows who ordered it.'
+        summary: 'draining: mx1'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#draining says what to do.'
 - name: SmtpmeshConfigurationDiffers
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_configuration_reload_successful{instance="mx1"}', values: '0x60'}
+  - {series: 'smtpmesh_finding{cause="reload-refused",subject="mx1",level="warning",instance="mx1"}', values: '1x900'}
   alert_rule_test:
-  - eval_time: 40m
+  - eval_time: 70m
     alertname: SmtpmeshConfigurationDiffers
     exp_alerts:
-    - exp_labels: {severity: warning, instance: 'mx1'}
+    - exp_labels: {severity: warning, cause: reload-refused, subject: mx1, level: warning}
       exp_annotations:
-        summary: 'mx1 does not use the configuration in its file'
-        description: 'smtpmesh status says why.'
+        summary: 'reload-refused: mx1'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#reload-refused says what to do.'
 - name: SmtpmeshCertificateEnds
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_certificate_expires_timestamp_seconds{instance="mx1"}', values: '864000x100'}
+  - {series: 'smtpmesh_finding{cause="cluster-certificate",subject="mx1",level="warning",instance="mx1"}', values: '1x900'}
   alert_rule_test:
-  - eval_time: 80m
+  - eval_time: 70m
     alertname: SmtpmeshCertificateEnds
     exp_alerts:
-    - exp_labels: {severity: warning, instance: 'mx1'}
+    - exp_labels: {severity: warning, cause: cluster-certificate, subject: mx1, level: warning}
       exp_annotations:
-        summary: 'The certificate of mx1 expires in 9d 22h 40m 0s'
-        description: 'Run smtpmesh authority where ca.key is, or smtpmesh renew.'
+        summary: 'cluster-certificate: mx1'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#cluster-certificate says what to do.'
 - name: SmtpmeshMailCertificateEnds
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_certificate_expires_timestamp_seconds{kind="listener",name="smtp",instance="mx1"}', values: '86400x100'}
+  - {series: 'smtpmesh_finding{cause="mail-certificate",subject="smtp",level="critical",instance="mx1"}', values: '1x900'}
   alert_rule_test:
-  - eval_time: 30m
+  - eval_time: 70m
     alertname: SmtpmeshMailCertificateEnds
     exp_alerts:
-    - exp_labels: {severity: critical, kind: 'listener', name: 'smtp', instance: 'mx1'}
+    - exp_labels: {severity: critical, cause: mail-certificate, subject: smtp, level: critical}
       exp_annotations:
-        summary: 'The certificate for smtp at mx1 has expired, or will within a week'
-        description: 'Renew the file. The node uses the new one by itself.'
+        summary: 'mail-certificate: smtp'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#mail-certificate says what to do.'
 - name: SmtpmeshFileUnusable
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_files_unusable{instance="mx1"}', values: '1x100'}
+  - {series: 'smtpmesh_finding{cause="file-unusable",subject="smtp.crt",level="warning",instance="mx1"}', values: '1x900'}
   alert_rule_test:
-  - eval_time: 30m
+  - eval_time: 70m
     alertname: SmtpmeshFileUnusable
     exp_alerts:
-    - exp_labels: {severity: warning, instance: 'mx1'}
+    - exp_labels: {severity: warning, cause: file-unusable, subject: smtp.crt, level: warning}
       exp_annotations:
-        summary: 'mx1 cannot use a changed certificate, secret or table'
-        description: 'The previous content is in use until a restart, which will fail. smtpmesh health names the file.'
+        summary: 'file-unusable: smtp.crt'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#file-unusable says what to do.'
 - name: SmtpmeshSenderAboveLimit
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_sender_above_limit_total{action="hold",instance="mx1"}', values: '0+1x100'}
+  - {series: 'smtpmesh_finding{cause="sender-above-limit",subject="senders",level="warning",instance="mx1"}', values: '1x900'}
   alert_rule_test:
-  - eval_time: 30m
+  - eval_time: 70m
     alertname: SmtpmeshSenderAboveLimit
     exp_alerts:
-    - exp_labels: {severity: warning, action: 'hold', instance: 'mx1'}
+    - exp_labels: {severity: warning, cause: sender-above-limit, subject: senders, level: warning}
       exp_annotations:
-        summary: 'A sender is above its limit at mx1'
-        description: 'A password may have leaked. smtpmesh sender list'
+        summary: 'sender-above-limit: senders'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#sender-above-limit says what to do.'
 - name: SmtpmeshSenderMailHeld
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_sender_held_deliveries{instance="mx1"}', values: '1x100'}
+  - {series: 'smtpmesh_finding{cause="sender-mail-held",subject="senders",level="warning",instance="mx1"}', values: '1x900'}
   alert_rule_test:
-  - eval_time: 30m
+  - eval_time: 70m
     alertname: SmtpmeshSenderMailHeld
     exp_alerts:
-    - exp_labels: {severity: warning, instance: 'mx1'}
+    - exp_labels: {severity: warning, cause: sender-mail-held, subject: senders, level: warning}
       exp_annotations:
-        summary: 'mx1 holds mail of a sender that was above its limit'
-        description: 'smtpmesh sender list, then sender release or sender remove'
+        summary: 'sender-mail-held: senders'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#sender-mail-held says what to do.'
 - name: SmtpmeshSenderStopForgotten
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_senders_stopped{instance="mx1"}', values: '1x900'}
+  - {series: 'smtpmesh_finding{cause="sender-stopped",subject="senders",level="note",instance="mx1"}', values: '1x900'}
   alert_rule_test:
   - eval_time: 13h
     alertname: SmtpmeshSenderStopForgotten
     exp_alerts:
-    - exp_labels: {severity: info, instance: 'mx1'}
+    - exp_labels: {severity: info, cause: sender-stopped, subject: senders, level: note}
       exp_annotations:
-        summary: 'mx1 has had a sender stopped for half a day'
-        description: 'smtpmesh sender list shows who ordered it.'
+        summary: 'sender-stopped: senders'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#sender-stopped says what to do.'
 - name: SmtpmeshDamagedMail
   interval: 1m
   input_series:
-  - {series: 'smtpmesh_queue_corrupt_deliveries{instance="mx1"}', values: '1x5'}
+  - {series: 'smtpmesh_finding{cause="damaged-mail",subject="mx1",level="warning",instance="mx1"}', values: '1x900'}
   alert_rule_test:
-  - eval_time: 2m
+  - eval_time: 70m
     alertname: SmtpmeshDamagedMail
     exp_alerts:
-    - exp_labels: {severity: warning, instance: 'mx1'}
+    - exp_labels: {severity: warning, cause: damaged-mail, subject: mx1, level: warning}
       exp_annotations:
-        summary: 'mx1 has mail that it cannot read'
-        description: 'smtpmesh queue repair'
+        summary: 'damaged-mail: mx1'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#damaged-mail says what to do.'
 - name: SmtpmeshTooSlow
   interval: 1m
   input_series:
@@ -265,6 +265,18 @@ tests:
       exp_annotations:
         summary: 'mx1 runs 0.75 s late'
         description: 'It has too little processor time.'
+- name: SmtpmeshFinding
+  interval: 1m
+  input_series:
+  - {series: 'smtpmesh_finding{cause="no-path",subject="default",level="critical",instance="mx1"}', values: '1x900'}
+  alert_rule_test:
+  - eval_time: 12m
+    alertname: SmtpmeshFinding
+    exp_alerts:
+    - exp_labels: {severity: critical, cause: no-path, subject: default, level: critical}
+      exp_annotations:
+        summary: 'no-path: default'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#no-path says what to do.'
 - name: ordinary mail
   interval: 1m
   input_series:
@@ -316,3 +328,4 @@ tests:
   - {eval_time: 14h, alertname: SmtpmeshSenderStopForgotten, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshDamagedMail, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshTooSlow, exp_alerts: []}
+  - {eval_time: 14h, alertname: SmtpmeshFinding, exp_alerts: []}

@@ -166,6 +166,10 @@ class Machine:
         """Return True if a node cannot be reached by gossip, either directly or through other members."""
         return node not in self._neighbourhood.reached and node not in self._sessions.by_peer
 
+    def is_departed(self, node: NodeId) -> bool:
+        """Return True if a node is away because it was shut down cleanly, or if an operator has forgotten it."""
+        return self.is_away(node) and not self._neighbourhood.is_missed(node)
+
     def snapshot(self, now: float) -> Snapshot:
         """Return an immutable copy of the database."""
         return self.database.snapshot(now)
@@ -208,7 +212,7 @@ class Machine:
             originated=dict(self._origination.issued),
             events=dict(self.event_counts),
             sessions=len(self._sessions.by_peer),
-            sessions_wanted=len(self._neighbourhood.neighbours),
+            sessions_wanted=sum(not self.is_departed(node) for node in self._neighbourhood.neighbours),
             members=len(nodes),
             unreachable=sum(self._neighbourhood.is_missed(node) for node in nodes),
             database_records=len(self.database),

@@ -53,6 +53,7 @@ OVER_RATE = Obstacle("hold: its hosts take no more at this moment", WaitReason.O
 PIN_NO_SLOT = Obstacle("hold: pinned, no slot", WaitReason.NO_SLOT)
 PIN_BACKING_OFF = Obstacle("hold: pinned, backing off", WaitReason.BACKING_OFF)
 PIN_DOWN = Obstacle("hold: pinned, its hop takes nothing", WaitReason.PIN_DOWN)
+PIN_LEADS_BACK = Obstacle("hold: pinned, it leads back", WaitReason.PIN_DOWN)
 PINNED, PIN_NOT_DUE = "pinned", "hold: pinned to an exit, not due"
 TRUSTED = frozenset({HopState.UP, HopState.UNKNOWN})
 PANIC_SHARE = 0.5
@@ -172,7 +173,7 @@ class ForwardingRule:
         if edge is None or not edge.open:
             return None, PIN_DOWN
         if not edge.exit and (edge.hop.name in query.trace or len(query.trace) >= self.hops_max):
-            return None, PIN_DOWN
+            return None, PIN_LEADS_BACK if edge.hop.name in query.trace else PIN_DOWN
         if edge.exit and query.peers_only:
             return None, PIN_NOT_DUE
         if edge.hop in query.avoid:

@@ -79,6 +79,8 @@ class Breaker:
     closed_since: float = 0.0
     """When the link went out of use. Failed retries do not change this time."""
     closed_as: HopState = HopState.DOWN
+    fault: str = ""
+    """Why the link went out of use, as DOWN or REFUSING (`closed_as`). It stays during retries, until one succeeds."""
     exit: bool = False
     """Whether the hop is outside of the cluster.
 
@@ -192,7 +194,7 @@ class Breaker:
     # -- changes -------------------------------------------------------------------------------------------------------
 
     def _succeed(self, now: float) -> str | None:
-        self.failures, self.failed_message, self.succeeded_at = 0, "", now
+        self.failures, self.failed_message, self.succeeded_at, self.fault = 0, "", now, ""
         if self.state is UP and self.ramp >= 1.0:
             return None
         match self.state:
@@ -273,7 +275,7 @@ class Breaker:
             self.penalty_at = now
         shortest_s = min(self.pause_min_s, now - self.succeeded_at)
         self.pause_s = max(shortest_s, min(longest_s, max(first_s, self.pause_s * 2)))
-        self.ramp = settings.ramp_first
+        self.ramp, self.fault = settings.ramp_first, reason
         self._enter(state, reason, now)
         pause_s = self.pause_s * (1 + settings.retry_jitter * (self.rng.random() * 2 - 1))
         self.retry_at = max(now, since + pause_s)

@@ -27,6 +27,7 @@ from router.links.congestion_window import CongestionWindow
 from router.links.estimators import FAILURE_S, Availability, Capacity, Delay, Latency, Reliability, Speed
 from router.policy import NO_TERMS, Terms
 from router.reading import About, Reading, Stage
+from router.refusals import RUN_MAX, RUN_MIN
 from router.settings import RouterSettings
 
 STATUS = {
@@ -97,6 +98,26 @@ typically take at most `PIPELINE_LATENCY_MAX_S`.
 """
 
 
+@dataclass(slots=True)
+class Deferrals:
+    """The 4yz replies that an exit has given since it last accepted a message. They are only shown to operators."""
+
+    reply: str = ""
+    at: float = 0.0
+    messages: set[str] = field(default_factory=set)
+    """The first messages that the exit has deferred for a fault of its own."""
+    are_of_all_mail: bool = False
+
+    def add(self, outcome: AttemptOutcome, now: float) -> None:
+        """Record a deferral. An unexplained one counts only at a retry, because it may be greylisting."""
+        self.reply, self.at = outcome.reason, now
+        if outcome.reading is not None and _is_own_deferral(outcome.reading):
+            is_sure = outcome.reading.about is About.HOST or outcome.message in self.messages
+            if len(self.messages) < RUN_MAX:
+                self.messages.add(outcome.message)
+            self.are_of_all_mail |= is_sure and len(self.messages) >= RUN_MIN
+
+
 @dataclass(slots=True, eq=False)
 class MeasuredLink:
     """The link from this node to one next hop.
@@ -159,6 +180,7 @@ class MeasuredLink:
     """
     defers: bool = False
     """Whether the last failed attempt was deferred by the host, which another relay's link to it would not avoid."""
+    deferrals: Deferrals | None = None
     is_insecure: bool = False
     """Whether the last attempt failed because the hop did not meet the TLS policy."""
     probing: bool = False
@@ -447,6 +469,11 @@ class MeasuredLink:
         reason = self.breaker.record(kind, outcome.reason, now, began=outcome.began, message=outcome.message)
         if outcome.retry_after_s:
             self.breaker.postpone(now + outcome.retry_after_s)
+        if kind is OutcomeKind.MESSAGE_REFUSED and outcome.reading is not None and not outcome.reading.permanent:
+            self.deferrals = self.deferrals or Deferrals()
+            self.deferrals.add(outcome, now)
+        elif kind is ACCEPTED and not outcome.probe:
+            self.deferrals = None
         self._estimate(outcome, now)
         self._note_full(now)
         return reason
@@ -457,7 +484,7 @@ class MeasuredLink:
         Call this only while the link is `steady`: up, without trouble and without a rate limit.
         """
         self._free(len(latencies_s), size_bytes)
-        self.is_insecure = False
+        self.is_insecure, self.deferrals = False, None
         self.progress_at = self.used_at = now
         self.planned_until = -math.inf
         self.breaker.record(ACCEPTED, "", now)

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from smtp_edge.base.monitoring.amounts import count_of
 from smtp_edge.config.own_classes import EVENTS_CLASS
 
 _SENDER_KIND = re.compile(r"\bthe sender (sender|user|domain|client):")
@@ -30,6 +31,7 @@ RULES = {
     "hold: pinned, no slot": "the next hop to which it is pinned has no free connection",
     "hold: pinned, backing off": "the next hop to which it is pinned has just failed, and is tried again after a pause",
     "hold: pinned, its hop takes nothing": "the next hop to which it is pinned takes no mail now",
+    "hold: pinned, it leads back": "it is pinned to a relay that has had it before; that relay may have a pin too",
     "hold: pinned to an exit, not due": "it is pinned to an exit, and its next attempt is not due",
 }
 """Sentences for the router's short names of why it chooses a next hop, or lets mail wait. Programs get the names."""
@@ -41,25 +43,6 @@ ESTIMATE_MIN_MPS = 1.0
 """A lower rate gives no estimate: it is an average over 1.5 seconds, in which a single message makes it 0.67."""
 BACKLOG_MIN_S = 10.0
 """If new mail need not wait, a backlog is mentioned only when the cluster needs at least this long for it."""
-
-
-def duration(seconds: float) -> str:
-    """Format a duration in a suitable unit: `45 s`, `12 min`, `3.5 h`, `4.0 d`."""
-    if seconds < 90:
-        return f"{seconds:.0f} s"
-    if seconds < 5400:
-        return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3600:.1f} h" if seconds < 172_800 else f"{seconds / 86_400:.1f} d"
-
-
-def count_of(number: int, noun: str, plural: str = "") -> str:
-    """Format a number with the singular or plural of a noun: `1 link`, `2 links`."""
-    return f"{number} {noun}" if number == 1 else f"{number} {plural or noun + 's'}"
-
-
-def count_deliveries(number: int) -> str:
-    """Format a number of deliveries: `1 delivery`, `2 deliveries`."""
-    return count_of(number, "delivery", "deliveries")
 
 
 def omit_events(backlogs: Iterable[Any]) -> list[Any]:

@@ -1,12 +1,11 @@
-"""Restores the runs of refusals from the queue when the node starts, and reports them in `smtpmesh health`.
+"""Restores the runs of refusals from the queue when the node starts, and describes them for its findings.
 
-An exit that is held for everybody is reported with the routing table. This module reports the rest: held senders, runs
-that hold nothing, and the `[[reply]]` entry that would explain a run of unknown replies.
+An exit that is held for everybody is a fact of its route. This module describes the rest: held senders, runs that hold
+nothing, and the `[[reply]]` entry that would explain a run of unknown replies.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Iterator
 
 import structlog
@@ -14,7 +13,8 @@ import structlog
 from router.decision import Hop
 from router.reading import About
 from router.refusals import ExitRecord, Run
-from smtp_edge.base.monitoring.findings import WARNING, Finding
+from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
+from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.base.replies.reader import suggest_entry
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
@@ -24,36 +24,22 @@ from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 
 log = structlog.get_logger()
 
-CHECK_S = 1.0
-"""Seconds between two updates of the problems that are reported."""
 PAGE_COUNT, PAGES_MAX = 500, 4
 """At the start, this many pages of the oldest waiting deliveries are read. Others count when they are retried."""
 SHOWN_S = 7200.0
 """A run is no longer reported this long after its last refusal, because no mail is being retried then."""
 SENDERS_SHOWN_MAX = 3
-PROBLEMS_MAX = 20
-"""Most runs that are reported, so that they do not displace the node's other problems."""
 
 
-async def watch_refusals(context: Context) -> None:
-    """Restore the runs of refusals, and then keep their problems up to date. Runs until cancelled."""
+async def restore_refusals(context: Context) -> None:
+    """Tell the router of the waiting deliveries that were refused as part of a run."""
     try:
         await _restore(context)
     except StoreError as error:  # the runs are rebuilt by the retries
         log.error("queue.search_failed", reason=str(error))
-    shown: set[str] = set()
-    while True:
-        problems = list(find_problems(context.observer.list_refusals(), context.now()))[:PROBLEMS_MAX]
-        for key in shown.difference(problem.key for problem in problems):
-            context.problems.clear(key)
-        for problem in problems:
-            context.problems.report(problem.key, problem.text, critical=False, advice=problem.advice)
-        shown = {problem.key for problem in problems}
-        await asyncio.sleep(CHECK_S)
 
 
 async def _restore(context: Context) -> None:
-    """Tell the router of the waiting deliveries that were refused as part of a run."""
     if not any(context.store.backlog_counts().values()):
         return
     waiting = Selection(states=(DeliveryState.DEFERRED, DeliveryState.QUEUED, DeliveryState.CLAIMED))
@@ -77,28 +63,23 @@ async def _restore(context: Context) -> None:
 
 def find_problems(records: Iterable[tuple[Hop, str, ExitRecord]], now: float) -> Iterator[Finding]:
     """Yield a warning for each run of refusals that an operator should look at."""
-    for hop, class_id, record in records:
-        key, run = f"refusals:{hop.id}:{class_id}", record.all
-        if run.cause is not None:
-            if run.firm and (advice := _advise(run)):
-                text = f"the replies of {hop.name} are not understood; a [[reply]] entry can say what they are about"
-                yield Finding(key, hop.name, WARNING, text, advice)
+    for hop, _, record in records:
+        if (run := record.all).cause is not None:
             continue
         held = [(name, own) for name, own in record.senders.items() if own.firm and now - own.seen_at < SHOWN_S]
         if held:
             names = ", ".join(name or "<>" for name, _ in held[-SENDERS_SHOWN_MAX:])
             more = f" and {len(held) - SENDERS_SHOWN_MAX} more" if len(held) > SENDERS_SHOWN_MAX else ""
             own = held[-1][1]
-            yield Finding(
-                key, hop.name, WARNING, f"{hop.name} refuses mail from {names}{more}: {own.cause}", _advise(own)
-            )
+            text = f"{hop.name} refuses mail from {names}{more}: {own.cause}"
+            yield Finding(Cause.SENDER_REFUSED, hop.name, WARNING, tidy_line(text), advise(own))
         elif run.long and run.refused and now - run.seen_at < SHOWN_S:
             last = next(reversed(run.refused.values()))
             text = f"{hop.name} has refused several messages in a row, which wait until it accepts one: {last}"
-            yield Finding(key, hop.name, WARNING, text, _advise(run))
+            yield Finding(Cause.RUN_OF_REFUSALS, hop.name, WARNING, tidy_line(text), advise(run))
 
 
-def _advise(run: Run) -> str:
+def advise(run: Run) -> str:
     """Return the `[[reply]]` entry to paste if the last reply of a run was not understood, or an empty string."""
     last = next(reversed(run.refused.values()), None)
     if last is None or last.reading.about is not About.UNKNOWN:

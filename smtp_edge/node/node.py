@@ -17,13 +17,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 import grpc
 import structlog
 
-from gossip.linkstate import NodeId, NodeInfo, Snapshot, WaitingMail
+from gossip.linkstate import DIGESTS_MAX, NodeId, NodeInfo, Snapshot, WaitingMail
+from gossip.pki.expiry import CertificateEnd
 from gossip.pki.identity import Identity
 from gossip.pki.revocation_files import load_revocations
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent
 from gossip.transport.local_member import Gossip
-from router.decision import Hop, Transition
+from router.decision import PEER, Hop, Transition
 from router.limits.limit import Limit
 from smtp_edge import __version__
 from smtp_edge.auth.api import AuthError
@@ -39,6 +40,7 @@ from smtp_edge.base.runtime.late_import import import_late
 from smtp_edge.base.runtime.watched_files import FileOwner, Watched
 from smtp_edge.base.storage.errors import StoreError, StoreFaultKind
 from smtp_edge.base.storage.spool import Spool, read_whole
+from smtp_edge.config.digests import digest_sections
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.routes import (
     build_exits,
@@ -58,7 +60,7 @@ from smtp_edge.control.memo_writer import MemoWriter
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.overrides_file import FILE as OVERRIDES_FILE
 from smtp_edge.control.queue_commands import QueueCommands
-from smtp_edge.control.refusal_watch import watch_refusals
+from smtp_edge.control.refusal_watch import restore_refusals
 from smtp_edge.control.restored_queue import begin_run
 from smtp_edge.control.stuck_mail import watch_stuck_mail
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
@@ -82,6 +84,8 @@ from smtp_edge.features.copies.service import CopiesService
 from smtp_edge.features.senders.control import SenderControl
 from smtp_edge.node.errors import START_ERRORS, NodeError, blame, blame_async, describe
 from smtp_edge.node.events import EventFeed
+from smtp_edge.node.facts import read_facts
+from smtp_edge.node.findings import Findings
 from smtp_edge.node.route_events import DrainWatch, describe_transition
 from smtp_edge.node.services import Services
 from smtp_edge.node.takeovers import Takeovers
@@ -109,6 +113,8 @@ The service manager allows 75 s for the whole stop.
 VERDICT_CHECK_S = 0.1
 SETTLE_S = 3.0
 """How long a stopping node waits for the results of its last delivery attempts to be stored."""
+MEMBER_EVENTS = (EventKind.NODE_LEFT, EventKind.NODE_FORGOTTEN, EventKind.NODE_REVOKED, EventKind.NODE_REACHABLE)
+"""The events after which a member may have departed, or returned."""
 PRUNE_S = 60.0
 """Seconds between two removals of the expired history of finished messages from the queue."""
 
@@ -150,6 +156,7 @@ class Node:
         self.events = EventFeed(lambda node: self.gossip.name_of(node), world.clock)
         self.reloader = Reloader(world.config_path, self, self._publish_order, world.clock, derive=worker.derive)
         self._takeovers = Takeovers(self)
+        self.findings = Findings(lambda: read_facts(self), world.clock)
         self._drain_watch, self._snapshot = DrainWatch(), Snapshot("")
         self._front: Front | None = None
         self._background = BackgroundTasks()
@@ -446,6 +453,12 @@ class Node:
         for listener in self.inbound.listeners:
             yield from listener.watched_files
 
+    def list_certificate_ends(self) -> tuple[CertificateEnd, ...]:
+        """Return when the certificates of the cluster, the listeners and the smart hosts expire, earliest first."""
+        listeners = filter(None, (listener.certificate_end for listener in self.inbound.listeners))
+        ends = (*self.gossip.certificate_ends(), *listeners, *self.outbound.files.list_ends())
+        return tuple(sorted(ends, key=lambda end: end.not_after))
+
     # -- starting and stopping -----------------------------------------------------------------------------------------
 
     async def start(self, front: Front | None = None) -> None:
@@ -499,7 +512,7 @@ class Node:
         start("limits", self.limits.run)
         start("prune", self._prune_loop)
         start("search", self.store.finder.run)
-        start("refusals", lambda: watch_refusals(self.context))
+        start("findings", self._watch_findings)
         start("stuck mail", lambda: watch_stuck_mail(self.context))
         start("drain", self._handover.run)
         start("pins", self.overrides.run)
@@ -550,6 +563,10 @@ class Node:
             await dispatcher.finish(VERDICT_CHECK_S)
         client.give_up_verdicts("the node stopped before the reply came")
         await dispatcher.stop(SETTLE_S)
+
+    async def _watch_findings(self) -> None:
+        await restore_refusals(self.context)
+        await self.findings.run()
 
     async def _prune_loop(self) -> None:
         while True:
@@ -675,6 +692,9 @@ class Node:
     def _on_gossip_event(self, event: GossipEvent) -> None:
         self.events.publish(event)
         self._takeovers.on_gossip_event(event)
+        if event.kind in MEMBER_EVENTS:
+            standing = self.gossip.standing()
+            self.engine.departed = {Hop(PEER, node_id) for node_id in standing.stopped | standing.forgotten}
         if event.kind is EventKind.IN_SYNC:
             self._advertise()  # from now on others may send their mail through this node
 
@@ -718,7 +738,7 @@ class Node:
         self.events.publish(describe_transition(self.identity.node_id, name, change))
 
     def _find_waiting(self) -> Iterator[WaitingMail]:
-        for item in self.store.waiting():
+        for item in self.store.totals().classes:
             if item.count and item.oldest_at is not None:
                 yield WaitingMail(item.class_id, item.count, int(item.oldest_at.timestamp()))
 
@@ -738,6 +758,7 @@ class Node:
     def _advertise(self) -> None:
         """Publish this node's own record by gossip: its name, addresses and whether it takes mail."""
         settings = self.settings
+        direct = any("mx" in route.via for route in settings.route)
         self.gossip.publish_info(
             NodeInfo(
                 name=settings.node.name,
@@ -748,10 +769,11 @@ class Node:
                 draining=self.overrides.draining,
                 overloaded=self.overload.pressure.overloaded,
                 no_transit=not settings.mesh.transit or self.gossip.joining,
-                direct_mx=any("mx" in route.via for route in settings.route),
+                direct_mx=direct,
                 mx_sources=settings.mx.source,
                 routes_digest=self.table.digest(),
                 sinks_digest=digest_of(settings.sink),
+                section_digests=digest_sections(settings, direct=direct)[:DIGESTS_MAX],
                 tags=settings.node.tags,
                 receives_at=list_receiving(settings, self.hostname),
                 admin_address=find_advertised(settings.admin.listen, settings.admin.advertise),

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from gossip.linkstate import NodeId
 from gossip.status import EventKind, GossipEvent
@@ -28,6 +28,7 @@ from smtp_edge.node.events import EventFeed
 
 LOST = frozenset({EventKind.SESSION_DOWN, EventKind.NODE_UNREACHABLE})
 """The gossip events that suggest that another relay may have died."""
+T = TypeVar("T")
 FAILURE_SHOWN_S = 25.0
 """How long `health` shows a failed takeover. It is over twice the retry interval, so a lasting failure stays."""
 
@@ -128,3 +129,11 @@ class Takeovers(OwnershipObserver):
 
     def _publish(self, text: str) -> None:
         self._parts.events.publish(GossipEvent(EventKind.TAKEOVER, NodeId(self._parts.context.node_id), text))
+
+
+def find_by_queue(by_queue: Mapping[str, T], node: str) -> T | None:
+    """Return a node's value from a mapping whose keys are queue names, or None if it has none.
+
+    A queue is named after its node, except that the queue of a first worker such as `mx1-1` is named `mx1`.
+    """
+    return by_queue.get(node, by_queue.get(node.removesuffix("-1")))

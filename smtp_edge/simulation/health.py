@@ -1,30 +1,35 @@
-"""Runs the check of `smtpmesh health` on simulated relays, with the real admin calls and the real rules."""
+"""Merges the findings of simulated relays, as `smtpmesh health --everywhere` does with those of real ones."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
-from smtp_edge.admin.calls.table import Calls
 from smtp_edge.admin.client.answers import Failure, NodeAnswer
-from smtp_edge.admin.client.connection import METHODS
-from smtp_edge.admin.client.health import QUESTIONS, Bounds, HealthReport, judge_cluster
+from smtp_edge.admin.client.health import describe_failure
+from smtp_edge.base.monitoring.findings import Finding, merge_findings
 from smtp_edge.node.node import Node
 from smtp_edge.simulation.relay import SimulatedRelay
-from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
-async def check_health(relays: Iterable[SimulatedRelay]) -> HealthReport:
-    """Ask the relays one after the other. One that is down or frozen does not answer."""
-    answers = []
+async def check_health(relays: Iterable[SimulatedRelay]) -> list[Finding]:
+    """Return the findings and notes of the relays, the worst first.
+
+    A relay that is down or frozen does not answer, which is critical unless the others know that it has left.
+    """
+    found, silent, departed = list[Finding](), dict[str, str](), set[str]()
     for relay in relays:
-        value = None if relay.process.frozen else await relay.call(_ask)
-        silent = NodeAnswer(relay.name, failure=Failure.SILENT, reason="does not answer")
-        answers.append(NodeAnswer(relay.name, value) if value else silent)
-    return judge_cluster(answers, Bounds())
+        own = None if relay.process.frozen else await relay.call(_ask)
+        if own is None:
+            silent[relay.node_id] = relay.name
+        else:
+            found += own
+            departed.update(hop.name for hop in relay.engine.departed)
+    missed = [
+        NodeAnswer(name, None, Failure.SILENT, "does not answer") for key, name in silent.items() if key not in departed
+    ]
+    found += [describe_failure(answer, found) for answer in missed]
+    return merge_findings(found)
 
 
-async def _ask(node: Node) -> dict[str, Any]:
-    calls = Calls(node)
-    requests = {name: getattr(pb, METHODS[name].input_type.name)(**fields) for name, fields in QUESTIONS.items()}
-    return {name: await calls.answer(name, request) for name, request in requests.items()}
+async def _ask(node: Node) -> list[Finding]:
+    return node.findings.current()

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from msgspec.structs import asdict
 
 from router.decision import HopKind
-from smtp_edge.admin.wording import count_of
+from smtp_edge.base.monitoring.amounts import count_of
 from smtp_edge.config.toml_text import format_value
 from smtp_edge.config.values.section import Section, list_keys
 from smtp_edge.simulation.scenario import (

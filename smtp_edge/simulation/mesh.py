@@ -38,7 +38,7 @@ from router.limits.limit import Limit, parse_limit
 from router.planning.graph_copy import MeshGraph, copy_read_only
 from router.policy import DIRECT_PREFIX, MX_VIA, DestinationClass, RouteTable, Submission
 from router.settings import RouterSettings
-from smtp_edge.admin.client.health import Finding
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.config.event_route import add_event_route
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.routes import build_table
@@ -846,14 +846,15 @@ class Mesh:
         names = {self._topology.hop_id(name): name for name in (*self._topology.relays, *self._topology.hosts)}
         return copy_read_only(running.engine.graph(class_id, running.now()), lambda hop: names.get(hop, hop))
 
-    def health(self, relay: str = "") -> Sequence[Finding]:
+    def health(self, relay: str = "", *, notes: bool = False) -> Sequence[Finding]:
         """Return what `smtpmesh health` finds at one relay, or at all, with the worst first. It takes a moment.
 
-        Each finding has a `text`, the `node` that it concerns, and a `level`: 1 for a warning, 2 if it is critical.
+        Each finding has a `cause`, a `subject`, a `text`, the `nodes` that report it, and a `level`: 1 for a warning, 2
+        if it is critical. With `notes`, those of level 0 are included.
         """
         self.run(0)
         asked = self._list_workers(self._topology.check_relay(relay)) if relay else self.relays.values()
-        return self._runner.run(check_health(asked)).findings
+        return [finding for finding in self._runner.run(check_health(asked)) if notes or finding.level]
 
     def connections(self, mx: str) -> int:
         """Return how many connections all relays have opened to the MX hosts `mx` so far."""

@@ -107,7 +107,7 @@ def test_mail_that_no_host_takes_is_critical_until_it_moves(folder: Path) -> Non
         relay.config.write_text(f"{text}\n[queue]\nretry_frist_s = 1\n")
         health = smtpmesh(relay, "health")
         assert health.returncode == 2
-        assert "class default: 3 wait and have no way out" in health.stdout
+        assert "(no way out for default; 3 waiting)" in health.stdout
         (node,) = json.loads(smtpmesh(relay, "nodes", "--json").stdout)["nodes"]
         assert [(item["count"], item["deferred"]) for item in node["backlogs"]] == [("3", "3")]
         relay.config.write_text(text)

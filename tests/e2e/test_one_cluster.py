@@ -142,9 +142,10 @@ def test_each_node_decides_what_its_peers_may_do(relays: list[Relay], line: str,
         drained = ask(a, "host", "drain", "up")
         assert drained.exit_code == 1
         assert "not reached: relay-b, which may go on using up" in drained.stderr
-    assert "up is drained on relay-a, relay-c but in use on relay-b" in ask(a, "health").stdout
+    text = "up is drained on relay-a, relay-c but in use on relay-b"
+    wait_until(lambda: text in ask(a, "health").stdout, 30, "gossip has spread the drains")
     assert ask(b, "host", "undrain", "up").exit_code == 0
-    assert "drained" not in ask(a, "health").stdout
+    wait_until(lambda: "drained" not in ask(a, "health").stdout, 30, "gossip has spread the end of the drains")
 
 
 def test_health_names_nodes_whose_routes_or_smart_hosts_differ(relays: list[Relay]) -> None:
@@ -152,9 +153,10 @@ def test_health_names_nodes_whose_routes_or_smart_hosts_differ(relays: list[Rela
     with changed(b, f"port = {closed_port()}", f"port = {closed_port()}\nconnections_max = 7"):
         assert "differ" not in ask(a, "health").stdout
     with changed(b, 'host = "127.0.0.1"', 'host = "127.0.0.2"'):
-        assert f"but 127.0.0.2:{closed_port()} on relay-b" in ask(a, "health").stdout
+        text = "the section smart_host up on relay-b differs"
+        wait_until(lambda: text in ask(a, "health").stdout, 30, "gossip has spread the address")
     with changed(b, 'domains = ["*"]', 'domains = ["*.test"]'):
-        text = "the routes of relay-b differ from those of relay-a"
+        text = "the section route on relay-b differs"
         wait_until(lambda: text in ask(a, "health").stdout, 30, "gossip has spread the routes")
 
 

@@ -184,7 +184,7 @@ def test_drain_and_reload_reach_both(cluster: Cluster, relay: Relay) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     assert [is_serving(admin) for admin in relay.admins] == [False, False]
     health = smtpmesh(relay, "health")
-    assert health.returncode == 1
+    assert health.returncode == 0
     assert "relay-a-1: draining" in health.stdout
     assert "relay-a-2: draining" in health.stdout
     assert smtpmesh(relay, "node", "undrain").stdout.splitlines() == [

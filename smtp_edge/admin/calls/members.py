@@ -51,10 +51,12 @@ async def list_links(node: Node, _request: pb.ListLinksRequest) -> pb.ListLinksR
     """List the links from every node to its next hops, with the measurements that the nodes advertise."""
     snapshot = node.gossip.snapshot()
     names = {str(record.node_id): record.info.name for record in snapshot.nodes}
+    departed = {hop.id for hop in node.engine.departed}
     links = [
         convert.convert_link(record, link, names)
         for record in sorted(snapshot.nodes, key=lambda record: record.info.name)
         for link in record.links
+        if departed.isdisjoint((f"peer:{record.node_id}", link.hop))
     ]
     for link in links:
         if link.origin == node.identity.node_id and (domain := node.engine.sites.get(Hop.parse(link.hop))):

@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-from gossip.pki.expiry import CertificateEnd
+from dataclasses import replace
+
 from gossip.status import EventKind
 from smtp_edge import __version__
 from smtp_edge.admin.calls.handler import reads
 from smtp_edge.admin.calls.selection import read_words
 from smtp_edge.admin.responses import convert
 from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.control.facts import Bounds
 from smtp_edge.node.events import Subscription
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
 @reads
-async def get_status(node: Node, _request: pb.GetStatusRequest) -> pb.GetStatusResponse:
+async def get_status(node: Node, request: pb.GetStatusRequest) -> pb.GetStatusResponse:
     """Return the status of this node."""
-    counters = node.counters
+    counters, bounds = node.counters, Bounds()
+    if request.HasField("bounds"):
+        bounds = replace(
+            Bounds(oldest_warning_s=None), **{key.name: value for key, value in request.bounds.ListFields()}
+        )
+    findings = node.findings.current(bounds)
     return pb.GetStatusResponse(
         node_id=node.identity.node_id,
         name=node.settings.node.name,
@@ -36,7 +43,7 @@ async def get_status(node: Node, _request: pb.GetStatusRequest) -> pb.GetStatusR
             pb.AttemptCount(class_id=class_id, hop=hop, outcome=outcome, count=count)
             for (class_id, hop, outcome), count in counters.attempts.items()
         ],
-        ending=convert.convert_ending(list_certificate_ends(node), node.context.clock()),
+        ending=convert.convert_ending(node.list_certificate_ends(), node.context.clock()),
         copies=convert.convert_copies(node.copies.status()),
         smart_hosts={
             host.name: str(Endpoint(host.host.lower(), host.port)) if host.host else ""
@@ -44,8 +51,12 @@ async def get_status(node: Node, _request: pb.GetStatusRequest) -> pb.GetStatusR
             if not host.elsewhere
         },
         problems=[
-            pb.Problem(key=p.key, text=p.text, critical=p.critical, advice=p.advice) for p in node.problems.current()
+            pb.Problem(key=it.key, text=it.describe(), critical=it.critical, advice=it.advice)
+            for it in findings
+            if it.level
         ],
+        findings=map(convert.convert_finding, findings),
+        has_findings=True,
     )
 
 
@@ -53,10 +64,3 @@ async def get_status(node: Node, _request: pb.GetStatusRequest) -> pb.GetStatusR
 async def watch_events(node: Node, request: pb.WatchEventsRequest) -> Subscription:
     """Subscribe to events. The caller reads them until it closes the subscription or the node stops."""
     return node.events.subscribe(read_words(request.kinds, EventKind, "kind"), request.recent)
-
-
-def list_certificate_ends(node: Node) -> tuple[CertificateEnd, ...]:
-    """Return the expiry dates of the certificates of the cluster, the listeners and the smart hosts, earliest first."""
-    listeners = filter(None, (listener.certificate_end for listener in node.inbound.listeners))
-    ends = (*node.gossip.certificate_ends(), *listeners, *node.outbound.files.list_ends())
-    return tuple(sorted(ends, key=lambda end: end.not_after))

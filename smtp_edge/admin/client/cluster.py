@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from smtp_edge.admin.client.answers import Failure, NodeAnswer
 from smtp_edge.admin.client.connection import TIMEOUT_S, AdminClient, CallError, UnreachableError
+from smtp_edge.admin.wording import omit_events
 from smtp_edge.config.values.endpoints import ClusterFiles, Endpoint
 
 THREADS_MAX = 64
@@ -101,8 +102,9 @@ class Cluster:
         """Call `ask` once for every node, or for the named nodes, each in a thread. Failures are returned as answers.
 
         The entries come first, and the other nodes follow by name. The name of a machine with several workers stands
-        for all of them. A node other than an entry is `required` if it was named, or if `ask` makes `changes` and the
-        cluster is operated as one, which the first entry shows by allowing changes from its own peers.
+        for all of them. Nodes that have left are asked only by name. A node other than an entry is `required` if it was
+        named, or if `ask` makes `changes` and the cluster is operated as one, which the first entry shows by allowing
+        changes from its own peers.
         """
         lists = self.ask_entries(lambda client: client.call("ListNodes", {"brief": True}))
         first = next((index for index, found in enumerate(lists) if found.value is not None), None)
@@ -110,7 +112,9 @@ class Cluster:
             return self._ask_without_members(lists, ask, nodes)
         entry, members = self._entries[first], lists[first].value.nodes
         required = bool(nodes) or (changes and lists[first].value.peers == "change")
-        wanted = {member.name for member in members if _is_named(member, members, nodes)}
+        wanted = {
+            member.name for member in members if _is_named(member, members, nodes) and (nodes or _is_expected(member))
+        }
         jobs: list[Callable[[], NodeAnswer]] = []
         seen = set()
         for local, found in zip(self._entries, lists, strict=True):
@@ -193,6 +197,11 @@ def _run_all(jobs: Sequence[Callable[[], NodeAnswer]]) -> list[NodeAnswer]:
         return [job() for job in jobs]
     with ThreadPoolExecutor(THREADS_MAX) as threads:
         return list(threads.map(lambda job: job(), jobs))
+
+
+def _is_expected(member: Any) -> bool:
+    """Return False for a node that has left, unless it has left mail behind that a command would silently miss."""
+    return member.state not in ("left", "revoked") or bool(omit_events(member.waiting))
 
 
 def _is_named(member: Any, members: Sequence[Any], names: Collection[str]) -> bool:

@@ -20,6 +20,7 @@ from router.decision import HopState
 from smtp_edge import __version__
 from smtp_edge.admin.metrics.sample import HOPS_MAX, OTHER, MetricsSample
 from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.base.monitoring.overload import Overload, Readings
 from smtp_edge.core.queue.entry import ClassBacklog, QueueSummary
 from smtp_edge.setup.reload import ActiveConfiguration
@@ -34,6 +35,7 @@ def build_families(sample: MetricsSample) -> Iterator[Metric]:
     """Yield all Prometheus metric families for a snapshot of the node's state."""
     about = {"version": __version__, "node_id": sample.node_id, "node": sample.name, "cluster": sample.cluster}
     yield InfoMetricFamily("smtpmesh_build", "Version, id, name and cluster of this node.", about)
+    yield _build_findings(sample.findings)
     yield _gauge("smtpmesh_uptime_seconds", "Time since the node started.", sample.uptime_s)
     yield _gauge("smtpmesh_draining", "1 while this node drains, by an operator's order.", float(sample.draining))
     yield _gauge("smtpmesh_pinned_classes", "Classes that an operator pinned to one next hop.", sample.pinned)
@@ -43,7 +45,7 @@ def build_families(sample: MetricsSample) -> Iterator[Metric]:
     yield from _build_configuration(sample.configuration)
     yield _build_certificates(sample.ends)
     text = "Changed certificates, secrets and tables that cannot be used; smtpmesh health names them."
-    yield _gauge("smtpmesh_files_unusable", text, sample.unusable_files)
+    yield _gauge("smtpmesh_files_unusable", text, sum(it.cause == Cause.FILE_UNUSABLE for it in sample.findings))
     yield from _build_overload(sample.pressure, sample.readings)
     text = "1 while waiting mail may have one copy only, and queue.copies is 2."
     yield _gauge("smtpmesh_copies_missing", text, float(sample.copies.wanted and not sample.copies.keeper))
@@ -55,7 +57,17 @@ def build_families(sample: MetricsSample) -> Iterator[Metric]:
     yield from _build_gossip(sample.gossip)
     states = {state.value: sample.members.get(state, 0) for state in MemberState}
     yield _gauges("smtpmesh_gossip_members", "Members of the cluster as this node sees them.", "state", states)
+    text = "1 for each node that was forgotten, or was drained and then stopped."
+    yield _gauges("smtpmesh_gossip_departed", text, "node_id", dict.fromkeys(sample.departed[:HOPS_MAX], 1))
     yield _gauge("smtpmesh_event_watchers", "Clients that watch events (smtpmesh monitor).", sample.watchers)
+
+
+def _build_findings(findings: Iterable[Finding]) -> Metric:
+    text = "1 for each finding of this node, as smtpmesh health shows it."
+    family = GaugeMetricFamily("smtpmesh_finding", text, labels=["cause", "subject", "level"])
+    for finding in findings:
+        family.add_metric([str(finding.cause), finding.subject, finding.level.word], 1)
+    return family
 
 
 def _build_certificates(ends: Iterable[CertificateEnd]) -> Metric:

@@ -10,17 +10,16 @@ import asyncio
 import dataclasses
 import heapq
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
 from gossip.pki.expiry import CertificateEnd
 from gossip.status import GossipStats, MemberState
-from router.decision import HopKind, HopState
+from router.decision import Hop, HopKind, HopState
 from router.links.measured_link import MeasuredLink
-from smtp_edge.admin.calls.status import list_certificate_ends
 from smtp_edge.base.monitoring.counters import Counters
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.base.monitoring.overload import NO_OVERLOAD, NOTHING_READ, Overload, Readings
 from smtp_edge.core.queue.entry import QueueSummary
 from smtp_edge.features.copies.status import NO_COPIES, CopiesStatus
@@ -88,14 +87,16 @@ class MetricsSample:
     """How often a link of this node has become full, so that mail took further paths."""
     ends: tuple[CertificateEnd, ...] = ()
     """The expiry dates of the certificates of the cluster, the listeners and the smart hosts, earliest first."""
-    unusable_files: int = 0
-    """The number of changed files, such as certificates, of which the previous content is still in use."""
+    findings: Sequence[Finding] = ()
+    departed: Sequence[str] = ()
+    """The ids of the nodes that were forgotten, or were drained before they stopped."""
 
 
 async def read_sample(node: Node) -> MetricsSample:
     """Read all metrics of a node. Long lists are read in slices, so that mail does not wait for a scrape."""
-    hops, states = await _read_hops(node)
     queue = await node.store.summary()
+    findings = node.findings.current()
+    hops, states = await _read_hops(node, {it.subject for it in findings if it.cause == Cause.EXIT_REFUSING})
     return MetricsSample(
         node_id=node.identity.node_id,
         name=node.settings.node.name,
@@ -117,25 +118,35 @@ async def read_sample(node: Node) -> MetricsSample:
         plans=node.engine.views.searches,
         shares_moved=node.engine.views.links_filled,
         configuration=node.reloader.active,
-        ends=list_certificate_ends(node),
-        unusable_files=sum(problem.cause == Cause.FILE_UNUSABLE for problem in node.problems.current()),
+        ends=node.list_certificate_ends(),
+        findings=findings,
+        departed=_list_departed(node),
     )
 
 
-async def _read_hops(node: Node) -> tuple[tuple[HopSample, ...], Counter[HopState]]:
-    edges = node.engine.edges()
-    states = Counter(edge.breaker.state for edge in edges)
+def _list_departed(node: Node) -> list[str]:
+    """Leave out the nodes that were only stopped, because somebody should notice if they do not start again."""
+    infos = {record.node_id: record.info for record in node.gossip.snapshot().nodes}
+    standing = node.gossip.standing()
+    return sorted(standing.forgotten.union(node_id for node_id in standing.stopped if infos[node_id].draining))
+
+
+async def _read_hops(node: Node, refusing: Collection[str]) -> tuple[tuple[HopSample, ...], Counter[HopState]]:
+    """Read the links. A smart host in `refusing` takes no mail, although its link may be up."""
+    edges = [edge for edge in node.engine.edges() if edge.usable or edge.hop not in node.engine.departed]
+    held = {Hop(HopKind.SMART_HOST, name) for name in refusing}
+    states = {edge.hop: HopState.REFUSING if edge.hop in held else edge.breaker.state for edge in edges}
     shown = heapq.nsmallest(HOPS_MAX, edges, key=_rank)
     names = {edge.hop for edge in shown}
     now = node.context.now()
-    hops = [_read_hop(edge, now) for edge in shown]
+    hops = [_read_hop(edge, states[edge.hop], now) for edge in shown]
     rest: list[HopSample] = []
     for number, edge in enumerate(edges):
         if edge.hop not in names:
-            rest.append(_read_hop(edge, now))
+            rest.append(_read_hop(edge, states[edge.hop], now))
         if number % SLICE == SLICE - 1:
             await asyncio.sleep(0)
-    return (*hops, *_combine(rest)), states
+    return (*hops, *_combine(rest)), Counter(states.values())
 
 
 def _rank(edge: MeasuredLink) -> tuple[object, ...]:
@@ -143,12 +154,12 @@ def _rank(edge: MeasuredLink) -> tuple[object, ...]:
     return edge.hop.kind is not HopKind.SMART_HOST, -edge.open_count, -edge.used_at, edge.hop.id
 
 
-def _read_hop(edge: MeasuredLink, now: float) -> HopSample:
+def _read_hop(edge: MeasuredLink, state: HopState, now: float) -> HopSample:
     quotas = edge.limiter.quotas if edge.limiter is not None else ()
     return HopSample(
         next_hop=edge.hop.id,
         name=edge.label,
-        up=float(edge.breaker.state is HopState.UP),
+        up=float(state is HopState.UP),
         availability=edge.availability.at(now),
         reliability=edge.reliability.value,
         capacity_mps=edge.capacity_mps(now),

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import TypeVar
 
-from gossip.linkstate import LinkState, Load, NodeRecord, SessionStatus
+from gossip.linkstate import LinkState, LinkStatus, Load, NodeRecord, SessionStatus
 from gossip.pki.expiry import CertificateEnd, find_ending
 from gossip.status import GossipStats, MemberState, MemberStatus
 from router.decision import PEER, Candidate, Explanation, RouteRow
@@ -17,6 +16,7 @@ from router.links.cluster_limits import describe_limits
 from router.links.measured_link import MeasuredLink
 from router.priority import WORDS
 from router.waiting import WaitReason
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
 from smtp_edge.base.runtime.descriptors import count_open, find_client_limit
 from smtp_edge.control.overrides_file import OverrideOrder, PinOrder, StoredOverrides
@@ -31,10 +31,10 @@ from smtp_edge.core.queue.entry import (
 from smtp_edge.core.queue.selection import Damaged
 from smtp_edge.features.copies.status import CopiesStatus
 from smtp_edge.node.events import SubscribedEvent
+from smtp_edge.node.takeovers import find_by_queue
 from smtp_edge.setup.reload import ActiveConfiguration
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
-T = TypeVar("T")
 STATES = {0: "unknown", 1: "up", 2: "suspect", 3: "half-open", 4: "down", 5: "draining"}
 
 
@@ -194,14 +194,6 @@ def convert_copies(copies: CopiesStatus) -> pb.SecondCopies:
     return pb.SecondCopies(wanted=copies.wanted, keeper=copies.keeper, asks=copies.asks, owners=copies.owners)
 
 
-def find_by_queue(by_queue: Mapping[str, T], node: str) -> T | None:
-    """Return a node's value from a mapping whose keys are queue names, or None if it has none.
-
-    A queue is named after its node, except that the queue of a first worker such as `mx1-1` is named `mx1`.
-    """
-    return by_queue.get(node, by_queue.get(node.removesuffix("-1")))
-
-
 def convert_taken_over(node: str, heirs: Mapping[str, Mapping[str, int]]) -> Iterator[pb.Takeover]:
     """Yield, for each dead relay, the number of its messages that the node named `node` has taken over.
 
@@ -234,6 +226,20 @@ def convert_waiting(member: MemberStatus, at: datetime) -> list[pb.ClassBacklog]
     ]
 
 
+def convert_finding(finding: Finding) -> pb.Finding:
+    return pb.Finding(
+        cause=finding.cause,
+        subject=finding.subject,
+        level=finding.level.word,
+        text=finding.text,
+        advice=finding.advice,
+        routes=finding.routes,
+        waiting=finding.waiting,
+        since=convert_time(finding.since),
+        entry=finding.entry,
+    )
+
+
 def convert_ending(ends: Iterable[CertificateEnd], at: datetime) -> list[pb.EndingCertificate]:
     """Convert those certificates in `ends` that expire so soon after `at` that an operator has to renew them."""
     return [
@@ -261,7 +267,7 @@ def convert_link(node: NodeRecord, link: LinkState, names: Mapping[str, str]) ->
         origin_name=node.info.name,
         hop=link.hop,
         hop_label=names.get(link.hop.partition(":")[2], link.hop.partition(":")[2]),
-        state=STATES[int(link.status)],
+        state="refusing" if link.refusals and link.status is LinkStatus.UP else STATES[int(link.status)],
         availability=link.availability_permille / 1000,
         reliability=link.reliability_permille / 1000,
         capacity_mps=link.capacity_mmps / 1000,

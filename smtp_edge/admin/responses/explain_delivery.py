@@ -13,7 +13,8 @@ from datetime import datetime
 from router.decision import Candidate, CandidateVerdict, Decision, HopKind, HopState, RouteRow
 from router.waiting import WaitReason
 from smtp_edge.admin.responses import convert
-from smtp_edge.admin.wording import describe_backlog, duration, reword_hold
+from smtp_edge.admin.wording import describe_backlog, reword_hold
+from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.class_queues import QueuePosition
 from smtp_edge.core.dispatch.settle.settlement import label_fate

@@ -25,7 +25,7 @@ from smtp_edge.admin.client.connection import (
     describe_refusal,
 )
 from smtp_edge.admin.server.roles import NotAllowedError, Roles
-from smtp_edge.admin.wording import duration
+from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc

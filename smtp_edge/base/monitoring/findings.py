@@ -13,6 +13,8 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Self
 
+TEXT_CHARACTERS_MAX = 400
+
 
 class Level(enum.IntEnum):
     """How a finding affects mail. The values are the exit codes of `smtpmesh health`."""
@@ -70,6 +72,7 @@ class Cause(enum.StrEnum):
     NO_CAPABLE_EXIT = "no-capable-exit", CRITICAL
     ROUTE_POLICY = "route-policy", CRITICAL
     SINK_FAILED = "sink-failed"
+    SERVER_OUT = "server-out"
     REPEATED_FAILURES = "repeated-failures", CRITICAL
     CRASHING_MAIL = "crashing-mail", CRITICAL
     DAMAGED_MAIL = "damaged-mail"
@@ -171,13 +174,22 @@ class Finding:
 
 
 def merge_findings(findings: Iterable[Finding]) -> list[Finding]:
-    """Return one finding for each cause and subject, the worst first. It has the worst level and all the effects."""
+    """Return one finding for each cause and subject, the worst first.
+
+    A merged finding has the worst level and all the effects. Its text is that of one node, which may have several.
+    """
     merged: dict[str, Finding] = {}
     for finding in sorted(findings, key=lambda finding: -finding.level.rank):
         first = merged.setdefault(finding.key, finding)
         if first is not finding:
+            adds = (
+                first.nodes == finding.nodes
+                and finding.text not in first.text
+                and len(first.text) < TEXT_CHARACTERS_MAX
+            )
             merged[finding.key] = replace(
                 first,
+                text=f"{first.text}; {finding.text}" if adds else first.text,
                 advice=first.advice or finding.advice,
                 routes=tuple(sorted({*first.routes, *finding.routes})),
                 waiting=first.waiting + finding.waiting,

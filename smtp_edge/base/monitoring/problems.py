@@ -11,11 +11,10 @@ import time
 from collections.abc import Callable
 
 from smtp_edge.base.monitoring.error_text import tidy_error_text
-from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause, Finding, Level
+from smtp_edge.base.monitoring.findings import TEXT_CHARACTERS_MAX, Cause, Finding, Level
 
 PROBLEMS_COUNT_MAX = 100
 """The most problems that a node shows. Beyond this, the one that was reported longest ago is dropped."""
-TEXT_CHARACTERS_MAX = 400
 
 
 class Problems:
@@ -23,7 +22,7 @@ class Problems:
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
-        self._problems: dict[tuple[str, str], tuple[Finding, float]] = {}
+        self._problems: dict[tuple[Cause, str], tuple[Finding, float]] = {}
         """Each problem with the time at which it ends by itself."""
 
     def show(
@@ -48,14 +47,7 @@ class Problems:
         if len(self._problems) > PROBLEMS_COUNT_MAX:
             self.clear(*next(iter(self._problems)))
 
-    def report(
-        self, key: str, text: str, *, critical: bool = True, lasts_s: float = math.inf, advice: str = ""
-    ) -> None:
-        """Show a problem that has no `Cause` yet, until `clear(key)` is called. New code uses `show`."""
-        problem = Finding(key, "", CRITICAL if critical else WARNING, tidy_line(text), advice)
-        self._problems[key, ""] = problem, self._now() + lasts_s
-
-    def clear(self, cause: str, key: str = "") -> None:
+    def clear(self, cause: Cause, key: str = "") -> None:
         """Stop showing the problem with this cause and this subject or key, if there is one."""
         self._problems.pop((cause, key), None)
 

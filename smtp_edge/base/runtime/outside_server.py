@@ -31,6 +31,7 @@ from weakref import WeakKeyDictionary
 import structlog
 
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.values.networks import parse_address
 
@@ -196,11 +197,11 @@ class OutsideServer:
         self._shown = True
         if (problems := _problems.get(asyncio.get_running_loop())) is not None:
             text = f"{self.name} is out: {self.fault}"
-            problems.report(f"server:{self.name}", text, critical=False, lasts_s=REMEMBERED_S)
+            problems.show(Cause.SERVER_OUT, self.name, text, lasts_s=REMEMBERED_S)
 
     def _hide(self) -> None:
         if self._shown and (problems := _problems.get(asyncio.get_running_loop())) is not None:
-            problems.clear(f"server:{self.name}")
+            problems.clear(Cause.SERVER_OUT, self.name)
         self._shown = False
 
     def _free_thread(self, work: asyncio.Future[Any]) -> None:

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
-from smtp_edge.admin.wording import count_deliveries, describe_need, name_hop, omit_events, reword_routing
+from smtp_edge.admin.wording import describe_need, name_hop, omit_events, reword_routing
+from smtp_edge.base.monitoring.amounts import count_deliveries
 from smtp_edge.cli.shared.tables import count_of, duration, pairs, shorten, size, table, wrap
 
 REASON_WIDTH = 90

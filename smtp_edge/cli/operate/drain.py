@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from smtp_edge.admin.client.answers import Failure, NodeAnswer
-from smtp_edge.admin.wording import count_deliveries
+from smtp_edge.base.monitoring.amounts import count_deliveries
 from smtp_edge.cli.shared.all_nodes import (
     CALL_MANY,
     CALL_ONE,

@@ -23,15 +23,10 @@ def reload(dry_run: bool, config: Path, admin: str | None, as_json: bool) -> Non
     Certificates, users and passwords are read again too. If the configuration has a mistake, nothing is applied.
     Changes that need a restart are listed. Sending SIGHUP to the node also reloads it.
     """
-    from smtp_edge.config.load import ConfigurationError, load_configuration
-
-    if admin is None:  # the node's address comes from this file, so check the file first
-        try:
-            load_configuration(config, files=False)
-        except ConfigurationError as error:
-            fail(f"{error}\nthe node keeps its current configuration", EXIT_BAD_CONFIGURATION)
     request = {"dry_run": dry_run}
     answers = ask_all(config, admin, lambda client: client.call("Reload", request, timeout_s=RELOAD_MAX_S))
+    if admin is None and all(answer.value is None for answer in answers):
+        _check_file(config)
     done = [answer.value for answer in answers if answer.value is not None]
     if as_json:
         show_answers([answer for answer in answers if answer.value is not None], True, str)
@@ -48,6 +43,16 @@ def reload(dry_run: bool, config: Path, admin: str | None, as_json: bool) -> Non
         mistakes = [] if as_json else list(dict.fromkeys(text for item in refused for text in item.mistakes))
         head = f"{names} {'keep their' if len(refused) > 1 else 'keeps its'} current configuration"
         fail("\n".join([head, *mistakes]), EXIT_BAD_CONFIGURATION)
+
+
+def _check_file(config: Path) -> None:
+    """Exit if the file has a mistake, which may be the reason why the node was not found."""
+    from smtp_edge.config.load import ConfigurationError, load_configuration
+
+    try:
+        load_configuration(config, files=False)
+    except ConfigurationError as error:
+        fail(f"{error}\nthe node keeps its current configuration", EXIT_BAD_CONFIGURATION)
 
 
 def _show_reload(answer: Any) -> str:

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from smtp_edge.admin.wording import count_of, duration
+from smtp_edge.base.monitoring.amounts import count_of, duration
 from smtp_edge.cli.shared.all_nodes import (
     CALL_MANY,
     ask_cluster,

@@ -43,7 +43,7 @@ def read_title(file: Path) -> str:
 @click.command("docs")
 @click.argument("page", default="")
 def docs(page: str) -> None:
-    """List the pages of the manual, or show PAGE.
+    """List the pages of the manual, or show PAGE. PAGE#SECTION shows one section, such as on-call#exit-down.
 
     The pages include the example configuration, the scenarios for `smtpmesh simulate`, the fail2ban filter and the gRPC
     definitions.
@@ -56,9 +56,12 @@ def docs(page: str) -> None:
         for name, file in pages.items():
             click.echo(f"  {name:{width}}  {read_title(file)}")
         return
+    page, _, section = page.partition("#")
     found = pages.get(page) or pages.get(page.removesuffix(".md").rpartition("/")[2])
     if found is None:
         near = get_close_matches(page, pages, n=1)
         advice = f"did you mean {near[0]!r}?" if near else "`smtpmesh docs` lists them"
         raise click.BadParameter(f"there is no page {page!r}; {advice}", param_hint="PAGE")
-    click.echo_via_pager(found.read_text("utf-8").rstrip("\n"))
+    text = found.read_text("utf-8")
+    part = re.search(rf"(?ims)^##+ {re.escape(section)}$.*?(?=^##|\Z)", text) if section else None
+    click.echo_via_pager((part[0] if part else text).rstrip("\n"))

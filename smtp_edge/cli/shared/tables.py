@@ -7,8 +7,8 @@ import textwrap
 from collections.abc import Sequence
 from itertools import chain, repeat
 
-from smtp_edge.admin.wording import count_of as count_of
-from smtp_edge.admin.wording import duration as duration
+from smtp_edge.base.monitoring.amounts import count_of as count_of
+from smtp_edge.base.monitoring.amounts import duration as duration
 
 WIDTH = 120
 """The most columns that a line of output takes."""

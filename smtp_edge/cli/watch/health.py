@@ -4,28 +4,19 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import click
 
-from smtp_edge.admin.client.health import (
-    UNKNOWN,
-    WORDS,
-    Bounds,
-    Finding,
-    HealthReport,
-    ask_node,
-    is_full,
-    judge_cluster,
-    measure_all,
-)
-from smtp_edge.cli.shared.all_nodes import CALL_MANY, EVERYWHERE, LOCAL, NAMED, ask_cluster, read_option
+from smtp_edge.admin.client.health import HealthReport, ask_node, measure_all, merge_answers, show_finding
+from smtp_edge.base.monitoring.findings import UNKNOWN, Finding
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, LOCAL, ask_all, read_option
 from smtp_edge.cli.shared.common import Duration
-from smtp_edge.cli.shared.tables import wrap
+from smtp_edge.cli.watch.status_text import name_finding
+from smtp_edge.control.facts import Bounds
 
+WORDS = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 UNITS = {"oldest": "s", "headroom": "%", "accepted": "c", "relayed": "c"}
 FINDING_BYTES_MAX = 400
 TEXT_BYTES_MAX = 800
@@ -68,62 +59,65 @@ def health(
 ) -> None:
     """Check the node's health, as a Nagios plugin does.
 
-    Prints one line with the status and performance data, and below it any text to add to node.toml. The exit code is
-    0 (OK), 1 (WARNING), 2 (CRITICAL) or 3 (UNKNOWN). This node is checked, and its routes, smart hosts and drains are
-    compared with those of the others. With --everywhere, all nodes are checked. With --local, nothing is compared.
+    Prints one line with the status and performance data. Below it, each finding names its entry in the manual, and any
+    text to add to node.toml. The exit code is 0 (OK), 1 (WARNING), 2 (CRITICAL) or 3 (UNKNOWN). This node is checked,
+    and compared with the others. With --everywhere, all nodes are checked. With --local, nothing is compared.
     """
-    chosen = bool(read_option(NAMED) or read_option(EVERYWHERE))
+    bounds = Bounds(warn_waiting, crit_waiting, warn_oldest, crit_oldest)
     try:
-        answers = ask_cluster(config, admin, lambda client: ask_node(client, fully=chosen or client.local))
+        answers = ask_all(config, admin, lambda client: ask_node(client, bounds))
     except SystemExit:  # the configuration was refused, and the reason has been printed
         sys.exit(UNKNOWN)
-    bounds = Bounds(warn_waiting, crit_waiting, warn_oldest, crit_oldest)
-    _end(judge_cluster(answers, bounds, compare=not read_option(LOCAL)), as_json=as_json)
+    _end(merge_answers(answers, bounds, compare=not read_option(LOCAL)), as_json=as_json)
 
 
 def _end(report: HealthReport, *, as_json: bool) -> NoReturn:
-    checked = [answer for answer in report.answers if answer.required or is_full(answer)]
-    implied = checked[0].node if len(checked) == 1 else ""
-    findings, notes = _name_nodes(report.findings, implied), _name_nodes(report.notes, implied)
-    good = [answer.value for answer in checked if is_full(answer)]
+    implied = report.answers[0].node if len(report.answers) == 1 else None
+    findings, notes = ([_describe(it, implied) for it in part] for part in (report.findings, report.notes))
+    good = [answer.value for answer in report.answers if answer.value is not None]
     node, level, measured = ", ".join(one["GetStatus"].name for one in good), report.level, measure_all(good)
     if as_json:
-        shown = [
-            {"level": WORDS[finding.level], "text": _clean(finding.text, TEXT_BYTES_MAX)} | _show_advice(finding)
-            for finding in findings
-        ]
-        whole = {"status": WORDS[level], "node": node, "findings": shown, "measured": measured}
-        click.echo(json.dumps(whole | {"notes": [_clean(note.text, TEXT_BYTES_MAX) for note in notes]}, indent=2))
+        whole = {
+            "status": WORDS[level],
+            "node": node,
+            "findings": [_show(finding, implied) for finding in report.findings],
+            "measured": measured,
+            "notes": notes,
+            "noted": [_show(note, implied) for note in report.notes],
+        }
+        click.echo(json.dumps(whole, indent=2))
         sys.exit(level)
     node = _clean(node, NAMES_BYTES_MAX)
     waiting = measured.get("waiting", 0)
-    text = _summarise(findings, TEXT_BYTES_MAX - len(node)) or f"{waiting:.0f} waiting, no problems"
+    parts = [*(findings or [f"{waiting:.0f} waiting, no problems"]), *(f"note: {note}" for note in notes)]
+    text = _summarise(parts, TEXT_BYTES_MAX - len(node))
     data = " ".join(f"{name}={value:.15g}{UNITS.get(name, '')}" for name, value in measured.items())
     click.echo(f"SMTPMESH {WORDS[level]} - {f'{node}: ' if node else ''}{text}{f' | {data}' if data else ''}")
-    for advice in dict.fromkeys(finding.advice for finding in findings if finding.advice):
-        click.echo(advice)
-    for note in notes:
-        click.echo(wrap(f"smtpmesh: {_clean(note.text, TEXT_BYTES_MAX)}"), err=True)
+    for finding in (*report.findings, *report.notes):
+        click.echo(_clean(name_finding(finding), FINDING_BYTES_MAX).replace("|", "/"))
+        if finding.advice:
+            click.echo(finding.advice)
     sys.exit(level)
 
 
-def _name_nodes(findings: Sequence[Finding], implied: str) -> list[Finding]:
-    """Put the name of each finding's node before its text, unless that is `implied`, the only one checked."""
-    return [one if one.node in ("", implied) else replace(one, text=f"{one.node}: {one.text}") for one in findings]
+def _describe(finding: Finding, implied: str | None) -> str:
+    """Return the text of a finding after the names of its nodes. `implied` is set if only that node was checked."""
+    nodes = f"{_clean(finding.node, NAMES_BYTES_MAX)}: " if finding.nodes and finding.node != implied != "" else ""
+    return _clean(nodes + finding.describe(), TEXT_BYTES_MAX)
 
 
-def _show_advice(finding: Finding) -> dict[str, str]:
-    return {"advice": finding.advice} if finding.advice else {}
+def _show(finding: Finding, implied: str | None) -> dict[str, Any]:
+    return show_finding(finding) | {"level": finding.level.name, "text": _describe(finding, implied)}
 
 
-def _summarise(findings: list[Finding], bytes_max: int) -> str:
+def _summarise(findings: list[str], bytes_max: int) -> str:
     """Join as many findings as fit into `bytes_max`, and say how many are left out.
 
     A bar is replaced, because monitoring systems take everything after it for performance data.
     """
     texts: list[str] = []
     for finding in findings:
-        text = _clean(finding.text, FINDING_BYTES_MAX).replace("|", "/")
+        text = _clean(finding, FINDING_BYTES_MAX).replace("|", "/")
         if len("; ".join([*texts, text]).encode()) > bytes_max:
             return "; ".join([*texts, f"and {len(findings) - len(texts)} more (--json lists all)"])
         texts.append(text)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from smtp_edge.admin.client.health import ONE_COPY, SENDS_NOTHING
-from smtp_edge.admin.wording import count_deliveries, name_hop, reword_routing
+from smtp_edge.admin.client.health import read_findings
+from smtp_edge.admin.wording import name_hop, reword_routing
+from smtp_edge.base.monitoring.amounts import count_deliveries
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.cli.shared.tables import count_of, duration, pairs, size
 
 
@@ -24,11 +26,27 @@ def show_status(answer: Any) -> str:
         ("capacity", _capacity(answer.room)),
         *_copies_rows(answer.copies),
         *_configuration_rows(answer.configuration),
-        *(("problem", problem.text) for problem in answer.problems),
-        *(("warning", end.text) for end in answer.ending),
         *_order_rows(answer.orders),
+        *_finding_rows(answer),
     ]
     return pairs(rows, 11)
+
+
+def name_finding(finding: Finding) -> str:
+    """Format the level, the cause and the subject of a finding, its start, and the command that explains it."""
+    since = f" since {finding.since:%Y-%m-%d %H:%M:%S} UTC" if finding.since is not None else ""
+    identity = f"{finding.cause} ({finding.subject})" if finding.subject else finding.cause
+    return f"{finding.level.word} {identity}{since}: `smtpmesh docs {finding.entry}`"
+
+
+def _finding_rows(answer: Any) -> list[tuple[str, str]]:
+    if not answer.has_findings:
+        return [("problem", item.text) for item in (*answer.problems, *answer.ending)]
+    return [
+        row
+        for it in read_findings(answer)
+        for row in (("problem" if it.level else "note", it.describe()), ("", name_finding(it)))
+    ]
 
 
 def _capacity(room: Any) -> str:
@@ -40,8 +58,7 @@ def _capacity(room: Any) -> str:
 
 def _copies_rows(copies: Any) -> list[tuple[str, str]]:
     """Return the status rows that say which relay has backup copies of this node's mail, and whose copies are here."""
-    rows = [("copies", f"at {copies.keeper}" if copies.keeper else f"none: {ONE_COPY}")] if copies.wanted else []
-    rows += [("", SENDS_NOTHING)] if copies.asks else []
+    rows = [("copies", f"at {copies.keeper}" if copies.keeper else "none")] if copies.wanted else []
     return rows + ([("keeps", f"copies of {', '.join(copies.owners)}")] if copies.owners else [])
 
 

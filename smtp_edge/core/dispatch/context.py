@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Protocol
 
 from router.decision import Ban, Hop, Room, RouteQuery
 from router.policy import RouteTable
-from router.refusals import Evidence, ExitRecord, Refusal
+from router.refusals import Evidence, Refusal
 from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.replies.reader import SHIPPED_READER
@@ -87,10 +87,6 @@ class AttemptObserver(Protocol):
 
     def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None:
         """Record a refusal that a waiting message got before the node was started."""
-        ...
-
-    def list_refusals(self) -> Iterable[tuple[Hop, str, ExitRecord]]:
-        """Return each exit and class id for which there was a refusal, with the runs of refusals."""
         ...
 
     def arrived(self, class_id: str) -> None:

@@ -14,8 +14,8 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from smtp_edge.admin.client.health import OK
 from smtp_edge.admin.responses.drain_progress import read_progress
+from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.config.settings import RouteSettings
@@ -123,7 +123,7 @@ class FaultPlayer:
                 await self._retry_if_due_late()
             await asyncio.sleep(CHECK_S)
         with_mail = [relay for relay in self._relays.values() if relay.read_queue()]
-        healthy = [relay for relay in with_mail if not relay.alive or (await check_health([relay])).level == OK]
+        healthy = [relay for relay in with_mail if not relay.alive or not any(map(_tells, await check_health([relay])))]
         audit.check_end(healthy, endpoint)
 
     async def _retry_if_due_late(self) -> None:
@@ -440,3 +440,8 @@ def _has_keepers(relay: SimulatedRelay) -> bool:
 async def _wait_until(condition: Callable[[], bool]) -> None:
     while not condition():  # noqa: ASYNC110  (nothing announces these conditions)
         await asyncio.sleep(POLL_S)
+
+
+def _tells(finding: Finding) -> bool:
+    """Return True if a finding tells an operator that mail is stuck. Of the notes, only that of a stop does."""
+    return bool(finding.level) or finding.cause == Cause.SENDER_STOPPED

@@ -11,8 +11,10 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from smtp_edge.admin.client.health import OK, REFUSING, WORDS
-from smtp_edge.admin.wording import duration, name_hop, omit_events
+from smtp_edge.admin.client.health import show_finding
+from smtp_edge.admin.wording import name_hop, omit_events
+from smtp_edge.base.monitoring.amounts import duration
+from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.tools.web.nodes import Json
 from smtp_edge.tools.web.rates import Key
@@ -23,6 +25,9 @@ DEPARTED = {"left": "has left", "revoked": "is revoked"}
 HOST, PEER, MX = "host:", "peer:", "mx:"
 MX_NAME = "MX hosts"
 """The name under which all direct deliveries are shown together, because there are too many MX hosts to list."""
+RELAY_STATES = {Cause.QUEUE_FAILS: "accepts no mail", Cause.OVERLOADED: "accepts no mail", Cause.DRAINING: "draining"}
+EXIT_STATES = {Cause.EXIT_REFUSING: "refusing mail", Cause.EXIT_DOWN: "down", Cause.HOST_DRAINED: "draining"}
+"""The words for a relay and for a smart host that are the subject of a finding. The first that applies is shown."""
 CLASSES_MAX = 50
 """Most classes that are named, because each domain that is delivered directly is a class."""
 
@@ -39,7 +44,7 @@ def build_page(sample: Sample, rates: Mapping[Key, float]) -> Json:
         "cluster": sample.relays[sample.seen_by].status.cluster_id,
         "seen_by": sample.seen_by,
         "missing": sample.missing,
-        "findings": _build_findings(sample),
+        "findings": [show_finding(finding) for finding in sample.findings],
         "relays": relays,
         "exits": exits,
         "flows": flows,
@@ -61,17 +66,6 @@ def split_numbers(name: str) -> list[tuple[int, str]]:
 
 def _order_node(node: Any) -> tuple[str, list[tuple[int, str]]]:
     return node.zone, split_numbers(node.name)
-
-
-def _build_findings(sample: Sample) -> list[Json]:
-    """Return the findings of `health`. A finding that several nodes report is listed once."""
-    nodes: dict[tuple[int, str, str], list[str]] = defaultdict(list)
-    for finding in sample.findings:
-        nodes[finding.level, finding.text, finding.advice] += [finding.node] if finding.node else []
-    return [
-        {"level": "note" if level == OK else WORDS[level].lower(), "text": text, "advice": advice, "nodes": names}
-        for (level, text, advice), names in nodes.items()
-    ]
 
 
 def _build_flows(rates: Mapping[Key, float], names: Mapping[str, str]) -> list[Json]:
@@ -101,7 +95,7 @@ def _build_relay(node: Any, sample: Sample) -> Json:
         "node_id": node.node_id,
         "zone": node.zone,
         "software": node.software,
-        "status": _judge_relay(node, sample),
+        "status": _describe_relay(node, sample),
         "listed": node.state not in DEPARTED,
         "present": present,
         "asked": answers is not None,
@@ -114,20 +108,23 @@ def _build_relay(node: Any, sample: Sample) -> Json:
     }
 
 
-def _judge_relay(node: Any, sample: Sample) -> Json:
-    answers = sample.relays.get(node.name)
+def _find_state(states: Mapping[Cause, str], name: str, sample: Sample) -> list[tuple[Finding, str]]:
+    """Return the findings with these causes about the subject `name`, each with its word."""
+    about = {finding.cause: finding for finding in sample.findings if finding.subject == name}
+    return [(about[cause], word) for cause, word in states.items() if cause in about]
+
+
+def _describe_relay(node: Any, sample: Sample) -> Json:
     if node.state in DEPARTED:
         return _build_status("dim", DEPARTED[node.state])
     if node.state == "unreachable":
         return _build_status("bad", "unreachable", f"for {duration(node.since_s)}")
-    room = answers.status.room if answers is not None else None
-    if room is not None and (room.overloaded or room.trouble):
-        return _build_status("bad", "accepts no mail", room.trouble or room.reason)
-    if node.overloaded:
-        return _build_status("bad", "accepts no mail")
-    if node.draining or (answers is not None and answers.status.orders.HasField("drain")):
-        return _build_status("warn", "draining")
-    if answers is None:
+    if found := _find_state(RELAY_STATES, node.name, sample):
+        finding, word = found[0]
+        return _build_status("bad" if finding.critical else "warn", word, finding.text)
+    if node.overloaded or node.draining:  # gossip tells this much of a node that cannot be asked
+        return _build_status("bad", "accepts no mail") if node.overloaded else _build_status("warn", "draining")
+    if node.name not in sample.relays:
         return _build_status("warn", "cannot be asked", "The other relays still see it as a member.")
     return _build_status("good", "in use")
 
@@ -142,37 +139,30 @@ def _build_exits(sample: Sample, flows: Sequence[Json], present: set[str]) -> li
     for flow in flows:
         if not flow["to_relay"]:
             delivered[flow["to"]] += flow["mps"]
-    refusals: dict[str, dict[str, str]] = defaultdict(dict)
-    for relay, answers in sample.relays.items():
-        for hop in (hop for route in answers.routes.routes for hop in route.next_hops if hop.state == REFUSING):
-            refusals[hop.hop][relay] = hop.reason
     names = sorted(links, key=split_numbers) + ([MX_NAME] if MX_NAME in delivered else [])
-    return [_build_exit(name, links[name], refusals[HOST + name], delivered[name]) for name in names]
+    return [_build_exit(name, links[name], sample, delivered[name]) for name in names]
 
 
-def _build_exit(name: str, links: Sequence[Any], refusals: Mapping[str, str], mps: float) -> Json:
-    """Return an exit's entry. `refusals` has the reason of each relay whose mail the exit refuses."""
-    relays = sorted(link.origin_name for link in links)
-    down = sorted(link.origin_name for link in links if link.state in ("down", "half-open"))
-    draining = sorted(link.origin_name for link in links if link.state == "draining")
-    status = _build_status("good", "in use")
-    for tone, text, affected, why in (
-        ("warn", "draining", draining, ""),
-        ("bad", "down", down, ""),
-        ("bad", "refusing mail", sorted(refusals), next(iter(refusals.values()), "")),
-    ):  # the last that applies is shown
-        if affected == relays != []:
-            status = _build_status(tone, text, why)
-        elif affected:
-            status = _build_status("warn", f"{text} for some relays", f"{', '.join(affected)}{why and ': '}{why}")
+def _build_exit(name: str, links: Sequence[Any], sample: Sample, mps: float) -> Json:
+    """Return an exit's entry. Of relays that did not answer, only the advertised states of their links are known."""
+    relays, status = sorted(link.origin_name for link in links), _build_status("good", "in use")
+    affected = {word: {link.origin_name for link in links if link.state == word} for word in EXIT_STATES.values()}
+    reasons = dict.fromkeys(affected, "")
+    for finding, word in _find_state(EXIT_STATES, name, sample):
+        affected[word], reasons[word] = affected[word].union(finding.nodes), finding.text
+    if word := next((word for word, names in affected.items() if names), ""):
+        status = _build_status("warn" if word == "draining" else "bad", word, reasons[word])
+        if not affected[word].issuperset(relays):
+            detail = ": ".join(filter(None, (", ".join(sorted(affected[word])), reasons[word])))
+            status = _build_status("warn", f"{word} for some relays", detail)
     return {
         "name": name,
         "status": status,
         "relays": relays,
-        "in_use": bool(set(relays) - {*down, *draining, *refusals}),
-        "draining_for": draining,
+        "in_use": bool(set(relays).difference(*affected.values())),
+        "draining_for": sorted(affected["draining"]),
         "mps": round(mps, 1),
-        "latency_s": round(max((link.latency_s for link in links if link.origin_name not in down), default=0.0), 3),
+        "latency_s": round(max((link.latency_s for link in links if link.state != "down"), default=0.0), 3),
         "classes": sorted({class_id for link in links for class_id in link.classes}),
     }
 

@@ -1,4 +1,4 @@
-"""Polls all nodes of a cluster for their state, with the admin calls and the judgement of `smtpmesh health`."""
+"""Polls all nodes of a cluster for their state, with the admin calls and the findings of `smtpmesh health`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from smtp_edge.admin.client.health import Bounds, Finding, check_cluster
+from smtp_edge.admin.client.health import ask_node, merge_answers
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.tools.web.nodes import Json, Nodes, RequestError, sort_answers
 
 
@@ -40,7 +41,7 @@ class Sample:
 
 async def read_sample(nodes: Nodes) -> Sample:
     """Poll all nodes and return a sample. Raises RequestError if none answers."""
-    report = await asyncio.to_thread(check_cluster, nodes.cluster, Bounds())
+    report = merge_answers(await asyncio.to_thread(nodes.cluster.ask, lambda client: ask_node(client, routes=True)))
     answers = sort_answers(report.answers)
     if not answers.values:
         raise RequestError("; ".join(node["reason"] for node in answers.missing) or "there is no node to ask")

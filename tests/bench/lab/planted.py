@@ -13,9 +13,8 @@ from contextlib import ExitStack, contextmanager
 from types import CodeType
 from typing import Any, NamedTuple
 
-from smtp_edge.admin.client import health
 from smtp_edge.admin.responses import drain_progress
-from smtp_edge.control import queue_transitions, restored_queue
+from smtp_edge.control import judge, queue_transitions, restored_queue
 from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.sql import insert, transfer
@@ -68,7 +67,7 @@ BUGS: dict[str, Sequence[Patch]] = {
     "stop_lifts_limit": [Patch(Gate.check, "or not self.rules or", "or not self.rules or ticket.holds or")],
     "refused_mail_is_counted": [Patch(Gate._reserve, "if answer is Answer.TAKEN:", "if False:")],
     "bounce_has_no_event": [Patch(writer.list_events, "(DeliveryState.FAILED, DeliveryState.EXPIRED)", "()")],
-    "health_hides_problems": [Patch(health._judge_node, "in status.problems:", "in ():")],
+    "health_hides_problems": [Patch(judge.judge, "*facts.problems,", "")],
     # A relay says that it already has a message which it has given up to its heir, or exported.
     "already_have_it": [Patch(insert.put, "known.covers(new.entry)", f"known.covers(new.entry) or {_GIVEN_UP}")],
     # A relay says so of a message that it has handed on, perhaps to the very relay that offers it now.

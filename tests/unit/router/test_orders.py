@@ -217,7 +217,7 @@ def test_a_pin_bends_no_other_rule(query: dict[str, object], rule: str) -> None:
 def test_a_pin_leads_no_message_back_to_where_it_was() -> None:
     engine = with_peers(record(2, [link(host("a"))]))
     engine.pin(CLASS, peer(2), 10.0, 0.0)
-    assert ask(engine, trace=(node_id(2),)).rule == "hold: pinned, its hop takes nothing"
+    assert ask(engine, trace=(node_id(2),)).rule == "hold: pinned, it leads back"
 
 
 def test_a_pin_ends_by_itself_and_held_mail_is_asked_for_again() -> None:

@@ -85,16 +85,68 @@ Global___ForwardResponse: _TypeAlias = ForwardResponse  # noqa: Y015
 class GetStatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    BOUNDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def bounds(self) -> Global___Bounds:
+        """absent: only mail that has waited for an hour is a warning"""
+
     def __init__(
         self,
+        *,
+        bounds: Global___Bounds | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetStatusRequest: _TypeAlias = GetStatusRequest  # noqa: Y015
+
+@_typing.final
+class Bounds(_message.Message):
+    """From how many waiting deliveries on, and from what age, a finding is a warning or critical. Absent: never."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WAITING_WARNING_FIELD_NUMBER: _builtins.int
+    WAITING_CRITICAL_FIELD_NUMBER: _builtins.int
+    OLDEST_WARNING_S_FIELD_NUMBER: _builtins.int
+    OLDEST_CRITICAL_S_FIELD_NUMBER: _builtins.int
+    waiting_warning: _builtins.int
+    waiting_critical: _builtins.int
+    oldest_warning_s: _builtins.float
+    oldest_critical_s: _builtins.float
+    def __init__(
+        self,
+        *,
+        waiting_warning: _builtins.int | None = ...,
+        waiting_critical: _builtins.int | None = ...,
+        oldest_warning_s: _builtins.float | None = ...,
+        oldest_critical_s: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_oldest_critical_s", b"_oldest_critical_s", "_oldest_warning_s", b"_oldest_warning_s", "_waiting_critical", b"_waiting_critical", "_waiting_warning", b"_waiting_warning", "oldest_critical_s", b"oldest_critical_s", "oldest_warning_s", b"oldest_warning_s", "waiting_critical", b"waiting_critical", "waiting_warning", b"waiting_warning"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_oldest_critical_s", b"_oldest_critical_s", "_oldest_warning_s", b"_oldest_warning_s", "_waiting_critical", b"_waiting_critical", "_waiting_warning", b"_waiting_warning", "oldest_critical_s", b"oldest_critical_s", "oldest_warning_s", b"oldest_warning_s", "waiting_critical", b"waiting_critical", "waiting_warning", b"waiting_warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__oldest_critical_s: _TypeAlias = _typing.Literal["oldest_critical_s"]  # noqa: Y015
+    _WhichOneofArgType__oldest_critical_s: _TypeAlias = _typing.Literal["_oldest_critical_s", b"_oldest_critical_s"]  # noqa: Y015
+    _WhichOneofReturnType__oldest_warning_s: _TypeAlias = _typing.Literal["oldest_warning_s"]  # noqa: Y015
+    _WhichOneofArgType__oldest_warning_s: _TypeAlias = _typing.Literal["_oldest_warning_s", b"_oldest_warning_s"]  # noqa: Y015
+    _WhichOneofReturnType__waiting_critical: _TypeAlias = _typing.Literal["waiting_critical"]  # noqa: Y015
+    _WhichOneofArgType__waiting_critical: _TypeAlias = _typing.Literal["_waiting_critical", b"_waiting_critical"]  # noqa: Y015
+    _WhichOneofReturnType__waiting_warning: _TypeAlias = _typing.Literal["waiting_warning"]  # noqa: Y015
+    _WhichOneofArgType__waiting_warning: _TypeAlias = _typing.Literal["_waiting_warning", b"_waiting_warning"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__oldest_critical_s) -> _WhichOneofReturnType__oldest_critical_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__oldest_warning_s) -> _WhichOneofReturnType__oldest_warning_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__waiting_critical) -> _WhichOneofReturnType__waiting_critical | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__waiting_warning) -> _WhichOneofReturnType__waiting_warning | None: ...
+
+Global___Bounds: _TypeAlias = Bounds  # noqa: Y015
 
 @_typing.final
 class GetStatusResponse(_message.Message):
@@ -137,6 +189,8 @@ class GetStatusResponse(_message.Message):
     ENDING_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    HAS_FINDINGS_FIELD_NUMBER: _builtins.int
     SMART_HOSTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     name: _builtins.str
@@ -151,6 +205,8 @@ class GetStatusResponse(_message.Message):
     """deliveries answered 2yz by a next hop since start"""
     duplicates_dropped: _builtins.int
     """repeated transfers answered without storing"""
+    has_findings: _builtins.bool
+    """false from a release that lacks the field `findings`"""
     @_builtins.property
     def listeners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -170,7 +226,13 @@ class GetStatusResponse(_message.Message):
     @_builtins.property
     def copies(self) -> Global___SecondCopies: ...
     @_builtins.property
-    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]: ...
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
+        """the findings that are no notes, for earlier clients"""
+
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
+        """the worst first"""
+
     @_builtins.property
     def smart_hosts(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """host:port by name; empty for a local socket or sink; without `elsewhere`"""
@@ -195,15 +257,72 @@ class GetStatusResponse(_message.Message):
         ending: _abc.Iterable[Global___EndingCertificate] | None = ...,
         copies: Global___SecondCopies | None = ...,
         problems: _abc.Iterable[Global___Problem] | None = ...,
+        findings: _abc.Iterable[Global___Finding] | None = ...,
+        has_findings: _builtins.bool = ...,
         smart_hosts: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "copies", b"copies", "orders", b"orders", "room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "attempts", b"attempts", "cluster_id", b"cluster_id", "configuration", b"configuration", "copies", b"copies", "database_root", b"database_root", "duplicates_dropped", b"duplicates_dropped", "ending", b"ending", "listeners", b"listeners", "name", b"name", "node_id", b"node_id", "orders", b"orders", "problems", b"problems", "relayed", b"relayed", "room", b"room", "smart_hosts", b"smart_hosts", "uptime_s", b"uptime_s", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "attempts", b"attempts", "cluster_id", b"cluster_id", "configuration", b"configuration", "copies", b"copies", "database_root", b"database_root", "duplicates_dropped", b"duplicates_dropped", "ending", b"ending", "findings", b"findings", "has_findings", b"has_findings", "listeners", b"listeners", "name", b"name", "node_id", b"node_id", "orders", b"orders", "problems", b"problems", "relayed", b"relayed", "room", b"room", "smart_hosts", b"smart_hosts", "uptime_s", b"uptime_s", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
+
+@_typing.final
+class Finding(_message.Message):
+    """One thing that an operator should know. The cause and the subject identify it, also across nodes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    LEVEL_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
+    """such as "exit-down" """
+    subject: _builtins.str
+    """such as the name of a smart host, a route or a node"""
+    level: _builtins.str
+    """note, warning or critical"""
+    text: _builtins.str
+    advice: _builtins.str
+    """lines that show how to fix it, such as a section for node.toml; often empty"""
+    waiting: _builtins.int
+    """deliveries that wait at this node because of it; 0: none, or not known"""
+    since: _builtins.str
+    """RFC 3339: when the node first noticed it"""
+    entry: _builtins.str
+    """its entry in the manual, for `smtpmesh docs`"""
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the classes whose mail has no way out because of it"""
+
+    def __init__(
+        self,
+        *,
+        cause: _builtins.str = ...,
+        subject: _builtins.str = ...,
+        level: _builtins.str = ...,
+        text: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        routes: _abc.Iterable[_builtins.str] | None = ...,
+        waiting: _builtins.int = ...,
+        since: _builtins.str = ...,
+        entry: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "entry", b"entry", "level", b"level", "routes", b"routes", "since", b"since", "subject", b"subject", "text", b"text", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Finding: _TypeAlias = Finding  # noqa: Y015
 
 @_typing.final
 class Problem(_message.Message):
@@ -216,7 +335,7 @@ class Problem(_message.Message):
     CRITICAL_FIELD_NUMBER: _builtins.int
     ADVICE_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """identifies the problem, such as "task:routing" """
+    """identifies the problem, such as "internal-error:routing" """
     text: _builtins.str
     critical: _builtins.bool
     """mail is stuck or at risk; otherwise it is a warning"""

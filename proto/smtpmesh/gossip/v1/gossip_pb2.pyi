@@ -754,6 +754,7 @@ class NodePayload(_message.Message):
     LEFT_FIELD_NUMBER: _builtins.int
     MX_SOURCES_FIELD_NUMBER: _builtins.int
     RECEIVES_AT_FIELD_NUMBER: _builtins.int
+    SECTION_DIGESTS_FIELD_NUMBER: _builtins.int
     certificate: _builtins.bytes
     """DER; its key verifies all records of this origin"""
     name: _builtins.str
@@ -782,6 +783,10 @@ class NodePayload(_message.Message):
     def receives_at(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """host names and ADDRESS:PORT of its listeners; port 0: any port"""
 
+    @_builtins.property
+    def section_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """SECTION=DIGEST for parts of the configuration that should be equal"""
+
     def __init__(
         self,
         *,
@@ -802,10 +807,11 @@ class NodePayload(_message.Message):
         left: _builtins.bool = ...,
         mx_sources: _abc.Iterable[_builtins.str] | None = ...,
         receives_at: _abc.Iterable[_builtins.str] | None = ...,
+        section_digests: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_address", b"admin_address", "certificate", b"certificate", "direct_mx", b"direct_mx", "draining", b"draining", "gossip_address", b"gossip_address", "left", b"left", "mesh_address", b"mesh_address", "mx_sources", b"mx_sources", "name", b"name", "no_transit", b"no_transit", "overloaded", b"overloaded", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_address", b"admin_address", "certificate", b"certificate", "direct_mx", b"direct_mx", "draining", b"draining", "gossip_address", b"gossip_address", "left", b"left", "mesh_address", b"mesh_address", "mx_sources", b"mx_sources", "name", b"name", "no_transit", b"no_transit", "overloaded", b"overloaded", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -59,7 +59,7 @@ class ReturnedMail:
                 f"mail of {', '.join(class_ids)} loops, and so waits: its next hop hands it straight back to the "
                 f"listener {message.client.listener}, from {client}; check host and port of the route's smart hosts"
             )
-            self._problems.report("mail loop", text, critical=False, lasts_s=SHOWN_S)
+            self._problems.show(Cause.MAIL_LOOP, ", ".join(class_ids), text, lasts_s=SHOWN_S, key="own listener")
             return LOOPING
         visits = count_visits(message.data.header, names, recipients)
         if not visits:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from typing import Protocol
@@ -36,7 +36,7 @@ from router.engine import RoutingEngine
 from router.links.breaker import CLOSED
 from router.priority import Priority
 from router.reading import ABOUT_THE_MESSAGE
-from router.refusals import Evidence, ExitRecord, Refusal
+from router.refusals import Evidence, Refusal
 from router.sites.sites import Sites
 from smtp_edge.config.settings import DomainSettings, OAuthSettings, Settings, SmartHostSettings
 from smtp_edge.config.values.endpoints import Endpoint
@@ -58,7 +58,6 @@ PROBE_LOGIN_S = 3600.0
 """The time between two probes of a working smart host that log in. Providers count logins, and some limit them."""
 HIGH = Priority.HIGH
 ANY_DOMAIN = DomainSettings(name="*")
-NOISY_STATES = frozenset({HopState.DOWN, HopState.REFUSING, HopState.SUSPECT})
 _SIZE_BYTES = attrgetter("claim.entry.data.size_bytes")
 _MEASURED = attrgetter(
     "result.kind",
@@ -404,10 +403,6 @@ class RoutingShell:
         if self._engine.state_of(hop) is not None:
             self.act(replace(self._engine.note_refused(hop, class_id, refusal, self._now()), woken=()))
 
-    def list_refusals(self) -> Iterable[tuple[Hop, str, ExitRecord]]:
-        """Return each exit and class id for which there was a refusal, with the runs of refusals."""
-        return self._engine.refusals.records()
-
     def arrived(self, class_id: str) -> None:
         """Count a message that a client (not a peer) has submitted."""
         self._arrivals[class_id] = self._arrivals.get(class_id, 0) + 1
@@ -537,9 +532,7 @@ class RoutingShell:
         if not changes:
             return
         for change in changes.transitions:
-            level = log.warning if change.after in NOISY_STATES else log.info
-            if change.quiet:
-                level = log.debug
+            level = log.debug if change.quiet else log.info  # the findings say whether a change is a reason to worry
             name = self._engine.describe(change.hop)
             level("route.change", next_hop=name, before=change.before, after=change.after, reason=change.reason)
             if not change.quiet:

@@ -31,7 +31,6 @@ from smtp_edge.core.queue.age_histogram import AgeHistogram, ShapeBy
 from smtp_edge.core.queue.cut_through import CutThrough, CutThroughMessage, CutThroughResult, RecentTransfers
 from smtp_edge.core.queue.entry import (
     Claim,
-    ClassBacklog,
     DeliveryState,
     EarlyMark,
     HistoryNote,
@@ -678,9 +677,9 @@ class DatabaseStore:
         """Return the number of undelivered deliveries in each class, without held ones. Does not read the disk."""
         return self._totals.backlogs()
 
-    def waiting(self) -> tuple[ClassBacklog, ...]:
-        """Return for each class the number of undelivered deliveries, except held ones, and their oldest time."""
-        return self._totals.summary().classes
+    def totals(self) -> QueueSummary:
+        """Return the totals of the queue at once. Just after a start, they lack the rows that are not counted yet."""
+        return self._totals.summary()
 
     def moving(self) -> Mapping[str, int]:
         """Return a live view of the number of deliveries in each class that can be sent now."""

@@ -84,7 +84,7 @@ function endPause() {
 
 function draw() {
   const { name, view } = visit;
-  const findings = cluster?.findings.length;
+  const findings = cluster?.findings.filter(finding => finding.level !== "note").length;
   document.title = `${findings ? `(${findings}) ` : ""}${view.title} · ${cluster?.cluster ?? "smtpmesh"}`;
   render(top, showTop());
   render(menu, Object.keys(MENU).map(showMenuItem));
@@ -136,7 +136,7 @@ function showTop() {
 
 function showMenuItem(name) {
   const counts = cluster && {
-    overview: [cluster.findings.length, "warn"],
+    overview: [cluster.findings.filter(finding => finding.level !== "note").length, "warn"],
     queue: [cluster.totals.waiting + cluster.totals.held, "dim"],
     nodes: [cluster.missing.length, "bad"],
   };

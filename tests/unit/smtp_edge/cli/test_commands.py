@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
+from structlog.testing import capture_logs
 
 from router.policy import RouteTable
 from smtp_edge import __version__
@@ -301,7 +302,8 @@ def test_queue_show_of_an_unknown_message_says_what_that_may_mean(served: Served
 def test_json_is_what_a_generic_client_sees(
     served: Served, words: list[str], method: str, fields: dict[str, str]
 ) -> None:
-    shown = json.loads(show(served, *words, "--json"))
+    with capture_logs():
+        shown = json.loads(show(served, *words, "--json"))
     generic = reflection_client.call(served.address, reflection_client.ADMIN, method, fields)
     if method == "GetQueue":
         assert shown.pop("cluster")["nodes"] == {"relay-a": generic}

@@ -15,7 +15,7 @@ from typing import Any
 from gossip.linkstate import NodeId
 from gossip.pki.identity import Authority, Identity
 from router.decision import Hop, OutcomeKind, Room
-from router.refusals import Evidence, ExitRecord, Refusal
+from router.refusals import Evidence, Refusal
 from smtp_edge.base.monitoring.overload import Readings
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
@@ -94,9 +94,6 @@ class Observer:
 
     def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None:
         pass
-
-    def list_refusals(self) -> list[tuple[Hop, str, ExitRecord]]:
-        return []
 
     def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
         return False

@@ -49,7 +49,7 @@ def taken(mesh: Mesh, host: str) -> int:
 
 
 def problems(mesh: Mesh) -> str:
-    return "\n".join(f"{it.critical} {it.text} {it.advice}" for it in mesh.relays["a"].node.problems.current())
+    return "\n".join(f"{it.critical} {it.text} {it.advice}" for it in mesh.relays["a"].node.findings.current())
 
 
 @pytest.mark.parametrize("at", ["greeting", "ehlo", "auth", "mail", "rcpt", "data", "dot"])
@@ -65,7 +65,7 @@ def test_with_one_provider_mail_waits_is_reported_and_leaves_when_the_quota_is_b
     send(mesh, 20)
     mesh.run(100)
     assert (mesh.queued, mesh.bounced) == (20, 0)
-    assert "True 20 wait because every exit refuses them" in problems(mesh)
+    assert "True provider refuses mail: 550 5.4.5 daily sending quota exceeded" in problems(mesh)
     assert "(about account" in problems(mesh)
     mesh.answer("provider")
     assert mesh.run_until(lambda: mesh.delivered == 20, 90)

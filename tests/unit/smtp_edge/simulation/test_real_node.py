@@ -39,7 +39,7 @@ def write_node(folder: Path, more: str) -> Path:
 
 
 def read_health(mesh: Mesh, relay: str = "") -> list[tuple[int, str, str]]:
-    return [(finding.level, finding.node, finding.text) for finding in mesh.health(relay)]
+    return [(finding.level, finding.node, finding.text) for finding in mesh.health(relay, notes=True)]
 
 
 def test_the_simulator_replaces_every_part_of_the_world(mesh: Mesh) -> None:
@@ -123,7 +123,7 @@ def test_a_drain_is_on_the_disk_of_its_relay(mesh: Mesh) -> None:
     declare(mesh, "a")
     mesh.drain("a", at=0)
     mesh.restart("a", at=1)
-    assert read_health(mesh.run(2)) == [(1, "a", "draining, by simulation")]
+    assert read_health(mesh.run(2)) == [(0, "a", "draining, by simulation")]
     mesh.destroy("a")
     mesh.restart("a")
     assert read_health(mesh.run(1)) == []
@@ -157,10 +157,8 @@ def test_health_names_a_dead_host_and_a_dead_relay_until_they_are_back(mesh: Mes
     mesh.kill("b")
     send(mesh, "a", 1)
     assert set(read_health(mesh.run(10))) == {
-        (2, "a", "class default: 1 wait and have no way out"),
-        (2, "b", "does not answer"),
-        (1, "a", "down: out"),
-        (1, "a", "unreachable: b"),
+        (2, "a", "out is down: connect: connection refused"),
+        (2, "a", "unreachable: b"),
     }
     mesh.restart("out")
     mesh.restart("b")

@@ -27,9 +27,10 @@ export function show({ cluster, data }) {
 function showFindings({ findings, missing }) {
   if (!findings.length) return !missing.length && notice("good", h("b", "Healthy. "), "No node reports a problem.");
   return card("Needs attention", h("code", "smtpmesh health"), h("ul.list", findings.map(finding =>
-    h("li", { key: `${finding.level} ${finding.text}` },
+    h("li", { key: `${finding.cause} ${finding.subject}` },
       badge(finding.level, TONES[finding.level]),
       h("div", finding.nodes.length > 0 && h("b", `${names(finding.nodes)}: `), prose(finding.text),
+        " ", h("code", `smtpmesh docs ${finding.entry}`),
         finding.advice && h("pre", finding.advice))))));
 }
 

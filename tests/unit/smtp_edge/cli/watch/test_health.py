@@ -15,6 +15,7 @@ from gossip.linkstate import WaitingMail
 from gossip.pki.expiry import CertificateEnd, CertificateKind
 from gossip.status import MemberState, MemberStatus
 from router.decision import AttemptOutcome, Hop, OutcomeKind
+from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import RestoredMail
 from smtp_edge.core.queue.sql.store import DatabaseStore
@@ -22,7 +23,7 @@ from tests.unit.router.example_meshes import refuse
 from tests.unit.smtp_edge.admin import views
 from tests.unit.smtp_edge.admin.views import PEER, Served
 from tests.unit.smtp_edge.cli.test_commands import ask, cells, show
-from tests.unit.smtp_edge.core.queue.builders import build_deferral, build_new, hold, release
+from tests.unit.smtp_edge.core.queue.builders import build_deferral, build_new, hold
 
 
 @pytest.fixture(autouse=True)
@@ -33,7 +34,9 @@ def quiet() -> Iterator[None]:
 
 @pytest.fixture
 def well(served: Served, monkeypatch: pytest.MonkeyPatch) -> Served:
-    """All members are reachable."""
+    """All members are reachable, and have the same routes."""
+    info = served.view._info
+    monkeypatch.setattr(served.view, "_info", lambda name, number, **_: info(name, number))
     members = [replace(member, state=MemberState.UP) for member in served.view.members()[1:]]
     monkeypatch.setattr(served.view, "members", lambda: (views.FakeView.members(served.view)[0], *members))
     served.run(served.view.overload.measure())
@@ -65,39 +68,37 @@ def test_a_node_that_is_well_is_ok_with_performance_data(well: Served) -> None:
     assert data == ("waiting=0 deferred=0 held=0 damaged=0 oldest=0s headroom=100% accepted=7c relayed=1c members=3")
 
 
-@pytest.mark.parametrize(("critical", "code", "word"), [(True, 2, "CRITICAL"), (False, 1, "WARNING")])
-def test_a_problem_that_a_part_reports_is_shown_until_it_is_cleared(well: Served, critical, code, word) -> None:
-    well.view.problems.report("takeover:b", "cannot take over the mail of b", critical=critical)
+@pytest.mark.parametrize(("level", "code", "word"), [(CRITICAL, 2, "CRITICAL"), (WARNING, 1, "WARNING")])
+def test_a_problem_that_a_part_reports_is_shown_until_it_is_cleared(well: Served, level, code, word) -> None:
+    well.view.problems.show(Cause.TAKEOVER_BLOCKED, "b", "cannot take over the mail of b", level=level)
     found, line = check(well)
     assert (found, line.partition(" | ")[0]) == (code, f"SMTPMESH {word} - relay-a: cannot take over the mail of b")
     assert "problem    cannot take over the mail of b" in ask(well, "status").stdout
-    well.view.problems.clear("takeover:b")
+    well.view.problems.clear(Cause.TAKEOVER_BLOCKED, "b")
     assert check(well)[0] == 0
 
 
-def test_an_exit_that_is_down_is_a_warning(well: Served) -> None:
-    fail(well, "host:a")
-    code, line = check(well)
-    assert code == 1
-    assert line.startswith("SMTPMESH WARNING - relay-a: down: a | ")
+@pytest.mark.parametrize(
+    ("hop", "start"),
+    [
+        ("host:b", "SMTPMESH WARNING - relay-a: b is down: connect-failed | "),
+        ("host:a", "SMTPMESH CRITICAL - relay-a: a is down: connect-failed (no way out for partners) | "),
+    ],
+)
+def test_an_exit_that_is_down_is_critical_if_a_route_has_no_other(well: Served, hop: str, start: str) -> None:
+    fail(well, hop)
+    assert check(well)[1].startswith(start)
 
 
-def test_a_host_that_refuses_mail_is_named_once_with_class_and_reply(well: Served) -> None:
-    engine, now = well.view.engine, well.view.now()
-    refuse(engine, "a", "default", now)
-    code, line = check(well)
-    assert code == 1
-    assert line.startswith(
-        "SMTPMESH WARNING - relay-a: a refuses mail of class default for 0 s: 550 no (about account) | "
-    )
+def test_a_host_that_refuses_mail_is_named_once_with_its_reply(well: Served) -> None:
+    refuse(well.view.engine, "a", "default", well.view.now())
+    assert check(well)[1].startswith("SMTPMESH WARNING - relay-a: a refuses mail: 550 no (about account) | ")
 
 
 def test_a_host_that_refuses_logins_is_named_with_its_reply(well: Served) -> None:
     engine, now = well.view.engine, well.view.now()
-    engine.record(AttemptOutcome(Hop.parse("host:a"), OutcomeKind.LOGIN_REFUSED, now, reason="535 no"), "default", now)
-    code, line = check(well)
-    assert code == 1
-    assert line.startswith("SMTPMESH WARNING - relay-a: a refuses sessions for 0.0 s (535 no), next trial in ")
+    engine.record(AttemptOutcome(Hop.parse("host:b"), OutcomeKind.LOGIN_REFUSED, now, reason="535 no"), "default", now)
+    assert check(well)[1].startswith("SMTPMESH WARNING - relay-a: b refuses mail: 535 no | ")
 
 
 def test_events_without_an_endpoint_are_a_warning_and_are_not_counted_as_mail(well: Served) -> None:
@@ -105,7 +106,7 @@ def test_events_without_an_endpoint_are_a_warning_and_are_not_counted_as_mail(we
     code, line = check(well, "--crit-waiting", "1")
     assert code == 1
     assert line.startswith("SMTPMESH WARNING - relay-a: delivery events have waited ")
-    assert " for their endpoint (`smtpmesh queue --class delivery-events`) | waiting=0 deferred=0 " in line
+    assert " for their endpoint | waiting=0 deferred=0 " in line
     assert "0 waiting, 0 held, 1 with delivery events (" in show(well, "queue")
 
 
@@ -116,14 +117,14 @@ def test_mail_without_a_way_out_is_critical(well: Served) -> None:
     put(well)
     code, line = check(well)
     assert code == 2
-    assert line.startswith("SMTPMESH CRITICAL - relay-a: class default: 1 wait and have no way out; down: a, b | ")
+    assert "b is down: connect-failed (no way out for default; 1 waiting) | " in line
 
 
 def test_mail_that_matches_no_route_is_critical(well: Served) -> None:
     well.run(well.view.store.put(build_new("unroutable:gone.test"), claim=False))
     code, line = check(well)
     assert code == 2
-    assert line.startswith("SMTPMESH CRITICAL - relay-a: class unroutable:gone.test: 1 wait and have no way out")
+    assert "(no way out for unroutable:gone.test; 1 waiting) | " in line
 
 
 def test_deferred_mail_without_a_way_out_stays_critical(well: Served) -> None:
@@ -136,24 +137,19 @@ def test_deferred_mail_without_a_way_out_stays_critical(well: Served) -> None:
     well.view.engine.set_backlog("default", 0)
     code, line = check(well)
     assert code == 2
-    assert line.startswith("SMTPMESH CRITICAL - relay-a: class default: 1 wait and have no way out; down: a, b | ")
+    assert "b is down: connect-failed (no way out for default; 1 waiting) | " in line
     assert "class default: 1 waiting" in show(well, "routes")
     assert cells(show(well, "nodes"), "relay-a")[9] == "1"
 
 
-def test_restored_mail_is_a_warning_until_it_was_released(well: Served) -> None:
+def test_the_queue_tells_of_a_restore(well: Served) -> None:
     store, new = well.view.store, build_new(received_at=datetime.now(UTC))
     assert isinstance(store, DatabaseStore)
     assert store.runs is not None
     well.run(store.put(new, claim=False))
     well.run(store.runs.begin(1, RestoredMail(ended=3, waiting=2, held=1)))
     well.run(hold(store, new.entry.queue_id))
-    assert check(well)[1].startswith(
-        "SMTPMESH WARNING - relay-a: 1 held since a backup was restored (`smtpmesh queue --state held`) | "
-    )
     assert "a backup was restored: 3 deliveries had ended since, 2 still waited, 1 held" in show(well, "queue")
-    well.run(release(store, new.entry.queue_id))
-    assert check(well)[0] == 0
 
 
 def test_members_that_cannot_be_reached_are_a_warning(served: Served) -> None:
@@ -203,10 +199,10 @@ def test_a_certificate_that_ends_is_announced(well: Served, days: int, code: int
     assert ("the certificate of relay-a" in show(well, "status")) == bool(code)
 
 
-def test_a_drain_is_a_warning(well: Served) -> None:
+def test_a_drain_is_a_note(well: Served) -> None:
     well.run(well.view.overrides.drain_node("sue"))
     code, line = check(well)
-    assert (code, "draining, by sue" in line) == (1, True)
+    assert (code, "no problems; note: draining, by sue" in line) == (0, True)
 
 
 def test_a_disk_that_fails_is_critical(well: Served) -> None:
@@ -220,13 +216,13 @@ def test_a_disk_that_fails_is_critical(well: Served) -> None:
 @pytest.mark.parametrize(
     ("words", "code", "text"),
     [
-        ((), 1, "the oldest delivery has waited for 120 min (`smtpmesh queue --class default`)"),
+        ((), 1, "the oldest delivery of default has waited for 2.0 h (2 waiting)"),
         (("--warn-waiting", "3", "--warn-oldest", "3h"), 0, "no problems"),
         (("--warn-waiting", "2"), 1, "2 deliveries wait"),
         (("--warn-waiting", "1", "--crit-waiting", "2"), 2, "2 deliveries wait"),
         (("--warn-oldest", "3h"), 0, "no problems"),
-        (("--warn-oldest", "2h"), 1, "the oldest delivery has waited for 120 min"),
-        (("--crit-oldest", "30m"), 2, "the oldest delivery has waited for 120 min"),
+        (("--warn-oldest", "2h"), 1, "has waited for 2.0 h"),
+        (("--crit-oldest", "30m"), 2, "has waited for 2.0 h"),
     ],
 )
 def test_what_is_too_much_the_operator_says(well: Served, words: tuple[str, ...], code: int, text: str) -> None:
@@ -250,12 +246,12 @@ def test_a_node_that_does_not_answer_is_critical_and_bad_configuration_unknown(w
 
 
 def test_health_in_json_names_every_finding(well: Served) -> None:
-    fail(well, "host:a")
+    fail(well, "host:b")
     result = ask(well, "health", "--json")
     shown = json.loads(result.stdout)
     assert result.exit_code == 1
     assert (shown["status"], shown["node"]) == ("WARNING", "relay-a")
-    assert shown["findings"] == [{"level": "WARNING", "text": "down: a"}]
+    assert [(it["level"], it["text"]) for it in shown["findings"]] == [("WARNING", "b is down: connect-failed")]
     assert shown["measured"]["headroom"] == 100
 
 
@@ -290,10 +286,11 @@ def test_counters_keep_all_their_digits(well: Served) -> None:
 
 def test_text_of_remote_servers_stays_text_and_the_line_stays_short(well: Served) -> None:
     for number in range(100):
-        well.view.problems.report(f"host:{number}", "554 blocked | load=9 \x1b[2J " + "ü" * 300)
+        well.view.problems.show(Cause.TAKEOVER_BLOCKED, f"|{number}", "554 blocked | load=9 \x1b[2J " + "ü" * 300)
     code, line = check(well)
     assert (code, line.count("|")) == (2, 1)
+    line = line.partition("\n")[0]
     assert line.isprintable()
     assert len(line.encode()) < 1024
-    assert "; and 99 more (--json lists all) | waiting=0" in line
-    assert len(json.loads(check(well, "--json")[1])["findings"]) == 100
+    assert "; and 20 more (--json lists all) | waiting=0" in line
+    assert len(json.loads(check(well, "--json")[1])["findings"]) == 21

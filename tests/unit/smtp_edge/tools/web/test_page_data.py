@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from smtp_edge.admin.client.health import CRITICAL, WARNING, Finding
+from smtp_edge.base.monitoring.findings import CRITICAL, Cause, Finding
 from smtp_edge.tools.web.live import find_events
 from smtp_edge.tools.web.page_data import build_page, split_numbers
 from smtp_edge.tools.web.sample import RelayAnswers, Sample
@@ -73,30 +73,17 @@ def test_deferred_mail_counts_also_at_a_relay_that_cannot_be_asked() -> None:
 
 
 def test_a_host_that_answers_but_refuses_mail_is_not_shown_as_good() -> None:
-    hop = pb.NextHop(hop="host:a", state="refusing", reason="554 listed")
-    routes = pb.GetRoutesResponse(routes=[pb.RouteEntry(class_id="default", next_hops=[hop])])
+    finding = Finding(Cause.EXIT_REFUSING, "a", CRITICAL, "554 listed", nodes=("mx1",))
     both = sample(link("mx1", "a"), link("mx2", "a"))
-    one = build_page(replace(both, relays={**both.relays, "mx1": answers("mx1", routes=routes)}), {})
+    one = build_page(replace(both, findings=[finding]), {})
     assert one["exits"][0]["status"] == {
         "tone": "warn",
         "text": "refusing mail for some relays",
         "detail": "mx1: 554 listed",
     }
-    page = build_page(replace(both, relays={name: answers(name, routes=routes) for name in both.relays}), {})
+    page = build_page(replace(both, findings=[replace(finding, nodes=("mx1", "mx2"))]), {})
     assert page["exits"][0]["status"] == {"tone": "bad", "text": "refusing mail", "detail": "554 listed"}
     assert page["totals"]["hosts_in_use"] == 0
-
-
-def test_every_finding_of_health_is_shown_once_with_its_nodes() -> None:
-    findings = [
-        Finding(CRITICAL, "the disk fails", "replace it", node="mx2"),
-        Finding(WARNING, "down: a", node="mx1"),
-        Finding(WARNING, "down: a", node="mx2"),
-    ]
-    assert build_page(replace(sample(), findings=findings), {})["findings"] == [
-        {"level": "critical", "text": "the disk fails", "advice": "replace it", "nodes": ["mx2"]},
-        {"level": "warning", "text": "down: a", "advice": "", "nodes": ["mx1", "mx2"]},
-    ]
 
 
 def test_the_use_of_a_quota_is_not_added_up_since_each_relay_reports_the_whole_cluster() -> None:

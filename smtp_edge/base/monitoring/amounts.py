@@ -1,0 +1,22 @@
+"""Formats durations and counts for operators."""
+
+from __future__ import annotations
+
+
+def duration(seconds: float) -> str:
+    """Format a duration in a suitable unit: `45 s`, `12 min`, `3.5 h`, `4.0 d`."""
+    if seconds < 90:
+        return f"{seconds:.0f} s"
+    if seconds < 5400:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.1f} h" if seconds < 172_800 else f"{seconds / 86_400:.1f} d"
+
+
+def count_of(number: int, noun: str, plural: str = "") -> str:
+    """Format a number with the singular or plural of a noun: `1 link`, `2 links`."""
+    return f"{number} {noun}" if number == 1 else f"{number} {plural or noun + 's'}"
+
+
+def count_deliveries(number: int) -> str:
+    """Format a number of deliveries: `1 delivery`, `2 deliveries`."""
+    return count_of(number, "delivery", "deliveries")

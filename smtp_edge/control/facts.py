@@ -1,0 +1,114 @@
+"""Defines the facts about one node from which `judge.py` makes its findings. They are plain values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from gossip.status import MemberState
+from router.decision import HopState
+from smtp_edge.base.monitoring.findings import Finding
+
+
+@dataclass(frozen=True, slots=True)
+class Exit:
+    """A smart host, or the MX hosts of a domain."""
+
+    name: str
+    state: HopState = HopState.UP
+    """UP, DOWN, DRAINING, or REFUSING if it answers but refuses or defers all mail. A retry does not change it."""
+    reason: str = ""
+    """Why it takes no mail. If it is up, why mail may have to wait for it."""
+    advice: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """A destination class, with its exits and its waiting mail."""
+
+    class_id: str
+    exits: Sequence[Exit] = ()
+    """The exits that the mail may use here or, if there are none, those that have failed at other relays."""
+    is_relayed: bool = False
+    """True if another relay leads to a working exit. It is looked up only if no exit works here."""
+    is_optional: bool = False
+    """True if the node may lack a way out by design, as when the route's policy excludes its exits."""
+    pinned_peer: str = ""
+    """The name of the relay to which the class is pinned, if any."""
+    waiting: int = 0
+    deferred: int = 0
+    oldest_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A node of the cluster as gossip shows it, which may be this node."""
+
+    name: str
+    state: MemberState
+    waiting: int = 0
+    """How many deliveries waited there when it was last heard, unless other relays have taken them over."""
+    is_duplicate: bool = False
+    software: str = ""
+    sections: Mapping[str, str] = field(default_factory=dict)
+    """The digests of the sections of its configuration that nodes should share."""
+    drains: Mapping[str, bool] = field(default_factory=dict)
+    """For each of its smart hosts, whether it is drained there."""
+
+
+@dataclass(frozen=True, slots=True)
+class Certificate:
+    """A certificate that expires soon, or has expired."""
+
+    name: str
+    days_left: int
+    text: str
+    is_for_mail: bool = False
+    """True for the certificate of a listener or for a smart host, and False for those of the cluster."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    """All that the findings of one node depend on."""
+
+    name: str
+    problems: Sequence[Finding] = ()
+    """What the parts of the node have reported."""
+    hosts: Sequence[Exit] = ()
+    """The node's own smart hosts, including those that no route uses."""
+    routes: Sequence[Route] = ()
+    domains_lost: int = 0
+    """How many domains have become unreachable since an MX host last answered. Mistyped ones do not count."""
+    waiting: int = 0
+    damaged: int = 0
+    trouble: str = ""
+    """Why the queue cannot be written."""
+    is_overloaded: bool = False
+    headroom_permille: int = 1000
+    scarce: str = ""
+    """The resource that limits the headroom."""
+    open_files: int = 0
+    open_files_max: int = 0
+    lacks_keeper: bool = False
+    asks_for_heirs: bool = False
+    reload_mistakes: Sequence[str] = ()
+    needs_restart: Sequence[str] = ()
+    certificates: Sequence[Certificate] = ()
+    drained_by: str | None = None
+    """Who has drained the node; None if it is not draining."""
+    pins: Mapping[str, str] = field(default_factory=dict)
+    """The name of the hop to which each pinned class is pinned."""
+    members: Sequence[Member] = ()
+    is_operated_alone: bool = False
+    """True if the node answers no commands of other nodes, so that it may differ from them on purpose."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bounds:
+    """The thresholds for the number and age of waiting deliveries. None means that there is no threshold."""
+
+    waiting_warning: int | None = None
+    waiting_critical: int | None = None
+    oldest_warning_s: float | None = 3600.0
+    """Greylisting and short outages are over within the default."""
+    oldest_critical_s: float | None = None

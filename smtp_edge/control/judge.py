@@ -1,0 +1,227 @@
+"""Makes the findings of a node from its facts. This is the only place that decides how well a node works.
+
+The effect on mail sets the level. A failed exit is a warning while its routes have another way out, and critical when
+one has none, even if no mail waits yet. An order is a note, unless mail waits that it leaves without a way out. Mail
+that waits for a known cause is an effect of that cause, and not a further finding. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from gossip.status import MemberState
+from router.decision import HopState
+from router.policy import DIRECT_PREFIX
+from smtp_edge.base.monitoring.amounts import count_deliveries, duration
+from smtp_edge.base.monitoring.findings import CRITICAL, NOTE, WARNING, Cause, Finding, Level, merge_findings
+from smtp_edge.base.monitoring.problems import tidy_line
+from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION
+from smtp_edge.control.facts import Bounds, Exit, Facts, Member, Route
+
+DEFAULT_BOUNDS = Bounds()
+NOTED_S = 45.0
+"""Mail that has waited for this long is mentioned in a note."""
+DOMAINS_LOST_MIN = 3
+"""Direct delivery has failed as a whole when this many domains are lost, and no MX host has answered since."""
+LOW_HEADROOM_PERMILLE = 500
+CERTIFICATE_DAYS_CRITICAL = 7
+SUBJECTS_MAX = 20
+"""Most findings of one cause. Further ones are combined under the subject `other`, which bounds the metrics."""
+EXIT_FAULTS = {
+    HopState.DOWN: (Cause.EXIT_DOWN, "is down"),
+    HopState.REFUSING: (Cause.EXIT_REFUSING, "refuses mail"),
+    HopState.DRAINING: (Cause.HOST_DRAINED, "is drained"),
+}
+REFUSALS = (Cause.EXIT_REFUSING, Cause.SENDER_REFUSED, Cause.RUN_OF_REFUSALS, Cause.ADDRESS_BLOCKED)
+"""The causes of which refused mail in the queue is an effect."""
+DIFFERENCES = (Cause.CONFIGURATION_DIFFERS, Cause.DRAINS_DIFFER, Cause.VERSIONS_DIFFER)
+SINKS = "sink"
+"""A difference in this section is only a note, because a sink such as a mailbox often belongs to one machine."""
+AWAY = (MemberState.UNREACHABLE, MemberState.LEFT, MemberState.REVOKED)
+
+
+def judge(facts: Facts, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]:
+    """Return the findings of one node, the worst first."""
+    found = [
+        *_judge_node(facts),
+        *(_describe_exit(host) for host in facts.hosts if host.state in EXIT_FAULTS and host.name != EVENTS_CLASS),
+        *(finding for route in facts.routes for finding in _judge_route(route, facts, bounds)),
+        *(_find(Cause.PINNED, name, f"{name} is pinned to {hop}") for name, hop in facts.pins.items()),
+        *facts.problems,
+        *_judge_queue(facts, bounds),
+        *_judge_members(facts.members),
+        *_compare_members([member for member in facts.members if member.state not in AWAY], facts),
+    ]
+    named = (replace(finding, subject=finding.subject or facts.name, nodes=(facts.name,)) for finding in found)
+    return merge_findings(_bound(_fold_refused_mail(merge_findings(named))))
+
+
+def _find(cause: Cause, subject: str, text: str, level: Level | None = None) -> Finding:
+    return Finding(cause, subject, cause.level if level is None else level, tidy_line(text))
+
+
+# -- routes ------------------------------------------------------------------------------------------------------------
+
+
+def _judge_route(route: Route, facts: Facts, bounds: Bounds) -> Iterator[Finding]:
+    name = route.class_id
+    has_way = route.is_relayed or name == EXPANSION or any(exit_.state is HopState.UP for exit_ in route.exits)
+    age = _rate(route.oldest_s, bounds.oldest_warning_s, bounds.oldest_critical_s) if route.waiting else NOTE
+    failed = [exit_ for exit_ in route.exits if exit_.state in EXIT_FAULTS]
+    if name == EVENTS_CLASS:  # events are no mail
+        if route.waiting and (age or not has_way):
+            text = f"delivery events have waited {duration(route.oldest_s)} for their endpoint"
+            yield _find(Cause.EVENTS_WAIT, "", text)
+        return
+    if route.pinned_peer and route.waiting and (route.deferred or not has_way):
+        text = f"{name} is pinned to {route.pinned_peer}, which cannot take its mail or has sent it here"
+        yield _stop(_find(Cause.PINNED, name, text), route)
+    elif name.startswith(DIRECT_PREFIX) and failed:
+        yield _describe_domain(failed[0], route, facts)
+    elif has_way:
+        yield from map(_describe_exit, failed)
+    else:
+        yield from _explain_stop(route, failed)
+    is_explained = not has_way or (bool(failed) and name.startswith(DIRECT_PREFIX))
+    if age is CRITICAL or (route.waiting and not is_explained and (age or route.oldest_s >= NOTED_S)):
+        reason = next((f": {it.reason}" for it in route.exits if it.state is HopState.UP and it.reason), "")
+        text = f"the oldest delivery of {name} has waited for {duration(route.oldest_s)}{reason}"
+        yield replace(_find(Cause.MAIL_WAITS, name, text, age), waiting=route.waiting)
+
+
+def _explain_stop(route: Route, failed: Sequence[Exit]) -> Iterator[Finding]:
+    """Yield the causes for which a route has no way out. A drain is to blame only if no exit has really failed."""
+    if broken := [exit_ for exit_ in failed if exit_.state is not HopState.DRAINING]:
+        yield from (_stop(_describe_exit(exit_), route) for exit_ in broken)
+    elif failed:
+        yield from (_stop(_describe_exit(exit_), route) for exit_ in failed if route.waiting)
+    elif route.waiting or not route.is_optional:
+        text = "neither this relay nor one that it reaches has an exit that the mail may use"
+        yield _stop(_find(Cause.NO_PATH, route.class_id, text), route)
+
+
+def _stop(finding: Finding, route: Route) -> Finding:
+    """Return a finding with the effect that the mail of a route has no way out."""
+    return replace(finding, level=CRITICAL, routes=(route.class_id,), waiting=route.waiting)
+
+
+def _describe_exit(exit_: Exit) -> Finding:
+    cause, words = EXIT_FAULTS[exit_.state]
+    return replace(_find(cause, exit_.name, f"{exit_.name} {words}: {exit_.reason}"), advice=exit_.advice)
+
+
+def _describe_domain(domain: Exit, route: Route, facts: Facts) -> Finding:
+    if facts.domains_lost >= DOMAINS_LOST_MIN:
+        finding = _find(Cause.DIRECT_DELIVERY_FAILS, "mx", "no MX host of any domain can be reached")
+        finding = replace(finding, advice=tidy_line(f"# For example, {domain.name}: {domain.reason}"))
+    else:
+        finding = _find(Cause.DOMAIN_UNREACHABLE, domain.name, f"{domain.name} takes no mail: {domain.reason}")
+    return replace(finding, waiting=route.waiting)
+
+
+def _fold_refused_mail(findings: list[Finding]) -> list[Finding]:
+    """Make the refused mail in the queue an effect of the exit that refuses mail, if there is such an exit."""
+    effect = next((finding for finding in findings if finding.cause == Cause.MAIL_REFUSED), None)
+    cause = next((finding for finding in findings if finding.cause in REFUSALS), None)
+    if effect is None or cause is None:
+        return findings
+    text = cause.text if cause.waiting else f"{cause.text}; {effect.text}"
+    folded = replace(cause, level=max(cause.level, effect.level), text=text)
+    return [folded if finding is cause else finding for finding in findings if finding is not effect]
+
+
+# -- the node ----------------------------------------------------------------------------------------------------------
+
+
+def _judge_node(facts: Facts) -> Iterator[Finding]:
+    if facts.trouble:
+        yield _find(Cause.QUEUE_FAILS, "", facts.trouble)
+    elif facts.is_overloaded:
+        yield _find(Cause.OVERLOADED, "", f"takes no mail: {facts.scarce}")
+    elif facts.headroom_permille < LOW_HEADROOM_PERMILLE:
+        yield _find(Cause.LOW_HEADROOM, "", f"headroom {facts.headroom_permille / 10:.0f} %: {facts.scarce}")
+    if 0 < facts.open_files_max <= facts.open_files:
+        text = f"{facts.open_files} open files: clients are refused; raise the limit (ulimit -n)"
+        yield _find(Cause.OVERLOADED, "", text)
+    if facts.lacks_keeper:
+        yield _find(Cause.ONE_COPY, "", "no other relay has a copy of all waiting mail")
+    if facts.asks_for_heirs:
+        text = "stored mail waits until other relays have said whether they took it over"
+        yield _find(Cause.TAKEOVER_UNCLEAR, "", text)
+    if facts.reload_mistakes:
+        yield _find(Cause.RELOAD_REFUSED, "", f"the last reload was refused: {facts.reload_mistakes[0]}")
+    if facts.needs_restart:
+        yield _find(Cause.RESTART_NEEDED, "", f"changed settings need a restart: {', '.join(facts.needs_restart)}")
+    if facts.drained_by is not None:
+        yield _find(Cause.DRAINING, "", f"draining, by {facts.drained_by}")
+    for end in facts.certificates:
+        cause = Cause.MAIL_CERTIFICATE if end.is_for_mail else Cause.CLUSTER_CERTIFICATE
+        yield _find(cause, end.name, end.text, CRITICAL if end.days_left < CERTIFICATE_DAYS_CRITICAL else WARNING)
+
+
+def _judge_queue(facts: Facts, bounds: Bounds) -> Iterator[Finding]:
+    if facts.damaged:
+        yield _find(Cause.DAMAGED_MAIL, "", f"{facts.damaged} damaged (`smtpmesh queue`)")
+    if level := _rate(facts.waiting, bounds.waiting_warning, bounds.waiting_critical):
+        yield _find(Cause.QUEUE_LONG, "", f"{facts.waiting} deliveries wait", level)
+
+
+def _rate(value: float, warning: float | None, critical: float | None) -> Level:
+    if critical is not None and value >= critical:
+        return CRITICAL
+    return WARNING if warning is not None and value >= warning else NOTE
+
+
+# -- the cluster -------------------------------------------------------------------------------------------------------
+
+
+def _judge_members(members: Sequence[Member]) -> Iterator[Finding]:
+    """Yield the findings about other nodes. One that has left is missed only if it has left mail behind."""
+    for member in members:
+        name, mail = member.name, f" ({count_deliveries(member.waiting)} waited there)" if member.waiting else ""
+        if member.state is MemberState.UNREACHABLE:
+            yield _find(Cause.NODE_UNREACHABLE, name, f"unreachable: {name}{mail}")
+        elif member.state is MemberState.LEFT and mail:
+            yield _find(Cause.NODE_STOPPED, name, f"stopped: {name}{mail}")
+        if member.is_duplicate:
+            text = f"two machines use the key of {name}: stop one, and set it up as a new node"
+            yield _find(Cause.DUPLICATE_KEY, name, text)
+
+
+def _compare_members(members: Sequence[Member], facts: Facts) -> Iterator[Finding]:
+    """Yield the differences between the nodes. A node without a section or a smart host is not compared in it."""
+    level = NOTE if facts.is_operated_alone else WARNING
+    for section in sorted({section for member in members for section in member.sections}):
+        if odd := _find_odd({it.name: it.sections[section] for it in members if section in it.sections}):
+            text = f"the section {section} on {', '.join(odd)} differs from that on the other nodes"
+            yield _find(Cause.CONFIGURATION_DIFFERS, section, text, NOTE if section == SINKS else level)
+    for host in sorted({host for member in members for host, drained in member.drains.items() if drained}):
+        if using := ", ".join(it.name for it in members if it.drains.get(host) is False):
+            drained = ", ".join(it.name for it in members if it.drains.get(host))
+            text = f"smart host {host} is drained on {drained} but in use on {using}"
+            yield _find(Cause.DRAINS_DIFFER, host, text, level)
+    software = {member.name: member.software for member in members}
+    if odd := _find_odd(software):
+        runs = ", ".join(f"{name} runs {software[name]}" for name in odd)
+        yield _find(Cause.VERSIONS_DIFFER, "version", f"{runs}, unlike the other nodes")
+
+
+def _find_odd(values: Mapping[str, str]) -> list[str]:
+    """Return the nodes whose value is not the most common one. A tie is decided by name, so that all nodes agree."""
+    counts = Counter(value for _, value in sorted(values.items()))
+    usual = max(counts, key=counts.__getitem__, default="")
+    return sorted(name for name, value in values.items() if value != usual)
+
+
+def _bound(findings: Sequence[Finding]) -> Iterator[Finding]:
+    """Yield at most `SUBJECTS_MAX` findings of each cause, and one that stands for the rest."""
+    by_cause = defaultdict[str, list[Finding]](list)
+    for finding in findings:
+        by_cause[finding.cause].append(finding)
+    for group in by_cause.values():
+        yield from group[:SUBJECTS_MAX]
+        if rest := group[SUBJECTS_MAX:]:
+            text = f"{len(rest)} more with this cause, such as: {rest[0].text}"
+            yield replace(rest[0], subject="other", text=text, waiting=sum(finding.waiting for finding in rest))

@@ -1,0 +1,196 @@
+"""Reads the facts from which a node's findings are made. It reads only memory, and decides nothing."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Protocol
+
+from gossip.linkstate import LinkStatus, NodeRecord
+from gossip.pki.expiry import CertificateEnd, CertificateKind, find_ending
+from gossip.status import MemberState, MemberStatus
+from gossip.transport.local_member import Gossip
+from router.decision import MX, PEER, Hop, HopKind, HopState
+from router.engine import RoutingEngine
+from router.links.measured_link import MeasuredLink
+from router.policy import DIRECT_PREFIX, DestinationClass, RouteTable
+from router.reading import About
+from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime.descriptors import count_open, find_client_limit
+from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.config.settings import Settings
+from smtp_edge.control.facts import Certificate, Exit, Facts, Member, Route
+from smtp_edge.control.judge import AWAY, SINKS
+from smtp_edge.control.overrides import Overrides
+from smtp_edge.control.refusal_watch import SHOWN_S, advise, find_problems
+from smtp_edge.core.queue.entry import ClassBacklog
+from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.features.copies.second_copies import SecondCopies
+from smtp_edge.node.takeovers import find_by_queue
+from smtp_edge.node.world import World
+from smtp_edge.setup.reload import Reloader
+
+DOMAINS_MAX = 100
+"""Of the domains with waiting mail, only this many with the oldest mail and as many with the newest are examined."""
+MAIL_CERTIFICATES = (CertificateKind.LISTENER, CertificateKind.SMART_HOST)
+
+
+class Parts(Protocol):
+    """The parts of a `Node` that have the facts."""
+
+    settings: Settings
+    world: World
+    table: RouteTable
+    store: DatabaseStore
+    engine: RoutingEngine
+    gossip: Gossip
+    problems: Problems
+    overload: OverloadMonitor
+    overrides: Overrides
+    copies: SecondCopies
+    reloader: Reloader
+
+    def find_heirs(self) -> Mapping[str, Mapping[str, int]]: ...
+
+    def list_certificate_ends(self) -> Sequence[CertificateEnd]: ...
+
+
+def read_facts(node: Parts) -> Facts:
+    """Return the present facts about a node."""
+    now, at, totals = node.world.now(), node.world.clock(), node.store.totals()
+    orders, copies, pressure = node.overrides.orders, node.copies.status(), node.overload.pressure
+    records = {record.node_id: record for record in node.gossip.snapshot().nodes}
+    members = sorted(node.gossip.members(), key=lambda member: member.name)
+    others = [
+        records[it.node_id] for it in members if it.state not in (*AWAY, MemberState.SELF) and it.node_id in records
+    ]
+    backlogs = {item.class_id: item for item in totals.classes if item.count}
+    links = node.engine.edges()
+    return Facts(
+        name=node.settings.node.name,
+        problems=[*node.problems.current(), *find_problems(node.engine.refusals.records(), now)],
+        hosts=[_read_exit(link, now) for link in links if link.hop.kind is HopKind.SMART_HOST],
+        routes=[_read_route(node, name, backlogs.get(name), others) for name in _choose_classes(node, backlogs)],
+        domains_lost=_count_lost([link for link in links if link.hop.kind is MX]),
+        waiting=sum(item.count for name, item in backlogs.items() if name != EVENTS_CLASS),
+        damaged=totals.corrupt,
+        trouble=node.overload.readings.trouble,
+        is_overloaded=pressure.overloaded,
+        headroom_permille=pressure.headroom_permille,
+        scarce=pressure.reason,
+        open_files=count_open(),
+        open_files_max=find_client_limit(),
+        lacks_keeper=copies.wanted and not copies.keeper,
+        asks_for_heirs=copies.asks,
+        reload_mistakes=node.reloader.active.mistakes,
+        needs_restart=node.reloader.active.restart,
+        certificates=[
+            Certificate(end.name, end.days_left(at), end.describe(at), end.kind in MAIL_CERTIFICATES)
+            for end in find_ending(node.list_certificate_ends(), at)
+        ],
+        drained_by=orders.drain.by if orders.drain is not None else None,
+        pins={name: node.engine.describe(Hop.parse(pin.hop)).partition(":")[2] for name, pin in orders.pins.items()},
+        members=[_read_member(node, member, records.get(member.node_id)) for member in members],
+        is_operated_alone=node.settings.admin.peers == "none",
+    )
+
+
+def _choose_classes(node: Parts, backlogs: dict[str, ClassBacklog]) -> list[str]:
+    """Return the ids of all configured classes, and of the other classes with waiting mail."""
+    configured = [wanted.class_id for wanted in node.table.classes() if not wanted.class_id.startswith(DIRECT_PREFIX)]
+    by_age = sorted(
+        backlogs.keys() - configured, key=lambda name: (backlogs[name].oldest_at or node.world.clock(), name)
+    )
+    return list(dict.fromkeys((*configured, *by_age[:DOMAINS_MAX], *by_age[-DOMAINS_MAX:])))
+
+
+def _read_route(node: Parts, class_id: str, backlog: ClassBacklog | None, others: Sequence[NodeRecord]) -> Route:
+    engine, now = node.engine, node.world.now()
+    wanted, pin = engine.views.find_class(class_id), engine.views.pins.get(class_id)
+    named = [link for hop in wanted.exits if (link := engine.link(Hop.parse(hop))) is not None]
+    links = [it for it in named if wanted.policy.refuse_exit(it.terms) is None and (pin is None or it.hop == pin.hop)]
+    exits = [_read_use(node, link, class_id) for link in links]
+    is_relayed, peer = False, pin.hop if pin is not None and pin.hop.kind is PEER else None
+    if others and (pin is None or peer) and not any(exit_.state is HopState.UP for exit_ in exits):
+        ways = [
+            way for way in engine.view(class_id, now).find_ways(()) if way.edge.open and peer in (None, way.edge.hop)
+        ]
+        # Gossip does not tell that a host defers all mail, and the router does not look for another way to it.
+        deferring = {link.hop for link in links if link.deferrals is not None and link.deferrals.are_of_all_mail}
+        failed = dict(_find_failed_elsewhere(wanted, others))
+        is_relayed = any(way.exits - deferring - failed.keys() for way in ways)
+        exits = exits or ([] if is_relayed else list(failed.values()))
+    route = Route(
+        class_id,
+        exits,
+        is_relayed,
+        is_optional=len(links) < len(named) or wanted.policy.judges_relays or wanted.too_large or pin is not None,
+        pinned_peer=engine.describe(peer).partition(":")[2] if peer is not None else "",
+    )
+    if backlog is None:
+        return route
+    oldest_s = (node.world.clock() - backlog.oldest_at).total_seconds() if backlog.oldest_at else 0.0
+    return replace(route, waiting=backlog.count, deferred=backlog.deferred, oldest_s=max(0.0, oldest_s))
+
+
+def _read_exit(link: MeasuredLink, now: float) -> Exit:
+    """Return the state of an exit for all classes."""
+    breaker, deferrals = link.breaker, link.deferrals
+    if breaker.state is HopState.DRAINING:
+        return Exit(link.hop.name, HopState.DRAINING, breaker.reason)
+    if breaker.fault:
+        return Exit(link.hop.name, breaker.closed_as, breaker.fault)
+    if deferrals is not None and now - deferrals.at < SHOWN_S:
+        return Exit(link.hop.name, HopState.REFUSING if deferrals.are_of_all_mail else HopState.UP, deferrals.reply)
+    return Exit(link.hop.name)
+
+
+def _read_use(node: Parts, link: MeasuredLink, class_id: str) -> Exit:
+    """Return the state of an exit for the mail of one class, and the limit that such mail may wait for."""
+    now, hold = node.world.now(), node.engine.refusals.find_hold(link.hop, class_id)
+    exit_, domain = _read_exit(link, now), node.engine.sites.get(link.hop)
+    if hold is not None and exit_.state in (HopState.UP, HopState.REFUSING):
+        return Exit(exit_.name, HopState.REFUSING, str(hold.cause), advise(hold) if hold.firm else "")
+    if exit_.state is not HopState.UP:
+        return exit_
+    limiters = {exit_.name: link.limiter} | ({f"the site {domain.site.name}": domain.site.limiter} if domain else {})
+    limits = (f"{name}: {why}" for name, limiter in limiters.items() if limiter and (why := limiter.explain(now)))
+    return replace(exit_, reason=next(limits, exit_.reason))
+
+
+def _find_failed_elsewhere(wanted: DestinationClass, others: Sequence[NodeRecord]) -> Iterator[tuple[Hop, Exit]]:
+    """Yield the exits of a class that take its mail from none of the other relays, by what those advertise."""
+    for hop in map(Hop.parse, wanted.exits):
+        links = [link for record in others for link in record.links if link.hop == hop.id]
+        up = [link for link in links if link.status not in (LinkStatus.DOWN, LinkStatus.DRAINING)]
+        refusals = [item for link in up for item in link.refusals if item.class_id == wanted.class_id]
+        if refusals and (len(refusals) == len(up) or any(item.about == About.ACCOUNT for item in refusals)):
+            yield hop, Exit(hop.name, HopState.REFUSING, refusals[0].reply)
+        elif links and not up:
+            state = HopState.DRAINING if all(it.status is LinkStatus.DRAINING for it in links) else HopState.DOWN
+            yield hop, Exit(hop.name, state, "reported by other relays")
+
+
+def _count_lost(links: Sequence[MeasuredLink]) -> int:
+    """Count the domains that have failed since an MX host last answered: those that worked, or all if none did."""
+    answered_at = max((link.breaker.succeeded_at for link in links), default=-math.inf)
+    lost = [link.breaker for link in links if link.breaker.fault and link.breaker.closed_since > answered_at]
+    return sum(breaker.succeeded_at > -math.inf or answered_at == -math.inf for breaker in lost)
+
+
+def _read_member(node: Parts, member: MemberStatus, record: NodeRecord | None) -> Member:
+    heirs = find_by_queue(node.find_heirs(), member.name) if member.state in AWAY else None
+    waiting = 0 if heirs else sum(item.count for item in member.waiting if item.class_id != EVENTS_CLASS)
+    found = Member(member.name, member.state, waiting, bool(member.duplicate_reporters))
+    if record is None:
+        return found
+    info, hosts = record.info, (link for link in record.links if link.hop.startswith("host:"))
+    sections = dict(text.partition("=")[::2] for text in info.section_digests)
+    return replace(
+        found,
+        software=info.software,
+        sections=sections | {"route": info.routes_digest, SINKS: info.sinks_digest},
+        drains={link.hop.removeprefix("host:"): link.status is LinkStatus.DRAINING for link in hosts},
+    )

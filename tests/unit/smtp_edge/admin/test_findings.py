@@ -1,0 +1,216 @@
+"""Every cause of a finding has the same subject and level in every view, and an entry on the on-call page."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+from prometheus_client import CollectorRegistry, generate_latest
+from structlog.testing import capture_logs
+
+from gossip.status import MemberState
+from router.decision import HopState
+from smtp_edge.admin.client.answers import Failure, NodeAnswer
+from smtp_edge.admin.client.cluster import Cluster, Entry
+from smtp_edge.admin.client.health import merge_answers
+from smtp_edge.admin.metrics.families import build_families
+from smtp_edge.admin.metrics.sample import read_sample
+from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause, Finding
+from smtp_edge.cli import cli
+from smtp_edge.control.facts import Bounds, Certificate, Exit, Facts, Member, Route
+from smtp_edge.control.judge import judge
+from smtp_edge.tools.web import sample as console
+from smtp_edge.tools.web.nodes import Nodes
+from smtp_edge.tools.web.page_data import build_page
+from smtpmesh.admin.v1 import admin_pb2 as pb
+from tests.repository.test_monitoring import MONITORING, PROMTOOL, ROOT
+from tests.unit.smtp_edge.admin.views import Served
+from tests.unit.smtp_edge.cli.test_commands import ask
+
+NODE = "relay-a"
+WORKS = Exit("spare")
+DOWN, REFUSING, DRAINED = (Exit("out", state, "why") for state in (HopState.DOWN, HopState.REFUSING, HopState.DRAINING))
+DEAD_DOMAIN = Route("mx:dead.test", [replace(DOWN, name="dead.test")], waiting=1, oldest_s=9000)
+REFUSED_MAIL = Finding(Cause.MAIL_REFUSED, "", CRITICAL, "3 wait")
+Row = tuple[str, str, str]
+
+
+def route(*exits: Exit, **fields: Any) -> dict[str, Any]:
+    return {"routes": [Route("default", exits, **fields)]}
+
+
+def three(state: MemberState = MemberState.UP, **odd: Any) -> dict[str, Any]:
+    """Return three members, of which the first has the fields `odd`."""
+    usual = Member("mx2", MemberState.UP, software="1", sections={"reply": "1", "sink": ""}, drains={"out": False})
+    return {"members": [replace(usual, name="mx1", state=state, **odd), usual, replace(usual, name="mx3")]}
+
+
+JUDGED: list[tuple[Row, dict[str, Any]]] = [
+    (("exit-down", "out", "warning"), route(DOWN, WORKS)),
+    (("exit-down", "out", "warning"), route(DOWN, is_relayed=True)),
+    (("exit-down", "out", "critical"), route(DOWN)),
+    (("exit-down", "out", "critical"), route(DOWN, waiting=5, oldest_s=9000) | {"hosts": [DOWN]}),
+    (("exit-refusing", "out", "warning"), route(REFUSING, WORKS)),
+    (("exit-refusing", "out", "critical"), route(REFUSING, waiting=3) | {"problems": [REFUSED_MAIL]}),
+    (("no-path", "default", "critical"), route()),
+    (("no-path", "default", "critical"), route(is_optional=True, waiting=1)),
+    (("domain-unreachable", "dead.test", "note"), {"routes": [DEAD_DOMAIN], "domains_lost": 2}),
+    (("direct-delivery-fails", "mx", "critical"), {"routes": [DEAD_DOMAIN], "domains_lost": 3}),
+    (("mail-waits", "default", "note"), route(WORKS, waiting=1, oldest_s=60)),
+    (("mail-waits", "default", "warning"), route(WORKS, waiting=1, oldest_s=3600)),
+    (("damaged-mail", NODE, "warning"), {"damaged": 1}),
+    (("events-wait", NODE, "warning"), {"routes": [Route("delivery-events", [DOWN], waiting=1)]}),
+    (("overloaded", NODE, "critical"), {"is_overloaded": True, "headroom_permille": 0}),
+    (("overloaded", NODE, "critical"), {"open_files": 768, "open_files_max": 768}),
+    (("low-headroom", NODE, "warning"), {"headroom_permille": 400}),
+    (("queue-fails", NODE, "critical"), {"trouble": "the disk fails", "is_overloaded": True}),
+    (("reload-refused", NODE, "warning"), {"reload_mistakes": ["a typo"]}),
+    (("restart-needed", NODE, "warning"), {"needs_restart": ["node.name"]}),
+    (("cluster-certificate", "mx2", "warning"), {"certificates": [Certificate("mx2", 20, "ends")]}),
+    (("mail-certificate", "smtp", "critical"), {"certificates": [Certificate("smtp", 6, "ends", is_for_mail=True)]}),
+    (("node-unreachable", "mx1", "warning"), three(MemberState.UNREACHABLE, software="0")),
+    (("node-stopped", "mx1", "warning"), three(MemberState.LEFT, waiting=2)),
+    (("duplicate-key", "mx1", "critical"), three(is_duplicate=True)),
+    (("configuration-differs", "reply", "warning"), three(sections={"reply": "2"})),
+    (("configuration-differs", "reply", "note"), three(sections={"reply": "2"}) | {"is_operated_alone": True}),
+    (("configuration-differs", "sink", "note"), three(sections={"sink": "2"})),
+    (("drains-differ", "out", "warning"), three(drains={"out": True})),
+    (("versions-differ", "version", "note"), three(software="2")),
+    (("one-copy", NODE, "warning"), {"lacks_keeper": True}),
+    (("takeover-unclear", NODE, "critical"), {"asks_for_heirs": True}),
+    (("draining", NODE, "note"), {"drained_by": "sue"}),
+    (("host-drained", "out", "note"), route(DRAINED) | {"hosts": [DRAINED]}),
+    (("host-drained", "out", "critical"), route(DRAINED, waiting=1) | {"hosts": [DRAINED]}),
+    (("pinned", "default", "note"), route(WORKS) | {"pins": {"default": "spare"}}),
+    (("pinned", "default", "critical"), route(is_relayed=True, pinned_peer="mx2", waiting=1, deferred=1)),
+]
+"""Facts, each with the only finding that follows from them."""
+OF_COMMANDS = {Cause.QUEUE_LONG, Cause.NOT_ASKED, Cause.EARLIER_RELEASE}
+"""The causes that depend on who asks, and so are in no metric or log."""
+REPORTED = [cause for cause in Cause if cause not in OF_COMMANDS.union(row[0] for row, _ in JUDGED)]
+TABLE = JUDGED + [((str(it), "x", it.level.word), {"problems": [Finding(it, "x", it.level, "it")]}) for it in REPORTED]
+
+
+def identify(findings: Any) -> list[Row]:
+    return [(it["cause"], it["subject"], it["level"].lower()) for it in findings]
+
+
+def scrape(served: Served) -> str:
+    families = list(build_families(served.run(read_sample(served.view))))
+    registry = CollectorRegistry()
+    registry.register(type("Fixed", (), {"collect": lambda _: families})())
+    return generate_latest(registry).decode()
+
+
+@pytest.mark.slow
+def test_every_cause_is_the_same_in_health_status_the_console_the_metrics_and_the_log(served: Served) -> None:
+    with Cluster([Entry(served.address)]) as cluster:
+        cluster.ask = lambda ask, **_: cluster.ask_entries(ask)  # the other members do not exist
+        for row, fields in TABLE:
+            served.view.findings._read_facts = lambda fields=fields: Facts(name=NODE, **fields)
+            served.view.findings._known.clear()
+            with capture_logs() as lines:
+                result, status = ask(served, "health", "--json"), ask(served, "status").stdout
+                page, metrics = build_page(served.run(console.read_sample(Nodes(cluster))), {}), scrape(served)
+            health = json.loads(result.stdout)
+            labelled = re.findall(r'smtpmesh_finding\{cause="(.*)",level="(.*)",subject="(.*)"\} 1', metrics)
+            views = {
+                "health": identify(health["findings"] + health["noted"]),
+                "status": [(c, s, level) for level, c, s in re.findall(r"(\w+) ([a-z-]+) \((.*)\) since ", status)],
+                "console": identify(page["findings"]),
+                "metrics": [(cause, subject, level) for cause, level, subject in labelled],
+                "log": [(it["cause"], it["subject"], it["severity"]) for it in lines if it["event"] == "finding.began"],
+            }
+            assert views == {view: [row] for view in views}
+            assert result.exit_code == ("note", "warning", "critical").index(row[2])
+            assert f"`smtpmesh docs on-call#{row[0]}`" in " ".join(status.split())
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(PROMTOOL is None, reason="needs promtool (Debian's prometheus)")
+def test_every_warning_and_critical_finding_fires_one_alert_of_its_level_and_a_note_none(tmp_path: Path) -> None:
+    tests = []
+    for cause, subject, level in dict.fromkeys(row for row, _ in TABLE):
+        labels = {"cause": cause, "subject": subject, "level": level}
+        series = ",".join(f'{name}="{value}"' for name, value in labels.items())
+        is_joined = cause.startswith("exit-") and level == "critical"  # alerts_test.yml shows that the summary has them
+        expected = (
+            f'{{severity="{level}"}}' if is_joined else f'{{cause="{cause}",subject="{subject}",severity="{level}"}}'
+        )
+        query = {
+            "expr": 'count by (cause, subject, severity) (ALERTS{alertstate="firing"})',
+            "eval_time": "70m",
+            "exp_samples": [] if level == "note" else [{"labels": expected, "value": 1}],
+        }
+        inputs = [{"series": f'smtpmesh_finding{{instance="{at}",{series}}}', "values": "1x20"} for at in "ab"]
+        tests.append({"interval": "4m", "input_series": inputs, "promql_expr_test": [query]})
+    whole = {"rule_files": [str(MONITORING / "alerts.yml")], "evaluation_interval": "5m", "tests": tests}
+    (tmp_path / "test.yml").write_text(json.dumps(whole))
+    done = subprocess.run([str(PROMTOOL), "test", "rules", tmp_path / "test.yml"], capture_output=True, check=False)
+    assert done.returncode == 0, (done.stdout + done.stderr).decode()
+
+
+def test_the_on_call_page_has_an_entry_for_each_cause_and_no_other() -> None:
+    assert re.findall(r"(?m)^### (.*)", (ROOT / "docs" / "on-call.md").read_text("utf-8")) == list(Cause)
+    shown = CliRunner().invoke(cli, ["docs", Finding(Cause.QUOTA, "", WARNING, "").entry]).stdout
+    assert (shown.startswith("### quota\n"), shown.count("###")) == (True, 1)
+
+
+def test_the_alerts_name_only_causes_that_exist_and_each_reported_cause_is_in_the_source() -> None:
+    named = "|".join(re.findall(r'cause[=!]~?"([a-z|-]+)"', (MONITORING / "alerts.yml").read_text("utf-8")))
+    assert set(named.split("|")) <= set(Cause)
+    source = "".join(path.read_text("utf-8") for path in (ROOT / "smtp_edge").rglob("*.py"))
+    assert [cause for cause in Cause if f"Cause.{cause.name}" not in source] == []
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        route(WORKS, waiting=900, oldest_s=30),
+        route(is_optional=True),
+        route(is_relayed=True),
+        three(),
+        three(MemberState.LEFT, software="0", sections={"reply": "2"}, drains={"out": True}),
+        three(sections={}),
+    ],
+)
+def test_ordinary_states_are_no_finding(fields: dict[str, Any]) -> None:
+    assert judge(Facts(name=NODE, **fields)) == []
+
+
+def test_a_difference_names_the_section_and_the_odd_node() -> None:
+    (finding,) = judge(Facts(name=NODE, **three(sections={"reply": "2"})))
+    assert finding.text == "the section reply on mx1 differs from that on the other nodes"
+
+
+def test_the_log_has_the_beginning_each_change_of_level_and_the_end(served: Served) -> None:
+    with capture_logs() as lines:
+        for fields in (route(DOWN, WORKS), route(DOWN, WORKS), route(DOWN), route(WORKS)):
+            served.view.findings._read_facts = lambda fields=fields: Facts(name=NODE, **fields)
+            served.view.findings.current(Bounds(waiting_warning=0))
+    expected = [("finding.began", "warning"), ("finding.began", "critical"), ("finding.ended", None)]
+    assert [(line["event"], line.get("severity")) for line in lines] == expected
+
+
+def test_a_node_of_an_earlier_release_is_judged_by_the_same_rules_and_merged_with_the_others() -> None:
+    hop = pb.NextHop(hop="host:out", state="down", verdict="edge-down", reason="refused")
+    old = {
+        "GetStatus": pb.GetStatusResponse(room={"headroom_permille": 1000}, problems=[{"key": "task:x", "text": "x"}]),
+        "GetQueue": pb.GetQueueResponse(classes=[{"class_id": "default", "count": 3}]),
+        "GetRoutes": pb.GetRoutesResponse(routes=[{"class_id": "default", "next_hops": [hop]}]),
+        "ListNodes": pb.ListNodesResponse(),
+    }
+    told = pb.Finding(cause="exit-down", subject="out", level="warning", waiting=2, since="2026-03-01T12:00:00Z")
+    new = {"GetStatus": pb.GetStatusResponse(findings=[told], has_findings=True)}
+    report = merge_answers([NodeAnswer("a", old), NodeAnswer("b", new), NodeAnswer("c", failure=Failure.CLOSED)])
+    assert [(it.key, it.level.word, it.nodes, it.waiting) for it in report.findings] == [
+        ("exit-down:out", "critical", ("a", "b"), 5),
+        ("not-asked:c", "unknown", ("c",), 0),
+        ("earlier-release:task:x", "warning", ("a",), 0),
+    ]

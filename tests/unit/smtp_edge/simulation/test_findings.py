@@ -1,0 +1,113 @@
+"""The findings of simulated relays: from a real fault, through the facts, to one finding for the cluster."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from smtp_edge.config.sections.replies import ReplySettings
+from smtp_edge.simulation import HostReply, Mesh
+
+PAUSED = "554 5.7.1 Sending is paused for this account"
+
+
+def declare(mesh: Mesh, *, with_exit: str = "ab", without: str = "") -> None:
+    mesh.host("out")
+    for name in with_exit + without:
+        mesh.relay(name, exits=["out"] * (name in with_exit))
+
+
+def send(mesh: Mesh, relay: str, count: int, domain: str = "example.org") -> None:
+    for number in range(count):
+        mesh.send(relay, [f"r{number}@{domain}"])
+
+
+def read(mesh: Mesh) -> list[tuple[str, str, int]]:
+    return [(finding.key, finding.level.word, finding.waiting) for finding in mesh.health(notes=True)]
+
+
+@pytest.mark.parametrize("reply", [PAUSED, "451 4.3.0 Temporary local error, try again later", "451 no"])
+def test_a_host_that_takes_no_mail_is_one_critical_finding_until_it_does(mesh: Mesh, reply: str) -> None:
+    declare(mesh)
+    mesh.answer("out", HostReply(reply, "dot"))
+    send(mesh.run(1), "a", 5)
+    assert read(mesh.run(100)) == [("exit-refusing:out", "critical", 5)]
+    mesh.answer("out")
+    assert mesh.run_until(lambda: mesh.delivered == 5, 600)
+    assert read(mesh.run(60)) == []
+
+
+def test_greylisting_is_no_warning(mesh: Mesh) -> None:
+    mesh.host("out", greylist_s=200)
+    mesh.relay("a", exits=["out"])
+    send(mesh, "a", 5)
+    assert read(mesh.run(100)) == [("mail-waits:default", "note", 5)]
+
+
+def test_a_relay_without_exits_names_the_exit_that_is_down_elsewhere(mesh: Mesh) -> None:
+    declare(mesh, with_exit="a", without="b")
+    assert read(mesh.run(2)) == []
+    mesh.kill("out")
+    send(mesh, "b", 2)
+    (finding,) = mesh.run(20).health(notes=True)
+    assert (finding.key, finding.critical, finding.nodes, finding.waiting) == ("exit-down:out", True, ("a", "b"), 2)
+
+
+def test_a_host_that_another_relay_still_reaches_is_a_warning(mesh: Mesh) -> None:
+    declare(mesh)
+    mesh.block("a", "out")
+    send(mesh.run(1), "a", 3)
+    assert read(mesh.run(40)) == [("exit-down:out", "warning", 0)]
+
+
+def test_two_opposing_pins_are_named(mesh: Mesh) -> None:
+    declare(mesh)
+    mesh.pin("a", "default", "b", at=1)
+    mesh.pin("b", "default", "a", at=1)
+    assert read(mesh.run(2)) == [("pinned:default", "note", 0)]
+    send(mesh, "a", 2)
+    assert read(mesh.run(20)) == [("pinned:default", "critical", 2)]
+
+
+def test_mail_that_an_mx_host_defers_is_named_with_the_reply(mesh: Mesh) -> None:
+    mesh.mx("big", replies=[HostReply("452 4.2.2 Mailbox full")])
+    mesh.relay("a")
+    mesh.route("out", via=["mx"])
+    send(mesh, "a", 1, "big.test")
+    (finding,) = mesh.run(60).health(notes=True)
+    assert (finding.key, "452 4.2.2 Mailbox full" in finding.text) == ("mail-waits:mx:big.test", True)
+
+
+def test_mail_that_waits_for_the_limit_of_a_site_is_named_with_the_limit(mesh: Mesh) -> None:
+    mesh.mx("big", limits=["2/minute"])
+    mesh.relay("a")
+    mesh.route("out", via=["mx"])
+    send(mesh, "a", 8, "big.test")
+    (finding,) = mesh.run(50).health(notes=True)
+    assert (finding.key, "the site big: it takes 2/minute" in finding.text) == ("mail-waits:mx:big.test", True)
+
+
+def test_a_relay_that_has_left_is_missed_only_for_its_mail(mesh: Mesh) -> None:
+    mesh.host("out", greylist_s=900)
+    for name in "abc":
+        mesh.relay(name, exits=["out"])
+    send(mesh.run(1), "c", 2)
+    mesh.stop("b", at=2)
+    assert read(mesh.run(10)) == []
+    assert [it.label for it in mesh.relays["a"].engine.row("default", mesh.now).decision.candidates] == ["out", "c"]
+    mesh.stop("c")
+    assert read(mesh.run(10)) == [("node-stopped:c", "warning", 0)]
+
+
+def test_a_section_that_differs_is_named_with_the_odd_node(mesh: Mesh) -> None:
+    declare(mesh, with_exit="abc")
+    relay = mesh.run(1).relays["a"]
+    before = relay.settings
+    relay.reload(replace(before, reply=(ReplySettings(about="account", text=("says so",)),)))
+    (finding,) = mesh.run(3).health(notes=True)
+    assert (finding.text, finding.nodes) == (
+        "the section reply on a differs from that on the other nodes",
+        tuple("abc"),
+    )
+    relay.reload(before)
+    assert read(mesh.run(3)) == []
