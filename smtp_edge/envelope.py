@@ -99,6 +99,8 @@ class Envelope:
     """True if each recipient gets a separate envelope sender that identifies it in bounces (VERP; see `own_sender`)."""
     verp_key: str = ""
     """A secret key. If it is set, a VERP reverse-path contains a tag instead of the recipient's address."""
+    completed: tuple[str, ...] = ()
+    """At RCPT, `sender` and `recipient` if the client gave that address without its whole domain. It is not stored."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,8 @@ The addresses, names and servers that they use are those of `postfix_trial.py`.
 from __future__ import annotations
 
 import pwd
+from dataclasses import replace
+from pathlib import Path
 
 from tests.e2e.postfix_trial import INSIDE, RELAY, STRANGER, Probe, Site
 
@@ -166,6 +168,7 @@ unknown_address_reject_code = 550
         Probe(STRANGER, "a@far.test", "b@corp.test", helo="laptop"),
         Probe(INSIDE, "a@corp.test", "b@far.test b@nowhere.test", helo="laptop"),
         Probe(INSIDE, "a@nowhere.test", "b@far.test"),
+        Probe(INSIDE, "root", "b@far.test"),
         Probe("203.0.113.66", "a@far.test", "b@corp.test"),
         Probe("203.0.113.67", "a@far.test", "b@corp.test"),
         Probe(STRANGER, "a@other.test", "b@corp.test"),
@@ -399,6 +402,31 @@ sender_bcc_maps = inline:{boss@corp.test=copy@far.test}
     ),
 )
 
+OWN_MAIL = Site(
+    RELAY_ONLY
+    + """\
+relayhost = [hop1.test]
+relay_domains = corp.test
+virtual_alias_maps = inline:{root@relay.corp.test=ops@far.test, www@relay.corp.test=web@relay.corp.test}
+sender_canonical_maps = inline:{cron@relay.corp.test=root@relay.corp.test}
+smtp_generic_maps = inline:{@relay.corp.test=noreply@corp.test, old@far.test=new@other.test}
+sender_dependent_relayhost_maps = inline:{root@relay.corp.test=[hop2.test]}
+transport_maps = inline:{other.test=smtp:[hop5.test]}
+smtp_header_checks = regexp:{ {/^From: Mail Delivery System (.*)/ REPLACE From: Relay $$1} }
+""",
+    (
+        Probe(INSIDE, "root", "root", "From: root@relay.corp.test\nTo: root@relay.corp.test"),
+        Probe(INSIDE, "a@corp.test", "www old@far.test"),
+        Probe(INSIDE, "root", "missing@far.test"),
+        Probe(INSIDE, "cron", "missing@far.test b@far.test"),
+        Probe(INSIDE, "app", "missing@far.test"),
+        Probe(INSIDE, "", "missing@far.test"),
+        Probe(INSIDE, "root", "b@far.test", notify="NOTIFY=SUCCESS"),
+        Probe(STRANGER, "a@far.test", "b@corp.test", notify="NOTIFY=SUCCESS", port=2525),
+    ),
+    master="2525 inet n - n - - smtpd -o smtpd_discard_ehlo_keywords=silent-discard,dsn\n",
+)
+
 CONTAINER = Site(
     """\
 compatibility_level = 3.6
@@ -434,5 +462,37 @@ SITES = {
     "filtered": FILTERED,
     "closed": CLOSED,
     "container": CONTAINER,
+    "own-mail": OWN_MAIL,
     "untranslatable": UNTRANSLATABLE,
 }
+
+EVERYDAY = (
+    Probe(LOCAL, "a@other.test", "b@far.test"),
+    Probe(LOCAL, "a@other.test", "b@far.test c@other.test", "Subject: hello\nX-Mailer: app\nBcc: c@other.test"),
+    Probe(LOCAL, "root", "root", "From: root (Cron Daemon)\nTo: root"),
+    Probe(LOCAL, "root@relay.corp.test", "root@relay.corp.test", "From: root@relay.corp.test"),
+    Probe(LOCAL, "a@other.test", "postmaster@localhost"),
+    Probe(LOCAL, "a@other.test", "missing@far.test b@far.test"),
+    Probe(LOCAL, "root", "missing@far.test"),
+    Probe(LOCAL, "root@relay.corp.test", "missing@far.test"),
+    Probe(LOCAL, "", "missing@far.test"),
+    Probe(LOCAL, "a@other.test", "b@far.test", notify="NOTIFY=SUCCESS"),
+    Probe(INSIDE, "a@other.test", "b@far.test"),
+    Probe(STRANGER, "a@other.test", "b@far.test"),
+    Probe(STRANGER, "a@other.test", "root@relay.corp.test"),
+)
+"""Ordinary mail, mail to root and mail that bounces, for a configuration about which nothing is known."""
+FOR_FOREIGN = """
+myhostname = relay.corp.test
+inet_interfaces = 127.0.0.1
+"""
+
+
+def find_site(name: str) -> Site:
+    """Return one of `SITES`, or the site in a folder with main.cf, its tables and perhaps master.cf."""
+    if name in SITES:
+        return SITES[name]
+    files = {path.name: path.read_text() for path in Path(name).iterdir()}
+    main, master = files.pop("main.cf"), files.pop("master.cf", "")
+    probes = [replace(probe, server=LOCAL) for probe in EVERYDAY]
+    return Site(main + FOR_FOREIGN, probes, files, master, is_foreign=True)

@@ -4,8 +4,11 @@ Each trial runs in network and mount namespaces of its own, in which every IPv4 
 configurations can therefore have the addresses and ports of real ones, and the resolver is a server of the trial.
 
     192.0.2.1               the relay: first Postfix, then the node
-    198.51.100.1 to .9      next hops, on the ports 25 and 587 (STARTTLS, AUTH) and 24 (LMTP)
-    127.0.0.1               DNS on port 53, a policy service on 10040, and a tcp: table on 10001
+    198.51.100.1 to .9      next hops, on the ports 25 and 587 (STARTTLS, AUTH), 465 (TLS) and 24 (LMTP)
+    127.0.0.1               DNS on port 53, a policy service on 10040, a tcp: table on 10001, and a milter on 8891
+
+Every name outside of `.test` is one of the next hops, which refuse the mailbox `missing`. The homes of all accounts and
+/var/mail are in the trial's folder, so that local(8) touches no real mailbox.
 """
 
 from __future__ import annotations
@@ -13,17 +16,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import email
+import email.utils
 import json
 import logging
 import re
 import shutil
 import smtplib
+import socket
 import ssl
 import subprocess
 import sys
 import threading
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from email.message import Message
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -91,6 +98,9 @@ class Probe:
     size_bytes: int = 0
     parameters: str = ""
     """The parameters of MAIL."""
+    notify: str = ""
+    """The parameters of each RCPT."""
+    server: str = RELAY
     differs: str = ""
     """The parameter under which the import must have named a difference. If it is empty, the results must be equal."""
 
@@ -105,6 +115,8 @@ class Site:
     master: str = ""
     not_taken: Sequence[str] = ()
     """The findings that the import must list as not taken. It must list no others."""
+    is_foreign: bool = False
+    """True if `main` and `master` are whole files of somebody else, whose mail may stay in the queue."""
 
 
 def unavailable() -> str:
@@ -116,7 +128,7 @@ def unavailable() -> str:
 
 
 def run_trials(names: Sequence[str], folder: Path) -> dict[str, Any]:
-    """Try some of the sites in `postfix_sites.py`. Return the report and both relays' results for each."""
+    """Try sites of `postfix_sites.py`, or folders. Return the report and both relays' results for each."""
     command = ["unshare", "--net", "--mount", "--propagation", "private", sys.executable, "-m", __name__]
     root = Path(__file__).resolve().parents[2]
     done = subprocess.run([*command, str(folder), *names], cwd=root, capture_output=True, text=True, check=False)
@@ -152,6 +164,7 @@ class World:
         """What the next hops got, each after the number of its probe."""
         pem = folder / "hop.pem"
         request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=hop2.test"
+        request += " -addext subjectAltName=DNS:hop2.test"
         subprocess.run([*request.split(), "-keyout", pem, "-out", pem], check=True, capture_output=True)
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._tls.load_cert_chain(pem)
@@ -162,12 +175,22 @@ class World:
     async def _listen(self, loop: asyncio.AbstractEventLoop) -> None:
         hops = [f"198.51.100.{number}" for number in range(1, 10)]
         options = {"hostname": "hop.test", "loop": loop, "enable_SMTPUTF8": True}
-        smtp = partial(SMTP, self, tls_context=self._tls, authenticator=_accept_login, **options)
+        implicit = partial(SMTP, self, authenticator=_accept_login, auth_require_tls=False, **options)
+        smtp = partial(implicit, tls_context=self._tls)
         for port, protocol in ((25, smtp), (587, smtp), (24, partial(LMTP, self, **options))):
             await loop.create_server(protocol, hops, port)
+        await loop.create_server(implicit, hops, 465, ssl=self._tls)
+        await asyncio.start_server(_serve_milter, "127.0.0.1", 8891)
         await loop.create_datagram_endpoint(_Resolver, local_addr=("127.0.0.1", 53))
         await asyncio.start_server(_serve_policy, "127.0.0.1", 10040)
         await asyncio.start_server(_serve_table, "127.0.0.1", 10001)
+
+    async def handle_RCPT(self, server: SMTP, session: Any, envelope: Any, address: str, options: Any) -> str:
+        """Accept every recipient but `missing`."""
+        if address.startswith("missing@"):
+            return "550 5.1.1 no such user"
+        envelope.rcpt_tos.append(address)
+        return "250 2.1.5 ok"
 
     async def handle_DATA(self, server: SMTP, session: Any, envelope: Any) -> str:
         """Record a message for each of its recipients."""
@@ -175,21 +198,32 @@ class World:
         fields = [
             f"{name}: {' '.join(value.split())}" for name, value in message.items() if name.lower() not in OWN_FIELDS
         ]
+        body = envelope.content.partition(b"\r\n\r\n")[2]
         is_bounce = message.get_content_type() == "multipart/report"
+        content = _read_bounce(message) if is_bounce else [*fields, "Received" in message, zlib.crc32(body)]
         number = int(re.findall(rb"<probe-(\d+)@", envelope.content)[-1])
         for recipient in envelope.rcpt_tos:
             delivery = {
                 "hop": "{}:{}".format(*server.transport.get_extra_info("sockname")),
                 "from": session.peer[0],
                 "helo": session.host_name,
-                "tls": session.ssl is not None,
+                "tls": server.transport.get_extra_info("ssl_object") is not None,
                 "login": session.auth_data,
                 "sender": envelope.mail_from,
                 "recipient": recipient,
-                "content": "a bounce" if is_bounce else [*fields, "Received" in message, len(message.get_payload())],
+                "content": content,
             }
             self.deliveries.append((number, delivery))
         return "\r\n".join(["250 2.0.0 kept"] * (len(envelope.rcpt_tos) if isinstance(server, LMTP) else 1))
+
+
+def _read_bounce(message: Message) -> list[str]:
+    """Return the author and the addressee of a bounce, and what it says about each address that the sender wrote."""
+    status = next(part for part in message.walk() if part.get_content_type() == "message/delivery-status")
+    blocks: Any = status.get_payload()
+    named = ((it["Original-Recipient"] or it["Final-Recipient"], it) for it in blocks[1:])
+    said = [f"{address.partition(';')[2].strip()} {it['Action']} {it['Status'][0]}" for address, it in named]
+    return [message["From"], email.utils.parseaddr(message["To"])[1], *sorted(said)]
 
 
 class _Resolver(asyncio.DatagramProtocol):
@@ -202,6 +236,11 @@ class _Resolver(asyncio.DatagramProtocol):
         name, kind = question.name.to_text(omit_final_dot=True).lower(), dns.rdatatype.to_text(question.rdtype)
         if (name, kind) in RECORDS:
             answer.answer.append(dns.rrset.from_text(question.name, 60, "IN", kind, RECORDS[name, kind]))
+        elif "." in name and not re.search(
+            r"^(\d+\.){4}|\.(test|arpa|localdomain)$", name
+        ):  # not a list's or a PTR name
+            address = f"198.51.100.{zlib.crc32(name.encode()) % 9 + 1}"
+            answer.answer += [dns.rrset.from_text(question.name, 60, "IN", "A", address)] * (kind == "A")
         elif not any(name == known for known, _ in RECORDS):
             answer.set_rcode(dns.rcode.NXDOMAIN)
         self._transport.sendto(answer.to_wire(), addr)
@@ -225,6 +264,15 @@ async def _serve_policy(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
             writer.write(f"action={actions.get(sender, 'DUNNO')}\n\n".encode())
 
 
+async def _serve_milter(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Answer as a milter that lets all mail pass."""
+    with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+        while packet := await reader.readexactly(int.from_bytes(await reader.readexactly(4))):
+            if packet[:1] not in b"DAQK":
+                answer = packet[:5] + bytes(8) if packet[:1] == b"O" else b"c"
+                writer.write(len(answer).to_bytes(4) + answer)
+
+
 async def _serve_table(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Answer as a tcp: table that rewrites the senders of far.test, as a server for SRS does."""
     with contextlib.closing(writer), contextlib.suppress(ConnectionError):
@@ -242,16 +290,16 @@ def _send(number: int, probe: Probe) -> list[int]:
         *probe.header.splitlines(),
     ]
     fields += [line for line in ("From: a@far.test", "To: b@far.test") if line.split()[0] not in probe.header.split()]
-    content = "\r\n".join([*fields, "", "text", *["x" * 70] * (probe.size_bytes // 72), ""])
+    content = "\r\n".join([*fields, "", "text", ".a dot, and a blank ", *["x" * 70] * (probe.size_bytes // 72), ""])
     try:
-        client = smtplib.SMTP(RELAY, probe.port, probe.helo, TIMEOUT_S, (probe.client, 0))
+        client = smtplib.SMTP(probe.server, probe.port, probe.helo, TIMEOUT_S, (probe.client, 0))
     except smtplib.SMTPConnectError as refusal:
         return [refusal.smtp_code] * len(recipients)
     with client:
         client.ehlo()
         if (code := client.docmd(f"MAIL FROM:<{probe.sender}>", probe.parameters)[0]) != 250:
             return [code] * len(recipients)
-        codes = [client.docmd(f"RCPT TO:<{recipient}>")[0] for recipient in recipients]
+        codes = [client.docmd(f"RCPT TO:<{recipient}>", probe.notify)[0] for recipient in recipients]
         final = client.data(content)[0] if 250 in codes else 0
     return [final if code == 250 else code for code in codes]
 
@@ -268,7 +316,8 @@ def _send_all(site: Site, world: World, is_idle: Any) -> list[dict[str, Any]]:
 
 def _is_listening(site: Site) -> bool:
     lines = Path("/proc/net/tcp").read_text().splitlines()
-    return all(any(f"010200C0:{probe.port:04X} 00000000:0000 0A" in line for line in lines) for probe in site.probes)
+    places = {f"{socket.inet_aton(probe.server)[::-1].hex()}:{probe.port:04x}".upper() for probe in site.probes}
+    return all(any(f"{place} 00000000:0000 0A" in line for line in lines) for place in places)
 
 
 def _write_site(site: Site, folder: Path) -> None:
@@ -277,14 +326,17 @@ def _write_site(site: Site, folder: Path) -> None:
         shutil.chown(folder / "queue" / name, user="root" if name == "pid" else "postfix")
     (folder / "data").mkdir()
     shutil.chown(folder / "data", user="postfix")
-    (folder / "main.cf").write_text(BASE.format(folder=folder) + site.main)
-    (folder / "master.cf").write_text(SERVICES + site.master)
+    # Each daemon warns of a repeated parameter, and ten early warnings fill the log's socket and block Postfix.
+    entries = re.split(r"\n(?=\S)", BASE.format(folder=folder) + site.main)
+    last = {entry.partition("=")[0].strip(): entry for entry in entries}
+    (folder / "main.cf").write_text("\n".join(last.values()) + "\n")
+    (folder / "master.cf").write_text(site.master if site.is_foreign and site.master else SERVICES + site.master)
     for name, text in site.files.items():
         (folder / name).write_text(text)
     subprocess.run(
         ["touch", "-d", "1 minute ago", *folder.iterdir()], check=True
     )  # Postfix waits for fresh files to age
-    for name in set(re.findall(r"\bhash:\$config_directory/([\w.]+)", site.main + site.master)):
+    for name in set(re.findall(r"\bhash:\$config_directory/([\w.-]+)", site.main + site.master)):
         subprocess.run(["postalias" if name == "aliases" else "postmap", "-c", folder, folder / name], check=True)
 
 
@@ -312,7 +364,7 @@ def _try_site(site: Site, folder: Path, world: World) -> dict[str, Any]:
 
     def is_node_idle() -> bool:
         queue = calls.call("node", "GetQueue", limit=1000)
-        return queue is not None and all(_is_parked(item) for item in queue.deliveries)
+        return queue is not None and all(_is_parked(item, site) for item in queue.deliveries)
 
     _write_site(site, folder)
     daemons = subprocess.run(["postconf", "-dh", "daemon_directory"], capture_output=True, text=True, check=True).stdout
@@ -330,9 +382,11 @@ def _try_site(site: Site, folder: Path, world: World) -> dict[str, Any]:
     return {"report": json.loads(imported.stdout), "exit_code": imported.exit_code, "postfix": theirs, "node": ours}
 
 
-def _is_parked(delivery: Any) -> bool:
+def _is_parked(delivery: Any, site: Site) -> bool:
     """Return True if a delivery stays in the node's queue: it is held, or waits for local delivery."""
-    return delivery.state == "held" or delivery.class_id == "local"
+    return (
+        delivery.state == "held" or delivery.class_id == "local" or (site.is_foreign and delivery.state == "deferred")
+    )
 
 
 def enter_world(folder: Path) -> World:
@@ -340,17 +394,22 @@ def enter_world(folder: Path) -> World:
     (folder / "resolv.conf").write_text("nameserver 127.0.0.1\n")
     for command in ("link set lo up", f"address add {RELAY}/32 dev lo", "route add local 0.0.0.0/0 dev lo"):
         subprocess.run([find_command("ip") or "ip", *command.split()], check=True)
-    subprocess.run(["mount", "--bind", folder / "resolv.conf", "/etc/resolv.conf"], check=True)
+    (folder / "home").mkdir()
+    (folder / "home").chmod(0o1777)
+    accounts = (line.split(":") for line in Path("/etc/passwd").read_text().splitlines())
+    (folder / "passwd").write_text("".join(":".join([*row[:5], f"{folder}/home", row[6]]) + "\n" for row in accounts))
+    for source, target in (("resolv.conf", "/etc/resolv.conf"), ("passwd", "/etc/passwd"), ("home", "/var/mail")):
+        subprocess.run(["mount", "--bind", folder / source, target], check=True)
     logging.getLogger("mail.log").setLevel(logging.ERROR)
     return World(folder)
 
 
 def _main(folder: Path, names: Sequence[str]) -> None:
-    from tests.e2e.postfix_sites import SITES
+    from tests.e2e.postfix_sites import find_site
 
     assert not Path("/proc/net/route").read_text().splitlines()[1:], "this must run in a new network namespace"
     world = enter_world(folder)
-    print(json.dumps({name: _try_site(SITES[name], folder / name, world) for name in names}))
+    print(json.dumps({name: _try_site(find_site(name), folder / Path(name).name, world) for name in names}))
 
 
 if __name__ == "__main__":

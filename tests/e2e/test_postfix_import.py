@@ -13,7 +13,7 @@ import pytest
 from tests.e2e.postfix_sites import SITES
 from tests.e2e.postfix_trial import find_faults, run_trials, unavailable
 
-NAMES = ("provider", "gateway", "sanity", "forwarder", "untranslatable")
+NAMES = ("provider", "gateway", "sanity", "forwarder", "own-mail", "untranslatable")
 
 pytestmark = pytest.mark.peer("postfix", "unshare", "ip", "openssl")
 

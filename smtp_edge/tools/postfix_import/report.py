@@ -14,6 +14,8 @@ NAME_WIDTH = 38
 
 ON_PURPOSE = (
     "The texts of replies, Received fields and bounces differ, and so can the digits of a reply code after the first.",
+    "A bounce returns only the header unless the sender asked for more, and names an alias instead of its target. "
+    "A bounce that cannot be delivered is held, not dropped.",
     "An attempt to relay is refused as such, even if Postfix found another reason first.",
     "A client that may not relay must send HELO or EHLO, give addresses with a domain, and use SMTPUTF8 for an address "
     "that is not ASCII. Other clients need not, even with smtpd_helo_required.",
@@ -21,7 +23,10 @@ ON_PURPOSE = (
     "Clients log in with PLAIN or LOGIN. CRAM-MD5 is not offered, because it needs passwords in the clear.",
     "Header addresses are completed, From, Date and Message-ID are added, and Bcc is removed for all clients that may "
     "relay, and for no others. Return-Path and Content-Length stay.",
-    "An address to which several recipients of a message are forwarded may get one copy where Postfix sent several.",
+    "An address to which several recipients of a message are forwarded may get one copy where Postfix sent several. "
+    "Aliases add no Delivered-To field.",
+    "A smart host with a password gets no mail unless it offers AUTH, where Postfix sent the mail without a login.",
+    "A DNS list that does not answer defers mail.",
     "Routing by `user%domain` and `host!user` is not supported.",
     "Retries follow the measured state of the next hop, and TLS is version 1.2 or later with Python's ciphers.",
 )

@@ -125,6 +125,8 @@ class ProtocolState:
         self._extended = False
         self._bad_count = self._idle_count = self._refused_recipients_count = self.messages_count = 0
         self.transaction: InboundTransaction | None = None
+        self._completed: dict[str, str] = {}
+        """What the listener has appended to the `sender`, and to the latest `recipient`."""
         self.verbs = VERBS
         """The handlers of the commands that can be answered without I/O, by verb. DATA is not among them."""
 
@@ -303,12 +305,14 @@ class ProtocolState:
         An address such as `root` or `root@web1` gets the listener's domain, if the client may relay.
         """
         address, parameters = read_loose_path(text) if self.is_device else split_path(text)
-        completion = self.options.completion
+        completion, subject = self.options.completion, "recipient" if self.transaction else "sender"
+        self._completed[subject] = ""
         if not address or completion is None or self.is_stranger:
             return address, parameters
         if address.lower() == "postmaster" and self.transaction and completion.origin_domain == self.options.hostname:
             return address, parameters  # as a recipient it means this node's postmaster, and rules may name it so
-        return address + completion.find_suffix(address), parameters
+        self._completed[subject] = suffix = completion.find_suffix(address)
+        return address + suffix, parameters
 
     def _parse_mail(self, path: PathArgument) -> InboundTransaction:
         if not path.parameters:
@@ -524,7 +528,11 @@ class ProtocolState:
     def envelope(self) -> Envelope:
         """The envelope of the transaction so far."""
         assert self.transaction is not None
-        return self._build_envelope(self.transaction)
+        envelope, completed = (
+            self._build_envelope(self.transaction),
+            tuple(filter(self._completed.get, self._completed)),
+        )
+        return replace(envelope, completed=completed) if completed else envelope
 
     def _build_envelope(self, transaction: InboundTransaction) -> Envelope:
         mail = transaction.mail

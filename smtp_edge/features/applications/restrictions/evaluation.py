@@ -103,6 +103,8 @@ class Request:
     recipients_count: int = 0
     """The number of accepted recipients of a message, and 0 at RCPT."""
     size_bytes: int = 0
+    unqualified: tuple[str, ...] = ()
+    """The subjects whose address counts as not fully qualified, although the listener has completed it."""
 
 
 class Evaluation:
@@ -234,10 +236,11 @@ class Evaluation:
     def _check_qualified(self, subject: str) -> Result:
         address = self._get_address(subject)
         domain = canonical_domain(split_address(address)[2])
-        if not address or domain.startswith("[") or names.is_qualified(domain):
+        is_whole = domain.startswith("[") or names.is_qualified(domain)
+        if not address or (is_whole and subject not in self._request.unqualified):
             return None
-        if subject == "recipient" and not domain:  # every server must accept <postmaster> (RFC 5321 section 4.5.1)
-            return None
+        if subject == "recipient" and (not domain or (is_whole and address.lower().startswith("postmaster@"))):
+            return None  # every server must accept <postmaster> (RFC 5321 section 4.5.1)
         return self._refuse("non_fqdn", "5.5.2", subject, "need fully-qualified address")
 
     async def _check_domain(self, subject: str) -> Result:

@@ -56,6 +56,7 @@ class Restrictions(Sink):
         codes: Mapping[str, int] = {},
         dns_servers: Sequence[str] = (),
         policy_timeout_s: float = 20,
+        fqdn_as_given: bool = False,
     ) -> None:
         _check_codes(codes)
         if not isinstance(classes, Mapping):
@@ -79,7 +80,7 @@ class Restrictions(Sink):
             plus,
             {**CODES, **codes},
         )
-        self._dns_servers = dns_servers
+        self._dns_servers, self._fqdn_as_given = dns_servers, fqdn_as_given
         self._get_resolver = lru_cache(maxsize=1)(Resolver)
         """Returns the DNS client that all sessions share, or a new one after a reload has changed the servers."""
         self._transaction: Transaction | None = None
@@ -108,7 +109,9 @@ class Restrictions(Sink):
     async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
         """Run the lists `client`, `helo`, `sender`, `relay` and `recipient`."""
         transaction = self._transaction = self._transaction or Transaction()  # an earlier sink may have accepted MAIL
-        return await self._judge(self._at_rcpt, transaction, Request(client, envelope.sender, recipient.address))
+        unqualified = envelope.completed if self._fqdn_as_given else ()
+        request = Request(client, envelope.sender, recipient.address, unqualified=unqualified)
+        return await self._judge(self._at_rcpt, transaction, request)
 
     async def data(self, message: Message) -> Verdict | None:
         """Run the lists `data` and `end_of_data`, and carry out the actions that concern the whole message."""

@@ -154,6 +154,8 @@ class Addresses:
                 continue
             if any(map(_NOT_AN_ADDRESS.search, (table.entries or {}).values())):
                 main.miss("alias_maps", "mail for aliases that lead to programs, files or :include: is held")
+            if any(key.lower().startswith("owner-") for key in table.entries or ()):
+                main.miss("alias_maps", "an `owner-` alias does not become the sender, so bounces go to the author")
         return opened
 
     def _add_local(self) -> None:
@@ -180,6 +182,8 @@ class Addresses:
         settings = self._describe_map(tables) | {"recursive": False, "outgoing": True, "addresses": [*ADDRESS_CLASSES]}
         values = {"use": "rewrite", "name": "generic", "priority": GENERIC_PRIORITY, "with": settings}
         self._draft.add_sink(f"From {name}.", values)
+        if self._plus and "generic" in main.words("propagate_unmatched_extensions"):
+            main.miss("propagate_unmatched_extensions", "generic addresses never keep the extension")
         if any("protocol" in host.values for host in self._draft.select("smart_host")):
             main.miss(name, "header addresses are also rewritten in mail that is delivered by LMTP")
 

@@ -159,7 +159,7 @@ def _describe_tls(smtpd: Parameters) -> dict[str, Any]:
         smtpd.take("smtpd_use_tls smtpd_enforce_tls", "listener.tls")
     is_implicit = smtpd.flag("smtpd_tls_wrappermode")
     smtpd.take("smtpd_tls_security_level smtpd_tls_wrappermode", "listener.tls")
-    if level == "none" and not is_implicit:
+    if (level == "none" or (level == "may" and _discards(smtpd, "starttls"))) and not is_implicit:
         return {}
     certificate, key = find_certificate(smtpd, "smtpd")
     if certificate is None or not all(smtpd.machine.locate(path) for path in (certificate, key or certificate)):
@@ -186,7 +186,7 @@ def _describe_tls(smtpd: Parameters) -> dict[str, Any]:
 def _add_auth(smtpd: Parameters, draft: Draft, *, has_tls: bool) -> str | None:
     """Return the name of the [[auth]] section that checks the passwords of a service, if there can be one."""
     related = "smtpd_sasl_auth_enable smtpd_sasl_type smtpd_sasl_path smtpd_tls_auth_only"
-    if not smtpd.flag("smtpd_sasl_auth_enable"):
+    if not smtpd.flag("smtpd_sasl_auth_enable") or _discards(smtpd, "auth"):
         smtpd.skip(related, "clients do not log in")
         return None
     if smtpd["smtpd_sasl_type"] != "dovecot" or not has_tls:
@@ -206,6 +206,8 @@ def _add_auth(smtpd: Parameters, draft: Draft, *, has_tls: bool) -> str | None:
         and not smtpd.flag("smtpd_tls_wrappermode")
     ):
         smtpd.miss("smtpd_tls_auth_only", "clients can log in only with TLS, unless they are in legacy_networks")
+    if "noplaintext" in smtpd.words(name := "smtpd_sasl_tls_security_options"):
+        smtpd.miss(name, "the node offers only PLAIN and LOGIN; CRAM-MD5 would need passwords in the clear")
     values = {"use": "dovecot", "path": smtpd.find_socket(path)}
     for section in draft.select("auth"):
         if section.values["path"] == values["path"]:
@@ -227,14 +229,27 @@ def _describe_syntax(smtpd: Parameters, restrictions: Restrictions) -> dict[str,
     if smtpd["smtpd_forbid_bare_newline"] == "reject" and smtpd["smtpd_forbid_bare_newline_exclusions"]:
         smtpd.miss("smtpd_forbid_bare_newline", "bare line ends are refused from all clients, without exclusions")
     smtpd.take("smtputf8_enable", "listener.smtputf8")
-    if hides_utf8 := "smtputf8" in map(str.lower, smtpd.words("smtpd_discard_ehlo_keywords")):
-        smtpd.take("smtpd_discard_ehlo_keywords", "listener.smtputf8; the other extensions are always offered")
+    if _discards(smtpd, "8bitmime") or (
+        _discards(smtpd, "starttls") and smtpd["smtpd_tls_security_level"] == "encrypt"
+    ):
+        smtpd.miss(
+            "smtpd_discard_ehlo_keywords", "8BITMIME is always offered, and so is STARTTLS where TLS is required"
+        )
     return {
-        "smtputf8": None if smtpd.flag("smtputf8_enable") and not hides_utf8 else False,
+        "smtputf8": None if smtpd.flag("smtputf8_enable") and not _discards(smtpd, "smtputf8") else False,
+        "dsn": False if _discards(smtpd, "dsn") else None,
         "syntax": None if smtpd.flag("strict_rfc821_envelopes") else "lenient",
         "pipelining": None if is_strict else "lenient",
         "bare_newlines": None if smtpd["smtpd_forbid_bare_newline"] == "reject" else "normalise",
     }
+
+
+def _discards(smtpd: Parameters, keyword: str) -> bool:
+    """Return True if `smtpd_discard_ehlo_keywords` switches off an extension."""
+    smtpd.take(
+        name := "smtpd_discard_ehlo_keywords", "the listener leaves out DSN, SMTPUTF8, STARTTLS and AUTH if named"
+    )
+    return keyword in map(str.lower, smtpd.words(name))
 
 
 def _describe_deep_tests(postscreen: Parameters) -> dict[str, Any]:

@@ -57,7 +57,7 @@ NOT_NEEDED = {
     """,
     "the node chooses the protocol's options itself": """
         milter_protocol broken_sasl_auth_clients smtpd_sasl_security_options smtpd_sasl_tls_security_options
-        smtpd_sasl_local_domain smtpd_discard_ehlo_keywords milter_macro_daemon_name milter_*_macros
+        smtpd_sasl_local_domain milter_macro_daemon_name milter_*_macros
     """,
     "the node never confirms addresses with VRFY": "disable_vrfy_command",
     "the node offers ETRN only with the etrn sink": "smtpd_etrn_restrictions",
@@ -91,8 +91,9 @@ def account_for_rest(main: Parameters) -> None:
     """Give each parameter, service and option that has no finding yet its finding."""
     machine = main.machine
     main.take("compatibility_level", "it selects the defaults of other parameters")
-    values = [*machine.main.values(), *(value for item in machine.services for value in item.overrides.values())]
-    macros = {name for value in values for name in re.findall(r"\$[{(]?(\w+)", value)}
+    written = [*machine.main.items(), *(pair for item in machine.services for pair in item.overrides.items())]
+    values = [value for name, value in written if not name.startswith("proxy_")]  # these only list real parameters
+    macros = {name for value in values for name in re.findall(r"\$[{(]?(\w+)", value)} - NOT_TAKEN.keys()
     for name in machine.main:
         _account_for(main, name, is_macro=name in macros and name not in machine.defaults)
     for service in machine.services:

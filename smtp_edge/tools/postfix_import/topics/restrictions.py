@@ -132,12 +132,16 @@ class Restrictions:
             "sender_logins": self._list_login_tables() if words.intersection(LOGIN_WORDS) else None,
             "parent_matches": None if "smtpd_access_maps" in smtpd.words("parent_domain_matches_subdomains") else False,
             "plus": smtpd["recipient_delimiter"],
+            "fqdn_as_given": bool(words & {"reject_non_fqdn_sender", "reject_non_fqdn_recipient"}) or None,
             "codes": dict(self._list_codes()),
         }
         if "check_policy_service" in words and smtpd.is_set(name := "smtpd_policy_service_timeout"):
             settings["policy_timeout_s"] = smtpd.fit(
                 name, smtpd.seconds(name), 1, POLICY_TIMEOUT_S_MAX, "policy_timeout_s"
             )
+        for name in ("default_rbl_reply", "rbl_reply_maps") if words.intersection(DNS_LIST_WORDS) else ():
+            if smtpd.is_set(name) and not smtpd.find_unexpanded(name).startswith(("5", "$rbl_code", "${rbl_code}")):
+                smtpd.miss(name, "all DNS lists refuse with maps_rbl_reject_code")
         comment = "The smtpd_*_restrictions."
         if self._is_swapped:
             comment += " `relay` and `recipient` are exchanged, because Postfix ran the recipient restrictions first."

@@ -430,6 +430,35 @@ def test_the_author_of_bounces_is_in_myorigin(run: Import) -> None:
     assert run("myorigin = example.org").toml["dsn"] == {"author": "Mail Delivery System <MAILER-DAEMON@example.org>"}
 
 
+def test_discarded_ehlo_keywords_switch_off_their_extensions(run: Import) -> None:
+    tls = "smtpd_tls_security_level = may\nsmtpd_tls_cert_file = /etc/postfix/pem\n"
+    auth = "smtpd_sasl_auth_enable = yes\nsmtpd_sasl_type = dovecot\nsmtpd_tls_auth_only = yes\n"
+
+    def find_keys(words: str) -> tuple[set[str], list[str]]:
+        result = run(f"{tls}{auth}smtpd_discard_ehlo_keywords = {words}\n", pem="")
+        return result.toml["listener"][0].keys() & {"dsn", "tls", "auth"}, result.missed
+
+    assert find_keys("chunking") == ({"tls", "auth"}, [])
+    assert find_keys("silent-discard, DSN, auth") == ({"tls", "dsn"}, [])
+    assert find_keys("starttls auth 8bitmime") == (set(), ["smtpd_discard_ehlo_keywords"])
+
+
+@pytest.mark.parametrize(
+    ("main", "missed"),
+    [
+        ("proxy_read_maps = $lmtp_generic_maps\nlmtp_generic_maps = static:a@a.test", "lmtp_generic_maps"),
+        ("smtpd_client_restrictions = reject_rbl_client a.test\ndefault_rbl_reply = 450 later", "default_rbl_reply"),
+        (
+            "smtp_generic_maps = static:a@a.test\nrecipient_delimiter = +\npropagate_unmatched_extensions = generic",
+            "propagate_unmatched_extensions",
+        ),
+        ("mydestination = a.test\nmailbox_transport = lmtp:a.test\nalias_maps = inline:{owner-a=b}", "alias_maps"),
+    ],
+)
+def test_a_parameter_that_is_often_harmless_is_named_where_it_matters(run: Import, main: str, missed: str) -> None:
+    assert run(main).missed == [missed]
+
+
 def test_canonical_maps_that_no_listener_applies_are_not_needed(run: Import) -> None:
     result = run("canonical_maps = inline:{a@a.test=b@a.test}\nreceive_override_options = no_address_mappings")
     assert (result.findings["canonical_maps"], result.missed) == (Outcome.NOT_NEEDED, [])
