@@ -113,7 +113,7 @@ class Routes:
             else:
                 host, _, port = parameters[name].removeprefix("inet:").rpartition(":")
                 destination = Destination("smtp", f"[{host.strip('[]') or '127.0.0.1'}]:{port}")
-                parameters.miss(name, "the filter gets mail from the queue, so what it refuses may be bounced")
+                parameters.miss(name, "the filter gets rewritten mail from the queue, so what it refuses is bounced")
             via = self._hops.find_via(destination, name)
             if MX_VIA in via:
                 parameters.miss(name, f"it has no next hop, so mail waits for the smart host {WAITING}")
