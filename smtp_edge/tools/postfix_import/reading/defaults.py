@@ -103,6 +103,7 @@ DEFAULTS: Mapping[str, str] = {
         "1", "", "permit_mynetworks, permit_sasl_authenticated, defer_unauth_destination"
     ),
     "smtpd_sasl_path": "smtpd",
+    "smtpd_sasl_security_options": "noanonymous",
     "smtpd_sasl_tls_security_options": "$smtpd_sasl_security_options",
     "smtpd_sasl_type": "cyrus",
     "smtpd_service_name": "smtpd",
