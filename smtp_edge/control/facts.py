@@ -75,8 +75,9 @@ class Facts:
     problems: Sequence[Finding] = ()
     """What the parts of the node have reported."""
     hosts: Sequence[Exit] = ()
-    """The node's own smart hosts, including those that no route uses."""
+    """The node's own smart hosts that may have failed, including those that no route uses."""
     routes: Sequence[Route] = ()
+    """The classes that have mail, or may have no way out."""
     domains_lost: int = 0
     """How many domains have become unreachable since an MX host last answered. Mistyped ones do not count."""
     waiting: int = 0

@@ -223,5 +223,5 @@ def _bound(findings: Sequence[Finding]) -> Iterator[Finding]:
     for group in by_cause.values():
         yield from group[:SUBJECTS_MAX]
         if rest := group[SUBJECTS_MAX:]:
-            text = f"{len(rest)} more with this cause, such as: {rest[0].text}"
+            text = f"at least {len(rest)} more with this cause, such as: {rest[0].text}"
             yield replace(rest[0], subject="other", text=text, waiting=sum(finding.waiting for finding in rest))

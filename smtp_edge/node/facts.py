@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import Protocol
 
 from gossip.linkstate import LinkStatus, NodeRecord
@@ -32,8 +33,10 @@ from smtp_edge.node.takeovers import find_by_queue
 from smtp_edge.node.world import World
 from smtp_edge.setup.reload import Reloader
 
-DOMAINS_MAX = 100
-"""Of the domains with waiting mail, only this many with the oldest mail and as many with the newest are examined."""
+WAITING_MAX = 100
+"""Of the classes with waiting mail, only this many with the oldest mail and as many with the newest are examined."""
+TROUBLED_MAX = 200
+"""Most smart hosts in trouble that are examined, and most of their routes. Mail waits while the facts are judged."""
 MAIL_CERTIFICATES = (CertificateKind.LISTENER, CertificateKind.SMART_HOST)
 
 
@@ -68,11 +71,14 @@ def read_facts(node: Parts) -> Facts:
     ]
     backlogs = {item.class_id: item for item in totals.classes if item.count}
     links = node.engine.edges()
+    hosts = [link for link in links if link.hop.kind is HopKind.SMART_HOST]
+    troubled = [link for link in hosts if link.breaker.fault or link.deferrals or not link.usable]
+    classes = _choose_classes(node, backlogs, {it.hop.id for it in hosts}.difference(it.hop.id for it in troubled))
     return Facts(
         name=node.settings.node.name,
         problems=[*node.problems.current(), *find_problems(node.engine.refusals.records(), now)],
-        hosts=[_read_exit(link, now) for link in links if link.hop.kind is HopKind.SMART_HOST],
-        routes=[_read_route(node, name, backlogs.get(name), others) for name in _choose_classes(node, backlogs)],
+        hosts=[_read_exit(link, now) for link in troubled[:TROUBLED_MAX]],
+        routes=[_read_route(node, name, backlogs.get(name), others) for name in classes],
         domains_lost=_count_lost([link for link in links if link.hop.kind is MX]),
         waiting=sum(item.count for name, item in backlogs.items() if name != EVENTS_CLASS),
         damaged=totals.corrupt,
@@ -97,13 +103,14 @@ def read_facts(node: Parts) -> Facts:
     )
 
 
-def _choose_classes(node: Parts, backlogs: dict[str, ClassBacklog]) -> list[str]:
-    """Return the ids of all configured classes, and of the other classes with waiting mail."""
-    configured = [wanted.class_id for wanted in node.table.classes() if not wanted.class_id.startswith(DIRECT_PREFIX)]
-    by_age = sorted(
-        backlogs.keys() - configured, key=lambda name: (backlogs[name].oldest_at or node.world.clock(), name)
-    )
-    return list(dict.fromkeys((*configured, *by_age[:DOMAINS_MAX], *by_age[-DOMAINS_MAX:])))
+def _choose_classes(node: Parts, backlogs: Mapping[str, ClassBacklog], sound: set[str]) -> list[str]:
+    """Return the ids of the classes that have mail, or may have no way out. `sound` has the hosts without trouble."""
+    watched = {*node.engine.refusals.held_classes, *node.engine.views.pins}
+    configured = (it for it in node.table.classes() if not it.class_id.startswith(DIRECT_PREFIX))
+    doubtful = (it.class_id for it in configured if it.class_id in watched or not sound.issuperset(it.exits))
+    at = node.world.clock()
+    by_age = sorted(backlogs, key=lambda name: (backlogs[name].oldest_at or at, name))
+    return list(dict.fromkeys((*islice(doubtful, TROUBLED_MAX), *by_age[:WAITING_MAX], *by_age[-WAITING_MAX:])))
 
 
 def _read_route(node: Parts, class_id: str, backlog: ClassBacklog | None, others: Sequence[NodeRecord]) -> Route:

@@ -72,7 +72,7 @@ def health(
 
 
 def _end(report: HealthReport, *, as_json: bool) -> NoReturn:
-    implied = report.answers[0].node if len(report.answers) == 1 else None
+    implied = ", ".join(sorted(it.node or it.value["GetStatus"].name for it in report.answers if it.value is not None))
     findings, notes = ([_describe(it, implied) for it in part] for part in (report.findings, report.notes))
     good = [answer.value for answer in report.answers if answer.value is not None]
     node, level, measured = ", ".join(one["GetStatus"].name for one in good), report.level, measure_all(good)
@@ -100,13 +100,13 @@ def _end(report: HealthReport, *, as_json: bool) -> NoReturn:
     sys.exit(level)
 
 
-def _describe(finding: Finding, implied: str | None) -> str:
-    """Return the text of a finding after the names of its nodes. `implied` is set if only that node was checked."""
-    nodes = f"{_clean(finding.node, NAMES_BYTES_MAX)}: " if finding.nodes and finding.node != implied != "" else ""
+def _describe(finding: Finding, implied: str) -> str:
+    """Return the text of a finding after the names of its nodes, unless these are the `implied` ones."""
+    nodes = f"{_clean(finding.node, NAMES_BYTES_MAX)}: " if finding.node not in ("", implied) else ""
     return _clean(nodes + finding.describe(), TEXT_BYTES_MAX)
 
 
-def _show(finding: Finding, implied: str | None) -> dict[str, Any]:
+def _show(finding: Finding, implied: str) -> dict[str, Any]:
     return show_finding(finding) | {"level": finding.level.name, "text": _describe(finding, implied)}
 
 

@@ -95,7 +95,7 @@ def test_health_is_that_of_the_worst_and_its_numbers_are_those_of_all(folder: Pa
     for one in workers:
         one.run(one.view.overload.measure())
     line = ask(folder, "health").stdout
-    assert "mx1-1, mx1-2: unreachable: " in line
+    assert "relay-a, relay-a: unreachable: relay-c | " in line
     assert "accepted=14c relayed=2c members=3" in line  # members are of the cluster
     stop(workers[1])
     result = ask(folder, "health")
