@@ -24,6 +24,8 @@ _PREFIX = re.compile(rb"(?:\xef\xbb\xbf)?(?:>?From (?![ \t]*+:).*+\n)?(?=[A-Za-z
 """Matches a byte-order mark, and the line that begins a message in a mailbox file, if a field follows."""
 _FIELDS = re.compile(rb"(?:%b.*+(?:\n[ \t].*+)*(?:\n|\Z))*" % _NAME)
 _FIELD = re.compile(rb".*+(?:\n[ \t].*+)*\n")
+_SPACED_NAME = re.compile(rb"^([!-9;-~]++)[ \t]++:", re.MULTILINE)
+"""Matches a name with blanks before its colon (RFC 5322 section 4.5), at which many programs end the header."""
 _SEPARATOR = re.compile(LINE_END)
 _BLIND = re.compile(rb"(?:Resent-)?Bcc[ \t]*+:", re.IGNORECASE)
 _EMPTY_ID = re.compile(rb"Message-ID[ \t]*+:\s*+(?:<\s*+>\s*+)?", re.IGNORECASE)
@@ -59,7 +61,7 @@ def read_header(text: bytes, *, is_whole: bool = True, names_recipients: bool = 
         raise CannotRepair("the lines of the header end in CR alone")
     if header and not header.endswith(b"\n"):
         header += b"\n"
-    fields = tuple(map(Field, _FIELD.findall(end_lines(header, b" "))))
+    fields = tuple(map(Field, _FIELD.findall(_SPACED_NAME.sub(rb"\1:", end_lines(header, b" ")))))
     return Header(fields, separator.end() if separator else end)
 
 

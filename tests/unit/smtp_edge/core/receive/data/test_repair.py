@@ -80,7 +80,7 @@ def test_the_limit_for_headers_does_not_apply_to_text_without_an_empty_line() ->
 
 
 @given(
-    st.lists(st.sampled_from([b"X: y\r\n", b"x-B : \xff\r\n \r\n\tc\r\n", b"..X:\r\n", b"From : b\r\n"]), max_size=4),
+    st.lists(st.sampled_from([b"X: y\r\n", b"x-B: \xff\r\n \r\n\tc : d\r\n", b"..X:\r\n", b"From: b\r\n"]), max_size=4),
     st.sampled_from([b"", b"\r\n", b"\r\nBcc: e\r\n..\r\n\r\n"]),
     SIZES,
 )
@@ -116,3 +116,9 @@ def test_sendmail_and_a_listener_repair_alike(text: bytes) -> None:
             prepare_message(text, "a@x", "", "relay.test")
     else:
         assert mask(prepare_message(text, "a@x", "", "relay.test")[0]) == unstuff(kept)
+
+
+@pytest.mark.parametrize("name", [b"Subject", b"From", b"..X"])
+def test_blanks_before_the_colon_of_a_field_are_removed(name: bytes) -> None:
+    rest = b": a : b\r\n c : d\r\n" + WHOLE + b"\r\ne : f\r\n"
+    assert receive(name + b" \t" + rest) == name + rest
