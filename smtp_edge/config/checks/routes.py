@@ -82,7 +82,7 @@ def _is_listener(host: SmartHostSettings, listener: ListenerSettings, settings: 
     if bound is None or bound.address is None or bound.port != host.port:
         return False
     if address is None:
-        return host.host.lower() == "localhost" and (bound.is_wildcard or bound.is_local)
+        return host.host.lower().removesuffix(".") == "localhost" and (bound.is_wildcard or bound.is_local)
     places = map(Endpoint.find, (settings.mesh.listen, settings.gossip.listen))
     is_here = is_loopback(host.host) or any(place and place.address == address for place in places)
     return address == bound.address or (bound.is_wildcard and is_here and address.version == bound.address.version)

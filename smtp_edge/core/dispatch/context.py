@@ -120,6 +120,7 @@ class Configuration:
         """Replace the routes and settings."""
         self.classifier = Classifier(table, hostname, reporting.reporter.node_id)
         self.selectors = RouteSelectors(table.rules)
+        self.routed_listeners = len({name for rule in table.rules for name in rule.listeners})
         self.hostname, self.queue, self.reporting = hostname, queue, reporting
         self.lifetime = timedelta(seconds=queue.lifetime_s)
 

@@ -146,7 +146,7 @@ class QueueAcceptor:
         groups = chosen or self._group(message, submission)
         refusal = self._check_size(message, groups)
         if refusal is None and message.transfer is None and MARK in message.data.header:
-            refusal = self._returned.check(message, groups)
+            refusal = self._returned.check(message, groups, self._configuration.routed_listeners)
         if refusal is not None:
             self._answer_later(self._give_up(message, ticket, refusal), on_reply)
             return

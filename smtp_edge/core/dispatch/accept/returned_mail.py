@@ -11,6 +11,7 @@ on Received fields bounces it. A *visit* is a run of Received fields that member
 
 Mail that listeners of the cluster have accepted `ROUNDS_REFUSED` times in a row, with no other server in between, has a
 next hop that leads back here. It gets 451 whatever its route, so the relay that sends it keeps it, and `health` warns.
+Each listener that a route names allows one more round, because it may be a step in a chain of content filters.
 """
 
 from __future__ import annotations
@@ -50,11 +51,11 @@ class ReturnedMail:
     def __init__(self, problems: Problems, find_names: Callable[[], Collection[str]]) -> None:
         self._problems, self._find_names = problems, find_names
 
-    def check(self, message: ReceivedMessage, class_ids: Collection[str]) -> Reply | None:
+    def check(self, message: ReceivedMessage, class_ids: Collection[str], routed_listeners: int = 0) -> Reply | None:
         """Report a client's message if it has been here before, and return a refusal if it goes round in a circle."""
         recipients = [recipient.address for recipient in message.envelope.recipients]
         names, client = self._find_names(), message.client.address
-        if count_rounds(message.data.header, names, recipients) >= ROUNDS_REFUSED:
+        if count_rounds(message.data.header, names, recipients) >= ROUNDS_REFUSED + routed_listeners:
             text = (
                 f"mail of {', '.join(class_ids)} loops, and so waits: its next hop hands it straight back to the "
                 f"listener {message.client.listener}, from {client}; check host and port of the route's smart hosts"

@@ -27,6 +27,7 @@ def find_keys(host: str, port: int, listen: str, *routes: RouteSettings, **secti
     [
         ("192.0.2.1", 25, "192.0.2.1:25", True),
         ("localhost", 25, "127.0.0.1:25", True),
+        ("LocalHost.", 25, "127.0.0.1:25", True),
         ("127.0.0.2", 25, "0.0.0.0:25", True),
         ("::1", 25, "[::]:25", True),
         ("127.0.0.1", 587, "0.0.0.0:25", False),

@@ -88,3 +88,10 @@ def test_mail_whose_next_hop_is_the_cluster_is_deferred_and_shown(header: bytes,
     message = ReceivedMessage(CLIENT, Envelope("", (Recipient(ANN),)), MailData(0, inline=b"", header=header))
     assert ReturnedMail(problems, lambda: MEMBERS).check(message, ["out"]) == refusal
     assert len(problems.current()) == bool(refusal)
+
+
+@pytest.mark.parametrize(("rounds", "refusal"), [(6, None), (9, None), (10, LOOPING)])
+def test_each_listener_with_a_route_of_its_own_allows_another_round(rounds: int, refusal: Reply | None) -> None:
+    data = MailData(0, inline=b"", header=by("a.test") * rounds)
+    message = ReceivedMessage(CLIENT, Envelope("", (Recipient(ANN),)), data)
+    assert ReturnedMail(Problems(), lambda: MEMBERS).check(message, ["out"], routed_listeners=6) == refusal
