@@ -254,4 +254,4 @@ def _describe_failure(error: TokenFault | NoResponse) -> AttemptResult:
     if isinstance(error, NoResponse):
         return AttemptResult(error.kind, reason=str(error))
     reason = clean_text(f"no credentials: {error}")
-    return AttemptResult(OutcomeKind.LOGIN_REFUSED, reason=reason, retry_after_s=error.retry_after_s)
+    return AttemptResult(error.kind, reason=reason, retry_after_s=error.retry_after_s)

@@ -23,6 +23,7 @@ from typing import Any
 
 import structlog
 
+from router.decision import OutcomeKind
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.http_client import parse_retry_after, read_body
 from smtp_edge.base.runtime.late_import import import_late
@@ -55,9 +56,17 @@ class TokenFault(Exception):
     `retry_after_s` is the time before which asking again is pointless.
     """
 
+    kind = OutcomeKind.LOGIN_REFUSED
+
     def __init__(self, reason: str, retry_after_s: float = 0.0) -> None:
         super().__init__(reason)
         self.retry_after_s = retry_after_s
+
+
+class TokenOutage(TokenFault):
+    """The source of tokens is down. Nothing is wrong with the login, so the exit is soon tried again."""
+
+    kind = OutcomeKind.CONNECT_FAILED
 
 
 @dataclass(slots=True)
@@ -70,6 +79,7 @@ class _Source:
     renew_at: float = 0.0
     expires_at: float = 0.0
     fault: str = ""
+    fault_type: type[TokenFault] = TokenFault
     retry_at: float = 0.0
     renewal: asyncio.Task[None] | None = None
     """The running request. It outlives a cancelled attempt, because its answer may hold the next refresh token."""
@@ -101,7 +111,8 @@ class AccessTokens:
     async def get(self, settings: OAuthSettings, *, refused: str = "") -> str:
         """Return a valid token. If the cached one equals `refused`, fetch a new one. Raises TokenFault."""
         if settings not in self._sources:
-            self._sources[settings] = _Source(OutsideServer(f"the token source of oauth {settings.name}", TIMEOUT_S))
+            name = f"the token source of oauth {settings.name}"
+            self._sources[settings] = _Source(OutsideServer(name, TIMEOUT_S, errors=(TokenOutage,)))
         source, now = self._sources[settings], self._now()
         if source.token == refused or now >= source.expires_at:
             source.token = ""
@@ -115,7 +126,7 @@ class AccessTokens:
                 await asyncio.shield(renewal)
         if self._is_valid(source):
             return source.token
-        raise TokenFault(source.fault or "the token has expired", max(0.0, source.retry_at - self._now()))
+        raise source.fault_type(source.fault or "the token has expired", max(0.0, source.retry_at - self._now()))
 
     async def close(self) -> None:
         """Give running requests a moment to finish, so that a new refresh token is not lost, and then cancel them."""
@@ -139,8 +150,11 @@ class AccessTokens:
             if not _is_token(token):
                 raise TokenFault("the answer has no usable access token")
         except (TokenFault, ServerOut) as error:
-            now, asked_s = self._now(), error.retry_after_s if isinstance(error, TokenFault) else 0.0
-            source.fault = clean_text(source.server.fault if isinstance(error, ServerOut) else describe_error(error))
+            is_out = isinstance(error, ServerOut)
+            cause = error.__cause__ if is_out and error.__cause__ else error
+            source.fault_type = TokenOutage if is_out else TokenFault
+            now, asked_s = self._now(), cause.retry_after_s if isinstance(cause, TokenFault) else 0.0
+            source.fault = clean_text(describe_error(cause))
             source.retry_at = now + max(RETRY_S, asked_s)
             source.renew_at = (now + source.expires_at) / 2  # a few tries suffice while the old token works
             log.warning("oauth.failed", oauth=settings.name, reason=source.fault)
@@ -191,7 +205,7 @@ async def _ask_endpoint(
     if status != 200:
         words = f"{answer.get('error', '')} {answer.get('error_description', '')}".split()  # without any line breaks
         reason = f"the token endpoint answers {status} {' '.join(words)[:300]}"
-        raise TokenFault(reason, parse_retry_after(retry_after, datetime.now(UTC)))
+        raise (TokenOutage if status >= 500 else TokenFault)(reason, parse_retry_after(retry_after, datetime.now(UTC)))
     fresh = answer.get("refresh_token")
     if original and isinstance(fresh, str) and _is_token(fresh) and fresh != form["refresh_token"]:
         await asyncio.to_thread(refresh_tokens.keep, settings.name, original, fresh)

@@ -269,7 +269,7 @@ class Connector:
             return await self._tokens.get(target.oauth, refused=refused)
         except TokenFault as error:
             reason = f"AUTH: [[oauth]] {target.oauth.name}: {error}"
-            raise ConnectFailed(OutcomeKind.LOGIN_REFUSED, reason, retry_after_s=error.retry_after_s) from error
+            raise ConnectFailed(error.kind, reason, retry_after_s=error.retry_after_s) from error
 
     async def _open_with_fallback(self, opening: _Opening) -> SmtpConnection:
         """Open a session, and fall back to HELO or to the server's weaker TLS requirements, each on a new connection.

@@ -148,6 +148,15 @@ async def test_a_failed_token_request_is_a_refused_login_without_a_session(endpo
         assert (server.seen.connections, len(endpoint.forms)) == (0, 1)
 
 
+async def test_an_outage_of_the_token_endpoint_is_not_a_refused_login(endpoint: Endpoint) -> None:
+    endpoint.status, endpoint.headers = 503, {"Retry-After": "30"}
+    client = build_client(hostname="a.test", connect_timeout_s=5, attempt_timeout_s=5, tokens=AccessTokens(Clock()))
+    async with smtp_server() as server:
+        target = DeliveryTarget(Hop.parse("host:m365"), "127.0.0.1", server.port, user="a", oauth=endpoint.settings)
+        result = await send_and_wait(client, target, job())
+    assert (result.kind, result.retry_after_s) == (OutcomeKind.CONNECT_FAILED, 30)
+
+
 async def test_a_reload_ends_the_pause_and_uses_the_new_secret(endpoint: Endpoint, tmp_path: Path) -> None:
     endpoint.status, endpoint.headers = 401, {"Retry-After": "600"}
     tokens = AccessTokens(Clock())
