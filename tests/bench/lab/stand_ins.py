@@ -102,7 +102,7 @@ class StandIns:
                 await self.thawed.wait()
             if is_exit:
                 self._record(body)
-            text = json.dumps(answer).encode()
+            text = b"" if head.startswith(b"HEAD") else json.dumps(answer).encode()
             writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s" % (len(text), text))
 
         return handle
