@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
 from typing import Any
 
 from smtp_edge.base.monitoring.amounts import count_of
+from smtp_edge.base.monitoring.findings import Finding, Level
 from smtp_edge.config.own_classes import EVENTS_CLASS
 
 _SENDER_KIND = re.compile(r"\bthe sender (sender|user|domain|client):")
@@ -111,3 +113,12 @@ def describe_need(need: Any, delivery: Any) -> str:
     if delivery.attempts and need.hop == delivery.last_hop:
         return "to accept the retry: the last attempt there failed"
     return "nothing: it can take the message"
+
+
+def read_findings(status: Any) -> Iterator[Finding]:
+    """Yield the findings in a node's response to GetStatus."""
+    for it in status.findings:
+        level, since = Level[it.level.upper()], datetime.fromisoformat(it.since)
+        yield Finding(
+            it.cause, it.subject, level, it.text, it.advice, tuple(it.routes), it.waiting, (status.name,), since
+        )

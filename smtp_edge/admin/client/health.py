@@ -6,15 +6,14 @@ function. A node that gives no answer is a finding too. Only `ask_node` does I/O
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from gossip.status import MemberState
 from router.decision import HopState
 from smtp_edge.admin.client.answers import Failure, NodeAnswer
-from smtp_edge.admin.wording import name_hop, omit_events
+from smtp_edge.admin.wording import name_hop, omit_events, read_findings
 from smtp_edge.base.monitoring.findings import CRITICAL, NOTE, UNKNOWN, WARNING, Cause, Finding, Level, merge_findings
 from smtp_edge.control.facts import Bounds, Certificate, Exit, Facts, Member, Route
 from smtp_edge.control.judge import DEFAULT_BOUNDS, DIFFERENCES, judge
@@ -79,15 +78,6 @@ def describe_failure(answer: NodeAnswer, found: Sequence[Finding]) -> Finding:
     if not answer.required:  # it still gossips, or it need not answer other nodes
         level = WARNING if is_broken else NOTE
     return Finding(cause, name, level, answer.reason, nodes=(name,) if name else ())
-
-
-def read_findings(status: Any) -> Iterator[Finding]:
-    """Yield the findings in a node's response to GetStatus."""
-    for it in status.findings:
-        level, since = Level[it.level.upper()], datetime.fromisoformat(it.since)
-        yield Finding(
-            it.cause, it.subject, level, it.text, it.advice, tuple(it.routes), it.waiting, (status.name,), since
-        )
 
 
 def _list_findings(answer: NodeAnswer, bounds: Bounds) -> list[Finding]:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from smtp_edge.admin.client.health import read_findings
-from smtp_edge.admin.wording import name_hop, reword_routing
+from smtp_edge.admin.wording import name_hop, read_findings, reword_routing
 from smtp_edge.base.monitoring.amounts import count_deliveries
 from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.cli.shared.tables import count_of, duration, pairs, size

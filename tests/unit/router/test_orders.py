@@ -253,7 +253,7 @@ def test_what_if_bound_and_paths_keep_to_the_pin() -> None:
 def test_a_relay_that_drains_gets_no_load_in_what_if() -> None:
     engine = draining(2)
     (answer,) = engine.what_if(Hypothesis(relays_down=frozenset({node_id(2)})), 0.0, load_mps=5)()
-    assert (answer.now.offered_mps, answer.then.offered_mps) == (5, 0)
+    assert (answer.now.delivered_mps, answer.then.offered_mps, answer.then.delivered_mps) == (5, 5, 0)
 
 
 def test_a_pin_that_makes_no_sense_is_named() -> None:

@@ -222,7 +222,7 @@ def test_check_config_tells_programs_what_it_tells_people(tmp_path: Path) -> Non
 
 
 def test_check_config_warns_of_a_python_without_optimisation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert CliRunner().invoke(cli, ["init", str(tmp_path / "mx1"), "--smart-host", "127.0.0.1:2525"]).exit_code == 0
+    assert init(tmp_path / "mx1", "--smart-host", "127.0.0.1:2526").exit_code == 0
     assert "without optimisation" not in check(tmp_path / "mx1").output
     monkeypatch.setattr("smtp_edge.base.runtime.python_build.has_slow_python", lambda: True)
     done = check(tmp_path / "mx1")

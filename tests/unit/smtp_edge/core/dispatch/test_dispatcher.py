@@ -102,9 +102,9 @@ async def test_unreachable_for_good_bounces(tmp_path: Path) -> None:
     async with Bench(tmp_path, Nowhere()) as bench:
         await bench.acceptor.accept(message())
         await until(lambda: bench.counters.failed == 1)
-        await until(lambda: bench.store.backlog_counts().get("example.net", 0) == 1)
+        await until(lambda: bench.store.backlog_counts().get("unroutable:example.net", 0) == 1)
         (report,) = await bench.store.list()
-        assert (report.entry.envelope.sender, report.delivery.class_id) == ("", "example.net")
+        assert (report.entry.envelope.sender, report.delivery.class_id) == ("", "unroutable:example.net")
 
 
 async def test_mail_that_no_exit_takes_for_its_size_is_reported_as_such(tmp_path: Path) -> None:
