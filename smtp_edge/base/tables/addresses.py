@@ -29,7 +29,7 @@ from smtp_edge.base.tables.address_keys import list_address_keys, split_extensio
 from smtp_edge.base.tables.file import list_watched
 from smtp_edge.base.tables.lookup import Found, Tables
 from smtp_edge.base.tables.match_list import MatchList
-from smtp_edge.base.tables.table import LookupFailed
+from smtp_edge.base.tables.table import BadEntry
 from smtp_edge.config.values.section import show_value
 
 DEPTH_MAX, ADDRESSES_MAX = 100, 10_000
@@ -78,7 +78,7 @@ class AddressMap(FileOwner):
         try:
             return [self._complete(target, extension, address) for target in _split_targets(value)]
         except ValueError:
-            raise LookupFailed(f"the value {show_value(found.value)} of {found.key} is no list of addresses") from None
+            raise BadEntry(f"the value {show_value(found.value)} of {found.key} is no list of addresses") from None
 
     async def expand(self, address: str, *, first_only: bool = False) -> list[str]:
         """Map an address, and its results again, until each has no entry or maps to itself. Raises LookupFailed."""
@@ -87,7 +87,7 @@ class AddressMap(FileOwner):
             asked, way = waiting.pop()
             key = canonical_address(asked)
             if key in way or len(way) > DEPTH_MAX or len(seen) > ADDRESSES_MAX:
-                raise LookupFailed(f"{address} leads into a loop, or to more than {ADDRESSES_MAX} addresses")
+                raise BadEntry(f"{address} leads into a loop, or to more than {ADDRESSES_MAX} addresses")
             if key not in seen:
                 seen.add(key)
                 targets = (await self.map(asked))[: 1 if first_only else None] or [asked]

@@ -12,6 +12,10 @@ class LookupFailed(Exception):
     """Raised if a table cannot answer now. The mail must be deferred, because the key may be in the table."""
 
 
+class BadEntry(LookupFailed):
+    """Raised if a table has answered, but its entries for a key cannot be used, for example because of a loop."""
+
+
 class LookupTable(FileOwner, ABC):
     """A table that maps keys to values, such as a file or a database."""
 

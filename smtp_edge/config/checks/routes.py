@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import socket
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import permutations, product
 
@@ -11,14 +12,17 @@ from router.patterns import ADDRESSES, DOMAINS, NULL_SENDER, PatternSet
 from router.policy import ANY_WAY, MX_VIA, RouteTable
 from smtp_edge.config.routes import build_policy, build_table, find_accounts, lets_clients_relay
 from smtp_edge.config.sections.listeners import ListenerSettings
-from smtp_edge.config.settings import RouteSettings, Settings, SmartHostSettings
-from smtp_edge.config.values.endpoints import Endpoint, is_loopback
+from smtp_edge.config.settings import RouteSettings, Settings
+from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.config.values.networks import parse_address
 from smtp_edge.config.values.problem import Problem
 
 
 def find_problems(settings: Settings) -> Iterator[Problem]:
     """Yield the errors of routes that loop or are for recipients, and of [[domain]] sections without one domain."""
-    yield from _check_loops(settings)
+    for number, name in _find_loops(settings, _is_listener):
+        text = f"it is this node's own listener {name}, so mail would loop; name the next server"
+        yield Problem(f"smart_host[{number}].host", text, depends_on=("listener", "route"))
     for number, route in enumerate(settings.route):
         if route.recipients:
             yield from _check_recipients(f"route[{number}].recipients", route)
@@ -38,6 +42,11 @@ def find_warnings(settings: Settings) -> Iterator[str]:
 
     Another warning names each direct route whose policy also binds the mail of another route.
     """
+    for number, name in _find_loops(settings, _has_own_name):
+        yield (
+            f"smart host {settings.smart_host[number].name} has this node's own name and the port of its listener "
+            f"{name}, so mail loops unless the name leads to another machine"
+        )
     first: dict[tuple[bool, str], str] = {}
     table = build_table(settings)
     yield from _describe_shared_policies(table)
@@ -62,30 +71,35 @@ def find_warnings(settings: Settings) -> Iterator[str]:
             )
 
 
-def _check_loops(settings: Settings) -> Iterator[Problem]:
-    """Yield an error for each smart host that is a listener of this node, unless its mail may then go another way."""
+def _find_loops(settings: Settings, is_own: Callable[[str, Endpoint, Settings], bool]) -> Iterator[tuple[int, str]]:
+    """Yield the number of each smart host that is a listener, and the listener, unless its mail may go another way."""
     if len(settings.listener) > 1 and any("listener" in sink.rule for sink in settings.sink):
         return
     for (number, host), listener in product(enumerate(settings.smart_host), settings.listener):
-        if not _is_listener(host, listener, settings):
+        bound = Endpoint.find(listener.listen)
+        if bound is None or bound.port != host.port or not is_own(host.host.lower().removesuffix("."), bound, settings):
             continue
         named = [route for route in settings.route if listener.name in route.listeners]
         again = named or [route for route in settings.route if not route.listeners]
         if any(host.name in route.via and not (route.users or route.headers) for route in again):
-            text = f"it is this node's own listener {listener.name}, so mail would loop; name the next server"
-            yield Problem(f"smart_host[{number}].host", text, depends_on=("listener", "route"))
+            yield number, listener.name
 
 
-def _is_listener(host: SmartHostSettings, listener: ListenerSettings, settings: Settings) -> bool:
-    """Return True if a smart host is certainly a listener of this node. Names other than `localhost` are not known."""
-    bound, address = Endpoint.find(listener.listen), Endpoint(host.host).address
-    if bound is None or bound.address is None or bound.port != host.port:
+def _is_listener(host: str, bound: Endpoint, settings: Settings) -> bool:
+    """Return True if a host certainly leads to a listener's address. Names other than `localhost` are not known."""
+    if bound.address is None:
         return False
-    if address is None:
-        return host.host.lower().removesuffix(".") == "localhost" and (bound.is_wildcard or bound.is_local)
+    if (address := parse_address(host)) is None:
+        return host == "localhost" and (bound.is_wildcard or bound.is_local)
     places = map(Endpoint.find, (settings.mesh.listen, settings.gossip.listen))
-    is_here = is_loopback(host.host) or any(place and place.address == address for place in places)
+    is_here = address.is_loopback or any(place and place.address == address for place in places)
     return address == bound.address or (bound.is_wildcard and is_here and address.version == bound.address.version)
+
+
+def _has_own_name(host: str, bound: Endpoint, settings: Settings) -> bool:
+    """Return True if a host has this node's name. That proves no loop, because DNS may give the name to another."""
+    names = {name.lower().removesuffix(".") for name in (settings.node.hostname, socket.gethostname(), bound.host)}
+    return host in names and parse_address(host) is None and host != "localhost"
 
 
 def _check_recipients(key: str, route: RouteSettings) -> Iterator[Problem]:

@@ -16,6 +16,7 @@ from itertools import islice
 
 from router.policy import Submission
 from router.priority import NORMAL, Priority
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.context import Context
@@ -25,13 +26,16 @@ from smtp_edge.core.queue.entry import Claim, NewEntry, QueuedDelivery, QueueEnt
 from smtp_edge.core.queue.fair_share import find_lane
 from smtp_edge.envelope import HEADER_KEPT_MAX, BodyType, Envelope, MailData, Original, Recipient
 from smtp_edge.sinks.api import Mail
-from smtp_edge.sinks.engine.chain import SinkChain
-from smtp_edge.sinks.engine.originated import edit_own
+from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure, SinkOutage
+from smtp_edge.sinks.engine.originated import answering, edit_own
 from smtp_edge.sinks.engine.rules import MessageFacts
-from smtp_edge.sinks.message.message import read
+from smtp_edge.sinks.message.message import Content, read
 
 RECIPIENTS_MAX = 1000
 """Most recipients of one delivery. A class with more recipients gets several deliveries."""
+GENERATIONS_MAX = 5
+"""Most messages of sinks in a row that each answer the one before, or its bounce. A further one is refused."""
+LOOP_SHOWN_S = 900.0
 
 
 def group(
@@ -61,11 +65,15 @@ class Originator:
 
     context: Context
 
-    async def make(self, mail: Mail, chain: SinkChain, at: datetime, client: str) -> NewEntry:
+    async def make(self, mail: Mail, chain: SinkChain, at: datetime, client: str, generation: int) -> NewEntry:
         """Build the entry of a message that a sink has written. Raises StoreError or SinkFailure.
 
         `client` names the author for operators.
         """
+        if generation > GENERATIONS_MAX:
+            text = f"{client} keeps answering the relay's own mail, so its mail is refused"
+            self.context.problems.show(Cause.MAIL_LOOP, client, text, lasts_s=LOOP_SHOWN_S)
+            raise SinkFailure(text)
         body_type = BodyType.SEVEN_BIT if mail.content.isascii() else BodyType.EIGHT_BIT_MIME
         addresses = (mail.sender, *(item.address for item in mail.recipients))
         envelope = Envelope(
@@ -76,29 +84,43 @@ class Originator:
             verp=mail.verp and bool(mail.sender),
             verp_key=mail.verp_key,
         )
-        return await self._admit(self._entry(envelope, _build_data(mail.content), at, at, client), chain)
+        entry = self._entry(envelope, _build_data(mail.content), at, at, client)
+        return await self._admit(replace(entry, generation=generation), chain)
 
     async def finish(self, entries: Sequence[NewEntry]) -> tuple[NewEntry, ...]:
         """Make the new bounces among the entries of a settlement ready to be stored. Other entries stay unchanged."""
         finished = []
         for new in entries:
             if new.entry.client.startswith((REPORT, DOUBLE_BOUNCE)):
-                new = await self._admit((await complete_bounce(new)).entry, self.context.configuration.sinks)
+                new = await complete_bounce(new)
+                try:
+                    new = await self._admit(new.entry, self.context.configuration.sinks)
+                except SinkOutage:  # the settlement cannot wait, so the report does, in the class `expand:`
+                    new = replace(new, entry=replace(new.entry, is_unedited=True))
             finished.append(new)
         return tuple(finished)
+
+    async def resume(self, claim: Claim, content: Content, chain: SinkChain, at: datetime) -> NewEntry:
+        """Build the entry that replaces a report which was stored unedited. Raises SinkOutage or MailDataLost."""
+        stuffed = b"".join([chunk async for chunk in content.all()])
+        data = MailData(len(stuffed), inline=stuffed, header=content.data.header)
+        return await self._admit(self.follow(claim, claim.entry.envelope, data, at, None).entry, chain)
 
     async def _admit(self, entry: QueueEntry, chain: SinkChain) -> NewEntry:
         """Let the sinks edit a message of this node, and divide it into deliveries as that of a client would be."""
         chain.hold()
         try:
-            envelope, data = await edit_own(chain, entry.envelope, entry.data, is_report=is_report(entry))
+            with answering(entry.generation):
+                envelope, data = await edit_own(chain, entry.envelope, entry.data, is_report=is_report(entry))
         finally:
             chain.release()
         entry, classifier = replace(entry, envelope=envelope, data=data), self.context.configuration.classifier
         groups = group(classifier, chain, envelope, data, entry.submission, is_report=is_report(entry))
         return NewEntry(entry, tuple(self._deliveries(entry, groups)))
 
-    def follow(self, claim: Claim, envelope: Envelope, data: MailData, at: datetime, original: Original) -> NewEntry:
+    def follow(
+        self, claim: Claim, envelope: Envelope, data: MailData, at: datetime, original: Original | None
+    ) -> NewEntry:
         """Build the entry that sends a queued message on to expanded recipients.
 
         It keeps the age and the Received field, and the priority unless its route sets another.
@@ -115,6 +137,7 @@ class Originator:
             selected=entry.selected,
             first_client=entry.submitter,
             original=original,
+            generation=entry.generation,
         )
         size_bytes = routed_bytes(data.size_bytes, from_peer=False)
         groups = self.context.configuration.classifier.group(envelope.recipients, size_bytes, new.submission)

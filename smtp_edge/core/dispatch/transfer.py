@@ -36,6 +36,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     reply: str = ""
     failures: tuple[int, int, int] = (0, 0, 0)
     """The counts of failures of the relay's own code, of `route` sinks and of `deliver` sinks."""
+    generation: int = 0
 
 
 NO_RECORD = Record()
@@ -49,7 +50,7 @@ def build_transfer(claim: Claim, node_id: str, classifier: Classifier, at: datet
     """
     entry, delivery = claim.entry, claim.delivery
     wait, note, due_at = delivery.wait, delivery.wait.refusal, delivery.next_attempt_at
-    is_plain = wait is NO_WAIT and delivery.policy is ANY_WAY and entry.original is None
+    is_plain = wait is NO_WAIT and delivery.policy is ANY_WAY and entry.original is None and not entry.generation
     return Transfer(
         delivery.transfer_token,
         (*entry.trace, node_id),
@@ -76,6 +77,7 @@ def _encode_record(claim: Claim, *, early: bool) -> bytes:
         wait.reason if keeps_reply else WaitReason.NONE,
         wait.reply[:SUMMARY_CHARACTERS_MAX] if keeps_reply else "",
         (wait.own_failures, wait.route_failures, wait.sink_failures),
+        claim.entry.generation,
     )
     encoded = _encode(record)
     if len(encoded) > RECORD_BYTES_MAX and original is not None:

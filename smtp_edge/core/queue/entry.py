@@ -91,6 +91,10 @@ class QueueEntry:
     """True if the entry is not mail, but holds delivery events for the HTTP endpoint (`features.events`)."""
     original: Original | None = None
     """The client's sender, recipients and id, if the message has others now. See `as_given`."""
+    generation: int = 0
+    """How many messages of sinks, each in answer to the one before, have led to this one, including itself."""
+    is_unedited: bool = False
+    """True for a report that has yet to pass the sinks for own mail, because a server of theirs was out."""
 
     @property
     def as_given(self) -> Original:

@@ -32,7 +32,7 @@ from smtp_edge.core.receive.data.repair import (
     remove_blind,
 )
 from smtp_edge.features.http.problems import Problem
-from smtp_edge.sinks.message.fields import Field, join_header, make_field
+from smtp_edge.sinks.message.fields import Field, join_header, make_field, split_header
 
 ATTACHMENTS_MAX = 1000
 BASE64_BLOCK_BYTES = 1000 * 57
@@ -98,9 +98,18 @@ class Draft:
     sender: str
     recipients: Sequence[str]
     fields: list[Field]
+    is_repaired: bool = True
+    """False if the fields are as the client gave them. The file then has all that follows, with any empty line."""
+
+    @property
+    def header(self) -> bytes:
+        """The bytes that precede the rest of the file."""
+        return join_header(self.fields) if self.is_repaired else b"".join(field.raw for field in self.fields)
 
     def complete(self, unique: str, hostname: str) -> str:
         """Add From, Date and Message-ID if they are missing, and return the Message-ID. `unique` begins a new one."""
+        if not self.is_repaired:
+            return find_message_id(self.header)
         domain = self.sender.partition("@")[2].removesuffix(".")[:255]
         self.fields = add_missing(
             self.fields, self.sender, domain if _PLAIN_DOMAIN.fullmatch(domain) else hostname, unique
@@ -110,10 +119,12 @@ class Draft:
         return plain or field.value.encode("utf-8", "replace").decode()
 
 
-def parse_raw(file: IO[bytes], sender: str | None, recipients: Sequence[str], header_bytes_max: int) -> Draft:
+def parse_raw(
+    file: IO[bytes], sender: str | None, recipients: Sequence[str], header_bytes_max: int, *, repairs: bool = True
+) -> Draft:
     """Read the header of a raw message, and leave `file` at the start of the body. Raises Problem.
 
-    Without `sender` or `recipients`, they are taken from the header.
+    Without `sender` or `recipients`, they are taken from the header. Without `repairs`, only Bcc is removed.
     """
     start = file.read(header_bytes_max + 1)
     _remove_bom(start)  # this refuses UTF-16
@@ -122,7 +133,11 @@ def parse_raw(file: IO[bytes], sender: str | None, recipients: Sequence[str], he
         header = read_header(start, is_whole=is_whole, names_recipients=not recipients)
     except CannotRepair as error:
         raise Problem(400 if is_whole else 413, str(error)) from None
-    file.seek(header.length)
+    fields = header.fields if repairs else split_header(start).fields
+    kept = remove_blind(fields)
+    if len(fields) - len(kept) < len(header.fields) - len(remove_blind(header.fields)):
+        raise Problem(400, "the header is malformed, so its Bcc field cannot be removed")
+    file.seek(header.length if repairs else sum(len(field.raw) for field in fields))
     if sender is None:
         sender = next(iter(_read_addresses(header.fields, "from")), None)
     if sender is None:
@@ -131,7 +146,7 @@ def parse_raw(file: IO[bytes], sender: str | None, recipients: Sequence[str], he
         recipients = _read_addresses(resending, "resent-to", "resent-cc", "resent-bcc")
     elif not recipients:
         recipients = _read_addresses(header.fields, "to", "cc", "bcc")
-    return Draft(_split_mailbox(sender)[1], _list_addresses(recipients), remove_blind(header.fields))
+    return Draft(_split_mailbox(sender)[1], _list_addresses(recipients), kept, repairs)
 
 
 def parse_json(file: IO[bytes], header_bytes_max: int) -> Draft:

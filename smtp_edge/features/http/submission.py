@@ -34,7 +34,6 @@ from smtp_edge.features.http.drafts import Draft, parse_json, parse_raw
 from smtp_edge.features.http.options import HttpOptions
 from smtp_edge.features.http.problems import Problem
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
-from smtp_edge.sinks.message.fields import join_header
 
 log = structlog.get_logger()
 
@@ -117,7 +116,7 @@ class Submission:
                 queue_id = earlier.queue_id
                 log.info("request.repeated", queue_id=queue_id, client=dialogue.state.client.address)
             else:
-                header = join_header(draft.fields)
+                header = draft.header
                 is_ascii = is_ascii and header.isascii()
                 await dialogue.address(draft.sender, draft.recipients, len(header) + body_bytes, is_ascii=is_ascii)
                 queue_id = await dialogue.send_data(chain([header], _read_chunks(file)), token if key else "")
@@ -162,13 +161,14 @@ class Submission:
         """Return the draft, the size of its body with CRLF line ends, and whether the body is ASCII."""
         query, header_bytes_max = self._request.query, self._options.mail_data.header_bytes_max
         is_json = self._request.content_type == JSON
+        repairs = not self._dialogue.state.is_stranger
 
         def parse() -> tuple[Draft, int, bool]:
             file.seek(0)
             if is_json:
                 draft = parse_json(file, header_bytes_max)
             else:
-                draft = parse_raw(file, query.get("from"), query.getall("to", []), header_bytes_max)
+                draft = parse_raw(file, query.get("from"), query.getall("to", []), header_bytes_max, repairs=repairs)
             start, size_bytes, is_ascii = file.tell(), 0, True
             for chunk in _read_chunks(file):
                 size_bytes += len(chunk) + chunk.count(b"\n") - chunk.count(b"\r\n")

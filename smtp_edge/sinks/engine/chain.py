@@ -18,6 +18,7 @@ import structlog
 
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.watched_files import Watched
+from smtp_edge.base.tables.table import BadEntry
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.envelope import Client, Recipient
 from smtp_edge.sinks.api import (
@@ -84,6 +85,10 @@ class SinkTimeout(SinkFailure):
 
 class SinkOutage(SinkFailure):
     """A server or table that the sink needs for this mail cannot answer. The mail may wait for its whole lifetime."""
+
+
+class TableMistake(SinkOutage):
+    """A table has an unusable entry for an address of this mail. The exception's cause names the entry."""
 
 
 class RoutingFailed(Unreachable):
@@ -206,7 +211,11 @@ class Binding:
         except (ServerOut, LookupFailed) as error:
             failed = False
             log.warning("sink.outage", sink=self.name, event_name=event, reason=str(error))
-            # A bounce may quote this text, so it does not name the server.
+            # A bounce may quote these texts, so they name neither the server nor the entry.
+            if isinstance(error, BadEntry):
+                raise TableMistake(
+                    f"sink {self.name} found a loop or another mistake in a table (see the log)"
+                ) from error
             raise SinkOutage(f"sink {self.name} got no answer from a server or table (see the log)") from error
         except TimeoutError:
             log.error("sink.timeout", sink=self.name, event_name=event)

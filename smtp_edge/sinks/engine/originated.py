@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import NoReturn
 
@@ -10,7 +12,7 @@ import structlog
 
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.envelope import Client, Envelope, MailData
-from smtp_edge.sinks.engine.chain import TEMPFAIL, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.chain import TEMPFAIL, SinkChain, SinkFailure, SinkOutage
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field
 from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, narrowed, rewrite
@@ -20,6 +22,18 @@ log = structlog.get_logger()
 
 OWN_CLIENT = Client("127.0.0.1", helo="localhost", listener="sendmail")
 """The client that `data` sinks and their rules see for the relay's own mail, which counts as mail of this machine."""
+answered: ContextVar[int] = ContextVar("answered", default=0)
+"""The `QueueEntry.generation` of the message about which the running task is asking a sink."""
+
+
+@contextmanager
+def answering(generation: int) -> Iterator[None]:
+    """Count the mail that sinks submit within the block as an answer to a message of this generation."""
+    token = answered.set(generation)
+    try:
+        yield
+    finally:
+        answered.reset(token)
 
 
 async def edit_originated(
@@ -56,7 +70,7 @@ async def edit_own(
 ) -> tuple[Envelope, MailData]:
     """Pass a new message in memory to the `data` sinks that take own mail, and then to the `originate` sinks.
 
-    Raises SinkFailure, unless the message is a report, which has to be stored now and so goes on without those edits.
+    Raises SinkFailure. A report goes on without the edits of a sink that fails, so only SinkOutage is raised for it.
     """
     editors = [binding for binding in chain.of("data") if binding.sink.takes_own_mail]
     if not (editors or chain.of("originate")):
@@ -71,7 +85,7 @@ async def edit_own(
         try:
             await binding.ask("data", binding.sink.data(message), object)
         except SinkFailure as failure:
-            if binding.on_failure == TEMPFAIL and not is_report:
+            if binding.on_failure == TEMPFAIL and (not is_report or isinstance(failure, SinkOutage)):
                 raise
             log.warning("dsn.not_edited", reason=str(failure))
         else:
@@ -83,7 +97,7 @@ async def edit_own(
     try:
         return envelope, await edit_originated(chain, envelope, content, fields, None)
     except SinkFailure as failure:
-        if not is_report:
+        if not is_report or isinstance(failure, SinkOutage):
             raise
         log.warning("dsn.not_edited", reason=str(failure))
         return envelope, await rewrite(content, fields, _begin_no_file)

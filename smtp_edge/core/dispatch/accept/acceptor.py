@@ -43,6 +43,7 @@ from smtp_edge.envelope import NOTIFY_DEFAULT, Client, Notify, ReceivedMessage, 
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
 from smtp_edge.sinks.api import Mail
 from smtp_edge.sinks.engine.chain import SinkFailure
+from smtp_edge.sinks.engine.originated import answered, answering
 
 log = structlog.get_logger()
 
@@ -139,6 +140,8 @@ class QueueAcceptor:
             self._answer_later(self._refuse_for(error, message, ticket), on_reply)
 
     def _receive(self, message: ReceivedMessage, ticket: Ticket, on_reply: Callable[[Reply], None]) -> None:
+        if not message.traced and self._returned.is_repeated(message):
+            message = replace(message, traced=True, anonymous=True)
         submission = self._read_submission(message)
         record = read_record(message.transfer) if message.transfer and message.transfer.record else NO_RECORD
         classifier = self._configuration.classifier
@@ -300,8 +303,9 @@ class QueueAcceptor:
 
     async def originate(self, mail: Mail, client: str) -> str:
         """Store a message that a sink has written, and return its queue id. Raises StoreError."""
+        context, generation = self._context, answered.get() + 1
         try:
-            new = await Originator(self._context).make(mail, self._configuration.sinks, self._context.clock(), client)
+            new = await Originator(context).make(mail, self._configuration.sinks, context.clock(), client, generation)
         except SinkFailure as failure:
             raise StoreError(str(failure)) from failure
         try:
@@ -312,7 +316,8 @@ class QueueAcceptor:
                 await self._context.spool.discard(new.entry.data)
             raise
         self._context.counters.accepted += 1
-        self._take_over(new, stored.claims, submitted=True)
+        with answering(0):  # the tasks that start now would inherit the generation
+            self._take_over(new, stored.claims, submitted=True)
         return new.entry.queue_id
 
     def _close_to_peers(self, message: ReceivedMessage) -> Reply | None:

@@ -74,6 +74,7 @@ def build_entry(
         submission.selected,
         first_client=transfer.submitter if transfer is not None else "",
         original=message.original or record.original,
+        generation=record.generation,
     )
     priority, lane = transfer.priority if transfer else NORMAL, find_lane(submission.sender, submission.user)
     tried = transfer is not None and (

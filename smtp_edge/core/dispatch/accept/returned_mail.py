@@ -12,11 +12,13 @@ on Received fields bounces it. A *visit* is a run of Received fields that member
 Mail that listeners of the cluster have accepted `ROUNDS_REFUSED` times in a row, with no other server in between, has a
 next hop that leads back here. It gets 451 whatever its route, so the relay that sends it keeps it, and `health` warns.
 Each listener that a route names allows one more round, because it may be a step in a chain of content filters.
+A listener with `omit_received` adds its field after all to a message that keeps coming, so that its rounds count too.
 """
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Collection
 from itertools import takewhile
 
@@ -24,6 +26,7 @@ import structlog
 
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.base.smtp.received import FROM_PEER
 from smtp_edge.envelope import ReceivedMessage
 from smtp_edge.reply import Reply
@@ -37,6 +40,8 @@ FIELDS_PER_VISIT_MAX = 4
 """A longer run of Received fields counts as several visits, since a member may have sent to another's listener."""
 ROUNDS_REFUSED = 4
 """Fewer rounds may be intended, because a content filter need not add a Received field before it returns mail."""
+UNTRACED_MAX = 10_000
+"""Most messages without a Received field of ours whose arrivals are counted. The table is cleared when full."""
 SHOWN_S = 900.0
 LOOPING = Reply(451, "mail loops back to this relay: its next hop is the relay itself", "4.4.6")
 CIRCLING = Reply(451, "this message keeps coming back to this cluster; try a better MX host later", "4.4.6")
@@ -50,6 +55,16 @@ class ReturnedMail:
 
     def __init__(self, problems: Problems, find_names: Callable[[], Collection[str]]) -> None:
         self._problems, self._find_names = problems, find_names
+        self._untraced = Counter[int]()
+
+    def is_repeated(self, message: ReceivedMessage) -> bool:
+        """Count a message that is to get no Received field, and return True if it has come often enough for a loop."""
+        if len(self._untraced) >= UNTRACED_MAX:
+            self._untraced.clear()
+        header = message.data.header
+        key = hash((find_message_id(header) or header, *(item.address for item in message.envelope.recipients)))
+        self._untraced[key] += 1
+        return self._untraced[key] > ROUNDS_REFUSED
 
     def check(self, message: ReceivedMessage, class_ids: Collection[str], routed_listeners: int = 0) -> Reply | None:
         """Report a client's message if it has been here before, and return a refusal if it goes round in a circle."""

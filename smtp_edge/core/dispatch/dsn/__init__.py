@@ -182,6 +182,7 @@ def _enclose(
         data=MailData(0, inline=b""),
         origin=origin,
         client=f"{DOUBLE_BOUNCE if double else REPORT} {entry.queue_id}",
+        generation=entry.generation,
     )
     delivery = QueuedDelivery(queue_id, 0, EXPANSION, (recipient,), transfer_token=f"{origin}/0")
     return _with_content(NewEntry(report, (delivery,)), content)

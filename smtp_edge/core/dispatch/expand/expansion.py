@@ -9,7 +9,8 @@ The old delivery ends and the new queue entries are stored in one transaction.
     mail beside it (`also`)                 entries of their own
 
 An alias that leads back to itself is not expanded again: `ann: ann, archive` keeps a copy, and a loop ends. If nothing
-was expanded, the delivery gets the classes of its recipients, as without `expand` sinks.
+was expanded, the delivery gets the classes of its recipients, as without `expand` sinks. Recipients for which a
+table has a mistake become a delivery of their own, so that the others need not wait with them.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from smtp_edge.base.smtp.address import build_orcpt
 from smtp_edge.core.dispatch.dsn import Reporter, build_dsn, is_report, wants_report
 from smtp_edge.core.dispatch.originator import Originator
 from smtp_edge.core.dispatch.settle.faults import plan_failure_hold
+from smtp_edge.core.queue.classify import plan_split
 from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,
@@ -42,8 +44,8 @@ from smtp_edge.core.queue.wait import SINK_FAILURES_MAX
 from smtp_edge.envelope import Client, Envelope, MailData, Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Expansion, Mail, Message
-from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure
-from smtp_edge.sinks.engine.originated import edit_originated
+from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure, TableMistake
+from smtp_edge.sinks.engine.originated import answering, edit_originated
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field
 from smtp_edge.sinks.message.message import Content, Headers, rewrite
@@ -83,6 +85,8 @@ class ExpansionResult:
     """The original recipients that were mailing lists or list commands. They count as delivered for success DSNs."""
     successors: dict[str, list[str]] = field(default_factory=dict)
     """For each address of the delivery, the addresses to which it has led."""
+    mistakes: dict[Recipient, TableMistake] = field(default_factory=dict)
+    """The recipients that cannot be expanded. If there are any, the rest of the result is incomplete."""
 
 
 class Expander:
@@ -98,7 +102,10 @@ class Expander:
         """Expand all recipients of the delivery. Raises SinkFailure."""
         for recipient in self._claim.delivery.recipients:
             self._successors = self.found.successors.setdefault(recipient.address, [])
-            await self._resolve(recipient, self.found.parts[0], (), top=recipient)
+            try:
+                await self._resolve(recipient, self.found.parts[0], (), top=recipient)
+            except TableMistake as mistake:
+                self.found.mistakes[recipient] = mistake
         return self.found
 
     async def _resolve(
@@ -166,13 +173,21 @@ async def expand(
 ) -> Settlement | Reclassification:
     """Expand a delivery and return how its claim ends. Raises SinkFailure, StoreError or MailDataLost."""
     content = await Content.load(claim.entry.data)
-    expanded = await Expander(chain, claim, content).run()
+    if claim.entry.is_unedited:
+        return _settle(claim, [await originator.resume(claim, content, chain, at)], "for the sinks of own mail", at)
+    with answering(claim.entry.generation):
+        expanded = await Expander(chain, claim, content).run()
+    if expanded.mistakes:
+        if others := tuple(item for item in claim.delivery.recipients if item not in expanded.mistakes):
+            return plan_split(claim, [others, tuple(expanded.mistakes)])
+        raise next(iter(expanded.mistakes.values()))
     if not expanded.by:
         return originator.context.configuration.classifier.regroup(claim)
     entries = await _build(expanded, claim, content, chain, originator, at)
     told = [item for item in reached(expanded) if wants_report(item.recipient, item.action)]
     report = build_dsn(reporter, claim.entry, told, at=at) if told and claim.entry.envelope.sender else None
-    return settle_expansion(expanded, claim, (*entries, report) if report is not None else entries, at)
+    names = ", ".join(dict.fromkeys(binding.name for binding in expanded.by.values()))
+    return _settle(claim, (*entries, report) if report is not None else entries, f"by {names}", at)
 
 
 async def _build(
@@ -190,7 +205,7 @@ async def _build(
             entries.append(originator.follow(claim, envelope, data, at, original.narrow(envelope.recipients)))
     for name, mail in expanded.also:
         if mail.recipients:
-            entries.append(await originator.make(mail, chain, at, f"sink {name}"))
+            entries.append(await originator.make(mail, chain, at, f"sink {name}", claim.entry.generation + 1))
     return tuple(entries)
 
 
@@ -222,12 +237,11 @@ def _address(envelope: Envelope, part: ExpandedPart) -> Envelope:
     )
 
 
-def settle_expansion(expanded: ExpansionResult, claim: Claim, entries: Sequence[NewEntry], at: datetime) -> Settlement:
+def _settle(claim: Claim, entries: Sequence[NewEntry], cause: str, at: datetime) -> Settlement:
     """Build the queue update that ends an expanded delivery and stores the entries that replace it."""
     count = sum(len(new.entry.envelope.recipients) for new in entries)
-    names = ", ".join(dict.fromkeys(binding.name for binding in expanded.by.values()))
     ids = " ".join(new.entry.queue_id for new in entries)
-    note = HistoryNote(at, "expanded", detail=f"by {names} to {count} recipients: {ids or 'nothing is sent on'}")
+    note = HistoryNote(at, "expanded", detail=f"{cause} to {count} recipients: {ids or 'nothing is sent on'}")
     delivery = claim.delivery
     return Settlement(
         delivery.queue_id,

@@ -7,6 +7,7 @@ from functools import partial
 
 import structlog
 
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.runtime.outside_server import on_slow_call
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import MailDataLost
@@ -14,8 +15,8 @@ from smtp_edge.core.dispatch.class_queues import WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.expand.expansion import expand, postpone
 from smtp_edge.core.dispatch.originator import Originator
-from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
-from smtp_edge.sinks.engine.chain import AwaitsServer, SinkFailure, SinkOutage
+from smtp_edge.core.dispatch.settle.commit import FAULT_SHOWN_S, ClaimCommitter
+from smtp_edge.sinks.engine.chain import AwaitsServer, SinkFailure, SinkOutage, TableMistake
 
 log = structlog.get_logger()
 
@@ -58,6 +59,9 @@ class RunningExpansions:
         try:
             ending = await expand(claim, sinks, self._originator, reporting.reporter, at)
         except SinkOutage as outage:
+            if isinstance(outage, TableMistake):
+                text = f"mail waits until a table is corrected: {outage.__cause__}"
+                context.problems.show(Cause.SINK_FAILED, "expand", text, lasts_s=FAULT_SHOWN_S)
             self._committer.park(waiting, AwaitsServer.of(outage))
             return
         except (SinkFailure, StoreError, MailDataLost) as error:

@@ -31,6 +31,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Quarantine
 from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure, SinkOutage, SinkTimeout
 from smtp_edge.sinks.engine.delivery_answers import Answer, spread
+from smtp_edge.sinks.engine.originated import answering
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.message import Content, narrowed
 
@@ -70,7 +71,8 @@ async def deliver(
         binding = chain.find("deliver", name)
         if binding is None:
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason=f"{name}: {ABSENT}")
-        return await _deliver(binding, claim, recipients_max, now)
+        with answering(claim.entry.generation):
+            return await _deliver(binding, claim, recipients_max, now)
     finally:
         chain.release()
 

@@ -215,6 +215,8 @@ class _Document(msgspec.Struct, gc=False, omit_defaults=True):
     subject: str = ""
     first_client: str = ""
     original: Original | None = None
+    generation: int = 0
+    is_unedited: bool = False
 
 
 def encode_entry(entry: QueueEntry) -> str:
@@ -241,6 +243,8 @@ def encode_entry(entry: QueueEntry) -> str:
             entry.subject,
             entry.first_client,
             entry.original,
+            entry.generation,
+            entry.is_unedited,
         )
     )
 
@@ -305,6 +309,8 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
             first_client=_text(fields.get("first_client", "")),
             has_events=has_events,
             original=msgspec.convert(fields["original"], Original) if "original" in fields else None,
+            generation=int(fields.get("generation", 0)),
+            is_unedited=bool(fields.get("is_unedited", False)),
         )
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CorruptRow(f"entry {queue_id}: {describe_error(error)}") from error

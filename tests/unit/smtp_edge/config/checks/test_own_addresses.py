@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import socket
 from typing import Any
 
 import pytest
 
-from smtp_edge.config.checks.configuration import find_problems
+from smtp_edge.config.checks.configuration import find_problems, find_warnings
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.settings import DsnSettings, NodeSettings, RouteSettings, Settings, SmartHostSettings
 
@@ -29,6 +30,8 @@ def find_keys(host: str, port: int, listen: str, *routes: RouteSettings, **secti
         ("localhost", 25, "127.0.0.1:25", True),
         ("LocalHost.", 25, "127.0.0.1:25", True),
         ("127.0.0.2", 25, "0.0.0.0:25", True),
+        ("::ffff:127.0.0.1", 25, "127.0.0.1:25", True),
+        ("::ffff:127.0.0.2", 25, "0.0.0.0:25", True),
         ("::1", 25, "[::]:25", True),
         ("127.0.0.1", 587, "0.0.0.0:25", False),
         ("127.0.0.2", 25, "127.0.0.1:25", False),
@@ -38,6 +41,27 @@ def find_keys(host: str, port: int, listen: str, *routes: RouteSettings, **secti
 )
 def test_a_smart_host_at_the_address_of_a_listener_is_an_error(host: str, port: int, listen: str, loops: bool) -> None:
     assert find_keys(host, port, listen) == ["smart_host[0].host"] * loops
+
+
+@pytest.mark.parametrize(
+    ("hostname", "host", "port", "warns"),
+    [
+        ("relay.test", "Relay.test.", 25, True),
+        ("", socket.gethostname(), 25, socket.gethostname() != "localhost"),
+        ("relay.test", "relay.test", 587, False),
+        ("relay.test", "other.test", 25, False),
+    ],
+)
+def test_a_smart_host_with_the_name_of_the_node_gets_a_warning(
+    hostname: str, host: str, port: int, warns: bool
+) -> None:
+    settings = Settings(
+        node=NodeSettings(name="relay", hostname=hostname),
+        listener=(ListenerSettings(name="in", listen="0.0.0.0:25"),),
+        smart_host=(SmartHostSettings(name="h", host=host, port=port),),
+        route=(RouteSettings(("h",)),),
+    )
+    assert any("own name" in text for text in find_warnings(settings)) == warns
 
 
 @pytest.mark.parametrize(("inner", "others", "loops"), [("other", "mx", False), ("in", "mx", True)])

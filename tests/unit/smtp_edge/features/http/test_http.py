@@ -408,6 +408,22 @@ def test_the_worker_that_serves_http_has_the_whole_limits() -> None:
     assert found == [(250, 25), (1000, 100)]
 
 
+@pytest.mark.parametrize(
+    ("given", "stored"),
+    [
+        (b"Subject : a\r\ntext\r\n", b"Subject : a\r\ntext\r\n"),
+        (b"\xef\xbb\xbfSubject: a\r\n\r\nb\r\n", b"\xef\xbb\xbfSubject: a\r\n\r\nb\r\n"),
+        (b"Subject: a\nBcc: c@example.org\n\nb\n", b"Subject: a\r\n\r\nb\r\n"),
+        (b"\xef\xbb\xbfBcc: c@example.org\r\n\r\nb\r\n", None),
+    ],
+)
+async def test_the_raw_mail_of_a_stranger_is_not_repaired(tmp_path: Path, given: bytes, stored: bytes | None) -> None:
+    async with open_http(tmp_path, allow_networks=["192.0.2.0/24"], relay_domains=["example.org"]) as door:
+        status, answer = await post(door, given, RAW, "?from=a@example.net&to=b@example.org")
+    assert (status, answer.get("message_id")) == ((202, "") if stored else (400, None))
+    assert door.acceptor.bodies() == [stored] * bool(stored)
+
+
 async def test_a_stranger_cannot_upload_a_large_body(tmp_path: Path) -> None:
     async with open_http(tmp_path, allow_networks=["192.0.2.0/24"]) as door:
         client = await door.dial()

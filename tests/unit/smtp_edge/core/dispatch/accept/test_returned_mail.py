@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -11,9 +12,11 @@ from hypothesis import strategies as st
 
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.received import build_received
+from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.accept.returned_mail import CIRCLING, LOOPING, ReturnedMail, count_visits
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
 from smtp_edge.reply import Reply
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
 
 ANN, BOB = "ann@example.net", "bob@example.net"
 MEMBERS = {"a.test", "b.test"}
@@ -95,3 +98,20 @@ def test_each_listener_with_a_route_of_its_own_allows_another_round(rounds: int,
     data = MailData(0, inline=b"", header=by("a.test") * rounds)
     message = ReceivedMessage(CLIENT, Envelope("", (Recipient(ANN),)), data)
     assert ReturnedMail(Problems(), lambda: MEMBERS).check(message, ["out"], routed_listeners=6) == refusal
+
+
+@pytest.mark.parametrize("grows", [b"", b"X-Scanned: yes\r\n"], ids=["without an id", "with a filter"])
+async def test_a_loop_is_noticed_at_a_listener_that_omits_received(tmp_path: Path, grows: bytes) -> None:
+    body, replies = b"Message-ID: <1@a.test>\r\n" * bool(grows) + b"Subject: a\r\n\r\n", list[Reply]()
+    async with Bench(tmp_path, Ordered("host:a")) as bench:
+        acceptor = QueueAcceptor(
+            bench.context, bench.dispatcher, lambda _: None, member_names=lambda: [bench.configuration.hostname]
+        )
+        while len(replies) < 25 and LOOPING not in replies:
+            replies.append(await acceptor.accept(replace(message(body=body), traced=False)))
+            if replies[-1].positive:
+                await until(lambda: len(bench.client.attempts) == len(replies))
+                body = bench.client.attempts[-1][1].prefix + grows + body
+    assert replies[-1] == LOOPING
+    assert [job.prefix for _, job in bench.client.attempts[:4]] == [b""] * 4
+    assert b"client.test" not in body

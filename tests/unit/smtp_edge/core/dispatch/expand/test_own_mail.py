@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from smtp_edge.envelope import Envelope, Recipient
 from smtp_edge.features.applications.aliases.sink import Aliases
 from smtp_edge.features.applications.rewrite import ADDRESS_CLASSES, Rewrite
 from smtp_edge.reply import Reply
-from smtp_edge.sinks.api import Expansion, Mail, Message, Sink
+from smtp_edge.sinks.api import Delivery, Expansion, LookupFailed, Mail, Message, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
 from tests.unit.smtp_edge.control.test_queue_commands import order
@@ -128,6 +129,90 @@ async def test_a_failing_sink_stops_the_mail_of_a_sink_but_no_bounce(tmp_path: P
         await bench.acceptor.accept(message(GONE, sender=OPS))
         await idle(bench)
     assert sent(bench) == [(OPS, GONE), ("", OPS)]
+
+
+@pytest.mark.parametrize("returned_bytes", [10, 500_000], ids=["in the database", "in a file"])
+async def test_a_bounce_waits_for_its_table_and_then_takes_all_steps(tmp_path: Path, returned_bytes: int) -> None:
+    class Table(Broken):
+        is_out = True
+
+        async def data(self, message: Message) -> None:
+            if self.is_out:
+                raise LookupFailed
+
+    given = message(GONE, sender=ROOT, body=b"Subject: a\r\n\r\n" + b"12345678\r\n" * (returned_bytes // 10))
+    async with bench_of(tmp_path, table := Table(), rewrite(), alias(), earlier := Earlier()) as bench:
+        await bench.acceptor.accept(replace(given, envelope=replace(given.envelope, ret="FULL")))
+        await until(lambda: bench.counters.deferred > 0 or len(sent(bench)) > 1)
+        assert sent(bench) == [(ROOT, GONE)]
+        assert [bool(left.entry.data.size_bytes > returned_bytes) for left in await bench.store.list()] == [True]
+        table.is_out = False
+        await order(bench, OrderAction.RETRY)
+        await idle(bench)
+    assert sent(bench) == [(ROOT, GONE), ("", OPS)]
+    assert last_header(bench).startswith(b"From: Mail delivery <noreply@example.org>\r\n")
+    assert bench.client.attempts[-1][1].data.size_bytes > returned_bytes
+    assert earlier.asked == [("expand", ROOT), ("originate", "Mail delivery <noreply@example.org>")]
+
+
+async def test_a_loop_in_a_table_keeps_only_its_recipient_waiting_and_is_shown(tmp_path: Path) -> None:
+    loop = Aliases(tables=[f"inline:{{{ROOT}={GONE}, {GONE}={ROOT}}}"])
+    async with bench_of(tmp_path, loop) as bench:
+        await bench.acceptor.accept(message(ROOT, OPS, sender=NOREPLY))
+        await until(lambda: bench.counters.deferred > 0 and bool(sent(bench)) and not bench.dispatcher.active_count)
+        (left,) = await bench.store.list()
+        (problem,) = bench.problems.current()
+    assert (sent(bench), left.delivery.recipients) == ([(NOREPLY, OPS)], (Recipient(ROOT),))
+    assert "a loop or another mistake in a table" in left.delivery.wait.summary
+    assert f"{ROOT} leads into a loop" in problem.text
+
+
+class Answering(Sink):
+    """A sink that answers all mail. It gives up after 50 answers, so that a test ends in any case."""
+
+    takes_own_mail, count, bench = True, 0, None
+
+    async def submit(self) -> None:
+        if self.count < 50:
+            self.count += 1
+            with suppress(StoreError):
+                await self.bench.acceptor.originate(NOTICE, "sink answering")
+
+
+@pytest.mark.parametrize("recipient", [ROOT, GONE], ids=["its own mail", "the bounce of its mail"])
+async def test_a_sink_that_answers_own_mail_in_an_expansion_is_stopped_and_shown(
+    tmp_path: Path, recipient: str
+) -> None:
+    class Expanding(Answering):
+        async def expand(self, message: Message) -> Expansion | None:
+            if message.envelope.recipients[0].address != ROOT or self.count == 50:
+                return None
+            self.count += 1
+            return Expansion(also=(replace(NOTICE, recipients=(Recipient(recipient),)),))
+
+    async with bench_of(tmp_path, sink := Expanding()) as bench:
+        await bench.acceptor.accept(message(ROOT))
+        await until(lambda: bench.counters.deferred > 0 or sink.count == 50)
+        assert sink.count == 6
+        assert any("sink Expanding keeps answering" in problem.text for problem in bench.problems.current())
+
+
+@pytest.mark.parametrize("event", ["data", "expand", "deliver"])
+async def test_a_sink_that_submits_answers_to_own_mail_is_stopped(tmp_path: Path, event: str) -> None:
+    async def answer(self: Answering, seen: Message | Delivery) -> Reply | None:
+        await self.submit()
+        return Reply(250, "ok") if event == "deliver" else None
+
+    sink = type("Submitting", (Answering,), {event: answer})()
+    async with bench_of(tmp_path, sink) as sink.bench:
+        if event == "deliver":
+            sink.bench.targets["host:a"] = replace(sink.bench.target_of("host:a"), sink="Submitting")
+        await sink.submit()
+        await idle(sink.bench)
+        assert sink.count == 6
+        await sink.submit()  # mail that answers nothing begins a new count
+        await idle(sink.bench)
+        assert sink.count == 12
 
 
 async def test_a_double_bounce_whose_alias_fails_is_held_and_causes_no_other(tmp_path: Path) -> None:
