@@ -5,16 +5,17 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from smtp_edge.admin.client.health import HealthReport, ask_node, measure_all, merge_answers, show_finding
 from smtp_edge.base.monitoring.findings import UNKNOWN, Finding
 from smtp_edge.cli.shared.all_nodes import CALL_MANY, LOCAL, ask_all, read_option
 from smtp_edge.cli.shared.common import Duration
 from smtp_edge.cli.watch.status_text import name_finding
-from smtp_edge.control.facts import Bounds
+
+if TYPE_CHECKING:
+    from smtp_edge.admin.client.health import HealthReport
 
 WORDS = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 UNITS = {"oldest": "s", "headroom": "%", "accepted": "c", "relayed": "c"}
@@ -63,6 +64,9 @@ def health(
     text to add to node.toml. The exit code is 0 (OK), 1 (WARNING), 2 (CRITICAL) or 3 (UNKNOWN). This node is checked,
     and compared with the others. With --everywhere, all nodes are checked. With --local, nothing is compared.
     """
+    from smtp_edge.admin.client.health import ask_node, merge_answers
+    from smtp_edge.control.facts import Bounds
+
     bounds = Bounds(warn_waiting, crit_waiting, warn_oldest, crit_oldest)
     try:
         answers = ask_all(config, admin, lambda client: ask_node(client, bounds))
@@ -72,6 +76,8 @@ def health(
 
 
 def _end(report: HealthReport, *, as_json: bool) -> NoReturn:
+    from smtp_edge.admin.client.health import measure_all
+
     implied = ", ".join(sorted(it.node or it.value["GetStatus"].name for it in report.answers if it.value is not None))
     findings, notes = ([_describe(it, implied) for it in part] for part in (report.findings, report.notes))
     good = [answer.value for answer in report.answers if answer.value is not None]
@@ -107,6 +113,8 @@ def _describe(finding: Finding, implied: str) -> str:
 
 
 def _show(finding: Finding, implied: str) -> dict[str, Any]:
+    from smtp_edge.admin.client.health import show_finding
+
     return show_finding(finding) | {"level": finding.level.name, "text": _describe(finding, implied)}
 
 
