@@ -11,7 +11,7 @@ from collections.abc import Callable
 import structlog
 
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.core.queue.sql.queue_memo import WaitingList, encode_memo
+from smtp_edge.core.queue.sql.queue_memo import encode_memo
 from smtp_edge.core.queue.sql.runs import QueueRuns
 
 log = structlog.get_logger()
@@ -36,7 +36,6 @@ class MemoWriter:
     def __init__(self, runs: QueueRuns | None, commits: Callable[[], int], leave: Callable[[bytes], None]) -> None:
         self._runs, self._commits, self._leave = runs, commits, leave
         self._seen_commits = -1
-        self._written: WaitingList | None = None
         self._pause_s = LOOK_S
 
     async def run(self) -> None:
@@ -51,16 +50,18 @@ class MemoWriter:
             await asyncio.sleep(max(self._pause_s, min(SLOW_PAUSE_MAX_S, PAUSE_FACTOR * (loop.time() - began))))
 
     async def write(self) -> None:
-        """Send the neighbours a new summary of the waiting mail, unless that mail is unchanged since the last one."""
+        """Send the neighbours a new summary of the waiting mail, unless nothing was committed since the last one.
+
+        An equal summary is sent too, because a backup may hold mail that has come and gone between the two.
+        """
         commits = self._commits()
         if self._runs is None or commits == self._seen_commits:
             return
         try:
-            if await self._runs.read_waiting() != self._written:
-                memo = await self._runs.write_memo()
-                body = encode_memo(memo)
-                self._leave(body)
-                self._written, self._pause_s = memo.waiting, max(LOOK_S, len(body) / BYTES_PER_S)
+            body = encode_memo(await self._runs.write_memo())
+            self._leave(body)
+            self._pause_s = max(LOOK_S, len(body) / BYTES_PER_S)
+            commits += 1  # the memo's own
         except StoreError as error:
             log.debug("queue.no_memo", reason=str(error))
         self._seen_commits = commits

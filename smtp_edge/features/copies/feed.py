@@ -220,7 +220,8 @@ class Feed:
             if question.unreported or (answer.restored and self._owner.surveying):
                 self._owner.suspect(keeper)
             answer.unsettled = self.asks or (bool(self._owner.keepers) and not self._owner.whole)
-        answer.kept_by_you = keeper in self._owner.keepers
+        # Old copies are better than none, so they stay until another relay has new ones.
+        answer.kept_by_you = keeper in self._owner.keepers or (self.wanted and not self._owner.whole)
         return answer
 
     async def wait_room(self) -> None:
@@ -258,10 +259,14 @@ class Feed:
     async def judge(self) -> None:
         """Check several times a second whether another relay could have taken over the mail. Runs until cancelled."""
         waited: tuple[bool, ...] = ()
+        heard = set[NodeId]()
         while True:
             now, owner, standing = self._now(), self._owner, self._cluster.standing()
             alone = self._settings().copies_takeover == "alone"
             others = None if alone else {*standing.heard_at, *standing.away_s}
+            for node in standing.heard_at.keys() - heard:
+                owner.note_return(node, now)
+            heard = set(standing.heard_at)
             owner.judge(find_sure_until(standing, alone=alone), now, others)
             self._report_overdue(now)
             owner.check_patience(now)
@@ -348,10 +353,10 @@ class Feed:
             if not await self._try(node, partial(self._ask_earlier, queue)):
                 return False
         self._owner.note_survey(node, map(NodeId, answer.heirs), asked_at)
-        if not (answer.has_file or answer.session):
-            self._owner.note_blank(node)
-        elif node not in self._owner.keepers or node in answer.heirs:  # a witness may just have been chosen as keeper
+        if answer.has_file or answer.session:
             self._owner.suspect(node)
+        else:
+            self._owner.note_blank(node)
         return True
 
     async def _tell_alone(self) -> None:

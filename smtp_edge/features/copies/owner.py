@@ -111,7 +111,7 @@ class Owner:
 
     def find_lost_heirs(self) -> set[NodeId]:
         """Return the keepers that may have taken over mail according to a witness, and no longer know which."""
-        return {node for heirs in self.answers.values() for node in self.blank & heirs}
+        return {node for witness, heirs in self.answers.items() for node in self.blank & heirs if node != witness}
 
     def note_blank(self, node: NodeId) -> None:
         """Record that a relay knows nothing of this queue. That matters only if its answer is awaited."""
@@ -151,6 +151,11 @@ class Owner:
 
     def _must_answer(self, node: NodeId, others: Set[NodeId] | None) -> bool:
         return node in self._reporting or (others is not None and may_have_taken(node, self.answers, others))
+
+    def note_return(self, node: NodeId, now: float) -> None:
+        """Record that a relay is reachable again. If its answer is awaited, it gets the whole time for that."""
+        if node in self.unasked:
+            self.unasked[node] = max(self.unasked[node], now + self._hold_s)
 
     def note_new(self, queue_id: str) -> None:
         """Record that a message has just arrived, so that it need not wait for the answer of an absent keeper."""

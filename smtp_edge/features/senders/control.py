@@ -257,8 +257,8 @@ class SenderControl:
         """Have messages checked only while there is a limit or a stop, so that other nodes pay nothing."""
         self._hooks.admit.attach(self.gate, when=bool(self.gate.rules or self.stops.names))
         self._hooks.hold.attach(self.held.find_hold, when=bool(self.stops.names))
-        # The former owner of mail that is taken over may have missed a stop, or its end.
-        self._hooks.adopted.attach(self._review_soon, when=bool(self.stops.orders))
+        # Mail that is taken over may be held, and its former owner may have missed a stop, or its end.
+        self._hooks.adopted.attach(self._review_soon, when=True)
         self._counters.senders_stopped = len(self.stops.active)
         if self.gate.rules or self.stops.orders or self._ledger.tables:
             self._in_use.set()
@@ -281,6 +281,7 @@ class SenderControl:
 
     def _review_soon(self) -> None:
         """Have the queue searched, and make counts of the held mail wait for that."""
+        self._in_use.set()
         self._changed.set()
         self._reviewed.clear()
 

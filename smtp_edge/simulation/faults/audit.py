@@ -168,7 +168,7 @@ class Audit:
         """Record an attempt that begins."""
         self.ledger.attempts += 1
         if hop.kind is HopKind.PEER:
-            self.excuses.record_transfer(job.queue_id, self._find_relay(hop.name))
+            self.excuses.record_transfer(job.queue_id, self._find_relay(hop.name), read_parcels(job.envelope, job.data))
         if self.is_watching and not is_report(job.envelope):
             for parcel in read_parcels(job.envelope, job.data):
                 text = self.rules.check_attempt(self._find_relay(client), hop, job.queue_id, parcel)
@@ -183,7 +183,7 @@ class Audit:
             peer = self._find_relay(hop.name)
             self.ledger.transferred(job.transfer.trace, hop.name)
             self.excuses.record_ending(ending, parcels)
-            self.excuses.record_answer(job.queue_id, peer)
+            self.excuses.record_answer(job.queue_id, peer, parcels)
             if REPEAT in reply.text:
                 self._check_repeat(sender, peer, job.queue_id, parcels)
             else:

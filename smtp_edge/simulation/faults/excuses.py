@@ -105,7 +105,6 @@ class _Doubt:
     """A transfer whose reply was lost."""
 
     sender: SimulatedRelay
-    parcels: Sequence[Parcel]
     at: float
     is_lossy: bool
     """True if the link loses replies all the time."""
@@ -124,7 +123,7 @@ class Excuses:
         self.holds: dict[Parcel, Excuse] = {}
         """The recipients whose mail may be held for the operator, because it may have been delivered."""
         self._endings: dict[Parcel, list[Ending]] = defaultdict(list)
-        self._doubts: dict[tuple[str, SimulatedRelay], _Doubt] = {}
+        self._doubts: dict[tuple[str, SimulatedRelay, Parcel], _Doubt] = {}
         self._risky: dict[tuple[SimulatedRelay, str, Parcel], dict[Hashable, Excuse]] = defaultdict(dict)
         """The copies, by keeper and queue id, with the excuses that they get if the keeper takes them over."""
         self._had: dict[tuple[str, Parcel], dict[SimulatedRelay, float]] = defaultdict(dict)
@@ -175,31 +174,33 @@ class Excuses:
     def record_doubt(self, ending: Ending, peer: SimulatedRelay, parcels: Sequence[Parcel], *, is_lossy: bool) -> None:
         """Record that the reply to a transfer was lost."""
         self.record_ending(ending, parcels)
-        doubt = _Doubt(ending.relay, parcels, ending.at, is_lossy)
-        self._doubts.setdefault((ending.queue_id, peer), doubt).answered = False
+        for parcel in parcels:
+            doubt = _Doubt(ending.relay, ending.at, is_lossy)
+            self._doubts.setdefault((ending.queue_id, peer, parcel), doubt).answered = False
         sent_at = ending.at - ending.relay.settings.queue.attempt_timeout_s
         if not peer.alive and any(spell.began >= sent_at for spell in self._history.select(NEW_DISK, peer)):
             self.record_void_doubts(peer=peer)
 
     def record_void_doubts(self, *, peer: SimulatedRelay | None = None, queue_id: str = "") -> None:
         """Record that open doubts cannot be resolved: a `peer` has a new disk, or the sender holds or removes mail."""
-        for key, doubt in self._doubts.items():
-            if not doubt.answered and (key[0] == queue_id or key[1] is peer):
-                self.grant(Excuse.PEER_REPLY, doubt.parcels, (key[1], doubt.at))
+        for (sent_id, receiver, parcel), doubt in self._doubts.items():
+            if not doubt.answered and (sent_id == queue_id or receiver is peer):
+                self.grant(Excuse.PEER_REPLY, [parcel], (receiver, doubt.at))
 
-    def record_transfer(self, queue_id: str, peer: SimulatedRelay) -> None:
+    def record_transfer(self, queue_id: str, peer: SimulatedRelay, parcels: Iterable[Parcel]) -> None:
         """Record that a transfer begins. If it is a repeat, the peer may have no record of the first cut-through."""
-        doubt, record_s = self._doubts.get((queue_id, peer)), HISTORY_S + _find_record_s(peer)
-        for parcel in doubt.parcels if doubt is not None else ():
+        record_s = HISTORY_S + _find_record_s(peer)
+        for parcel in (parcel for parcel in parcels if (queue_id, peer, parcel) in self._doubts):
             spells = self._history.select(UNRECORDING, peer)
             for ending in (ending for ending in self._endings[parcel] if ending.relay is peer):
                 if not self._history.was_quiet(spells, ending.at, record_s, ending.at + record_s, recovery_s=0):
                     self.grant(Excuse.UNRECORDED, [parcel], ending)
 
-    def record_answer(self, queue_id: str, peer: SimulatedRelay) -> None:
+    def record_answer(self, queue_id: str, peer: SimulatedRelay, parcels: Iterable[Parcel]) -> None:
         """Record that a peer has accepted a transfer, which ends a doubt about an earlier one."""
-        if (doubt := self._doubts.get((queue_id, peer))) is not None:
-            doubt.answered = True
+        for parcel in parcels:
+            if (doubt := self._doubts.get((queue_id, peer, parcel))) is not None:
+                doubt.answered = True
 
     # -- duplicates ----------------------------------------------------------------------------------------------------
 
@@ -221,12 +222,12 @@ class Excuses:
             if not relay.running:
                 self._look_at_queue(relay, [item for item in mail if not item.is_copy])
             self._look_at_copies(relay, [item for item in mail if item.is_copy], away, disks)
-        for (_, peer), doubt in self._doubts.items():
+        for (_, peer, parcel), doubt in self._doubts.items():
             until = doubt.at + doubt.sender.settings.queue.in_doubt_hold_s
             if not doubt.answered and now >= until:
                 spells = history.between(doubt.sender, peer, others=CLOSED)
                 if doubt.is_lossy or not history.was_quiet(spells, doubt.at, ANSWER_S, until):
-                    self.grant(Excuse.PEER_REPLY, doubt.parcels, (peer, doubt.at))
+                    self.grant(Excuse.PEER_REPLY, [parcel], (peer, doubt.at))
 
     def _look_at_queue(self, relay: SimulatedRelay, queue: Sequence[StoredParcel]) -> None:
         spells = self._history.select(UNRECORDING, relay)

@@ -19,6 +19,7 @@ from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.config.settings import RouteSettings
+from smtp_edge.control.restored_queue import FILE as HOLD_FILE
 from smtp_edge.control.restored_queue import order_hold
 from smtp_edge.core.queue.classify import ROUTES_FILE
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
@@ -411,6 +412,8 @@ class FaultPlayer:
                     await target.use_queue(lambda store: import_mail(store, path, target.wall()))
                     (target.disk.folder / ROUTES_FILE).unlink(missing_ok=True)
                     audit.excuses.record_import(target, stored)
+                    if (target.disk.folder / HOLD_FILE).exists():  # `--hold` applies to all mail in the queue
+                        audit.excuses.holds |= dict.fromkeys(parcels, Excuse.HELD_BACKUP)
                     break
             await asyncio.sleep(CHECK_S)
         audit.in_hand.subtract(parcels)

@@ -81,6 +81,8 @@ async def import_mail(store: DatabaseStore, path: Path, at: datetime) -> tuple[i
         await store.runs.begin(random.getrandbits(RUN_BITS))  # from now on the queue has mail that no memo knows
     note, added, messages = HistoryNote(at, "moved", detail=f"imported from {path}"), 0, _read(path)
     while page := list(islice(messages, PAGE_COUNT)):
+        # Mail that was taken over from this queue has moved on since, so it replaces what is still here.
+        await store.give_up({message["entry"]["queue_id"]: count_adoptions(message) for message in page}, note)
         added += sum(await asyncio.gather(*(store.add_message(message, note) for message in page)))
     return added, count - added
 

@@ -69,17 +69,13 @@ class QueueRuns:
         """Return what was done with the mail after the last restore, or None if there was no restore."""
         return await self._ask(_find_restored)
 
-    async def read_waiting(self) -> WaitingList:
-        """Return digests of the undelivered messages and their recipients, as many as fit into a memo."""
-        return await self._ask(_read_waiting)
-
     async def write_memo(self) -> QueueMemo:
         """Build a summary (memo) of the waiting mail, for the neighbours to keep.
 
         The count of memos in the database is incremented first, so that every earlier backup has a lower count.
         """
         await self._commit(Call(_count_memo))
-        return QueueMemo(await self.read(), await self.read_waiting())
+        return QueueMemo(await self.read(), await self._ask(_read_waiting))
 
 
 def _begin_run(connection: Connection, _totals: TotalsChanges, number: int, restored: RestoredMail) -> None:

@@ -40,6 +40,18 @@ FOUND_BY = {
     "health_hides_problems": (5, "silent"),
 }
 """For each planted bug, a seed that has found it, and the promise that it breaks. That seed is tried first."""
+RARE_FAULTS = {
+    "a restored relay meets its keeper late": (2015, 5),
+    "mail is imported before a start with --hold": (2112, 3),
+    "mail that a limit holds is taken over": (2304, 6),
+    "the only keeper is upgraded": (2204, 9),
+    "a backup has mail that came and left between two memos": (2579, 4),
+    "a keeper returns just before the wait for it ends": (2383, 5),
+    "mail is imported into the queue from which it was taken over": (2448, 9),
+    "a keeper takes over long after it has lost a disk": (2640, 9),
+    "the replies to two transfers of one message are lost": (2156, 4),
+}
+"""Cases that few seeds have, each with such a seed and the number of its faults."""
 REPEATED_SEEDS = ["1", "2", "3"] if FULL else ["5", "6"]
 DIGEST = """
 import hashlib, sys
@@ -68,6 +80,13 @@ def test_a_random_cluster_keeps_all_invariants(seed: int) -> None:
     trial = experiment.run()
     assert not trial.broken, describe_failure(seed, experiment.shrink(trial), f"{COMMAND} --seed {seed}")
     assert trial.accepted > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", RARE_FAULTS)
+def test_rare_faults_keep_all_invariants(case: str) -> None:
+    seed, count = RARE_FAULTS[case]
+    assert not plan_experiment(seed).run(list(range(1, count + 1))).broken
 
 
 @pytest.mark.slow
