@@ -37,8 +37,8 @@ from tests.unit.smtp_edge.core.receive.listening import write_certificate
 
 DATABASES = ("pgsql", "mysql", "ldap")
 KINDS = (
-    *("nothing", *DATABASES, "tcp", "socketmap", "dovecot", "policy", "dns_list", "resolver"),
-    *("mail_store", "milter", "clamav", "mtahooks", "webhook", "events", "oauth"),
+    *("nothing", *DATABASES, "tcp", "socketmap", "access", "dovecot", "policy", "dns_list", "resolver"),
+    *("mail_store", "sql", "milter", "clamav", "mtahooks", "webhook", "events", "oauth"),
 )
 NEEDING = "needs.test"
 """The domain of the sender and recipient of the mail that needs the server."""
@@ -95,6 +95,12 @@ async def configure(kind: str, servers: StandIns, folder: Path, stack: contextli
         case "socketmap":
             where = await at(servers.answer_after(b",", b"5:OK OK,"))
             return sink("recipients", f'tables = ["socketmap:inet:{where}:users"]')
+        case "access":  # a listener asks this table, and no sink
+            where = await at(servers.answer_after(b"\n", b"500 none\n"))
+            return (
+                f'[[listener]]\nname = "second"\nlisten = "127.0.0.1:{port}"\nallow_networks = ["127.0.0.0/8"]\n'
+                f'[[access]]\naction = "reject"\nlistener = ["second"]\nrecipient = ["tcp:{where}"]\n'
+            )
         case "dovecot":
             await servers.serve(servers.dovecot, folder / "auth")
             certificate, key, _ = write_certificate(folder)
@@ -113,6 +119,11 @@ async def configure(kind: str, servers: StandIns, folder: Path, stack: contextli
             return sink("restrictions", f'sender = ["{check}"], dns_servers = ["{where}"]')
         case "mail_store":
             return sink("recipients", f'ask = "{await at(servers.cable(await servers.serve(servers.smtp)))}"')
+        case "sql":
+            database = await asyncio.to_thread(stack.enter_context, postgresql())
+            secret.write_text(database.password)
+            url = f"postgresql+asyncpg://mesh@{await at(servers.cable(database.port, is_exit=True))}/postgres"
+            return sink("sql", f'url = "{url}", password_file = "{secret}", mailboxes = "any"') + route('sink = "sql"')
         case "milter":
             return sink("milter", f'address = "inet:{await at(servers.milter)}"')
         case "clamav":
@@ -182,7 +193,7 @@ async def play(kind: str, usual_s: float, frozen_s: float, timeout: str = "") ->
             began[mark := f"mark-{next(numbers)}"] = time.monotonic()
             others += [mark] if turn % 3 else []
             logs_in = kind == "dovecot" and not turn % 3
-            port = login_port if logs_in else relay.smtp[1]
+            port = second_port if kind in ("dovecot", "access") and not turn % 3 else relay.smtp[1]
             clients.append(asyncio.create_task(submit(port, mark, needs=not turn % 3, logs_in=logs_in)))
         return others
 
@@ -196,10 +207,10 @@ async def play(kind: str, usual_s: float, frozen_s: float, timeout: str = "") ->
         return statistics.quantiles([servers.arrived.get(mark, 1e12) - began[mark] for mark in marks], n=20)[-1]
 
     with contextlib.ExitStack() as stack:
-        folder, login_port = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="sm-"))), find_port(set())
+        folder, second_port = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="sm-"))), find_port(set())
         stack.callback(servers.close)
         stack.callback(lambda: [client.cancel() for client in clients])
-        settings = await configure(kind, servers, folder, stack, login_port) + (timeout and f'timeout = "{timeout}"\n')
+        settings = await configure(kind, servers, folder, stack, second_port) + (timeout and f'timeout = "{timeout}"\n')
         exits = {"a": await servers.serve(servers.smtp)}
         cluster = stack.enter_context(Cluster(folder / "c", relays=("A",), hosts=(), external=exits, settings=settings))
         await asyncio.to_thread(cluster.start)

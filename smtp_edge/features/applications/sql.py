@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -79,7 +80,7 @@ class Sql(Sink):
         name, nobody = f"the database {self._engine.url.database}", Recipient("nobody@probe.invalid")
         self._server = OutsideServer(name, timeout_s, probe=lambda: self._knows(nobody), errors=_faults())
         self.outside_servers = (self._server,)
-        self._ready = False
+        self._ready, self._preparing = False, asyncio.Lock()
         self._tries: set[asyncio.Task[Reply]] = set()
 
     async def start(self) -> None:
@@ -123,11 +124,11 @@ class Sql(Sink):
         if self._size_bytes_max and delivery.size_bytes > self._size_bytes_max:
             return TOO_LARGE
         try:
-            async with asyncio.timeout(self._timeout_s) as limit:
+            async with self._server.call(math.inf), asyncio.timeout(self._timeout_s) as limit:
                 if self._listed and not await self._knows(recipient):
                     return UNKNOWN.reply
                 await self._store(delivery, recipient, limit)
-        except _faults() as error:
+        except ServerOut as error:
             _note("deliver", error)
             return UNAVAILABLE.reply
         return STORED
@@ -152,7 +153,7 @@ class Sql(Sink):
 
     async def _prepare(self) -> None:
         if not self._ready:
-            async with self._engine.begin() as connection:
+            async with self._preparing, self._engine.begin() as connection:
                 await connection.run_sync(self._tables.create)
             self._ready = True
 

@@ -64,14 +64,16 @@ class StandIns:
         for close in self._closers:
             close()
 
-    def cable(self, port: int) -> Handler:
-        """Return a handler that passes the data on to a real server."""
+    def cable(self, port: int, *, is_exit: bool = False) -> Handler:
+        """Return a handler that passes the data on to a real server. With `is_exit`, mail arrives by passing it."""
 
         async def pump(source: Reader, drain: Writer) -> None:
             with contextlib.suppress(OSError), contextlib.closing(drain):
                 while data := await source.read(65536):
                     await self.thawed.wait()
                     drain.write(data)
+                    if is_exit:
+                        self._record(data)
 
         async def connect(reader: Reader, writer: Writer) -> None:
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)

@@ -10,9 +10,12 @@ from typing import Any
 
 import pytest
 
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime.outside_server import show_outages
 from smtp_edge.features.applications import sql
 from smtp_edge.features.applications.sql import Sql
 from smtp_edge.sinks.testing import deliver
+from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.features.applications.storing.sql_killed import KILL_STEPS, check_kills
 from tests.unit.smtp_edge.features.applications.storing.store_contract import (
     ANN,
@@ -72,9 +75,12 @@ async def test_any_mailbox_and_a_largest_size(tmp_path: Path) -> None:
 
 async def test_a_database_that_is_not_there_lets_mail_wait_until_it_is(tmp_path: Path) -> None:
     folder = tmp_path / "later"
+    show_outages(problems := Problems())
     shelf = SQLiteShelf(folder / "mail.db", mailboxes="any")
     await shelf.sink.start()
     assert await codes(shelf.sink, await delivery_of(ANN)) == [451]
+    await until(lambda: bool(problems.current()), limit_s=30)
+    assert "mail.db is out" in problems.current()[0].text
     folder.mkdir()
     assert await codes(shelf.sink, await delivery_of(ANN)) == [250]
     assert len(await shelf.mails(ANN)) == 1
