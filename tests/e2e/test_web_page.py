@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import itertools
-import json
 import re
 import shutil
 import smtplib
 import tempfile
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -63,6 +60,12 @@ def page(window: Page) -> Iterator[Page]:
     window.on("console", lambda message: mistakes.append(message.text) if message.type == "error" else None)
     yield window
     assert mistakes == []
+
+
+def open_tab(page: Page) -> Page:
+    """Open a further page in the browser of `page`."""
+    assert page.context.browser is not None
+    return page.context.browser.new_page()
 
 
 def show(page: Page, view: str) -> Locator:
@@ -197,15 +200,24 @@ def test_a_sender_is_stopped_everywhere_and_resumed(cluster: JoinedCluster, page
     wait_until(lambda: recipients <= set(cluster.host.delivered), 30, "the released mail is delivered")
 
 
-def test_the_page_of_the_demo_asks_each_relay_at_its_own_socket(folder: Path) -> None:
-    with Cluster(folder, relays=("A", "B"), hosts=(HostPlan("S"),)) as demo:
+def test_an_outage_shows_its_cause_first_and_draws_the_failed_links(folder: Path, page: Page) -> None:
+    """The demo's console asks each relay at its own socket, and so must remember whose socket has fallen silent."""
+    with Cluster(folder, relays=("A", "B"), hosts=(HostPlan("S"),)) as demo, open_tab(page) as tab:
         demo.start()
-        browser = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with browser.open(demo.open_page()) as start, browser.open(f"{start.url}events", timeout=30) as events:
-            states = (json.loads(line[5:]) for line in events if line.startswith(b"data:"))
-            state = next(state for state in itertools.islice(states, 30) if len(state.get("relays", ())) == 2)
-    assert [(relay["name"], relay["asked"]) for relay in state["relays"]] == [("relay-a", True), ("relay-b", True)]
-    assert state["missing"] == []
+        tab.goto(demo.open_page())
+        expect(tab.locator(".map path.idle")).to_have_count(2)
+        expect(tab.get_by_role("region", name="Findings")).to_contain_text("Healthy")
+        demo.kill("smart host S")
+        for relay in demo.relays.values():
+            with smtplib.SMTP(*relay.smtp, "client.example.org", timeout=30) as client:
+                for _ in range(5):
+                    client.sendmail("shop@example.org", ["ann@example.net"], "Subject: Hello\r\n\r\n")
+        expect(tab.locator(".map path.failed")).to_have_count(2)
+        expect(tab.locator("main h2").first).to_have_text("Exit down: s")
+        expect(show(tab, "queue")).to_contain_text("Exit down: s. Mail of the route default has no way out.")
+        demo.kill("relay B")
+        expect(show(tab, "overview").get_by_role("status")).to_contain_text("relay-b is missing: no answer from")
+        expect(tab.get_by_role("heading", name="Node unreachable")).to_have_text(["Node unreachable: relay-b"])
 
 
 def test_every_view_and_a_drain_name_a_dead_node(cluster: JoinedCluster, page: Page) -> None:
@@ -218,5 +230,5 @@ def test_every_view_and_a_drain_name_a_dead_node(cluster: JoinedCluster, page: P
     )
     expect(page.get_by_role("region", name="Smart hosts")).to_contain_text("draining")
     overview = show(page, "overview")
-    expect(overview.get_by_role("region", name="Needs attention")).to_contain_text("unreachable: mx3")
+    expect(overview.get_by_role("region", name="Findings")).to_contain_text("Node unreachable: mx3")
     expect(overview.get_by_role("region", name="Changes")).to_contain_text("mx3 is unreachable")

@@ -73,6 +73,8 @@ class Cluster:
     def __init__(self, entries: Sequence[Entry], files: ClusterFiles | None = None) -> None:
         self._entries, self._files = entries, files
         self._clients: dict[str, AdminClient] = {}
+        self._names: dict[str, str] = {}
+        """The name that the node at each address last gave, so that it is recognised when it falls silent."""
         self._lock = threading.Lock()
 
     def __enter__(self) -> Cluster:
@@ -119,12 +121,12 @@ class Cluster:
         seen = set()
         for local, found in zip(self._entries, lists, strict=True):
             own = next((member.name for member in found.value.nodes if member.self), "") if found.value else ""
-            name = local.worker or own
+            name = self._names[local.address] = local.worker or own or self._names.get(local.address, "")
             seen.add(own or name)
             if nodes and (own or name) not in wanted:
                 continue
             silent = found.failure is Failure.SILENT  # a second call would wait for the timeout again
-            jobs.append(partial(replace, found) if silent else partial(self._ask_entry, local, name, ask))
+            jobs.append(partial(replace, found, node=name) if silent else partial(self._ask_entry, local, name, ask))
         jobs += [
             partial(self._ask_member, entry, member, ask, required=required)
             for member in members

@@ -10,7 +10,7 @@ import structlog
 
 from smtp_edge.tools.web.nodes import Json, Nodes, RequestError
 from smtp_edge.tools.web.page_data import build_page
-from smtp_edge.tools.web.rates import Rates
+from smtp_edge.tools.web.rates import RECEIVED, Rates
 from smtp_edge.tools.web.sample import Sample, read_sample
 
 log = structlog.get_logger()
@@ -63,6 +63,7 @@ class LivePage:
     def _take(self, sample: Sample) -> None:
         counts = {
             name: {(name, item.class_id, item.hop, item.outcome): item.count for item in answers.status.attempts}
+            | {(name, *RECEIVED): answers.status.accepted}
             for name, answers in sample.relays.items()
         }
         self._rates.record(sample.at, counts)

@@ -12,12 +12,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from smtp_edge.admin.client.health import show_finding
-from smtp_edge.admin.wording import name_hop, omit_events
+from smtp_edge.admin.wording import describe_backlog, name_hop, omit_events
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.tools.web.nodes import Json
-from smtp_edge.tools.web.rates import Key
+from smtp_edge.tools.web.rates import RECEIVED, Key
 from smtp_edge.tools.web.sample import Sample
 
 DEPARTED = {"left": "has left", "revoked": "is revoked"}
@@ -26,8 +26,17 @@ HOST, PEER, MX = "host:", "peer:", "mx:"
 MX_NAME = "MX hosts"
 """The name under which all direct deliveries are shown together, because there are too many MX hosts to list."""
 RELAY_STATES = {Cause.QUEUE_FAILS: "accepts no mail", Cause.OVERLOADED: "accepts no mail", Cause.DRAINING: "draining"}
-EXIT_STATES = {Cause.EXIT_REFUSING: "refusing mail", Cause.EXIT_DOWN: "down", Cause.HOST_DRAINED: "draining"}
-"""The words for a relay and for a smart host that are the subject of a finding. The first that applies is shown."""
+EXIT_STATES = {
+    Cause.EXIT_REFUSING: "refusing mail",
+    Cause.EXIT_DOWN: "down",
+    Cause.DIRECT_DELIVERY_FAILS: "down",
+    Cause.HOST_DRAINED: "draining",
+}
+"""The words for a relay and for an exit that are the subject of a finding. The first that applies is shown."""
+LINK_STATES = {"refusing": "refusing mail", "down": "down", "half-open": "down", "draining": "draining"}
+"""The words for the advertised states of links that take no mail."""
+BACKLOG_AGE_MIN_S, BACKLOGS_MAX = 5.0, 3
+"""The largest backlogs are explained once their mail is this old. Younger mail is mostly being sent."""
 CLASSES_MAX = 50
 """Most classes that are named, because each domain that is delivered directly is a class."""
 
@@ -35,20 +44,20 @@ CLASSES_MAX = 50
 def build_page(sample: Sample, rates: Mapping[Key, float]) -> Json:
     """Build the cluster's state from one poll. The key `events` is added later, because it needs earlier polls."""
     names = {node.node_id: node.name for node in sample.nodes}
-    down = {(link.origin_name, name_hop(link.hop, names)) for link in sample.links if link.state == "down"}
-    flows = [flow for flow in _build_flows(rates, names) if (flow["from"], flow["to"]) not in down]
-    relays = [_build_relay(node, sample) for node in sorted(sample.nodes, key=_order_node)]
-    exits = _build_exits(sample, flows, {relay["name"] for relay in relays if relay["present"]})
+    relays = [_build_relay(node, sample, rates) for node in sorted(sample.nodes, key=_order_node)]
+    links = _build_links(sample, rates, names, relays)
+    exits = _build_exits(sample, links, {relay["name"] for relay in relays if relay["present"]})
     return {
         "at": sample.at,
         "cluster": sample.relays[sample.seen_by].status.cluster_id,
         "seen_by": sample.seen_by,
         "missing": sample.missing,
-        "findings": [show_finding(finding) for finding in sample.findings],
+        "findings": [show_finding(finding) | {"reason": finding.text} for finding in sample.findings],
+        "backlogs": _describe_backlogs(sample),
         "relays": relays,
         "exits": exits,
-        "flows": flows,
-        "classes": _order_classes(sample, flows),
+        "links": links,
+        "classes": _order_classes(sample, links),
         "limits": _build_limits(sample, rates),
         "learned_limits": [
             {"name": link.hop_label, "relay": link.origin_name, "text": link.learned_limits}
@@ -68,24 +77,57 @@ def _order_node(node: Any) -> tuple[str, list[tuple[int, str]]]:
     return node.zone, split_numbers(node.name)
 
 
-def _build_flows(rates: Mapping[Key, float], names: Mapping[str, str]) -> list[Json]:
-    """Return the recent rate of accepted mail from each relay to each next hop, by class."""
-    found: dict[tuple[str, str, bool, str], float] = defaultdict(float)
+def _describe_backlogs(sample: Sample) -> list[Json]:
+    """Return the forecast for each of the largest backlogs, from the relay that has most of its mail."""
+    stopped = {EVENTS_CLASS, *(route for finding in sample.findings for route in finding.routes)}
+    waiting = []
+    for answers in sample.relays.values():
+        old = {item.class_id for item in answers.queue.classes if item.oldest_s >= BACKLOG_AGE_MIN_S} - stopped
+        waiting += [route for route in answers.routes.routes if route.backlog and route.class_id in old]
+    texts: dict[str, str] = {}
+    for route in sorted(waiting, key=lambda route: -route.backlog):
+        texts.setdefault(route.class_id, describe_backlog(route))
+    return [{"route": name, "text": text} for name, text in texts.items() if text][:BACKLOGS_MAX]
+
+
+def _build_links(
+    sample: Sample, rates: Mapping[Key, float], names: Mapping[str, str], relays: Sequence[Json]
+) -> list[Json]:
+    """Return the links from the relays to their next hops, each with its `fault` and its recent `flows` by class.
+
+    Of relays that did not answer, only the advertised states are known. A link between relays is listed only if it
+    carries mail or has failed, because every relay has one to every other.
+    """
+    present = {relay["name"] for relay in relays if relay["present"]}
+    listed = {relay["name"] for relay in relays if relay["listed"]}
+    advertised = (link for link in sample.links if not link.hop.startswith(MX))
+    faults = {(link.origin_name, link.hop): LINK_STATES.get(link.state, "") for link in advertised}
+    for relay, answers in sample.relays.items():
+        if any(hop.hop.startswith(MX) for route in answers.routes.routes for hop in route.next_hops):
+            faults[relay, MX] = ""
+    flows: dict[tuple[str, str], dict[str, float]] = defaultdict(lambda: defaultdict(float))
     for (relay, class_id, hop, outcome), mps in rates.items():
         if outcome == "accepted":
-            name = MX_NAME if hop.startswith(MX) else name_hop(hop, names)
-            found[relay, name, hop.startswith(PEER), class_id] += mps
-    return [
-        {"from": relay, "to": hop, "to_relay": to_relay, "class": class_id, "mps": round(mps, 2)}
-        for (relay, hop, to_relay, class_id), mps in sorted(found.items())
-    ]
+            flows[relay, MX if hop.startswith(MX) else hop][class_id] += mps
+    links = []
+    for relay, hop in sorted({*faults, *flows}):
+        name, to_relay = MX_NAME if hop == MX else name_hop(hop, names), hop.startswith(PEER)
+        found = [] if to_relay else _find_state(EXIT_STATES, name, sample)
+        fault = next((word for finding, word in found if relay in finding.nodes), faults.get((relay, hop), ""))
+        is_known = relay in present and (not to_relay or name in present)
+        carried = dict(flows[relay, hop]) if is_known and not fault else {}  # a rate is a mean, and outlasts its link
+        if relay in listed and (carried or not to_relay or (is_known and fault == "down")):
+            links.append(
+                {"from": relay, "to": name, "to_relay": to_relay, "fault": fault if is_known else "", "flows": carried}
+            )
+    return links
 
 
 def _build_status(tone: str, text: str, detail: str = "") -> Json:
     return {"tone": tone, "text": text, "detail": detail}
 
 
-def _build_relay(node: Any, sample: Sample) -> Json:
+def _build_relay(node: Any, sample: Sample, rates: Mapping[Key, float]) -> Json:
     """Return a relay's entry. If the relay did not answer, its waiting mail is what it last told the others."""
     answers = sample.relays.get(node.name)
     backlogs = omit_events(answers.queue.classes if answers is not None else node.waiting)
@@ -100,7 +142,7 @@ def _build_relay(node: Any, sample: Sample) -> Json:
         "present": present,
         "asked": answers is not None,
         "draining": answers.status.orders.HasField("drain") if answers is not None else node.draining,
-        "clients_mps": round(sum(backlog.ingress_mps for backlog in node.backlogs), 1) if present else 0.0,
+        "clients_mps": round(_measure_clients(node, sample, rates), 1) if present else 0.0,
         "waiting": sum(backlog.count for backlog in backlogs),
         "oldest_s": round(max((backlog.oldest_s for backlog in backlogs if backlog.count), default=0)),
         "held": answers.queue.held if answers is not None else 0,
@@ -108,9 +150,18 @@ def _build_relay(node: Any, sample: Sample) -> Json:
     }
 
 
+def _measure_clients(node: Any, sample: Sample, rates: Mapping[Key, float]) -> float:
+    """Return the rate of new mail at a relay. The gossiped rate is coarse and late, so counters are preferred."""
+    if any(other.state == "up" and other.name not in sample.relays for other in sample.nodes):
+        return float(sum(backlog.ingress_mps for backlog in node.backlogs))
+    passed = sum(mps for key, mps in rates.items() if key[2:] == (PEER + node.node_id, "accepted"))
+    return max(0.0, rates.get((node.name, *RECEIVED), 0.0) - passed)
+
+
 def _find_state(states: Mapping[Cause, str], name: str, sample: Sample) -> list[tuple[Finding, str]]:
     """Return the findings with these causes about the subject `name`, each with its word."""
-    about = {finding.cause: finding for finding in sample.findings if finding.subject == name}
+    subject = "mx" if name == MX_NAME else name
+    about = {finding.cause: finding for finding in sample.findings if finding.subject == subject}
     return [(about[cause], word) for cause, word in states.items() if cause in about]
 
 
@@ -121,56 +172,53 @@ def _describe_relay(node: Any, sample: Sample) -> Json:
         return _build_status("bad", "unreachable", f"for {duration(node.since_s)}")
     if found := _find_state(RELAY_STATES, node.name, sample):
         finding, word = found[0]
-        return _build_status("bad" if finding.critical else "warn", word, finding.text)
+        return _build_status("info" if word == "draining" else "bad", word, finding.text)
     if node.overloaded or node.draining:  # gossip tells this much of a node that cannot be asked
-        return _build_status("bad", "accepts no mail") if node.overloaded else _build_status("warn", "draining")
+        return _build_status("bad", "accepts no mail") if node.overloaded else _build_status("info", "draining")
     if node.name not in sample.relays:
         return _build_status("warn", "cannot be asked", "The other relays still see it as a member.")
     return _build_status("good", "in use")
 
 
-def _build_exits(sample: Sample, flows: Sequence[Json], present: set[str]) -> list[Json]:
+def _build_exits(sample: Sample, links: Sequence[Json], present: set[str]) -> list[Json]:
     """Return an entry for each smart host, and one entry for all MX hosts together."""
-    links: dict[str, list[Any]] = defaultdict(list)
-    for link in sample.links:
-        if link.origin_name in present and link.hop.startswith(HOST):
-            links[link.hop.removeprefix(HOST)].append(link)
-    delivered: dict[str, float] = defaultdict(float)
-    for flow in flows:
-        if not flow["to_relay"]:
-            delivered[flow["to"]] += flow["mps"]
-    names = sorted(links, key=split_numbers) + ([MX_NAME] if MX_NAME in delivered else [])
-    return [_build_exit(name, links[name], sample, delivered[name]) for name in names]
+    by_exit: dict[str, list[Json]] = {link["to"]: [] for link in links if not link["to_relay"]}
+    for link in links:
+        if not link["to_relay"] and link["from"] in present:
+            by_exit[link["to"]].append(link)
+    names = sorted(by_exit, key=lambda name: (name == MX_NAME, split_numbers(name)))
+    return [_build_exit(name, by_exit[name], sample) for name in names]
 
 
-def _build_exit(name: str, links: Sequence[Any], sample: Sample, mps: float) -> Json:
-    """Return an exit's entry. Of relays that did not answer, only the advertised states of their links are known."""
-    relays, status = sorted(link.origin_name for link in links), _build_status("good", "in use")
-    affected = {word: {link.origin_name for link in links if link.state == word} for word in EXIT_STATES.values()}
-    reasons = dict.fromkeys(affected, "")
-    for finding, word in _find_state(EXIT_STATES, name, sample):
-        affected[word], reasons[word] = affected[word].union(finding.nodes), finding.text
+def _build_exit(name: str, links: Sequence[Json], sample: Sample) -> Json:
+    """Return an exit's entry, given the links to it from the relays that are present."""
+    relays = [link["from"] for link in links]
+    status = _build_status("good", "in use") if links else _build_status("warn", "has no reachable relay")
+    affected = {word: [link["from"] for link in links if link["fault"] == word] for word in EXIT_STATES.values()}
     if word := next((word for word, names in affected.items() if names), ""):
-        status = _build_status("warn" if word == "draining" else "bad", word, reasons[word])
-        if not affected[word].issuperset(relays):
-            detail = ": ".join(filter(None, (", ".join(sorted(affected[word])), reasons[word])))
+        reason = next((finding.text for finding, said in _find_state(EXIT_STATES, name, sample) if said == word), "")
+        status = _build_status("info" if word == "draining" else "bad", word, reason)
+        if affected[word] != relays:
+            detail = ": ".join(filter(None, (", ".join(affected[word]), reason)))
             status = _build_status("warn", f"{word} for some relays", detail)
+    measured = [link for link in sample.links if link.hop == HOST + name and link.origin_name in relays]
     return {
         "name": name,
         "status": status,
+        "direct": name == MX_NAME,
         "relays": relays,
-        "in_use": bool(set(relays).difference(*affected.values())),
-        "draining_for": sorted(affected["draining"]),
-        "mps": round(mps, 1),
-        "latency_s": round(max((link.latency_s for link in links if link.state != "down"), default=0.0), 3),
-        "classes": sorted({class_id for link in links for class_id in link.classes}),
+        "in_use": any(not link["fault"] for link in links),
+        "draining_for": affected["draining"],
+        "mps": round(sum(mps for link in links for mps in link["flows"].values()), 1),
+        "latency_s": round(max((link.latency_s for link in measured if link.state != "down"), default=0.0), 3),
+        "classes": sorted({class_id for link in measured for class_id in link.classes}),
     }
 
 
-def _order_classes(sample: Sample, flows: Sequence[Json]) -> list[str]:
+def _order_classes(sample: Sample, links: Sequence[Json]) -> list[str]:
     """Return the class ids with `default` first and the rest by name, so that each class keeps its colour."""
     class_ids = {route.class_id for answers in sample.relays.values() for route in answers.routes.routes}
-    class_ids.update(flow["class"] for flow in flows)
+    class_ids.update(class_id for link in links for class_id in link["flows"])
     return sorted(class_ids, key=lambda name: (name != "default", name.startswith(MX), name))[:CLASSES_MAX]
 
 
@@ -195,7 +243,8 @@ def _build_limits(sample: Sample, rates: Mapping[Key, float]) -> list[Json]:
 
 def _build_totals(relays: Sequence[Json], exits: Sequence[Json], rates: Mapping[Key, float]) -> dict[str, float]:
     present = [relay for relay in relays if relay["present"]]
-    failed = [mps for (_, name, _, outcome), mps in rates.items() if outcome != "accepted" and name != EVENTS_CLASS]
+    hosts = [exit_ for exit_ in exits if not exit_["direct"] and exit_["name"] != EVENTS_CLASS]
+    failed = [mps for (_, name, hop, end), mps in rates.items() if hop and end != "accepted" and name != EVENTS_CLASS]
     return {
         "clients_mps": round(sum(relay["clients_mps"] for relay in present), 1),
         "delivered_mps": round(sum(exit_["mps"] for exit_ in exits if exit_["name"] != EVENTS_CLASS), 1),
@@ -205,6 +254,6 @@ def _build_totals(relays: Sequence[Json], exits: Sequence[Json], rates: Mapping[
         "oldest_s": max((relay["oldest_s"] for relay in present), default=0),
         "relays": sum(relay["listed"] for relay in relays),
         "relays_in_use": sum(relay["status"]["tone"] != "bad" and not relay["draining"] for relay in present),
-        "hosts": sum(bool(exit_["relays"]) for exit_ in exits),
-        "hosts_in_use": sum(exit_["in_use"] for exit_ in exits),
+        "hosts": len(hosts),
+        "hosts_in_use": sum(host["in_use"] for host in hosts),
     }

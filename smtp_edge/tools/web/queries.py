@@ -157,9 +157,9 @@ async def read_forecast(live: LivePage, query: Query) -> Json:
     """Predict the rate of each exit, and the growth of the backlog, if the relay or smart host `down` failed."""
     name = await live.find_node()
     loads: dict[str, float] = defaultdict(float)
-    for flow in live.page["flows"]:
-        if not flow["to_relay"]:
-            loads[flow["class"]] += flow["mps"]
+    for flows in (link["flows"] for link in live.page["links"] if not link["to_relay"]):
+        for class_id, mps in flows.items():
+            loads[class_id] += mps
     classes = []
     for class_id, load_mps in loads.items():
         request = {"down": [query.get("down", "")], "class_id": class_id, "load_mps": round(load_mps, 2)}

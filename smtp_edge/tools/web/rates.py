@@ -7,6 +7,8 @@ from collections.abc import Mapping
 
 Key = tuple[str, str, str, str]
 """Identifies a counter of delivery attempts by relay name, destination class id, next hop id and outcome."""
+RECEIVED = "", "", "received"
+"""After a relay's name, this forms the key of all messages that the relay has accepted, also from other relays."""
 WINDOW_S = 10.0
 """The time over which rates are averaged."""
 

@@ -5,62 +5,54 @@ import { number, time } from "./format.js";
 import { empty } from "./widgets.js";
 
 const COLOURS_MAX = 5; // further routes share the last colour
-const WIDTH = 1000, BOX_WIDTH = 230, RELAYS_X = 60, EXITS_X = WIDTH - BOX_WIDTH - 1;
 const ROOMY_BOXES_MAX = 8; // with more boxes in a column, each gets a single line
+const BAND_PIXELS_MAX = 16, BAND_FULL_MPS = 5; // at lower rates even the busiest band is thinner
 
 const SERIES = [["delivered", "c0"], ["deferred", "c1"], ["bounced", "c5"], ["refused", "c4"]];
 
 const swatch = (text, colour) => h("span.swatch", { class: colour }, text);
 
+const hasFailed = link => Boolean(link.fault) && link.fault !== "draining";
+
 export function flowLegend({ classes }) {
-  if (classes.length < 2) return "messages a second";
   const label = (name, index) => (index === COLOURS_MAX - 1 && classes.length > COLOURS_MAX ? "other routes" : name);
-  return classes.slice(0, COLOURS_MAX).map((name, index) => swatch(label(name, index), `c${index}`));
+  const routes = classes.length < 2 ? ["mail"] : classes.slice(0, COLOURS_MAX).map(label);
+  return [routes.map((name, index) => swatch(name, `c${index}`)), swatch("idle", "idle"), swatch("failed", "failed")];
 }
 
-/** Draw the relays on the left, the exits on the right, and between them a band for each flow of mail. */
-export function flowMap({ relays: known, exits, flows, classes }) {
+/** Draw the relays on the left, the exits on the right, and the links. A link with mail has a band for each route. */
+export function flowMap({ relays: known, exits, links, classes }) {
   const relays = known.filter(relay => relay.listed);
-  const rows = Math.max(relays.length, exits.length);
-  const [boxHeight, gap] = rows > ROOMY_BOXES_MAX ? [24, 6] : [48, 12];
-  const height = rows * (boxHeight + gap);
-  const place = items => new Map(items.map((item, index) => [item.name, ((index + 0.5) * height) / items.length]));
+  const place = items => new Map(items.map((item, index) => [item.name, (100 * (index + 0.5)) / items.length]));
   const [relayY, exitY] = [place(relays), place(exits)];
-  const fastest = Math.max(1, ...flows.map(flow => flow.mps));
+  const fastest = Math.max(BAND_FULL_MPS, ...links.flatMap(link => Object.values(link.flows)));
 
-  const drawFlow = flow => {
-    const from = relayY.get(flow.from);
-    const to = (flow.to_relay ? relayY : exitY).get(flow.to);
-    if (from === undefined || to === undefined) return null;
-    const middle = (RELAYS_X + BOX_WIDTH + EXITS_X) / 2;
-    const d = flow.to_relay ? `M${RELAYS_X},${from} C0,${from} 0,${to} ${RELAYS_X},${to}`
-      : `M${RELAYS_X + BOX_WIDTH},${from} C${middle},${from} ${middle},${to} ${EXITS_X},${to}`;
-    return h("path.flow", {
-      key: `${flow.from} ${flow.to} ${flow.to_relay} ${flow.class}`,
-      class: `c${Math.min(classes.indexOf(flow.class), COLOURS_MAX - 1)}`,
-      d,
-      "stroke-width": 1.5 + (0.4 * boxHeight * flow.mps) / fastest,
-    }, h("title", `${flow.from} to ${flow.to}, route ${flow.class}: ${number(flow.mps)}/s`));
+  const drawLink = link => {
+    const [from, to] = [relayY.get(link.from), (link.to_relay ? relayY : exitY).get(link.to)];
+    const d = link.to_relay ? `M100,${from} C0,${from} 0,${to} 100,${to}` : `M0,${from} C50,${from} 50,${to} 100,${to}`;
+    const path = (text, attributes) => h("path", { d, ...attributes }, h("title", `${link.from} to ${link.to}${text}`));
+    const bands = Object.entries(link.flows).map(([route, mps]) => path(`, route ${route}: ${number(mps)}/s`, {
+      class: `flow c${classes.slice(0, COLOURS_MAX).includes(route) ? classes.indexOf(route) : COLOURS_MAX - 1}`,
+      "stroke-width": 2 + (BAND_PIXELS_MAX * mps) / fastest,
+    }));
+    return h("g", { key: `${link.from} ${link.to}` },
+      bands.length ? bands : path(`: ${link.fault || "idle"}`, { class: hasFailed(link) ? "failed" : "idle" }));
   };
+  const drawLinks = (label, chosen) => h("div", h("svg",
+    { viewBox: "0 0 100 100", preserveAspectRatio: "none", role: "img", "aria-label": label }, chosen.map(drawLink)));
 
-  const drawBox = ({ name, status }, x, y, rate, note) => {
-    const [isRoomy, isWell] = [rows <= ROOMY_BOXES_MAX, status.tone === "good"];
-    const line = y + (isRoomy ? -4 : 4);
-    return h("g", { key: name, class: !isWell && status.tone },
-      h("title", `${name}: ${status.text}`),
-      h("rect.box", { x, y: y - boxHeight / 2, width: BOX_WIDTH, height: boxHeight, rx: 7 }),
-      h("text.name", { x: x + 12, y: line }, name.length > 21 ? `${name.slice(0, 20)}…` : name),
-      h("text", { x: x + BOX_WIDTH - 12, y: line, "text-anchor": "end" }, `${number(rate)}/s`),
-      isRoomy && h("text", { x: x + 12, y: y + 14 }, isWell ? note : status.text));
-  };
+  const drawBox = ({ name, status }, rate, ...notes) =>
+    h("div.box", { key: name, class: status.tone !== "good" && status.tone, title: `${name}: ${status.text}` },
+      h("b", name), h("span", `${number(rate)}/s`),
+      h("span.note", [status.tone !== "good" && status.text, ...notes].filter(Boolean).join(", ") || status.text));
 
-  const label = "Relays on the left, exits on the right. The view Nodes has the same figures.";
-  return h("svg.map", { viewBox: `0 0 ${WIDTH} ${height}`, role: "img", "aria-label": label },
-    flows.map(drawFlow),
-    relays.map(relay => drawBox(relay, RELAYS_X, relayY.get(relay.name), relay.clients_mps,
-      `relay, ${number(relay.waiting)} waiting`)),
-    exits.map(exit => drawBox(exit, EXITS_X, exitY.get(exit.name), exit.mps,
-      exit.relays.length ? "smart host" : "direct delivery")));
+  return h("div.map", { class: Math.max(relays.length, exits.length) > ROOMY_BOXES_MAX && "dense" },
+    h("span.dim", "Relays"), h("span.dim", "Exits"),
+    drawLinks("Links between relays", links.filter(link => link.to_relay)),
+    h("div.boxes", relays.map(relay => drawBox(relay, relay.clients_mps,
+      (relay.waiting > 0 || relay.status.tone === "good") && `${number(relay.waiting)} waiting`))),
+    drawLinks("Links from relays to exits", links.filter(link => !link.to_relay)),
+    h("div.boxes", exits.map(exit => drawBox(exit, exit.mps))));
 }
 
 export const dayLegend = () => SERIES.map(([name, colour]) => swatch(name, colour));

@@ -9,6 +9,7 @@
 
 import { SILENT, address, go } from "./api.js";
 import { h, render } from "./dom.js";
+import { LEVEL_TONES, listProblems, showFindings, showWorst } from "./findings.js";
 import { number, time } from "./format.js";
 import * as day from "./views/day.js";
 import * as limits from "./views/limits.js";
@@ -84,7 +85,7 @@ function endPause() {
 
 function draw() {
   const { name, view } = visit;
-  const findings = cluster?.findings.filter(finding => finding.level !== "note").length;
+  const findings = cluster && listProblems(cluster).length;
   document.title = `${findings ? `(${findings}) ` : ""}${view.title} · ${cluster?.cluster ?? "smtpmesh"}`;
   render(top, showTop());
   render(menu, Object.keys(MENU).map(showMenuItem));
@@ -96,6 +97,7 @@ function showView() {
   const { view, data, error } = visit;
   const isLoading = !trouble && (!cluster || (view.load && data === undefined && !error));
   return [
+    cluster && !trouble && (view === overview ? showFindings : showWorst)(cluster),
     h("div.notices", { role: "status" },
       trouble && notice("bad", h("b", "This view is out of date: "), prose(trouble)),
       showMissing([...(cluster?.missing ?? []), ...(data?.missing ?? [])]),
@@ -109,7 +111,7 @@ function showMissing(missing) {
   const reasons = new Map(missing.map(node => [node.name, node.reason]));
   if (!reasons.size) return null;
   return notice("warn", h("b", "This view is incomplete."),
-    [...reasons].map(([name, reason]) => h("div", { key: name }, h("b", name), ` is missing: ${reason}`)));
+    [...reasons].map(([name, reason]) => h("div", { key: name }, h("b", name || "A node"), ` is missing: ${reason}`)));
 }
 
 function showTop() {
@@ -136,7 +138,7 @@ function showTop() {
 
 function showMenuItem(name) {
   const counts = cluster && {
-    overview: [cluster.findings.filter(finding => finding.level !== "note").length, "warn"],
+    overview: [listProblems(cluster).length, LEVEL_TONES[cluster.findings[0]?.level]],
     queue: [cluster.totals.waiting + cluster.totals.held, "dim"],
     nodes: [cluster.missing.length, "bad"],
   };
@@ -153,7 +155,9 @@ function focusSearch(event) {
 
 function takeState(event) {
   const state = JSON.parse(event.data);
+  const missingBefore = cluster?.missing.length;
   if (state.relays) cluster = state;
+  if (cluster?.missing.length < missingBefore) loadIfVisible(); // the view's data still lacks a node that is back
   trouble = state.error;
   clearTimeout(silence);
   silence = setTimeout(noteSilence, 1000 * SILENCE_SECONDS);

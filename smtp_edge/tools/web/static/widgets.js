@@ -6,9 +6,9 @@ import { number, percent, time, toDate } from "./format.js";
 
 const TONES = {
   good: ["up", "delivered", "relayed", "released"],
-  warn: ["deferred", "suspect", "draining", "half-open", "attempt"],
+  warn: ["deferred", "suspect", "half-open", "attempt"],
   bad: ["down", "refusing", "refused", "bounced", "failed", "expired", "damaged", "removed"],
-  info: ["held", "due", "waiting", "being sent", "accepted", "received", "passed"],
+  info: ["held", "due", "waiting", "being sent", "accepted", "received", "passed", "draining"],
 };
 
 export const toneOf = state => Object.keys(TONES).find(tone => TONES[tone].includes(state)) ?? "dim";

@@ -28,7 +28,7 @@ export function show({ cluster }) {
       ["Version", relay => relay.software.replace("smtpmesh/", "")],
       !cluster.read_only && ["", relay => relay.asked && order("relay", relay, relay.draining), "number"],
     ])),
-    card("Smart hosts", "", table(cluster.exits.filter(exit => exit.relays.length), host => host.name, [
+    card("Smart hosts", "", table(cluster.exits.filter(exit => !exit.direct), host => host.name, [
       ["Smart host", host => host.name, "name"],
       ["State", state, "text"],
       ["Routes", host => host.classes.join(", ")],

@@ -7,6 +7,7 @@ from dataclasses import replace
 from smtp_edge.base.monitoring.findings import CRITICAL, Cause, Finding
 from smtp_edge.tools.web.live import find_events
 from smtp_edge.tools.web.page_data import build_page, split_numbers
+from smtp_edge.tools.web.rates import RECEIVED
 from smtp_edge.tools.web.sample import RelayAnswers, Sample
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -49,10 +50,11 @@ def test_flows_name_relays_and_smart_hosts_and_only_what_was_accepted() -> None:
         ("mx2", "default", "mx:example.net", "accepted"): 0.5,
     }
     page = build_page(sample(link("mx1", "a"), link("mx2", "a")), rates)
-    assert [(flow["from"], flow["to"], flow["mps"]) for flow in page["flows"]] == [
-        ("mx1", "a", 4.0),
-        ("mx2", "MX hosts", 1.0),
-        ("mx2", "mx1", 2.0),
+    assert [(it["from"], it["to"], it["flows"]) for it in page["links"]] == [
+        ("mx1", "a", {"default": 4.0}),
+        ("mx2", "a", {}),
+        ("mx2", "MX hosts", {"default": 1.0}),
+        ("mx2", "mx1", {"default": 2.0}),
     ]
     assert [(host["name"], host["mps"]) for host in page["exits"]] == [("a", 4.0), ("MX hosts", 1.0)]
     assert (page["totals"]["delivered_mps"], page["totals"]["failed_mps"], page["findings"]) == (5.0, 1.0, [])
@@ -61,8 +63,50 @@ def test_flows_name_relays_and_smart_hosts_and_only_what_was_accepted() -> None:
 def test_nothing_flows_to_a_host_that_is_down_although_the_rate_is_a_mean() -> None:
     rates = {("mx1", "default", "host:s", "accepted"): 5.0, ("mx1", "default", "host:t", "accepted"): 4.0}
     page = build_page(sample(link("mx1", "s", "down"), link("mx1", "t")), rates)
-    assert [(flow["to"], flow["mps"]) for flow in page["flows"]] == [("t", 4.0)]
+    assert [(it["fault"], it["flows"]) for it in page["links"]] == [("down", {}), ("", {"default": 4.0})]
     assert page["totals"]["delivered_mps"] == 4.0
+
+
+def test_a_host_on_trial_is_still_down() -> None:
+    assert build_page(sample(link("mx1", "s", "half-open")), {})["exits"][0]["status"]["text"] == "down"
+
+
+def test_the_exit_of_a_dead_relay_stays_on_the_map_without_mail() -> None:
+    page = build_page(sample(link("mx2", "s"), second="unreachable"), {("mx2", "default", "host:s", "accepted"): 5.0})
+    assert [(it["to"], it["fault"], it["flows"]) for it in page["links"]] == [("s", "", {})]
+    assert page["exits"][0]["status"]["text"] == "has no reachable relay"
+    assert (page["totals"]["hosts_in_use"], page["totals"]["hosts"]) == (0, 1)
+
+
+def test_a_link_between_relays_is_listed_without_mail_only_if_it_has_failed() -> None:
+    cut = pb.Link(origin_name="mx1", hop="peer:mx2mx2", state="down")
+    page = build_page(sample(cut, pb.Link(origin_name="mx2", hop="peer:mx1mx1", state="up")), {})
+    assert [(it["from"], it["to"], it["fault"]) for it in page["links"]] == [("mx1", "mx2", "down")]
+
+
+def test_the_mx_hosts_are_down_when_direct_delivery_fails() -> None:
+    seen = sample()
+    seen.relays["mx1"].routes.routes.add(class_id="mx:example.org").next_hops.add(hop="mx:example.org")
+    finding = Finding(Cause.DIRECT_DELIVERY_FAILS, "mx", CRITICAL, "no MX host answers", nodes=("mx1",))
+    page = build_page(replace(seen, findings=[finding]), {})
+    assert [(it["to"], it["fault"]) for it in page["links"]] == [("MX hosts", "down")]
+
+
+def test_mail_from_another_relay_does_not_count_as_mail_from_clients() -> None:
+    rates = {("mx1", *RECEIVED): 9.0, ("mx2", *RECEIVED): 5.0, ("mx1", "default", "peer:mx2mx2", "accepted"): 4.0}
+    page = build_page(sample(), rates)
+    assert [relay["clients_mps"] for relay in page["relays"]] == [9.0, 1.0]
+    assert page["totals"]["failed_mps"] == 0
+
+
+def test_a_backlog_has_a_forecast_unless_its_route_has_no_way_out() -> None:
+    seen = sample()
+    seen.relays["mx1"].routes.routes.add(
+        class_id="default", backlog=600, cluster_backlog=600, cluster_mps=5, awaited=["host:a"]
+    )
+    assert build_page(seen, {})["backlogs"][0]["text"].endswith("600 will be through in about 2 minutes")
+    finding = Finding(Cause.EXIT_DOWN, "a", CRITICAL, "a is down", routes=("default",))
+    assert build_page(replace(seen, findings=[finding]), {})["backlogs"] == []
 
 
 def test_deferred_mail_counts_also_at_a_relay_that_cannot_be_asked() -> None:

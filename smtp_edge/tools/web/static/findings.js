@@ -1,0 +1,59 @@
+// Shows the findings of the cluster, the worst first. Each begins with its cause, and its effects follow.
+
+import { h } from "./dom.js";
+import { count, duration, names, secondsUntil, sentence } from "./format.js";
+import { badge, detail, link, moment, notice, prose } from "./widgets.js";
+
+export const LEVEL_TONES = { critical: "bad", warning: "warn", unknown: "dim", note: "info" };
+const GROUPS_MAX = 4; // further findings are folded, so that dead domains do not push the map off the screen
+const FAILOVERS = ["exit-down", "exit-refusing"]; // these are warnings only while their routes have another way out
+
+export const listProblems = ({ findings }) => findings.filter(finding => finding.level !== "note");
+
+/** Show all findings and backlogs. Findings that differ only in their subjects and reasons are shown together. */
+export function showFindings(cluster) {
+  const { findings, backlogs, missing } = cluster;
+  const groups = Map.groupBy(findings, it => JSON.stringify([it.cause, it.level, it.nodes, it.routes, it.waiting]));
+  const shown = [...groups.values()].map(showGroup);
+  const folded = shown.splice(GROUPS_MAX);
+  return h("section.findings", { "aria-label": "Findings" },
+    !listProblems(cluster).length && !missing.length && notice("good", h("b", "Healthy. "), "Nothing needs attention."),
+    shown,
+    folded.length > 0 && h("details", h("summary", `${folded.length} more`), h("div.findings", folded)),
+    backlogs.map(({ route, text }) => notice("info", h("b", `Backlog of the route ${route}: `), `${text}.`)));
+}
+
+/** Show the worst cause in one line if it is critical, for the views that do not list the findings. */
+export function showWorst({ findings }) {
+  const worst = findings.filter(finding => finding.level === "critical" && finding.cause === findings[0].cause);
+  return worst.length > 0 &&
+    notice("bad", h("b", `${nameCause(worst)}. `), `${describeEffects(worst[0])} `, link("Details", "overview"));
+}
+
+function nameCause(group) {
+  const subjects = names(group.map(finding => finding.subject).filter(Boolean));
+  return `${sentence(group[0].cause.replaceAll("-", " "))}${subjects && `: ${subjects}`}`;
+}
+
+function showGroup(group) {
+  const [{ cause, subject, level, nodes, entry }] = group;
+  const since = group.map(finding => finding.since).filter(Boolean).sort()[0];
+  return h("div.notice.finding", { key: `${cause} ${subject}`, class: LEVEL_TONES[level] },
+    h("header", h("h2", nameCause(group)), badge(level, LEVEL_TONES[level])),
+    h("b", describeEffects(group[0])),
+    group.map(finding => h("div", prose(finding.reason))),
+    [...new Set(group.map(finding => finding.advice))].map(advice => advice && h("pre", advice)),
+    detail([
+      since && ["Since ", moment(since), ` (${duration(-secondsUntil(since))}). `],
+      nodes.some(node => node !== subject) && `Seen by ${names(nodes)}. `,
+      "What to do: ", h("code", `smtpmesh docs ${entry}`),
+    ]));
+}
+
+function describeEffects({ cause, level, routes, waiting }) {
+  return [
+    routes.length > 0 && `Mail of the route${routes.length > 1 ? "s" : ""} ${names(routes)} has no way out.`,
+    level === "warning" && FAILOVERS.includes(cause) && "Mail takes another way.",
+    waiting > 0 && `${count(waiting, "delivery waits", "deliveries wait")}.`,
+  ].filter(Boolean).join(" ");
+}
