@@ -9,6 +9,7 @@
     python3 deploy/run.py lint                      ruff, mypy, import contracts
     python3 deploy/run.py protos                    regenerate the code under proto/
     python3 deploy/run.py requirements              write docs/rfc.md from the tests
+    python3 deploy/run.py reference                 write the reference pages of the manual from the code
     python3 deploy/run.py bench NAME                a benchmark of tests/bench
     python3 deploy/run.py setup                     only set up .venv
 
@@ -140,6 +141,7 @@ def main(arguments):
         "lint": lint,
         "protos": protos,
         "requirements": requirements,
+        "reference": reference,
         "bench": bench,
         "setup": setup_only,
     }
@@ -234,6 +236,12 @@ def requirements(_arguments):
     """Regenerate the page of requirements."""
     prepare([RUN_LOCK, DEV_LOCK])
     return call([PYTHON, "-m", "tests.requirements"])
+
+
+def reference(_arguments):
+    """Regenerate the reference pages of the manual."""
+    prepare([RUN_LOCK, DEV_LOCK])
+    return call([PYTHON, "-m", "tests.manual"])
 
 
 def bench(arguments):

@@ -15,6 +15,7 @@ groups:
       max by (instance) (up{job="smtpmesh"} == 0) and on (instance)
       (smtpmesh:departed or (last_over_time(smtpmesh_build_info[7d]) and on (node_id) smtpmesh_gossip_departed))
   - alert: SmtpmeshDown
+    # A node does not answer Prometheus, and has neither left the cluster nor been forgotten.
     expr: 'up{job="smtpmesh"} == 0 unless on (instance) smtpmesh:departed'
     for: 1m
     labels: {severity: critical}
@@ -29,6 +30,7 @@ groups:
       summary: '{{ $labels.cause }}: {{ $labels.subject }}'
       description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#{{ $labels.cause }} says what to do.'
   - alert: SmtpmeshDiskFullSoon
+    # Less than 5 GB are free, and at the rate of the last hour the disk is full within a day.
     expr: 'smtpmesh_disk_free_bytes < 5e9 and predict_linear(smtpmesh_disk_free_bytes[1h], 24 * 3600) < 0'
     for: 10m
     labels: {severity: warning}
@@ -41,6 +43,7 @@ groups:
     labels: *level
     annotations: *finding
   - alert: SmtpmeshQueueGrows
+    # More than 1,000 deliveries of a route wait and their number grows, while no failed exit stops mail.
     expr: 'sum by (class) (smtpmesh_queue_deliveries) > 1000 and sum by (class) (deriv(smtpmesh_queue_deliveries[15m])) > 0 unless on () smtpmesh:finding{cause=~"exit-.*|no-path",level="critical"}'
     for: 15m
     labels: {severity: warning}
@@ -70,6 +73,7 @@ groups:
     labels: *level
     annotations: *finding
   - alert: SmtpmeshAttemptsFail
+    # More than one attempt in five fails at a next hop that has no finding.
     expr: 'sum by (next_hop) (rate(smtpmesh_attempts_total{outcome!="accepted",next_hop!~"peer:.*"}[10m])) > 0.2 * sum by (next_hop) (rate(smtpmesh_attempts_total[10m])) unless on (next_hop) (label_replace(smtpmesh:finding{cause=~"exit-.*"}, "next_hop", "host:$1", "subject", "(.*)") or label_replace(smtpmesh:finding{cause="domain-unreachable"}, "next_hop", "mx:$1", "subject", "(.*)"))'
     for: 10m
     labels: {severity: warning}
@@ -77,6 +81,7 @@ groups:
       summary: 'One attempt in five fails at {{ $labels.next_hop }}'
       description: 'smtpmesh queue shows its replies.'
   - alert: SmtpmeshMailIsRefused
+    # More than about 5 % of a node's deliveries fail permanently.
     expr: 'rate(smtpmesh_deliveries_failed_total[15m]) > 0.05 * (rate(smtpmesh_deliveries_relayed_total[15m]) + 0.1)'
     for: 15m
     labels: {severity: warning}
@@ -89,6 +94,7 @@ groups:
     labels: *level
     annotations: *finding
   - alert: SmtpmeshSessionsMissing
+    # A node has fewer gossip sessions than it needs, although no node is reported unreachable.
     expr: 'smtpmesh_gossip_sessions < smtpmesh_gossip_sessions_wanted unless on () smtpmesh:finding{cause="node-unreachable"}'
     for: 5m
     labels: {severity: warning}
@@ -141,6 +147,7 @@ groups:
     labels: *level
     annotations: *finding
   - alert: SmtpmeshTooSlow
+    # The timers of a node run more than half a second late, because it has too little processor time.
     expr: 'smtpmesh_gossip_timer_lag_seconds > 0.5'
     for: 5m
     labels: {severity: warning}

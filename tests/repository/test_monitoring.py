@@ -20,7 +20,7 @@ def list_metrics(text: str) -> set[str]:
 
 
 def test_alerts_and_panels_ask_for_metrics_of_the_manual() -> None:
-    known = list_metrics((ROOT / "docs" / "operations.md").read_text("utf-8"))
+    known = list_metrics((ROOT / "docs" / "reference-metrics.md").read_text("utf-8"))
     panels = json.loads((MONITORING / "dashboard.json").read_text("utf-8"))["panels"]
     asked = "\n".join(target["expr"] for panel in panels for target in panel["targets"])
     assert list_metrics(asked) - known == set()

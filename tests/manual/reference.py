@@ -1,0 +1,12 @@
+"""The generated pages, each with the function that returns its text."""
+
+from tests.manual import commands, findings, keys, log_events, metrics, sinks
+
+RENDERERS = {
+    "reference-commands.md": commands.render,
+    "reference-keys.md": keys.render,
+    "reference-sinks.md": sinks.render,
+    "reference-metrics.md": metrics.render,
+    "reference-log.md": log_events.render,
+    "reference-findings.md": findings.render,
+}

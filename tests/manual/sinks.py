@@ -1,0 +1,64 @@
+"""The page of the built-in sinks' settings: types and defaults from their classes, descriptions from `sinks.toml`."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import tomllib
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, get_origin
+
+from smtp_edge.features.applications.lists.addresses import MailingList
+from smtp_edge.sinks.engine.bindings import BUILT_IN, find_class
+from tests.manual import keys
+from tests.manual.markdown import DOCS, build_entry, build_page, demand_same, show_default, wrap
+
+DESCRIPTIONS = Path(__file__).with_suffix(".toml")
+INTRODUCTION = """
+    These settings go into the table `with` of a [`[[sink]]` section](reference-keys.md#sink), whose key `use` names the
+    sink. Settings that end in `_s` are in seconds. Files that hold secrets must be readable by the relay's user only.
+"""
+GUIDES = ("builtin-sinks.md", "checks.md")
+"""The pages that explain the sinks, each under a heading with its name."""
+
+
+def render() -> str:
+    """Return the page."""
+    descriptions = tomllib.loads(DESCRIPTIONS.read_text("utf-8"))
+    guides = {name: page for page in GUIDES for name in re.findall(r"(?m)^## (\w+)$", (DOCS / page).read_text("utf-8"))}
+    parts = [wrap(INTRODUCTION)]
+    for name in BUILT_IN:
+        kind = find_class(name)
+        summary = str(kind.__doc__).partition(". ")[0]
+        parts += [
+            f"## {name}",
+            wrap(f"{summary} ([example and explanation]({guides[name]}#{name}))."),
+            describe_settings(list_settings(kind), descriptions.get(name, {})),
+        ]
+        if name == "lists":
+            settings = {key: value for key, value in list_settings(MailingList).items() if key != "address"}
+            parts += ["Each list has these settings:", describe_settings(settings, descriptions["each-list"])]
+    return build_page("Settings of the built-in sinks", parts)
+
+
+def list_settings(kind: type) -> dict[str, inspect.Parameter]:
+    """Return the parameters of a class, without the functions that only tests pass, such as a clock."""
+    parameters = inspect.signature(kind, eval_str=True).parameters
+    return {name: item for name, item in parameters.items() if get_origin(item.annotation) is not Callable}
+
+
+def describe_settings(settings: Mapping[str, inspect.Parameter], descriptions: Mapping[str, str]) -> str:
+    """Return the list of entries, in the order of the descriptions."""
+    demand_same(settings, descriptions, DESCRIPTIONS)
+    entries = []
+    for name, description in descriptions.items():
+        item = settings[name]
+        default = "required" if item.default is item.empty else show_default(item.default)
+        entries.append(build_entry(f"`{name}`", [describe_type(item.annotation), default], description))
+    return "\n".join(entries)
+
+
+def describe_type(kind: Any) -> str:
+    """Return the words for the TOML type that an annotation accepts."""
+    return {Sequence: "list", Mapping: "table"}.get(get_origin(kind)) or keys.describe_type(kind)

@@ -1,0 +1,81 @@
+"""The generated pages are up to date, and have an entry for everything that operators can use."""
+
+from __future__ import annotations
+
+import re
+
+import click
+import pytest
+
+from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.cli import cli
+from smtp_edge.config.settings import Settings
+from tests.manual.commands import walk
+from tests.manual.markdown import DOCS, Undescribed, build_entry, convert_plain, wrap
+from tests.manual.reference import RENDERERS
+from tests.repository.surface import list_configuration, list_metrics
+
+
+def read(name: str) -> str:
+    return (DOCS / f"reference-{name}.md").read_text("utf-8")
+
+
+@pytest.mark.parametrize("name", RENDERERS)
+def test_a_generated_page_is_up_to_date(name: str) -> None:
+    written = (DOCS / name).read_text("utf-8").splitlines()
+    assert written == RENDERERS[name]().splitlines(), "run `python3 deploy/run.py reference`"
+
+
+def test_every_command_has_an_entry() -> None:
+    commands = {path for path, _ in walk(cli, "smtpmesh")} - {"smtpmesh"}
+    assert sorted(re.findall(r"(?m)^### (.*)", read("commands"))) == sorted(commands)
+
+
+def test_every_option_is_named_in_the_entry_of_its_command() -> None:
+    entries = dict(entry.split("\n", 1) for entry in read("commands").split("\n### ")[1:])
+    missing = [
+        f"{path} {name}"
+        for path, command in walk(cli, "smtpmesh")
+        for option in command.params
+        if command is not cli and isinstance(option, click.Option) and not option.hidden
+        for name in option.opts[-1:]
+        if not re.search(rf"(?<![\w-]){name}(?![\w-])", entries[path])
+    ]
+    assert missing == []
+
+
+def test_every_key_has_an_entry() -> None:
+    # The keys of the table `listener.limits` are those of the section `limits`.
+    keys = {line.split()[1].replace("listener.limits.", "limits.") for line in list_configuration(Settings)}
+    assert {*re.findall(r"(?m)^(?:## |- `)([\w.]+)", read("keys"))} == keys
+
+
+def test_every_metric_has_an_entry() -> None:
+    names = {re.sub(r"_(bucket|count|sum)$", "", line.split()[1]) for line in list_metrics()}
+    assert names <= {*re.findall(r"(?m)^- `(\w+)`", read("metrics"))}
+
+
+def test_every_finding_has_an_entry() -> None:
+    assert re.findall(r"(?m)^- \[([\w-]+)\]", read("findings")) == list(Cause)
+
+
+def test_an_entry_needs_a_description() -> None:
+    with pytest.raises(Undescribed):
+        build_entry("`node.name`", ["text"], "")
+
+
+@pytest.mark.parametrize(
+    ("plain", "markdown"),
+    [
+        ('as ["127.0.0.1", "[::1]:5353"], in order', 'as `["127.0.0.1", "[::1]:5353"]`, in order'),
+        ("*.example.org for subdomains", "`*.example.org` for subdomains"),
+        ("Use --config, or `smtpmesh init --system`.", "Use `--config`, or `smtpmesh init --system`."),
+        ("see docs/limits.md#presets.", "see [limits](limits.md#presets)."),
+    ],
+)
+def test_plain_text_becomes_markdown(plain: str, markdown: str) -> None:
+    assert convert_plain(plain) == markdown
+
+
+def test_a_wrapped_line_does_not_begin_a_list() -> None:
+    assert wrap(f"{'x' * 118} K - 1") == f"{'x' * 118}\nK - 1"
