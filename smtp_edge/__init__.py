@@ -1,6 +1,10 @@
 """The SMTP relay: its server, client, queue, plugins (sinks) and administration.
 
-`docs/architecture.md` describes the subpackages.
+`docs/architecture.md` describes the subpackages. The file `RELEASE` has the number of the last release. A build adds
+the file `VERSION`, as `deploy/version.py` describes; a checkout has none, because asking git would slow every start.
 """
 
-__version__ = "0.1.0"
+from pathlib import Path
+
+_BUILT, _RELEASE = Path(__file__).with_name("VERSION"), Path(__file__).with_name("RELEASE")
+__version__ = _BUILT.read_text().strip() if _BUILT.exists() else f"{_RELEASE.read_text().strip()}+checkout"

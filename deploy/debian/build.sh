@@ -16,7 +16,7 @@ trap 'rm -rf "$stage" $target' EXIT
 $target/bin/pip install -q --no-cache-dir --only-binary :all: --require-hashes -r "$source/deploy/requirements.lock"
 $target/bin/pip install -q --no-cache-dir --no-deps "$source"
 [ -z "$extras" ] || $target/bin/pip install -q --no-cache-dir "$source[$extras]"
-version=$($target/bin/smtpmesh version | cut -d ' ' -f 2)
+version=$(cd "$source/deploy" && python3 -Bc 'from version import *; print(to_debian(find_version()))')
 packages=$(echo $target/lib/python3*/site-packages)
 minor=$(python3 -c 'import sys; print(sys.version_info.minor)')
 rm -rf "$packages"/pip "$packages"/pip-* "$packages"/setuptools* "$packages"/_distutils_hack \

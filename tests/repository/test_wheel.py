@@ -70,6 +70,12 @@ def test_the_installed_command_shows_the_pages(python: Path, tmp_path: Path) -> 
     assert shown.stdout == (ROOT / "deploy" / "node.example.toml").read_text("utf-8")
 
 
+def test_the_installed_command_has_the_version_of_its_wheel(python: Path, wheel: Path, tmp_path: Path) -> None:
+    version = run(sys.executable, ROOT / "deploy" / "version.py", folder=tmp_path).stdout.strip()
+    assert wheel.name == f"smtpmesh-{version}-py3-none-any.whl"
+    assert run(python.with_name("smtpmesh"), "version", folder=tmp_path).stdout == f"smtpmesh {version}\n"
+
+
 def test_a_project_with_a_router_and_a_gossip_of_its_own_runs_its_tests(python: Path, tmp_path: Path) -> None:
     (tmp_path / "gossip").mkdir()
     (tmp_path / "gossip" / "__init__.py").write_text("WORD = 'hello'\n")
