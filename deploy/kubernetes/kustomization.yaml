@@ -6,4 +6,4 @@ configMapGenerator:
 - name: smtpmesh
   files: [node.toml]
 images:
-- {name: smtpmesh, newName: registry.example.org/smtpmesh, newTag: 0.1.0}
+- {name: smtpmesh, newName: registry.example.org/smtpmesh, newTag: 0.2.0}

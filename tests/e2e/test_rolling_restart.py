@@ -1,4 +1,4 @@
-"""The upgrade script of docs/operations.md, as printed: nothing is lost, and nothing arrives twice."""
+"""The upgrade script of docs/upgrade.md, as printed: nothing is lost, and nothing arrives twice."""
 
 from __future__ import annotations
 
@@ -21,31 +21,29 @@ from tests.e2e.scene import admin_calls, wait_members, wait_until
 from tests.long_form import FULL
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "operations.md").read_text("utf-8")
+PAGE = (ROOT / "docs" / "upgrade.md").read_text("utf-8")
 ANSWER_AFTER_S = (0, 2, 15)
 """Of each smart host, after the final dot."""
 STUBS = {
     "ssh": 'export NODE=$1; shift; exec sh -c "$*"',
     "apt-get": "exit 0",
-    "systemctl": 'touch "$DESK/$NODE.restart"; while [ -e "$DESK/$NODE.restart" ]; do sleep 0.1; done',
+    "systemctl": 'touch "$DESK/$NODE.$1"; while [ -e "$DESK/$NODE.$1" ]; do sleep 0.1; done',
     "smtpmesh": f'cd "$DESK/$NODE" && exec {shlex.quote(sys.executable)} -m smtp_edge.cli "$@"',
 }
 """The machines of the script are folders here, and this test is their service manager."""
 
 
 def read_script() -> str:
-    (script,) = [text for text in re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL) if "systemctl restart" in text]
+    (script,) = [text for text in re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL) if "systemctl start" in text]
     assert len(script.splitlines()) <= 5
     return str(script)
 
 
-def restart(relay: Relay, command: list[str]) -> None:
+def stop(relay: Relay) -> None:
     process = relay.server.process
     assert process is not None
     process.terminate()
     assert process.wait(75) == 0
-    relay.server.command = command
-    relay.server.spawn()
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -83,9 +81,13 @@ def test_a_rolling_upgrade_loses_nothing_and_doubles_nothing(folder: Path, relea
         running = subprocess.Popen(["sh", "-c", script], env=environment)
         while running.poll() is None:
             for name, relay in relays.items():
-                if (desk / f"{name}.restart").exists():
-                    restart(relay, current[name])
-                    (desk / f"{name}.restart").unlink()
+                if (order := desk / f"{name}.stop").exists():
+                    stop(relay)
+                    order.unlink()
+                if (order := desk / f"{name}.start").exists():
+                    relay.server.command = current[name]
+                    relay.server.spawn()
+                    order.unlink()
             try:
                 running.wait(0.1)
             except subprocess.TimeoutExpired:
