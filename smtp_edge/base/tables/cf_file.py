@@ -11,7 +11,8 @@ An error names the line but never shows the value, which may be a password.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from difflib import get_close_matches
 
 from smtp_edge.config.tables import Line, TableError, split_postfix_lines
 from smtp_edge.config.values.table_names import split_names
@@ -23,6 +24,8 @@ WITHOUT_EFFECT = frozenset({
 })  # fmt: skip
 """Settings of Postfix that only tune its own client, so that ignoring them needs no warning."""
 _SETTING = re.compile(r"([^\s=]+)\s*=\s*(.*)", re.ASCII)
+_NAME = re.compile(r"[a-z_]+")
+"""Matches a name that a warning may show. Any other may be a password in base64, on a line of its own."""
 
 
 class CfFile:
@@ -36,6 +39,7 @@ class CfFile:
             if not (setting := _SETTING.fullmatch(line.text)):
                 raise line.refuse("expected name = value; a line that continues a value must be indented")
             self._values[setting[1]] = Line(line.number, setting[2])
+        self._indented = list(_find_indented(text))
 
     def text(self, name: str, default: str = "") -> str:
         """Return the value of a setting, which may be empty."""
@@ -87,9 +91,32 @@ class CfFile:
         self._warnings.append(str(self.refuse(name, reason)))
 
     def list_warnings(self) -> list[str]:
-        """Return the doubts, and a warning for each setting that has not been read, which may be misspelt."""
-        unread = [name for name, line in self._values.items() if line.text and name not in self._read]
-        return self._warnings + [str(self.refuse(name, "is ignored")) for name in unread]
+        """Return the doubts and the ignored settings. Call this last, when the names of all settings have been read.
+
+        A slip that could expose a password is a mistake: an indented setting, which becomes part of a host's name or
+        of another value, and a misspelt setting of TLS.
+        """
+        for line in self._indented:
+            if line.text in self._read:
+                raise line.refuse(f"{line.text} is indented, so it continues the value of the setting before it")
+        warnings, tls_names = list(self._warnings), sorted(name for name in self._read if "tls" in name)
+        for name, line in self._values.items():
+            if line.text and name not in self._read:
+                if meant := get_close_matches(name.lower(), tls_names, 1, 0.8):
+                    raise self.refuse(name, f"is unknown; did you mean {meant[0]}?")
+                warnings.append(str(line.refuse(f"{name if _NAME.fullmatch(name) else 'the setting'} is ignored")))
+        return warnings
+
+
+def _find_indented(text: str) -> Iterator[Line]:
+    """Yield the name in each continued line that looks like a setting. In SQL, such a line is a condition."""
+    owner = ""
+    for number, line in enumerate(text.split("\n"), 1):
+        if (setting := _SETTING.match(line.lstrip())) and not setting[1].startswith("#"):
+            if not line[0].isspace():
+                owner = setting[1]
+            elif owner not in ("query", "additional_conditions"):
+                yield Line(number, setting[1])
 
 
 def has_placeholder(template: str) -> bool:

@@ -110,6 +110,8 @@ def test_a_placeholder_outside_of_quotes_is_refused(tmp_path: Path) -> None:
         ("mysql", "hosts = mysql://ann:hunter2@db/mail"),
         ("ldap", "server_host = ldap://ann:hunter2@db"),
         ("ldap", "bind_pw hunter2"),
+        ("ldap", "starttls = yes\nbind_pw = hunter2"),
+        ("mysql", "tls_verify_certs = yes\npassword = hunter2"),
     ],
 )
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:ldap3")
@@ -118,6 +120,31 @@ def test_a_mistake_near_a_password_is_named_by_its_line(tmp_path: Path, kind: st
     with pytest.raises(ValueError, match="line 3") as raised:
         Tables(f"{kind}:{tmp_path}/cf")
     assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "lines"),
+    [
+        ("pgsql", "hosts = db\n password = hunter2"),
+        ("mysql", "hosts = db\n\tpassword=hunter2"),
+        ("ldap", "bind_pw = hunter2\n start_tls = yes"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:ldap3")
+def test_an_indented_setting_does_not_become_part_of_the_one_before(tmp_path: Path, kind: str, lines: str) -> None:
+    (tmp_path / "cf").write_text(f"dbname = mail\nquery = SELECT '%s'\n{lines}\n")
+    with pytest.raises(ValueError, match=r"line 4: \w+ is indented") as raised:
+        Tables(f"{kind}:{tmp_path}/cf")
+    assert "hunter2" not in str(raised.value)
+
+
+def test_a_query_may_continue_with_the_name_of_a_setting(tmp_path: Path) -> None:
+    assert not open_sqlite(tmp_path, "query = SELECT target FROM alias WHERE\n  domain = '%d'").list_file_warnings()
+
+
+def test_a_password_on_a_line_of_its_own_is_not_shown(tmp_path: Path) -> None:
+    (warning,) = open_sqlite(tmp_path, "query = SELECT '%s'\npassword =\naHVudGVyMg==").list_file_warnings()
+    assert warning.endswith("line 4: the setting is ignored")
 
 
 class Pair:
