@@ -194,6 +194,8 @@ def _check_form(request: web.BaseRequest) -> None:
         raise Problem(400, f"parameters are for {RAW} only; a JSON request has its addresses in the body")
     if set(request.query) - {"from", "to"} or len(request.query.getall("from", [])) > 1:
         raise Problem(400, "the only parameters are `from`, once, and `to`, once for each recipient")
+    if any("\N{REPLACEMENT CHARACTER}" in value for value in request.query.values()):
+        raise Problem(400, "the parameters must be in UTF-8")
 
 
 def _parse_key(value: str) -> str:

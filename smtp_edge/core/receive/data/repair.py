@@ -34,6 +34,9 @@ _CR_ONLY = re.compile(rb"\r\r[^\r\n]")
 _STRANDED = re.compile(rb"\n(?:(?:Resent-)?Bcc|MIME-Version|Content-Transfer-Encoding)[ \t]*+:", re.IGNORECASE)
 """Matches the fields that must not become text: the recipients would see blind copies, or undecoded MIME."""
 _RECIPIENTS = re.compile(rb"\n(?:Resent-)?(?:To|Cc)[ \t]*+:", re.IGNORECASE)
+_ENDS_IN_RECIPIENTS = re.compile(
+    rb"^(?:Resent-)?(?:To|Cc|Bcc)[ \t]*+:.*+(?:\n[ \t].*+)*+\n\Z", re.IGNORECASE | re.MULTILINE
+)
 
 
 class CannotRepair(ValueError):
@@ -50,13 +53,14 @@ def read_header(text: bytes, *, is_whole: bool = True, names_recipients: bool = 
     end = found.end() if (found := _FIELDS.match(text, start)) else start
     if not is_whole and end + LINE_BYTES_MAX > len(text):
         raise CannotRepair("the header is too large")
-    separator = _SEPARATOR.match(text, end)
+    header, separator = text[start:end], _SEPARATOR.match(text, end)
     if not separator:
         empty = EMPTY_LINE.search(text, end)
         paragraph = text[end : empty.start() if empty else None]
         if _STRANDED.search(paragraph) or (names_recipients and _RECIPIENTS.search(paragraph)):
             raise CannotRepair("a line in the middle of the header is not a field")
-    header = text[start:end]
+        if names_recipients and b"@" in paragraph.partition(b"\n")[0] and _ENDS_IN_RECIPIENTS.search(header):
+            raise CannotRepair("a line that continues the recipients must be indented")
     if _CR_ONLY.search(header):
         raise CannotRepair("the lines of the header end in CR alone")
     if header and not header.endswith(b"\n"):

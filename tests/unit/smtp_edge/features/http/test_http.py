@@ -210,6 +210,9 @@ async def test_bad_requests_are_refused_with_their_status(tmp_path: Path) -> Non
         ("To: Ann <a@x, b@x", None),
         ("To: Doe, Ann <a@x>", None),
         ("To: Cron Daemon", None),
+        ("From: me@x\nTo: a@x,\nb@x", None),
+        ("From: me@x\nTo: a@x\nBcc: Bob\n<b@x>", None),
+        ("From: me@x\nTo: a@x\nThe text begins at once.", "a@x"),
         ("Resent-To: a@x\nX-Note: 1\nResent-Cc: b@x\nReceived: by y\nResent-Bcc: c@x\nTo: d@x", "a@x|b@x"),
         ("Resent-From: me@x\nResent-To: a@x\nResent-Cc: b@x\nResent-From: you@x\nTo: d@x", None),
         ("Resent-From: me@x\nReceived: by y\nResent-To: a@x\nTo: d@x", None),
@@ -221,6 +224,12 @@ def test_a_header_gives_exactly_the_recipients_of_rfc_5322_or_is_refused(header:
     except Problem:
         found = None
     assert found == wanted
+
+
+async def test_an_address_in_the_url_that_is_not_utf_8_is_refused(tmp_path: Path) -> None:
+    async with open_http(tmp_path) as door:
+        answers = [await post(door, b"From: a@b.test\n\n", RAW, f"?to=j{o}rg@b.test") for o in ("%F6", "%C3%B6")]
+    assert [status for status, _ in answers] == [400, 202]
 
 
 def test_json_may_repeat_a_key_in_other_objects_and_in_text() -> None:
