@@ -25,7 +25,7 @@ from smtp_edge.base.smtp.address_list import find_addresses
 from smtp_edge.base.tables.addresses import AddressMap
 from smtp_edge.base.tables.file import list_watched, watch_table
 from smtp_edge.config.tables import split_fields, split_lines
-from smtp_edge.sinks.api import Envelope, Message, Recipient, Sink
+from smtp_edge.sinks.api import Envelope, Message, Sink
 from smtp_edge.sinks.message.fields import Field
 
 SENDER_FIELDS = {
@@ -133,11 +133,7 @@ class Rewrite(Sink):
     async def data(self, message: Message) -> None:
         """Rewrite the addresses in the header, and in the envelope unless that is done last. Raises LookupFailed."""
         if "depart" not in self.events:
-            envelope = await self.depart(message.envelope)
-            recipients: dict[str, Recipient] = {}
-            for recipient in envelope.recipients:
-                recipients.setdefault(recipient.address, recipient)
-            message.envelope = replace(envelope, recipients=tuple(recipients.values()))
+            message.envelope = await self.depart(message.envelope)
         table = await self._read_table()
         fields = tuple([await self._rewrite(field, table) for field in message.fields])
         if fields != message.fields:

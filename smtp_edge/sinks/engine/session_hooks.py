@@ -344,7 +344,7 @@ async def _ask_one(work: Screening, binding: Binding, sink: Sink, recipients: tu
             raise work.editing.scratch.fault from failure
         return _on_failure(binding, failure)
     if not isinstance(verdict, Reject | TempFail | Discard):
-        _take_edits(work, binding, seen)
+        _take_edits(work, binding, seen, recipients)
     return verdict
 
 
@@ -366,7 +366,7 @@ def _find_successors(before: Sequence[Recipient], after: Sequence[Recipient]) ->
     }
 
 
-def _take_edits(work: Screening, binding: Binding, seen: Message) -> None:
+def _take_edits(work: Screening, binding: Binding, seen: Message, shown: Sequence[Recipient]) -> None:
     assert seen.editing is not None
     if seen.editing is not work.editing:
         log.info("sink.body_replaced", sink=binding.name, protected=str(seen.protected), size_bytes=seen.size_bytes)
@@ -377,9 +377,8 @@ def _take_edits(work: Screening, binding: Binding, seen: Message) -> None:
     earlier, before = work.envelope, work.envelope.recipients
     work.fields, work.envelope, work.editing = seen.fields, seen.readdress(work.envelope), seen.editing
     if work.envelope != earlier:
-        work.original = (work.original or Original.of(earlier)).follow(
-            _find_successors(before, work.envelope.recipients)
-        )
+        successors = _find_successors(shown, seen.envelope.recipients)  # before equal addresses are merged
+        work.original = (work.original or Original.of(earlier)).follow(successors)
     if work.held:  # a recipient must not leave the quarantine by getting another address
         for gone in work.held.keys() & (set(before) - set(work.envelope.recipients)):
             work.held = dict.fromkeys(set(work.envelope.recipients) - set(before), work.held[gone]) | work.held

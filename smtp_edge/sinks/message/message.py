@@ -257,12 +257,14 @@ class Message:
         if self.envelope is self._before:
             return envelope
         gone = [known for known in self._before.recipients if known not in self.envelope.recipients]
-        new = [known for known in self.envelope.recipients if known not in self._before.recipients]
         there = {known.address for known in envelope.recipients if known not in gone}
-        new = [known for known in new if known.address not in there]
-        kept = (*(known for known in envelope.recipients if known not in gone), *new)
+        new: dict[str, Recipient] = {}
+        for known in self.envelope.recipients:
+            if known.address not in there:
+                new.setdefault(known.address, known)
+        kept = (*(known for known in envelope.recipients if known not in gone), *new.values())
         sender = self.envelope.sender
-        smtputf8 = envelope.smtputf8 or not all(map(str.isascii, (sender, *(item.address for item in new))))
+        smtputf8 = envelope.smtputf8 or not all(map(str.isascii, (sender, *new)))
         return replace(envelope, sender=sender, recipients=kept, smtputf8=smtputf8)
 
     # -- the body, guarded ---------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ import pytest
 
 from smtp_edge.core.receive.session.session import SmtpSession
 from smtp_edge.envelope import Client, Envelope, Original, Recipient
+from smtp_edge.features.applications.rewrite import Rewrite
 from smtp_edge.sinks.api import (
     Accept,
     Discard,
@@ -590,8 +591,16 @@ async def test_a_message_whose_recipients_are_all_removed_is_done_with() -> None
     assert (await ask(Readdresses(add=()), MAIL, recipients=(ANN,))).reply.startswith("250")
 
 
+@pytest.mark.parametrize("given", [("old@a.test", "older@a.test"), ("old@a.test", "new@a.test")])
+async def test_recipients_that_are_rewritten_to_one_address_all_lead_to_it(given: tuple[str, str]) -> None:
+    sink = Rewrite(tables=["inline:{old@a.test=new@a.test, older@a.test=new@a.test}"], addresses=["envelope_recipient"])
+    screened = await SessionHooks(SinkChain([bound(sink)])).data(received_message(*given), None)
+    assert [item.address for item in screened.envelope.recipients] == ["new@a.test"]
+    assert screened.original.trace_back() == {"new@a.test": list(given)}
+
+
 async def test_the_clients_sender_and_recipients_are_kept_when_sinks_change_them() -> None:
-    class Rewrite(Sink):
+    class Prefix(Sink):
         async def data(self, message):
             message.set_sender("news@example.org")
             for item in message.envelope.recipients:
@@ -600,7 +609,7 @@ async def test_the_clients_sender_and_recipients_are_kept_when_sinks_change_them
                     message.add_recipient(f"x{item.address}")
 
     received = received_message("ann@example.org", "eve@example.org", "bob@example.org")
-    screened = await SessionHooks(SinkChain([bound(Rewrite()), bound(Rewrite())])).data(received, None)
+    screened = await SessionHooks(SinkChain([bound(Prefix()), bound(Prefix())])).data(received, None)
     assert screened.original == Original(
         "sue@example.net",
         (
