@@ -666,6 +666,10 @@ class Sink(FileOwner):
         """
         return None
 
+    async def may_expand(self, recipient: Recipient) -> bool:
+        """Return False if `expand` would keep the recipient. This is called before the 250, and must change nothing."""
+        return True
+
     async def originate(self, message: Message) -> None:
         """Edit the header of a message that this relay has created itself, before the message is queued.
 

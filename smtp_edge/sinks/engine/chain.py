@@ -386,6 +386,14 @@ class SinkChain:
             found.update(binding.rule.select(facts) or ())
         return frozenset(found)
 
+    async def may_expand(self, facts: MessageFacts) -> bool:
+        """Return False if no `expand` sink would replace a recipient of a message. Raises SinkFailure."""
+        for binding, selected in self.matching("expand", lambda: facts):
+            for recipient in selected.recipients:
+                if await binding.ask("expand", binding.sink.may_expand(recipient), bool) is not False:
+                    return True
+        return False
+
     def split_for_routing(self, delivery: RouteRequest) -> list[tuple[Recipient, ...]]:
         """Divide the recipients of a delivery so that each `route` sink is asked about all of a part, or none of it.
 

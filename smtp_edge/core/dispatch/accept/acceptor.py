@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 import structlog
 
@@ -44,10 +46,14 @@ from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
 from smtp_edge.sinks.api import Mail
 from smtp_edge.sinks.engine.chain import SinkFailure
 from smtp_edge.sinks.engine.originated import answered, answering
+from smtp_edge.sinks.engine.rules import MessageFacts
+from smtp_edge.sinks.message.message import read
 
 log = structlog.get_logger()
 
 DRAINED = Reply(451, "this relay is being drained", "4.3.2")
+ALIAS_CHECK_S = 2.0
+"""How long a stranger waits while the sinks are asked whether they replace a recipient. Then the message is stored."""
 
 
 class QueueAcceptor:
@@ -133,20 +139,46 @@ class QueueAcceptor:
 
         `on_reply` is called exactly once, and never from inside this call. If our own code fails, the client gets 451.
         """
+        if message.stranger and self._configuration.sinks.expanders and not message.client.peer_id:
+            self._answer_later(self._receive_from_stranger(message), on_reply)
+        else:
+            self._start(message, on_reply, expands=not message.client.peer_id)
+
+    async def _receive_from_stranger(self, message: ReceivedMessage) -> Reply:
+        """Take a stranger's message, and let it skip the expansion if no sink would replace one of its recipients.
+
+        A message is stored before it is expanded, so a refusal by the next hop would bounce to a forged sender.
+        """
+        sinks, envelope, data = self._configuration.sinks, message.envelope, message.data
+        facts = MessageFacts(None, envelope.sender, envelope.recipients, data.size_bytes, partial(read, data))
+        expands = True
+        sinks.hold()
+        try:
+            with suppress(TimeoutError, SinkFailure):
+                expands = await asyncio.wait_for(sinks.may_expand(facts), ALIAS_CHECK_S)
+        finally:
+            sinks.release()
+        answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        self._start(message, answer.set_result, expands=expands)
+        return await asyncio.shield(answer)
+
+    def _start(self, message: ReceivedMessage, on_reply: Callable[[Reply], None], *, expands: bool) -> None:
         ticket = Ticket()
         try:
-            self._receive(message, ticket, on_reply)
+            self._receive(message, ticket, on_reply, expands=expands)
         except Exception as error:
             self._answer_later(self._refuse_for(error, message, ticket), on_reply)
 
-    def _receive(self, message: ReceivedMessage, ticket: Ticket, on_reply: Callable[[Reply], None]) -> None:
+    def _receive(
+        self, message: ReceivedMessage, ticket: Ticket, on_reply: Callable[[Reply], None], *, expands: bool
+    ) -> None:
         if not message.traced and self._returned.is_repeated(message):
             message = replace(message, traced=True, anonymous=True)
         submission = self._read_submission(message)
         record = read_record(message.transfer) if message.transfer and message.transfer.record else NO_RECORD
         classifier = self._configuration.classifier
         chosen = record.chosen_class and classifier.group_chosen(record.chosen_class, message.envelope.recipients)
-        groups = chosen or self._group(message, submission)
+        groups = chosen or self._group(message, submission, expands=expands)
         refusal = self._check_size(message, groups)
         if refusal is None and message.transfer is None and MARK in message.data.header:
             refusal = self._returned.check(message, groups, self._configuration.routed_listeners)
@@ -397,21 +429,16 @@ class QueueAcceptor:
         selected = self._configuration.selectors.select(client.listener, message.data.header, stranger=message.stranger)
         return Submission(sender, client.user, message.stranger, selected)
 
-    def _group(self, message: ReceivedMessage, submission: Submission) -> Groups:
+    def _group(self, message: ReceivedMessage, submission: Submission, *, expands: bool) -> Groups:
         if message.refused:
             gone = {item for item, _ in message.refused}
             left = tuple(item for item in message.envelope.recipients if item not in gone)
             message = replace(message, envelope=replace(message.envelope, recipients=left), refused=())
-        if self._configuration.sinks.expanders and not message.client.peer_id:
-            return group(
-                self._configuration.classifier,
-                self._configuration.sinks,
-                message.envelope,
-                message.data,
-                submission,
-            )
+        classifier, sinks = self._configuration.classifier, self._configuration.sinks
+        if expands and sinks.expanders:
+            return group(classifier, sinks, message.envelope, message.data, submission)
         size_bytes = routed_bytes(message.data.size_bytes, bool(message.client.peer_id))
-        return self._configuration.classifier.group(message.envelope.recipients, size_bytes, submission)
+        return classifier.group(message.envelope.recipients, size_bytes, submission)
 
     def _reply(self, message: ReceivedMessage, new: NewEntry, words: str, queue_id: str) -> Reply:
         text = f"Ok: {words} {queue_id}"

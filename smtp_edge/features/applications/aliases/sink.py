@@ -25,7 +25,7 @@ from smtp_edge.base.smtp.address import SyntaxFault, build_orcpt, parse_mailbox
 from smtp_edge.base.tables.addresses import AddressMap
 from smtp_edge.base.tables.file import list_watched, watch_table
 from smtp_edge.features.applications.aliases.file import TARGETS_MAX, AliasEntry, AliasError, parse_entries
-from smtp_edge.sinks.api import Expansion, Message, Sink
+from smtp_edge.sinks.api import Expansion, Message, Recipient, Sink
 
 log = structlog.get_logger()
 
@@ -176,15 +176,18 @@ class Aliases(Sink):
     async def expand(self, message: Message) -> Expansion | None:
         """Replace the recipient if it is an alias. Raises AliasError if there are too many targets, or LookupFailed."""
         (recipient,) = message.envelope.recipients
-        ends: Sequence[str] | None
-        if self._file is not None:
-            ends = (await self._file.current()).resolve(recipient.address)
-        else:
-            ends = await self._map.expand(recipient.address)
-        if ends is None or [canonical_address(address) for address in ends] == [canonical_address(recipient.address)]:
+        if (ends := await self._resolve(recipient.address)) is None:
             return None
         orcpt = recipient.orcpt or build_orcpt(recipient.address)
         return Expansion(tuple(replace(recipient, address=address, orcpt=orcpt) for address in ends))
+
+    async def may_expand(self, recipient: Recipient) -> bool:
+        """Return True if the recipient is an alias."""
+        return await self._resolve(recipient.address) is not None
+
+    async def _resolve(self, address: str) -> Sequence[str] | None:
+        ends = (await self._file.current()).resolve(address) if self._file else await self._map.expand(address)
+        return None if ends is None or list(map(canonical_address, ends)) == [canonical_address(address)] else ends
 
 
 def _is_mailbox(text: str) -> bool:

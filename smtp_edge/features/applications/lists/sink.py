@@ -138,6 +138,10 @@ class Lists(Sink):
             return await self._take_post(message, target.of)
         return await self._take_commands(message, target)
 
+    async def may_expand(self, recipient: Recipient) -> bool:
+        """Return True if the recipient is one of the addresses of a list."""
+        return self._book.find(recipient.address) is not None
+
     async def _tidy(self) -> None:
         now = self.clock()
         if now - self._tidied_at > DAY_S:

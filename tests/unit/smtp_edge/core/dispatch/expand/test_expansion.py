@@ -6,18 +6,21 @@ import asyncio
 import itertools
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from router.decision import OutcomeKind
 from smtp_edge.config.own_classes import EXPANSION
+from smtp_edge.core.dispatch.accept import acceptor
 from smtp_edge.core.dispatch.expand import expansion
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Notify, Original, Recipient
+from smtp_edge.features.applications.aliases.sink import Aliases
 from smtp_edge.reply import Reply
-from smtp_edge.sinks.api import Expansion, Mail, Message, Sink
+from smtp_edge.sinks.api import Expansion, Mail, Message, ServerOut, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.rules import BindingRule, parse_rule
 from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, accepted, message, until
@@ -43,9 +46,9 @@ class Table(Sink):
         return answer(message) if callable(answer) else answer
 
 
-def bench_of(directory: Path, sink: Sink, rule: str = "rcpt to=*@example.org") -> Bench:
+def bench_of(directory: Path, sink: Sink, rule: str = "rcpt to=*@example.org", *, cut_through: bool = False) -> Bench:
     route = Ordered("host:a")
-    bench = Bench(directory, route, connections_max=100, active_max=1000)
+    bench = Bench(directory, route, connections_max=100, active_max=1000, cut_through=cut_through)
     bound: BindingRule = parse_rule(rule, events=["expand"])
     bench.configuration.replace_sinks(SinkChain([Binding("lists", sink, bound), Binding("route", route)]))
     return bench
@@ -84,6 +87,34 @@ async def test_who_nobody_expands_goes_where_it_would_have_gone(tmp_path: Path) 
         assert sent(bench) == {("sue@example.net", ANN): 1, ("sue@example.net", BOB): 1}
         assert sink.asked == [ANN]
         assert {job.queue_id for _, job in bench.client.attempts} == {"Q00000000001"}
+
+
+async def test_a_stranger_gets_the_refusal_for_a_recipient_that_has_no_alias(tmp_path: Path) -> None:
+    no = Reply(550, "no such user", "5.1.1")
+    async with bench_of(tmp_path, Aliases(tables=[f"inline:{{{LIST}={BOB}}}"]), cut_through=True) as bench:
+        assert (await bench.acceptor.accept(replace(message(LIST), stranger=True))).code == 250
+        await idle(bench)
+        bench.client.answer = lambda _hop, _job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (no,), no)
+        assert await bench.acceptor.accept(replace(message(ANN), stranger=True)) == no
+        assert sent(bench) == {("sue@example.net", BOB): 1, ("sue@example.net", ANN): 1}
+
+
+@pytest.mark.parametrize("trouble", ["does not say", "fails", "hangs"])
+async def test_the_mail_of_a_stranger_is_expanded_in_doubt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: str
+) -> None:
+    class Unsure(Table):
+        async def may_expand(self, recipient: Recipient) -> bool:
+            if trouble == "fails":
+                raise ServerOut("no answer")
+            return not await asyncio.Event().wait()
+
+    monkeypatch.setattr(acceptor, "ALIAS_CHECK_S", 0.01)
+    sink = (Table if trouble == "does not say" else Unsure)({ANN: Expansion(to(BOB))})
+    async with bench_of(tmp_path, sink, cut_through=True) as bench:
+        assert (await bench.acceptor.accept(replace(message(ANN), stranger=True))).code == 250
+        await idle(bench)
+        assert sent(bench) == {("sue@example.net", BOB): 1}
 
 
 async def test_a_name_that_comes_again_stands_for_itself(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from smtp_edge.features.applications.lists.commands import ANSWERS_MAX
 from smtp_edge.features.applications.lists.posts import build_mailto
 from smtp_edge.features.applications.lists.sink import Lists
 from smtp_edge.features.applications.lists.store import DAY_S, HELD_LIFE_S, SCHEMA, TOKEN_LIFE_S, Store
-from smtp_edge.sinks.api import NodeServices, verp_tag
+from smtp_edge.sinks.api import NodeServices, Recipient, verp_tag
 from tests.unit.smtp_edge.features.applications.lists.expanding import Arrival, Services, World
 from tests.unit.smtp_edge.features.applications.lists.members import add_members
 
@@ -363,6 +363,12 @@ async def test_the_fields_of_a_list_have_their_grammar(open_village: Make, title
 
 def test_links_are_uris() -> None:
     assert build_mailto("a&b%c?+x@l.test") == "mailto:a%26b%25c%3F+x@l.test"
+
+
+async def test_only_the_addresses_of_a_list_may_be_expanded() -> None:
+    sink = Lists({"team@a.test": {"owners": ["ann@b.test"]}}, unknown="pass")
+    said = [await sink.may_expand(Recipient(f"{name}@a.test")) for name in ("team", "team-owner", "bob")]
+    assert said == [True, True, False]
 
 
 def test_the_addresses_of_a_list() -> None:
