@@ -36,7 +36,7 @@ MESSAGE = "From: billing@example.org\nTo: ann@example.net\nBcc: archive@example.
 def test_the_commands_of_the_page_work_and_their_ids_are_those_of_the_events(folder: Path) -> None:
     port, endpoint = find_port(set()), EventEndpoint(folder)
     (listener,) = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
-    send_json, send_raw, send_to, get_schema = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+    send_json, get_schema, send_raw, send_to = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
     settings = listener.replace("0.0.0.0:8443", f"127.0.0.1:{port}")
     settings += f'[events]\nurl = "http://127.0.0.1:{endpoint.port}/"\nsecret_file = "{folder}/secret"\n'
     authority = Authority.create("test", at=datetime.now(UTC))

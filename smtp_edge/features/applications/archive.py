@@ -3,7 +3,7 @@
 The copy goes to an extra recipient, or to a file that is synced to disk before the client gets 250. Mail from or to the
 archive's own address is never copied to that address.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

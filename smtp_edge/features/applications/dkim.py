@@ -3,7 +3,7 @@
 A later change would break the signature, so this must be the last sink at `data`. For the same reason the sink first
 converts 8-bit text and overlong lines, which some next hops refuse (RFC 6376 section 5.3).
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

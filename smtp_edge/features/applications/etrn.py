@@ -7,7 +7,7 @@
 A domain that the client may not request is answered with 459; clients from other networks do not see the command. If
 searching the queue takes longer than `ANSWER_S`, the answer is 250 and the search goes on.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The exit codes are those of sysexits.h. As with Postfix's pipe(8), output that b
 (`5.7.1 no spam`) takes precedence over a non-zero exit code. The sink fails if the program writes more than
 `OUTPUT_BYTES_MAX`, or does not exit before the timeout. The program's whole process group is then killed.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Requests and modifications have the same form and effects as in Stalwart (crates
 `message.raw`, the whole message in base64, is an extension. It exists because `contents` cannot carry bytes that are
 not UTF-8.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The node does the counting, over the whole cluster and as it does for `[[sender_limit]]`. Refused mail is not counted.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
     tables  Postfix's tables of valid addresses, as in `relay_recipient_maps`
     ask     a mail store that is asked with MAIL and RCPT; its answers are cached
 
-If the mail store cannot answer, the recipient is accepted and the mail is queued. Settings: docs/builtin-sinks.md.
+If the mail store cannot answer, the recipient is accepted and the mail is queued. Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

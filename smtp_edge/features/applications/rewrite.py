@@ -10,7 +10,7 @@ That file has two columns, like Postfix's canonical(5) and generic(5):
 The most specific line applies: first the whole address, then the domain, then the patterns in their order. The new
 address is not rewritten again.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Each recipient's copy is stored in one transaction. Its unique `key`, derived from the message's key and the recipient,
 prevents duplicates. While the database is down, locked or slow, mail waits in the queue.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 There is one POST for each recipient. The message is streamed from disk twice: first to compute the signature, and then
 to send it. Redirects are not followed, and proxy settings in the environment are ignored.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ The commands behave as Postfix's XCLIENT_README and XFORWARD_README describe. Th
 transactions, and unknown attributes are errors. XCLIENT restarts the session with a 220 reply, and logs the client out
 unless it gives LOGIN. XFORWARD applies until the end of the next transaction.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

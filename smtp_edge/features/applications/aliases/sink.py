@@ -9,7 +9,7 @@ targets.
 
 ORCPT and NOTIFY are kept, so that bounces name the address that the sender wrote (RFC 3461 sections 5.2.7.1, 5.2.7.2).
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

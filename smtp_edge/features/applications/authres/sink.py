@@ -3,7 +3,7 @@
 With the setting `enforce`, the sink also applies the DMARC policy of the From domain, including its percentage (`pct`).
 A message with several From domains passes only if all their policies allow it.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A message is marked as clean only if clamd has read all of it. If clamd is down, hangs or gives an unknown answer, the
 sink's `on_failure` setting decides what happens to the message.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A text part keeps its charset and transfer encoding if they can represent the footer. Otherwise the part is converted to
 UTF-8 in quoted-printable. Attachments, and text parts above `TEXT_BYTES_MAX`, are left unchanged.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ mail the same Message-ID. Posts without a Message-ID are never dropped as repeat
 The actions that a message causes are stored with a hash of the message (`store.py`), so the sink gives the same answer
 if it is called again after a crash. A client that sends an identical command twice still gets two answers.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A message is synced to disk before the reply, and is stored exactly once even if
 when a reader moves or deletes the message before the restarted node retries it. Lines end with LF, as Maildir readers
 expect, except in BINARYMIME messages, which stay unchanged.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ clients that send no message cost the filter nothing. This design has these cons
 
 The answer ACCEPT ends only this filter's checks. The other sinks are still called.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

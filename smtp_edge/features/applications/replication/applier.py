@@ -4,7 +4,7 @@ The `replicate` sink sends these messages, and `table_changes.py` defines their 
 message is stored in the same transaction as its changes. A message that arrives again, after a crash or a lost reply,
 therefore changes nothing and gets 250.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Triggers write each change into the table `smtpmesh_outbox`, in the transaction 
 marked as sent once its message is on stable storage. After a crash between these steps the change is sent again, and
 the applier recognises the repeat by the change's version, which is its id in the outbox.
 
-Settings: docs/builtin-sinks.md.
+Manual: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations

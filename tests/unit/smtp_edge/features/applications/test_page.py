@@ -1,4 +1,4 @@
-"""docs/builtin-sinks.md has every built-in sink, each with its settings and their defaults, and bindings that parse."""
+"""The manual has every built-in sink, each with its settings and their defaults, and bindings that parse."""
 
 from __future__ import annotations
 
@@ -21,11 +21,10 @@ from smtp_edge.sinks.engine.bindings import BUILT_IN
 PATH = Path(smtp_edge.__file__).parents[1] / "docs" / "builtin-sinks.md"
 PAGE = PATH.read_text("utf-8")
 CHECKS = (PATH.parent / "checks.md").read_text("utf-8")
+REFERENCE = (PATH.parent / "reference-sinks.md").read_text("utf-8")
 SECTIONS = dict(re.findall(r"^## (\w+)\n(.*?)(?=^## |\Z)", PAGE + CHECKS, re.DOTALL | re.MULTILINE))
 FOR_TESTS = {"now", "chance"}
 """Arguments that no configuration sets."""
-SAID_IN_WORDS = {("authres", "authserv_id"), ("authres", "dns_servers"), ("disclaimer", "html")}
-SAID_ELSEWHERE = {("replicate", "statement_timeout_s"), ("replicate", "password_file")}
 
 
 COMMANDS = re.findall(r"`smtpmesh ([^`]+)`", PAGE + (PATH.parent / "sinks.md").read_text("utf-8"))
@@ -49,10 +48,9 @@ def settings_of(name: str) -> dict[str, inspect.Parameter]:
 
 
 def rows_of(name: str) -> dict[str, str]:
-    """Setting -> default, of the first table of settings."""
-    table = SECTIONS[name].partition("| setting | default | |\n")[2].partition("\n\n")[0]
-    cells = [line.split("|")[1:3] for line in table.splitlines()[1:]]
-    return {setting: default.strip() for names, default in cells for setting in re.findall(r"`(\w+)`", names)}
+    """Return each setting of a sink with the default that the reference shows, which is empty for a required one."""
+    (entries,) = re.findall(rf"^## {name}\n.*?\n\n(- .*?)(?:\n\n|\Z)", REFERENCE, re.DOTALL | re.MULTILINE)
+    return dict(re.findall(r"^- `(\w+)` \([^;]*;\s+(?:required|default\s+(`[^`]*`))\)", entries, re.MULTILINE))
 
 
 def test_every_sink_has_a_section() -> None:
@@ -65,8 +63,6 @@ def test_every_setting_is_there_with_its_default(name: str) -> None:
     settings, rows = settings_of(name), rows_of(name)
     assert set(rows) == set(settings)
     for key, parameter in settings.items():
-        if (name, key) in SAID_IN_WORDS | SAID_ELSEWHERE:
-            continue
         shown = tomllib.loads(f"default = {rows[key].strip('`')}")["default"] if rows[key] else inspect.Parameter.empty
         default = list(parameter.default) if isinstance(parameter.default, tuple) else parameter.default
         assert shown == default, key
