@@ -66,7 +66,10 @@ class ClassPaths:
         arcs = [*(arc for arc in self.own if arc.hop.kind is not MX), *self.elsewhere]
         if self.draining:  # it does not wait for room, so its mail is spread over all relays that have exits
             arcs = [replace(arc, full=True) for arc in self.elsewhere]
-        has_regular = any(arc.weight < BACKUP_COST for arc in (*self.own, *self.elsewhere))
+        # A relay that has died still advertises its exits, which must not keep mail from the backups.
+        regular = (arc.origin for arc in (*self.own, *self.elsewhere) if arc.weight < BACKUP_COST)
+        has_backup = any(arc.weight >= BACKUP_COST for arc in arcs)
+        has_regular = has_backup and any(it == self.node_id or self.search(self.closed).reaches(it) for it in regular)
         links: dict[Hop, list[Arc]] = {}
         for arc in arcs:
             if arc.hop not in fed and (arc.weight < BACKUP_COST or not has_regular):

@@ -31,12 +31,15 @@ class Route:
     """The exits that the mail may use here or, if there are none, those that have failed at other relays."""
     is_relayed: bool = False
     """True if another relay leads to a working exit. It is looked up only if no exit works here."""
+    behind: Sequence[str] = ()
+    """The relays that have an exit of the class, or had one when they were last heard, if none is reached."""
     is_optional: bool = False
     """True if the node may lack a way out by design, as when the route's policy excludes its exits."""
     pinned_peer: str = ""
     """The name of the relay to which the class is pinned, if any."""
+    is_pin_busy: bool = False
+    """True if all connections to that relay are in use."""
     waiting: int = 0
-    deferred: int = 0
     oldest_s: float = 0.0
 
 
@@ -49,6 +52,8 @@ class Member:
     waiting: int = 0
     """How many deliveries waited there when it was last heard, unless other relays have taken them over."""
     is_duplicate: bool = False
+    is_draining: bool = False
+    is_overloaded: bool = False
     software: str = ""
     sections: Mapping[str, str] = field(default_factory=dict)
     """The digests of the sections of its configuration that nodes should share."""

@@ -34,8 +34,14 @@ EXIT_FAULTS = {
     HopState.REFUSING: (Cause.EXIT_REFUSING, "refuses mail"),
     HopState.DRAINING: (Cause.HOST_DRAINED, "is drained"),
 }
-REFUSALS = (Cause.EXIT_REFUSING, Cause.SENDER_REFUSED, Cause.RUN_OF_REFUSALS, Cause.ADDRESS_BLOCKED)
-"""The causes of which refused mail in the queue is an effect."""
+PINNED_S = 10.0
+"""A pin is to blame for mail that has waited for this long although the pinned relay has a free connection."""
+EFFECT_OF: Mapping[str, Sequence[Cause]] = {
+    Cause.MAIL_REFUSED: (Cause.EXIT_REFUSING, Cause.SENDER_REFUSED, Cause.RUN_OF_REFUSALS, Cause.ADDRESS_BLOCKED),
+    Cause.THROTTLED: (Cause.EXIT_REFUSING,),
+    Cause.TAKEOVER_BLOCKED: (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED),
+}
+"""The findings that are shown as a part of another one, if that has one of these causes."""
 DIFFERENCES = (Cause.CONFIGURATION_DIFFERS, Cause.DRAINS_DIFFER, Cause.VERSIONS_DIFFER)
 SINKS = "sink"
 """A difference in this section is only a note, because a sink such as a mailbox often belongs to one machine."""
@@ -55,7 +61,7 @@ def judge(facts: Facts, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]:
         *_compare_members([member for member in facts.members if member.state not in AWAY], facts),
     ]
     named = (replace(finding, subject=finding.subject or facts.name, nodes=(facts.name,)) for finding in found)
-    return merge_findings(_bound(_fold_refused_mail(merge_findings(named))))
+    return merge_findings(_bound(_fold_effects(merge_findings(named))))
 
 
 def _find(cause: Cause, subject: str, text: str, level: Level | None = None) -> Finding:
@@ -75,28 +81,33 @@ def _judge_route(route: Route, facts: Facts, bounds: Bounds) -> Iterator[Finding
             text = f"delivery events have waited {duration(route.oldest_s)} for their endpoint"
             yield _find(Cause.EVENTS_WAIT, "", text)
         return
-    if route.pinned_peer and route.waiting and (route.deferred or not has_way):
+    is_pin_idle = route.oldest_s >= PINNED_S and not route.is_pin_busy
+    is_explained = not has_way
+    if route.pinned_peer and route.waiting and (is_pin_idle or not has_way):
+        is_explained = True
         text = f"{name} is pinned to {route.pinned_peer}, which cannot take its mail or has sent it here"
         yield _stop(_find(Cause.PINNED, name, text), route)
     elif name.startswith(DIRECT_PREFIX) and failed:
+        is_explained = True
         yield _describe_domain(failed[0], route, facts)
     elif has_way:
         yield from map(_describe_exit, failed)
     else:
-        yield from _explain_stop(route, failed)
-    is_explained = not has_way or (bool(failed) and name.startswith(DIRECT_PREFIX))
+        yield from _explain_stop(route, failed, facts.members)
     if age is CRITICAL or (route.waiting and not is_explained and (age or route.oldest_s >= NOTED_S)):
         reason = next((f": {it.reason}" for it in route.exits if it.state is HopState.UP and it.reason), "")
         text = f"the oldest delivery of {name} has waited for {duration(route.oldest_s)}{reason}"
         yield replace(_find(Cause.MAIL_WAITS, name, text, age), waiting=route.waiting)
 
 
-def _explain_stop(route: Route, failed: Sequence[Exit]) -> Iterator[Finding]:
-    """Yield the causes for which a route has no way out. A drain is to blame only if no exit has really failed."""
-    if broken := [exit_ for exit_ in failed if exit_.state is not HopState.DRAINING]:
-        yield from (_stop(_describe_exit(exit_), route) for exit_ in broken)
-    elif failed:
-        yield from (_stop(_describe_exit(exit_), route) for exit_ in failed if route.waiting)
+def _explain_stop(route: Route, failed: Sequence[Exit], members: Sequence[Member]) -> Iterator[Finding]:
+    """Yield the exits and relays that leave a route without a way out. An order is to blame only if none has failed."""
+    owners = (it for it in members if it.name in route.behind and it.state is not MemberState.SELF)
+    causes = [*map(_describe_exit, failed), *filter(None, map(_describe_member, owners))]
+    if broken := [finding for finding in causes if finding.level]:
+        yield from (_stop(finding, route) for finding in broken)
+    elif causes:
+        yield from (_stop(finding, route) for finding in causes if route.waiting)
     elif route.waiting or not route.is_optional:
         text = "neither this relay nor one that it reaches has an exit that the mail may use"
         yield _stop(_find(Cause.NO_PATH, route.class_id, text), route)
@@ -121,15 +132,23 @@ def _describe_domain(domain: Exit, route: Route, facts: Facts) -> Finding:
     return replace(finding, waiting=route.waiting)
 
 
-def _fold_refused_mail(findings: list[Finding]) -> list[Finding]:
-    """Make the refused mail in the queue an effect of the exit that refuses mail, if there is such an exit."""
-    effect = next((finding for finding in findings if finding.cause == Cause.MAIL_REFUSED), None)
-    cause = next((finding for finding in findings if finding.cause in REFUSALS), None)
-    if effect is None or cause is None:
-        return findings
-    text = cause.text if cause.waiting else f"{cause.text}; {effect.text}"
-    folded = replace(cause, level=max(cause.level, effect.level), text=text)
-    return [folded if finding is cause else finding for finding in findings if finding is not effect]
+def _fold_effects(findings: Sequence[Finding]) -> list[Finding]:
+    """Make each finding that is only the effect of another one a part of that one."""
+    left = {finding.key: finding for finding in findings}
+    for effect in (finding for finding in findings if finding.cause in EFFECT_OF):
+        if cause := next((it for it in left.values() if _brings_about(it, effect)), None):
+            del left[effect.key]
+            # The limiter takes unexplained deferrals for a limit, which is wrong advice if the host defers all mail.
+            adds = effect.cause != Cause.THROTTLED and not (effect.cause == Cause.MAIL_REFUSED and cause.waiting)
+            text = f"{cause.text}; {effect.text}" if adds else cause.text
+            left[cause.key] = replace(cause, level=max(cause.level, effect.level), text=text)
+    return list(left.values())
+
+
+def _brings_about(cause: Finding, effect: Finding) -> bool:
+    """Return True if one finding explains another. Refused mail names no exit, and a queue no first worker."""
+    is_alike = effect.cause == Cause.MAIL_REFUSED or cause.subject in (effect.subject, f"{effect.subject}-1")
+    return is_alike and cause.cause in EFFECT_OF[effect.cause]
 
 
 # -- the node ----------------------------------------------------------------------------------------------------------
@@ -178,16 +197,26 @@ def _rate(value: float, warning: float | None, critical: float | None) -> Level:
 
 
 def _judge_members(members: Sequence[Member]) -> Iterator[Finding]:
-    """Yield the findings about other nodes. One that has left is missed only if it has left mail behind."""
+    """Yield the findings about other nodes. Those that still run report their own drain or overload."""
     for member in members:
-        name, mail = member.name, f" ({count_deliveries(member.waiting)} waited there)" if member.waiting else ""
-        if member.state is MemberState.UNREACHABLE:
-            yield _find(Cause.NODE_UNREACHABLE, name, f"unreachable: {name}{mail}")
-        elif member.state is MemberState.LEFT and mail:
-            yield _find(Cause.NODE_STOPPED, name, f"stopped: {name}{mail}")
+        if member.state in AWAY and (finding := _describe_member(member)):
+            yield finding
         if member.is_duplicate:
-            text = f"two machines use the key of {name}: stop one, and set it up as a new node"
-            yield _find(Cause.DUPLICATE_KEY, name, text)
+            text = f"two machines use the key of {member.name}: stop one, and set it up as a new node"
+            yield _find(Cause.DUPLICATE_KEY, member.name, text)
+
+
+def _describe_member(member: Member) -> Finding | None:
+    """Return why another node takes no mail, or None. One that has left is missed only if it has left mail behind."""
+    name, mail = member.name, f" ({count_deliveries(member.waiting)} waited there)" if member.waiting else ""
+    if member.state is MemberState.UNREACHABLE:
+        return _find(Cause.NODE_UNREACHABLE, name, f"unreachable: {name}{mail}")
+    if member.state in AWAY:
+        is_missed = member.state is MemberState.LEFT and mail
+        return _find(Cause.NODE_STOPPED, name, f"stopped: {name}{mail}") if is_missed else None
+    if member.is_overloaded:
+        return _find(Cause.OVERLOADED, name, f"{name} takes no mail")
+    return _find(Cause.DRAINING, name, f"{name} is draining") if member.is_draining else None
 
 
 def _compare_members(members: Sequence[Member], facts: Facts) -> Iterator[Finding]:

@@ -13,7 +13,7 @@ import structlog
 from smtp_edge.base.monitoring.findings import CRITICAL, Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.queue.wait import Stuck
+from smtp_edge.core.queue.wait import Holder, Stuck
 
 log = structlog.get_logger()
 
@@ -41,6 +41,7 @@ CAUSES = {
 }
 WITHOUT_WAY_OUT = frozenset({Stuck.EXITS_REFUSE, Stuck.ADDRESS_BLOCKED})
 """The kinds of refused mail that no exit will take, which are therefore critical."""
+ON_PURPOSE = (Holder.OPERATOR, Holder.SINK)
 
 
 async def watch_stuck_mail(context: Context) -> None:
@@ -73,4 +74,11 @@ async def _report(context: Context) -> bool:
             context.problems.show(cause, "", text, level=CRITICAL if stuck in WITHOUT_WAY_OUT else None, key=stuck)
         else:
             context.problems.clear(cause, stuck)
-    return bool(found)
+    holds = (await context.store.count_held()).items()
+    if held := sum(count for each, count in holds if any(hold.holder in ON_PURPOSE for hold in each)):
+        context.problems.show(
+            Cause.MAIL_HELD, "", f"{held} held by an operator or a sink (`smtpmesh queue --state held`)"
+        )
+    else:
+        context.problems.clear(Cause.MAIL_HELD)
+    return bool(found or held)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import Protocol
@@ -37,6 +37,10 @@ WAITING_MAX = 100
 """Of the classes with waiting mail, only this many with the oldest mail and as many with the newest are examined."""
 TROUBLED_MAX = 200
 """Most smart hosts in trouble that are examined, and most of their routes. Mail waits while the facts are judged."""
+OUTDATED_S = 45.0
+"""After this long, a refusal is no longer shown if the host has had other mail since, and none waits to test it."""
+JOINING_S = 3.0
+"""A node that starts is heard before it is reached. For this long, that does not count as unreachable."""
 MAIL_CERTIFICATES = (CertificateKind.LISTENER, CertificateKind.SMART_HOST)
 
 
@@ -78,7 +82,7 @@ def read_facts(node: Parts) -> Facts:
         name=node.settings.node.name,
         problems=[*node.problems.current(), *find_problems(node.engine.refusals.records(), now)],
         hosts=[_read_exit(link, now) for link in troubled[:TROUBLED_MAX]],
-        routes=[_read_route(node, name, backlogs.get(name), others) for name in classes],
+        routes=[_read_route(node, name, backlogs.get(name), others, records.values()) for name in classes],
         domains_lost=_count_lost([link for link in links if link.hop.kind is MX]),
         waiting=sum(item.count for name, item in backlogs.items() if name != EVENTS_CLASS),
         damaged=totals.corrupt,
@@ -113,33 +117,44 @@ def _choose_classes(node: Parts, backlogs: Mapping[str, ClassBacklog], sound: se
     return list(dict.fromkeys((*islice(doubtful, TROUBLED_MAX), *by_age[:WAITING_MAX], *by_age[-WAITING_MAX:])))
 
 
-def _read_route(node: Parts, class_id: str, backlog: ClassBacklog | None, others: Sequence[NodeRecord]) -> Route:
+def _read_route(
+    node: Parts,
+    class_id: str,
+    backlog: ClassBacklog | None,
+    others: Sequence[NodeRecord],
+    records: Iterable[NodeRecord],
+) -> Route:
     engine, now = node.engine, node.world.now()
     wanted, pin = engine.views.find_class(class_id), engine.views.pins.get(class_id)
     named = [link for hop in wanted.exits if (link := engine.link(Hop.parse(hop))) is not None]
     links = [it for it in named if wanted.policy.refuse_exit(it.terms) is None and (pin is None or it.hop == pin.hop)]
-    exits = [_read_use(node, link, class_id) for link in links]
+    exits = [_read_use(node, link, class_id, has_mail=backlog is not None) for link in links]
     is_relayed, peer = False, pin.hop if pin is not None and pin.hop.kind is PEER else None
-    if others and (pin is None or peer) and not any(exit_.state is HopState.UP for exit_ in exits):
-        ways = [
-            way for way in engine.view(class_id, now).find_ways(()) if way.edge.open and peer in (None, way.edge.hop)
-        ]
+    works_here = any(exit_.state is HopState.UP for exit_ in exits)
+    if others and (pin is None or peer) and not works_here:
+        view = engine.view(class_id, now)
+        ways = [(way.edge, way.exits) for way in view.find_ways(())]
+        ways += [(edge, view.beyond.get(edge.hop.name, frozenset())) for edge in view.neighbours]  # with the backups
         # Gossip does not tell that a host defers all mail, and the router does not look for another way to it.
         deferring = {link.hop for link in links if link.deferrals is not None and link.deferrals.are_of_all_mail}
         failed = dict(_find_failed_elsewhere(wanted, others))
-        is_relayed = any(way.exits - deferring - failed.keys() for way in ways)
+        is_relayed = any(
+            ends - deferring - failed.keys() for edge, ends in ways if edge.open and peer in (None, edge.hop)
+        )
         exits = exits or ([] if is_relayed else list(failed.values()))
     route = Route(
         class_id,
         exits,
         is_relayed,
+        () if works_here or is_relayed or pin else _find_owners(wanted, records),
         is_optional=len(links) < len(named) or wanted.policy.judges_relays or wanted.too_large or pin is not None,
         pinned_peer=engine.describe(peer).partition(":")[2] if peer is not None else "",
+        is_pin_busy=peer is not None and (pinned := engine.link(peer)) is not None and pinned.free_slots(now) <= 0,
     )
     if backlog is None:
         return route
     oldest_s = (node.world.clock() - backlog.oldest_at).total_seconds() if backlog.oldest_at else 0.0
-    return replace(route, waiting=backlog.count, deferred=backlog.deferred, oldest_s=max(0.0, oldest_s))
+    return replace(route, waiting=backlog.count, oldest_s=max(0.0, oldest_s))
 
 
 def _read_exit(link: MeasuredLink, now: float) -> Exit:
@@ -154,10 +169,12 @@ def _read_exit(link: MeasuredLink, now: float) -> Exit:
     return Exit(link.hop.name)
 
 
-def _read_use(node: Parts, link: MeasuredLink, class_id: str) -> Exit:
+def _read_use(node: Parts, link: MeasuredLink, class_id: str, *, has_mail: bool) -> Exit:
     """Return the state of an exit for the mail of one class, and the limit that such mail may wait for."""
     now, hold = node.world.now(), node.engine.refusals.find_hold(link.hop, class_id)
     exit_, domain = _read_exit(link, now), node.engine.sites.get(link.hop)
+    if hold is not None and not has_mail and hold.seen_at < min(link.sent_at, now - OUTDATED_S):
+        hold = None
     if hold is not None and exit_.state in (HopState.UP, HopState.REFUSING):
         return Exit(exit_.name, HopState.REFUSING, str(hold.cause), advise(hold) if hold.firm else "")
     if exit_.state is not HopState.UP:
@@ -180,6 +197,12 @@ def _find_failed_elsewhere(wanted: DestinationClass, others: Sequence[NodeRecord
             yield hop, Exit(hop.name, state, "reported by other relays")
 
 
+def _find_owners(wanted: DestinationClass, records: Iterable[NodeRecord]) -> list[str]:
+    """Return the names of the relays that may carry the mail of a class, and advertise one of its exits."""
+    allowed = (it for it in records if not it.info.no_transit and wanted.policy.refuse_relay(it.info.tags) is None)
+    return [it.info.name for it in allowed if any(link.hop in wanted.exits for link in it.links)]
+
+
 def _count_lost(links: Sequence[MeasuredLink]) -> int:
     """Count the domains that have failed since an MX host last answered: those that worked, or all if none did."""
     answered_at = max((link.breaker.succeeded_at for link in links), default=-math.inf)
@@ -193,10 +216,14 @@ def _read_member(node: Parts, member: MemberStatus, record: NodeRecord | None) -
     found = Member(member.name, member.state, waiting, bool(member.duplicate_reporters))
     if record is None:
         return found
+    if member.state is MemberState.UNREACHABLE and record.age_s - 0.1 <= member.since_s < JOINING_S:
+        found = replace(found, state=MemberState.SUSPECT)
     info, hosts = record.info, (link for link in record.links if link.hop.startswith("host:"))
     sections = dict(text.partition("=")[::2] for text in info.section_digests)
     return replace(
         found,
+        is_draining=info.draining,
+        is_overloaded=info.overloaded,
         software=info.software,
         sections=sections | {"route": info.routes_digest, SINKS: info.sinks_digest},
         drains={link.hop.removeprefix("host:"): link.status is LinkStatus.DRAINING for link in hosts},

@@ -73,7 +73,7 @@ def describe_failure(answer: NodeAnswer, found: Sequence[Finding]) -> Finding:
     for known in found:
         if is_broken and known.subject == name and known.cause in (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED):
             is_missed = answer.required and (answer.local or known.cause == Cause.NODE_UNREACHABLE)
-            return replace(known, level=CRITICAL) if is_missed else known
+            return replace(known, level=CRITICAL if is_missed else known.level, waiting=0)
     cause, level = (Cause.NODE_UNREACHABLE, CRITICAL) if is_broken else (Cause.NOT_ASKED, UNKNOWN)
     if not answer.required:  # it still gossips, or it need not answer other nodes
         level = WARNING if is_broken else NOTE

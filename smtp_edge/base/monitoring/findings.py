@@ -121,6 +121,7 @@ class Cause(enum.StrEnum):
     DRAINING = "draining", NOTE
     HOST_DRAINED = "host-drained", NOTE
     PINNED = "pinned", NOTE
+    MAIL_HELD = "mail-held", NOTE
     SENDER_STOPPED = "sender-stopped", NOTE
 
 

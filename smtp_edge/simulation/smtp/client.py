@@ -106,7 +106,7 @@ class ModelledClient:
                 return failure
         result = await self._transact(server, link, job)
         self._watcher.record_refusals(self._node_id, target.hop, job, result)
-        if result.reply is not None and result.reply.code != 421:
+        if result.reply is not None and result.reply.code != 421 and not server.refusing:
             generation, count = self._idle.get(hop, (server.generation, 0))
             self._idle[hop] = (generation, count + 1)
         return result

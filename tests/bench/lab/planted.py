@@ -1,4 +1,4 @@
-"""Bugs in the custody of mail, as small patches. Most of them were in some release.
+"""Bugs in the custody of mail and in the findings, as small patches. Many of them were in some release.
 
 They show whether the random search can find such bugs. A patch changes the code of one function in memory.
 """
@@ -13,8 +13,10 @@ from contextlib import ExitStack, contextmanager
 from types import CodeType
 from typing import Any, NamedTuple
 
+from router.links.measured_link import Deferrals
 from smtp_edge.admin.responses import drain_progress
-from smtp_edge.control import judge, queue_transitions, restored_queue
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.control import judge, queue_transitions, restored_queue, stuck_mail
 from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.sql import insert, transfer
@@ -98,13 +100,23 @@ BUGS: dict[str, Sequence[Patch]] = {
         Patch(KeptQueue.is_ahead_of, "opening.session <= self.latest or ", ""),
     ],
 }
+JUDGE_BUGS: dict[str, Sequence[Patch]] = {
+    "dead_node_unnamed": [Patch(judge._judge_members, "member.state in AWAY", "False")],
+    "deferrals_unnamed": [Patch(Deferrals.add, "|= is_sure", "&= is_sure")],
+    "held_mail_unnamed": [Patch(stuck_mail._report, "hold.holder in ON_PURPOSE", "False")],
+    "stop_is_a_warning": [Patch(judge._stop, "level=CRITICAL", "level=WARNING")],
+    "other_relays_overlooked": [Patch(judge._judge_route, "route.is_relayed or ", "")],
+    "left_node_is_missed": [Patch(judge._describe_member, "is MemberState.UNREACHABLE", "in AWAY")],
+    "problems_stay": [Patch(Problems.clear, "self._problems.pop(", "self._problems.get(")],
+}
+"""Bugs in the findings, which `bench findings` must notice."""
 
 
 @contextmanager
 def plant(name: str) -> Iterator[None]:
     """Put one bug back for the duration of the block. Raises LookupError if its patch no longer fits the code."""
     with ExitStack() as stack:
-        for patch in BUGS[name]:
+        for patch in {**BUGS, **JUDGE_BUGS}[name]:
             stack.callback(setattr, patch.function, "__code__", patch.function.__code__)
             patch.function.__code__ = _compile(patch)
         yield

@@ -38,6 +38,7 @@ WORKS = Exit("spare")
 DOWN, REFUSING, DRAINED = (Exit("out", state, "why") for state in (HopState.DOWN, HopState.REFUSING, HopState.DRAINING))
 DEAD_DOMAIN = Route("mx:dead.test", [replace(DOWN, name="dead.test")], waiting=1, oldest_s=9000)
 REFUSED_MAIL = Finding(Cause.MAIL_REFUSED, "", CRITICAL, "3 wait")
+STRANDED = Finding(Cause.TAKEOVER_BLOCKED, "mx1", CRITICAL, "mail of mx1 is not taken over")
 Row = tuple[str, str, str]
 
 
@@ -88,7 +89,9 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     (("host-drained", "out", "note"), route(DRAINED) | {"hosts": [DRAINED]}),
     (("host-drained", "out", "critical"), route(DRAINED, waiting=1) | {"hosts": [DRAINED]}),
     (("pinned", "default", "note"), route(WORKS) | {"pins": {"default": "spare"}}),
-    (("pinned", "default", "critical"), route(is_relayed=True, pinned_peer="mx2", waiting=1, deferred=1)),
+    (("pinned", "default", "critical"), route(is_relayed=True, pinned_peer="mx2", waiting=1, oldest_s=60)),
+    (("node-unreachable", "mx1", "critical"), three(MemberState.UNREACHABLE) | {"problems": [STRANDED]}),
+    (("node-stopped", "mx1", "critical"), three(MemberState.LEFT, waiting=2) | {"problems": [STRANDED]}),
 ]
 """Facts, each with the only finding that follows from them."""
 OF_COMMANDS = {Cause.QUEUE_LONG, Cause.NOT_ASKED, Cause.EARLIER_RELEASE}
@@ -175,6 +178,7 @@ def test_the_alerts_name_only_causes_that_exist_and_each_reported_cause_is_in_th
         route(WORKS, waiting=900, oldest_s=30),
         route(is_optional=True),
         route(is_relayed=True),
+        route(is_relayed=True, pinned_peer="mx2", is_pin_busy=True, waiting=900, oldest_s=30),
         three(),
         three(MemberState.LEFT, software="0", sections={"reply": "2"}, drains={"out": True}),
         three(sections={}),
@@ -187,6 +191,11 @@ def test_ordinary_states_are_no_finding(fields: dict[str, Any]) -> None:
 def test_a_difference_names_the_section_and_the_odd_node() -> None:
     (finding,) = judge(Facts(name=NODE, **three(sections={"reply": "2"})))
     assert finding.text == "the section reply on mx1 differs from that on the other nodes"
+
+
+def test_mail_that_is_not_taken_over_is_an_effect_of_the_dead_relay_even_if_that_is_a_first_worker() -> None:
+    (finding,) = judge(Facts(name=NODE, members=[Member("mx1-1", MemberState.UNREACHABLE)], problems=[STRANDED]))
+    assert (finding.critical, finding.text) == (True, "unreachable: mx1-1; mail of mx1 is not taken over")
 
 
 def test_the_log_has_the_beginning_each_change_of_level_and_the_end(served: Served) -> None:

@@ -111,3 +111,56 @@ def test_a_section_that_differs_is_named_with_the_odd_node(mesh: Mesh) -> None:
     )
     relay.reload(before)
     assert read(mesh.run(3)) == []
+
+
+@pytest.mark.parametrize("fault", ["kill", "drain"])
+def test_a_backup_at_a_third_relay_is_used_when_the_relay_with_the_regular_exit_is_away(mesh: Mesh, fault: str) -> None:
+    mesh.host("out")
+    mesh.host("spare", backup=True)
+    mesh.relay("a")
+    mesh.relay("b", exits=["spare"])
+    mesh.relay("c", exits=["out"])
+    getattr(mesh, fault)("c", at=1)
+    send(mesh.run(8), "a", 1)
+    assert not any(finding.critical for finding in mesh.run(3).health("a"))
+    assert mesh.delivered == 1
+
+
+@pytest.mark.parametrize(
+    ("fault", "key", "empty"), [("kill", "node-unreachable:a", "critical"), ("drain", "draining:a", "note")]
+)
+def test_the_relay_with_the_only_exit_is_named_instead_of_the_routes(
+    mesh: Mesh, fault: str, key: str, empty: str
+) -> None:
+    declare(mesh, with_exit="a", without="b")
+    getattr(mesh, fault)("a", at=1)
+    assert read(mesh.run(8)) == [(key, empty, 0)]
+    send(mesh, "b", 2)
+    assert read(mesh.run(3)) == [(key, "critical", 2)]
+
+
+def test_mail_that_an_operator_holds_is_a_note(mesh: Mesh) -> None:
+    mesh.host("out", greylist_s=5)
+    mesh.relay("a", exits=["out"])
+    send(mesh, "a", 2)
+    mesh.hold("a", at=1)
+    assert read(mesh.run(5)) == [("mail-held:a", "note", 0)]
+    mesh.release("a")
+    assert read(mesh.run(5)) == []
+
+
+def test_a_host_that_defers_all_mail_is_not_said_to_have_a_limit(mesh: Mesh) -> None:
+    declare(mesh, with_exit="a")
+    mesh.answer("out", HostReply("451 Not now", "dot"))
+    mesh.load("a", 0.5, even=True)
+    assert {finding.key for _ in range(10) for finding in mesh.run(4).health()} == {"exit-refusing:out"}
+
+
+def test_a_refusing_backup_stays_a_finding_although_it_answers_probes(mesh: Mesh) -> None:
+    mesh.host("out")
+    mesh.host("spare", backup=True, replies=[HostReply(PAUSED, "dot")])
+    mesh.relay("a", exits=["out", "spare"])
+    mesh.kill("out", at=1)
+    send(mesh.run(2), "a", 3)
+    mesh.restart("out", at=10)
+    assert read(mesh.run(200)) == [("exit-refusing:spare", "warning", 0)]

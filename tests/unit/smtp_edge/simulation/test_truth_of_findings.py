@@ -1,0 +1,41 @@
+"""The findings agree with the faults that were played, and the check notices bugs that are put into them."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.bench.findings import describe
+from tests.bench.lab.lasting_faults import draw_plan
+from tests.bench.lab.planted import JUDGE_BUGS, plant
+from tests.bench.lab.truth import check
+
+SEEDS = {
+    5: "a blocked takeover",
+    73: "a host that is killed during a transaction",
+    83: "a refusal that no mail of its route tests again",
+    97: "a relay that starts after an orderly stop",
+}
+FOUND_BY = {
+    "dead_node_unnamed": (264, "unnamed"),
+    "deferrals_unnamed": (152, "unnamed"),
+    "held_mail_unnamed": (206, "unexplained"),
+    "stop_is_a_warning": (225, "level"),
+    "other_relays_overlooked": (147, "groundless"),
+    "left_node_is_missed": (147, "groundless"),
+    "problems_stay": (84, "lingers"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS, ids=SEEDS.get)
+def test_the_findings_are_true(seed: int) -> None:
+    verdict = check(draw_plan(seed))
+    assert not verdict.broken, describe(verdict)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", JUDGE_BUGS)
+def test_a_planted_bug_breaks_its_rule(name: str) -> None:
+    seed, rule = FOUND_BY[name]
+    with plant(name):
+        assert rule in check(draw_plan(seed)).broken
