@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Protocol
 
-from gossip.linkstate import LinkStatus, NodeRecord
+from gossip.linkstate import LinkStatus, NodeId, NodeRecord
 from gossip.pki.expiry import CertificateEnd, CertificateKind, find_ending
 from gossip.status import MemberState, MemberStatus
 from gossip.transport.local_member import Gossip
@@ -40,7 +40,9 @@ TROUBLED_MAX = 200
 OUTDATED_S = 45.0
 """After this long, a refusal is no longer shown if the host has had other mail since, and none waits to test it."""
 JOINING_S = 3.0
-"""A node that starts is heard before it is reached. For this long, that does not count as unreachable."""
+"""A node that starts needs this long to reach the others, and to be reached. Until then nobody is missed."""
+DOUBTED_S = 15.0
+"""A node that was frozen still vouches for those that died meanwhile. It needs about ten seconds to notice."""
 MAIL_CERTIFICATES = (CertificateKind.LISTENER, CertificateKind.SMART_HOST)
 
 
@@ -69,7 +71,8 @@ def read_facts(node: Parts) -> Facts:
     now, at, totals = node.world.now(), node.world.clock(), node.store.totals()
     orders, copies, pressure = node.overrides.orders, node.copies.status(), node.overload.pressure
     records = {record.node_id: record for record in node.gossip.snapshot().nodes}
-    members = sorted(node.gossip.members(), key=lambda member: member.name)
+    members = _settle(node.gossip.members(), records)
+    is_joining = len(members) > 1 and any(it.state is MemberState.SELF and it.since_s < JOINING_S for it in members)
     others = [
         records[it.node_id] for it in members if it.state not in (*AWAY, MemberState.SELF) and it.node_id in records
     ]
@@ -78,11 +81,12 @@ def read_facts(node: Parts) -> Facts:
     hosts = [link for link in links if link.hop.kind is HopKind.SMART_HOST]
     troubled = [link for link in hosts if link.breaker.fault or link.deferrals or not link.usable]
     classes = _choose_classes(node, backlogs, {it.hop.id for it in hosts}.difference(it.hop.id for it in troubled))
+    routes = [_read_route(node, name, backlogs.get(name), others, records.values()) for name in classes]
     return Facts(
         name=node.settings.node.name,
         problems=[*node.problems.current(), *find_problems(node.engine.refusals.records(), now)],
         hosts=[_read_exit(link, now) for link in troubled[:TROUBLED_MAX]],
-        routes=[_read_route(node, name, backlogs.get(name), others, records.values()) for name in classes],
+        routes=[route for route in routes if route.exits or not is_joining],
         domains_lost=_count_lost([link for link in links if link.hop.kind is MX]),
         waiting=sum(item.count for name, item in backlogs.items() if name != EVENTS_CLASS),
         damaged=totals.corrupt,
@@ -105,6 +109,23 @@ def read_facts(node: Parts) -> Facts:
         members=[_read_member(node, member, records.get(member.node_id)) for member in members],
         is_operated_alone=node.settings.admin.peers == "none",
     )
+
+
+def _settle(members: Sequence[MemberStatus], records: Mapping[NodeId, NodeRecord]) -> list[MemberStatus]:
+    """Return the members by name, without the states that gossip shows only for a moment after a node's return."""
+    since_s = {member.node_id: member.since_s for member in members}
+    uptime_s = next((member.since_s for member in members if member.state is MemberState.SELF), math.inf)
+    settled = []
+    for member in sorted(members, key=lambda member: member.name):
+        state, record = member.state, records.get(member.node_id)
+        if state is MemberState.UNREACHABLE:
+            has_started = record is not None and record.age_s - 0.1 <= member.since_s < JOINING_S
+            state = MemberState.SUSPECT if has_started or uptime_s < JOINING_S else state
+        elif state is MemberState.REACHABLE and member.reason:  # this node has lost it, and has only others' word
+            known_s = max(since_s.get(node_id, 0.0) for node_id in (member.node_id, *member.sources))
+            state = MemberState.UNREACHABLE if known_s < DOUBTED_S < uptime_s else state
+        settled.append(replace(member, state=state))
+    return settled
 
 
 def _choose_classes(node: Parts, backlogs: Mapping[str, ClassBacklog], sound: set[str]) -> list[str]:
@@ -216,8 +237,6 @@ def _read_member(node: Parts, member: MemberStatus, record: NodeRecord | None) -
     found = Member(member.name, member.state, waiting, bool(member.duplicate_reporters))
     if record is None:
         return found
-    if member.state is MemberState.UNREACHABLE and record.age_s - 0.1 <= member.since_s < JOINING_S:
-        found = replace(found, state=MemberState.SUSPECT)
     info, hosts = record.info, (link for link in record.links if link.hop.startswith("host:"))
     sections = dict(text.partition("=")[::2] for text in info.section_digests)
     return replace(

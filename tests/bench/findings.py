@@ -5,7 +5,7 @@
     python3 deploy/run.py bench findings --plant
 
 A seed chooses a small cluster and up to three faults that last for more than a minute. Each broken rule is printed with
-its seed. The exit code is then 1, and also if more than 5 % of the faults have more than two findings at one time.
+its seed. The exit code is then 1, and also if a fault has three findings at once in more than 5 % of the seeds.
 
 `--plant` puts small bugs into the judge, one at a time, and prints the first seed that finds each.
 """
@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import argparse
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 
-from tests.bench.lab.lasting_faults import Kind, draw_plan
+from tests.bench.lab.lasting_faults import Fault, Kind, draw_plan
 from tests.bench.lab.planted import JUDGE_BUGS, plant
 from tests.bench.lab.truth import HELD_S, Verdict, check
 
@@ -51,18 +51,20 @@ def search(seeds: Iterable[int]) -> bool:
         slowest, latest = map(max, zip(*named, (0, 0), strict=True))
         print(f"{kind:20}{len(own):6}{len(named):7}{slowest:13}{latest:13}")
     counts = Counter(len(verdict.most[fault]) for fault, verdict in faults)
-    share = sum(count for size, count in counts.items() if size <= FINDINGS_MAX) / len(faults)
+    share, anywhere = _rate_few([it.most for it in verdicts]), _rate_few([it.most_anywhere for it in verdicts])
     broken = Counter(rule for verdict in verdicts for rule in verdict.broken)
     print(f"{len(verdicts)} seeds, {len(faults)} faults; {sum(it.held for it in verdicts)} messages waited {HELD_S} s")
-    print(f"faults by their most findings at one time: {dict(sorted(counts.items()))}; at most two: {share:.1%}")
-    few = sum(len(verdict.most_anywhere[fault]) <= FINDINGS_MAX for fault, verdict in faults)
-    print(f"at most two with both sides of a partition added up: {few / len(faults):.1%}")
-    named = [len(verdict.most[fault]) for fault, verdict in faults if verdict.most[fault]]
-    print(f"at most two, of the faults that had any: {sum(it <= FINDINGS_MAX for it in named)} of {len(named)}")
+    print(f"faults by their most findings at one time: {dict(sorted(counts.items()))}")
+    print(f"seeds with at most two for each fault: {share:.1%}; with both sides of a partition: {anywhere:.1%}")
     untested = sum(len(verdict.untested) for verdict in verdicts)
     print(f"findings that stayed because a relay sent the recovered host no mail: {untested}")
     print(f"rules broken: {', '.join(f'{rule} in {count} seeds' for rule, count in broken.items()) or 'none'}")
     return not broken and share >= FEW_SHARE_MIN
+
+
+def _rate_few(seeds: Sequence[Mapping[Fault, set[str]]]) -> float:
+    """Return the share of the seeds in which no fault has more than `FINDINGS_MAX` findings."""
+    return sum(all(len(keys) <= FINDINGS_MAX for keys in most.values()) for most in seeds) / len(seeds)
 
 
 def find_planted(name: str, seeds: Iterable[int]) -> bool:

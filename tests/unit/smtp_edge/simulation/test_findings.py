@@ -164,3 +164,20 @@ def test_a_refusing_backup_stays_a_finding_although_it_answers_probes(mesh: Mesh
     send(mesh.run(2), "a", 3)
     mesh.restart("out", at=10)
     assert read(mesh.run(200)) == [("exit-refusing:spare", "warning", 0)]
+
+
+def test_a_relay_that_has_just_started_misses_no_other_until_it_could_have_reached_it(mesh: Mesh) -> None:
+    declare(mesh, with_exit="a", without="bc")
+    mesh.kill("c", at=1)
+    mesh.kill("b", at=2)
+    mesh.restart("c", at=20)
+    mesh.run(20)
+    assert {it.key for _ in range(20) for it in mesh.run(0.25).health("c")} <= {"node-unreachable:b"}
+
+
+def test_a_dead_relay_stays_a_finding_when_a_frozen_one_returns_that_has_not_noticed_its_death(mesh: Mesh) -> None:
+    declare(mesh, with_exit="abc")
+    mesh.freeze("c", 20, at=1)
+    mesh.silence("a", at=2)
+    mesh.run(18)
+    assert all("node-unreachable:a" in {it.key for it in mesh.run(1).health("b")} for _ in range(20))

@@ -13,6 +13,7 @@ SEEDS = {
     5: "a blocked takeover",
     73: "a host that is killed during a transaction",
     83: "a refusal that no mail of its route tests again",
+    91: "a frozen relay that returns and vouches for a dead one",
     97: "a relay that starts after an orderly stop",
 }
 FOUND_BY = {
