@@ -19,7 +19,7 @@ SEEDS = {
 FOUND_BY = {
     "dead_node_unnamed": (264, "unnamed"),
     "deferrals_unnamed": (152, "unnamed"),
-    "held_mail_unnamed": (206, "unexplained"),
+    "held_mail_unnamed": (8, "unexplained"),
     "stop_is_a_warning": (225, "level"),
     "other_relays_overlooked": (147, "groundless"),
     "left_node_is_missed": (147, "groundless"),
