@@ -9,7 +9,8 @@ a small window. But the reply times of real hosts also vary widely without any q
    far as it exceeds two standard errors.
 2. By Little's law, the hop works on `size x baseline / latency` messages, and the others wait. After each round the
    window moves halfway to that number plus a short queue.
-3. A new window grows with every reply, until the first round that shows a queue.
+3. A new window grows with every reply, until the first round that shows a queue. That round ends late, because its
+   replies wait. So a large window grows only while the rate of replies keeps up with it.
 4. Slow replies can also mean that the hop has become slower for everybody. So the window is halved now and then for one
    round, which becomes the new baseline. All relays do this at the same instants by the wall clock, because each would
    otherwise take the queue that the others cause for the hop's normal latency.
@@ -31,9 +32,14 @@ VARIANCE_REPLIES = 50
 FIRST_REPLIES = 6
 """How many transactions of a new link are averaged for its first baseline latency."""
 TRIPLES_MAX = 20
-"""A new window triples in each round up to this size, and then grows by half.
+"""A new window triples in each round up to this size, and then doubles.
 
 Many hosts allow 20 connections, and slower growth means that they have to refuse fewer.
+"""
+AHEAD_MAX = 4
+"""A new window doubles only up to this many times the number of messages that the next hop has been working on.
+
+The factor is above 2 because that number lags behind, and because new connections need a handshake first.
 """
 CHECK_REPLIES_MIN = 8
 """The least number of replies from which a new baseline latency is measured while the window is halved."""
@@ -72,8 +78,9 @@ class CongestionWindow:
     starting: bool = True
     """True until the next hop has first shown a queue or failed. Until then the window grows with every reply."""
     _filled: bool = False
-    _slow: bool = False
-    """Whether the replies of the last round were so slow that a larger window would probably not help."""
+    _worked_on: float = 0.0
+    """How many messages the hop works on by Little's law: the replies within about one baseline latency."""
+    _worked_on_at: float = -math.inf
     _baseline: LogLatencies = field(default_factory=LogLatencies)
     _round: LogLatencies = field(default_factory=LogLatencies)
     _round_size: int = 0
@@ -137,9 +144,11 @@ class CongestionWindow:
             if not seen or wall_s - latency_s < self._first_until - SAME_TIME_S:
                 self._baseline = LogLatencies(self._baseline.count + 1, self._baseline.total + value)
         if self.starting and self._filled and self.size < self.size_max:
+            self._worked_on = 1 + self._worked_on * math.exp(min(0.0, self._worked_on_at - wall_s) / self.baseline_s)
+            self._worked_on_at = wall_s
             if self.size < TRIPLES_MAX:
                 self.size = min(self.size + 2, TRIPLES_MAX, self.size_max)
-            elif seen % 2 and not self._slow:
+            elif self.size < AHEAD_MAX * self._worked_on:
                 self.size += 1
         if self._round.count >= self._round_size:
             self._adjust(wall_s)
@@ -155,7 +164,7 @@ class CongestionWindow:
 
     def reopen(self, size: int) -> None:
         """Start again from a small window after an outage. The baseline is kept, so late replies cannot replace it."""
-        self.size, self.starting, self._slow = min(size, self.size_max), True, False
+        self.size, self.starting = min(size, self.size_max), True
         self._size_before_check, self._check_at = 0, math.inf
         self._begin_round()
 
@@ -174,9 +183,9 @@ class CongestionWindow:
             self.starting, self.size = False, min(self.size, (size + fitting) // 2)
         elif self._filled:
             self.size = min(self.size_max, max(self.size, (size + fitting + 1) // 2))
-        self._slow = size * SLACK * math.exp(-slower) + self.queued < size + 1
-        every_s = CHECK_SLOW_S if self._slow else CHECK_FILLED_S
-        self._check_at = (wall_s // every_s + 1) * every_s if self._slow or self._filled else math.inf
+        slow = size * SLACK * math.exp(-slower) + self.queued < size + 1  # a larger window would probably not help
+        every_s = CHECK_SLOW_S if slow else CHECK_FILLED_S
+        self._check_at = (wall_s // every_s + 1) * every_s if slow or self._filled else math.inf
         self._begin_round()
 
     def _end_check(self) -> None:

@@ -12,6 +12,7 @@ message in 200 after 5 s). A case is a load and the connections that a relay may
 With 50 connections smtpmesh has its default settings. The relays take turns, and each starts cold. The rate counts from
 the moment at which 30 % of the mail has arrived until 90 % has. The limit is the rate at one round trip a message
 on all connections, or that of the providers' workers. Delays count from the moment at which a client wanted to submit.
+The start is the rate of the first 10 s, as a share of the later rate.
 The command exits with 1 if a message was lost or arrived twice.
 """
 
@@ -44,7 +45,7 @@ CASES = "burst:20,burst:50,steady:50,queues:50"
 CONNECTIONS_DEFAULT = 50
 BURST_PER_CONNECTION, STEADY_MPS, STEADY_S, QUEUES_COUNT, QUEUES_WORKERS = 100, 60, 30, 600, 4
 CLIENTS = 20
-SETTLE_S, PATIENCE_S = 2.0, 180.0
+SETTLE_S, START_S, PATIENCE_S = 2.0, 10.0, 180.0
 BODY = b"Subject: a benchmark\r\n\r\n" + (b"x" * 78 + b"\r\n") * 50 + b".\r\n"
 NODE = """\
 [node]
@@ -77,6 +78,7 @@ class Run:
     """The figures of one relay in one round of a case."""
 
     rate_mps: float
+    start_mps: float
     limit_mps: float
     total_s: float
     p95_s: float
@@ -191,6 +193,7 @@ def evaluate(providers: Sequence[Provider], due: Sequence[float], connections: i
     distinct = len({name for _, name in arrivals})
     return Run(
         rate_mps=(last - first) / (arrivals[last][0] - arrivals[first][0]),
+        start_mps=sum(at < due[0] + START_S for at, _ in arrivals) / START_S,
         limit_mps=sum(provider.limit_mps(connections) for provider in providers),
         total_s=arrivals[-1][0] - due[0],
         p95_s=percentile([at - due[int(name)] for at, name in arrivals], 0.95),
@@ -207,6 +210,7 @@ def describe(case: str, name: str, runs: Sequence[Run]) -> list[str]:
         name,
         spread([run.rate_mps for run in runs], digits=0),
         f"{runs[0].limit_mps:.0f}",
+        spread([run.start_mps / run.rate_mps for run in runs]),
         spread([run.total_s for run in runs], digits=1),
         spread([run.p95_s for run in runs]),
         spread([run.wait_s for run in runs]),
@@ -234,7 +238,7 @@ def main() -> int:
     left_out = "--alone" if arguments.alone else postfix.missing()
     if left_out:
         print(f"Postfix is left out: {left_out}")
-    rows = [["case", "relay", "messages/s", "limit", "all out, s", "p95 delay, s", "waited, s", "logins", "faults"]]
+    rows = [["case", "relay", "messages/s", "limit", "start", "all out, s", "p95, s", "waited, s", "logins", "faults"]]
     with ground.folders() as folders:
         write_pem(folders.disk / "provider.pem")
         hosts = folders.disk / "hosts"

@@ -36,14 +36,37 @@ def keep_busy(window: CongestionWindow, latency_s: Callable[[], float], until: f
     return sizes
 
 
-def test_a_new_window_triples_up_to_20_and_then_grows_by_half() -> None:
+def test_a_new_window_triples_up_to_20_and_then_doubles() -> None:
     window = build(50)
     answer(window, 0.4, 9)
     assert window.size == 20
     answer(window, 0.4, 20)
-    assert window.size == 30
-    answer(window, 0.4, 40)
+    assert window.size == 40
+    answer(window, 0.4, 10)
     assert window.size == 50
+
+
+def start_cold(seed: int, workers: int) -> list[int]:
+    """Return the sizes of a new window during four seconds, at a host whose handshake takes 0.6 s."""
+    window, rng, now, sizes = CongestionWindow(5, 50, 2, 0.02), random.Random(seed), 0.0, []
+    free_at, connections, running = [0.0] * workers, 0, list[tuple[float, float]]()
+    while now < 4:
+        while len(running) < window.size:
+            began = now + (0.6 if len(running) >= connections else 0.0)
+            ended = max(began, free_at[0]) + 0.35 * rng.lognormvariate(0, 0.45)
+            heapq.heapreplace(free_at, ended)
+            heapq.heappush(running, (ended + 0.16, began))
+            connections = max(connections, len(running))
+        window.note_filled()
+        now, began = heapq.heappop(running)
+        window.observe(now - began, now)
+        sizes.append(window.size)
+    return sizes
+
+
+def test_a_new_window_is_soon_open_at_a_distant_host_but_not_at_one_that_queues() -> None:
+    assert sum(start_cold(seed, workers=100)[-1] == 50 for seed in range(20)) >= 17
+    assert max(max(start_cold(seed, workers=4)) for seed in range(20)) <= 35
 
 
 def test_a_window_that_our_mail_does_not_fill_stays() -> None:
