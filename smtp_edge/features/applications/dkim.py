@@ -49,7 +49,8 @@ NAME = "DKIM-Signature"
 MAIL = {"submitted": "data", "originated": "originate"}
 """Maps each value of the setting `mail` to the sink event at which that mail is signed."""
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9])?)*")
-_BLANKS = re.compile(rb"[ \t]+")
+_BLANKS = re.compile(rb"[ \t]{2,}|\t")
+_WORD_END = re.compile(r"(?<=[;:]) ?")
 
 
 class DKIM(Sink):
@@ -103,13 +104,13 @@ class DKIM(Sink):
             (
                 f"v=1; a={algorithm}; c=relaxed/relaxed; d={self._domain}; s={self._selector}",
                 f"t={int(self._now())}",
-                f"h={':'.join(name for name, _ in chosen)}",
+                f"h={':'.join([name for name, _ in chosen])}",
                 f"bh={base64.b64encode(body_hash).decode()}",
                 "b=",
             )
         )
         value = fold(value)
-        signed = b"".join(canonical_field(field) for _, field in chosen if field is not None)
+        signed = b"".join([canonical_field(field) for _, field in chosen if field is not None])
         signed += canonical_field(Field(f"{NAME}: {value}\r\n".encode())).removesuffix(b"\r\n")
         signature = base64.b64encode(await asyncio.to_thread(sign, signed)).decode()
         message.add_header(NAME, value + fold_tail(signature))
@@ -148,11 +149,12 @@ def choose_fields(fields: Sequence[Field]) -> list[tuple[str, Field | None]]:
     A field of None oversigns the name: it asserts that there is no further field with that name.
     """
     chosen: list[tuple[str, Field | None]] = []
-    named = [(field.name.lower(), field) for field in reversed(fields)]
+    named: dict[str, list[tuple[str, Field]]] = {}
+    for field in reversed(fields):
+        named.setdefault(field.key, []).append((field.key, field))
     for name in SIGNED:
-        present = [pair for pair in named if pair[0] == name]
-        chosen += present
-        if name in SEALED or (present and name in SEALED_IF_PRESENT):
+        chosen += named.get(name, ())
+        if name in SEALED or (name in named and name in SEALED_IF_PRESENT):
             chosen.append((name, None))
     return chosen
 
@@ -176,7 +178,7 @@ def fold(value: str) -> str:
     """Fold the value of a DKIM-Signature header into short lines, after semicolons and colons."""
     lines: list[str] = []
     line, room = "", LINE_MAX - len(NAME)
-    for word in re.split(r"(?<=[;:]) ?", value):
+    for word in _WORD_END.split(value):
         if line and len(line) + len(word) > room:
             lines.append(line)
             line, room = "", LINE_MAX
@@ -186,4 +188,4 @@ def fold(value: str) -> str:
 
 def fold_tail(signature: str) -> str:
     """Fold the base64 signature, the value of the `b=` tag, into continuation lines."""
-    return "".join(f"\r\n {signature[at : at + LINE_MAX]}" for at in range(0, len(signature), LINE_MAX))
+    return "".join([f"\r\n {signature[at : at + LINE_MAX]}" for at in range(0, len(signature), LINE_MAX)])

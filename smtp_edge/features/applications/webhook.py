@@ -171,7 +171,8 @@ class Webhook(Sink):
             ) as answer,
         ):
             text = (await answer.content.read(ANSWER_BYTES_MAX)).decode("utf-8", "replace").partition("\n")[0]
-            wait_s = parse_retry_after(answer.headers.get("Retry-After", ""), datetime.fromtimestamp(self._now(), UTC))
+            pause = answer.headers.get("Retry-After")
+            wait_s = parse_retry_after(pause, datetime.fromtimestamp(self._now(), UTC)) if pause else 0.0
             return WebhookAnswer(answer.status, "".join(filter(str.isprintable, text))[:TEXT_MAX].strip(), wait_s)
 
 

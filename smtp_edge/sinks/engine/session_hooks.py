@@ -24,6 +24,7 @@ from functools import partial
 
 import structlog
 
+from smtp_edge.base.runtime.timeouts import within
 from smtp_edge.base.smtp.address import build_orcpt
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.base.storage.spool import MailDataLost, SpoolWriter
@@ -259,7 +260,7 @@ class SessionHooks:
         scratch = Scratch(begin_file)
         try:
             work = await self._begin(message, scratch)
-            async with asyncio.timeout(TOTAL_S):
+            async with within(TOTAL_S):
                 await self._ask_about(work)
             if work.answer is not None:
                 return work.answer
@@ -302,8 +303,8 @@ class SessionHooks:
         """Load a message for the `data` sinks, and apply any Discard or Quarantine that sinks answered before DATA."""
         content = await Content.load(message.data)
         fields, owned = content.header.fields, self._chain.owned
-        if any(field.name.lower() in owned for field in fields):
-            fields = tuple(field for field in fields if field.name.lower() not in owned)
+        if owned and any(field.key in owned for field in fields):
+            fields = tuple(field for field in fields if field.key not in owned)
         work = Screening(message, content, fields, message.envelope, Editing(scratch, guarded=detect(fields)))
         for recipient in message.envelope.recipients:
             for fate in (self._session, self._transaction, self._recipients.get(recipient.address)):
@@ -317,7 +318,8 @@ class SessionHooks:
         for binding, facts in self._chain.matching("data", work.facts):
             if not facts.recipients:
                 return
-            work.editing = replace(work.editing, signer_follows=self._signer_follows(binding, facts))
+            if self._signer_follows(binding, facts) != work.editing.signer_follows:
+                work.editing = replace(work.editing, signer_follows=not work.editing.signer_follows)
             recipients, before = facts.recipients, work.envelope
             verdict = await _ask_one(work, binding, self._find_sink(binding), recipients)
             if isinstance(verdict, Quarantine):  # recipients that the sink has just added are held, too

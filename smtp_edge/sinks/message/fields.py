@@ -6,6 +6,7 @@ header begins with its body). Fields that are not edited keep every byte.
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import re
 from collections.abc import Iterable
@@ -23,6 +24,11 @@ class Field:
     """One header field as raw bytes, including its continuation lines and its final CRLF."""
 
     raw: bytes
+    key: str = dataclasses.field(init=False, repr=False, compare=False)
+    """The field's name in lower case."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "key", self.raw.partition(b":")[0].rstrip(b" \t").lower().decode("latin-1"))
 
     @property
     def name(self) -> str:
@@ -37,7 +43,7 @@ class Field:
 
     def is_named(self, name: str) -> bool:
         """Return True if the field has this name, ignoring case."""
-        return self.name.lower() == name.lower()
+        return self.key == name.lower()
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +70,7 @@ def split_header(text: bytes) -> Header:
         elif not (starts and line.startswith((b" ", b"\t"))):
             break
         at = end
-    fields = tuple(Field(text[start:stop]) for start, stop in itertools.pairwise([*starts, at]))
+    fields = tuple([Field(text[start:stop]) for start, stop in itertools.pairwise([*starts, at])])
     return Header(fields, at + empty_line_bytes)
 
 
@@ -75,7 +81,7 @@ def make_field(name: str, value: str) -> Field:
     if not _VALUE.fullmatch(value):
         raise ValueError(f"the value of {name} has a line end without a blank after it, or a NUL")
     raw = f"{name}: {value}\r\n".encode("utf-8", "surrogateescape")
-    if any(len(line) > LINE_BYTES_MAX for line in raw.split(b"\r\n")):
+    if max(map(len, raw.split(b"\r\n"))) > LINE_BYTES_MAX:
         raise ValueError(f"a line of {name} is longer than {LINE_BYTES_MAX} bytes; fold it with CRLF and a blank")
     return Field(raw)
 

@@ -25,7 +25,7 @@ from router.addresses import canonical_domain, unquote
 from smtp_edge.base.runtime.content_thread import run_in_content_thread
 from smtp_edge.base.smtp.address import parse_mailbox
 from smtp_edge.base.smtp.conversion import CONVERTED_BYTES_MAX, SEVEN_BIT, CannotConvert, FormCheck, convert_stuffed
-from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff, unstuff
 from smtp_edge.base.smtp.transfer_encoding import split_pieces
 from smtp_edge.base.storage.spool import SpoolWriter, read_whole
 from smtp_edge.envelope import HEADER_KEPT_MAX, Client, Envelope, MailData, Notify, Recipient
@@ -76,7 +76,8 @@ class Headers:
 
     def all(self, name: str) -> list[str]:
         """Return the values of all fields with this name."""
-        return [field.value for field in self._fields if field.is_named(name)]
+        key = name.lower()
+        return [field.value for field in self._fields if field.key == key]
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,8 +113,7 @@ def read(data: MailData, name: str) -> list[str]:
 
 def parse_header(stored: bytes) -> tuple[Header, int]:
     """Parse the header of stored mail data, and return it with the offset of the body in the stored bytes."""
-    unstuff = Unstuff()
-    text = unstuff.feed(stored) + unstuff.finish()
+    text = unstuff(stored)
     header = split_header(text)
     return header, len(DotStuffing().feed(text[: header.length]))
 
@@ -371,14 +371,14 @@ class Message:
         stays unchanged if it has that form, if it cannot be converted, or if it already has a DKIM or ARC signature,
         which conversion would break. Raises StoreError or MailDataLost.
         """
-        if self.editing is None or self.protected.signatures & {Mark.DKIM, Mark.ARC}:
+        if self.editing is None:
             return
         check = FormCheck(SEVEN_BIT)
         async with aclosing(self.body()) as chunks:
             fits = check.feed(join_header(self.fields))
             while fits and (chunk := await anext(chunks, None)) is not None:
                 fits = check.feed(chunk)
-        if fits and check.finish():
+        if (fits and check.finish()) or self.protected.signatures & {Mark.DKIM, Mark.ARC}:
             return
         new = self.editing.body
         stored, body_at = (self._content.data, self._content.body_at) if new is None else (new.data, 0)
@@ -424,11 +424,11 @@ class Message:
     async def body(self) -> AsyncGenerator[bytes, None]:
         """Yield the body in chunks, without stuffed dots. If it has been replaced, yield the new one."""
         new = None if self.editing is None else self.editing.body
-        unstuff = Unstuff()
+        dots = Unstuff()
         async with aclosing(self._content.body() if new is None else new.stuffed()) as chunks:
             async for chunk in chunks:
-                yield unstuff.feed(chunk)
-        yield unstuff.finish()
+                yield dots.feed(chunk)
+        yield dots.finish()
 
     @property
     def _is_as_it_came(self) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from smtp_edge.sinks.message.fields import Field
-from smtp_edge.sinks.message.mime import MediaType, media_type_of, parse_media_type
+from smtp_edge.sinks.message.mime import MediaType, parse_media_type
 
 DKIM_FIELDS = ("dkim-signature", "domainkey-signature")
 ARC_FIELDS = ("arc-seal", "arc-message-signature", "arc-authentication-results")
@@ -83,12 +83,11 @@ NONE = Protection()
 
 def detect(fields: Sequence[Field]) -> Protection:
     """Return the protection that the header of a message shows."""
-    found = detect_type(media_type_of(fields))
-    for names, mark in ((DKIM_FIELDS, Mark.DKIM), (ARC_FIELDS, Mark.ARC)):
-        if any(field.name.lower() in names for field in fields):
-            found |= Protection(frozenset({mark}))
-    for field in fields:  # every Content-Type counts, because mail clients differ in which one they use
-        if field.is_named("content-type"):
+    found = NONE
+    for field in fields:
+        if field.key in DKIM_FIELDS or field.key in ARC_FIELDS:
+            found |= Protection(frozenset({Mark.DKIM if field.key in DKIM_FIELDS else Mark.ARC}))
+        elif field.key == "content-type":  # each one counts, because mail clients differ in which one they use
             found |= detect_type(parse_media_type(field.value))
     return found
 
@@ -171,7 +170,7 @@ class BodyScan:
 
 def drop_signatures(fields: Iterable[Field]) -> tuple[Field, ...]:
     """Return the header fields without the DKIM and ARC signature fields."""
-    return tuple(field for field in fields if field.name.lower() not in (*DKIM_FIELDS, *ARC_FIELDS))
+    return tuple(field for field in fields if field.key not in (*DKIM_FIELDS, *ARC_FIELDS))
 
 
 def find_broken(before: Sequence[Field], after: Sequence[Field]) -> tuple[str, ...]:
@@ -185,7 +184,7 @@ def find_broken(before: Sequence[Field], after: Sequence[Field]) -> tuple[str, .
     left = {field.raw for field in after}
     broken: set[str] = set()
     for field in before:
-        if field.is_named(DKIM_FIELDS[0]) and field.raw in left:
+        if field.key == DKIM_FIELDS[0] and field.raw in left:
             names = _signed_names(field.value)
             broken.update(name for name in set(names) if _last(before, name, names) != _last(after, name, names))
     return tuple(sorted(broken))
@@ -197,5 +196,5 @@ def _signed_names(value: str) -> list[str]:
 
 
 def _last(fields: Sequence[Field], name: str, names: Sequence[str]) -> list[bytes]:
-    found = [field.raw for field in fields if field.name.lower() == name]
+    found = [field.raw for field in fields if field.key == name]
     return found[-names.count(name) :]

@@ -38,12 +38,16 @@ class BodyHash:
         """Add the next chunk of the body to the hash."""
         text = self._tail + piece
         if self._key.relaxed:
-            text = _BLANKS.sub(b" ", text.replace(b"\t", b" ")).replace(b" \r\n", b"\r\n")
+            text = text.replace(b"\t", b" ")
+            if b"  " in text:  # the pattern stops at every blank, which is seven times slower
+                text = _BLANKS.sub(b" ", text)
+            text = text.replace(b" \r\n", b"\r\n")
         kept = len(text) - text.endswith(b"\r")
         if self._key.relaxed:
             kept -= text.endswith(b" ", 0, kept)
         text, self._tail = text[:kept], text[kept:]
-        end = len(text.replace(b"\0", b"x").replace(b"\r\n", b"\0\0").rstrip(b"\0"))  # where the trailing CRLFs begin
+        end = len(text.rstrip(b"\r\n"))
+        end += len(text[end:].replace(b"\r\n", b"\0\0").rstrip(b"\0"))  # where the trailing CRLFs begin
         if end:
             self._hash(text[:end])
             self._before_line_ends = self._digest.copy(), self.size_bytes
