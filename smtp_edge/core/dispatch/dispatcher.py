@@ -55,7 +55,7 @@ class Dispatcher:
         self._queues = ClassQueues()
         self._active = ActiveSet(lambda: context.configuration.queue.active_max)
         self._fetcher = ClaimFetcher(context, self._active, self.submit)
-        self._committer = ClaimCommitter(context, self._active, self._fetcher, self.reports)
+        self._committer = ClaimCommitter(context, self._active, self._fetcher, self.reports, self.submit_new)
         self._scheduler = Scheduler(context, self._queues, self._committer)
         self._arrived = Batch(self._scheduler.append)
         self._check_class: Callable[[Claim], Reclassification | None] | None = None
@@ -113,11 +113,16 @@ class Dispatcher:
 
     def submit(self, claims: Iterable[Claim]) -> None:
         """Take deliveries that were claimed in the store, and start attempts for as many as the next hops allow."""
+        self.submit_new(claims)
+        self._arrived.flush()
+
+    def submit_new(self, claims: Iterable[Claim]) -> None:
+        """Take the deliveries of a message that was just stored, and route them together with others that arrive."""
         now = self._context.now()
         self._admit([WaitingDelivery(claim, now) for claim in claims])
 
     def submit_soon(self, claim: Claim) -> None:
-        """Queue a new delivery. It is routed together with those that arrive at about the same time."""
+        """Take the delivery of a cut-through message. Its holds and its class have just been checked."""
         waiting = WaitingDelivery(claim, self._context.now())
         self._active.enter(waiting)
         self._arrived.add(waiting)
@@ -156,8 +161,7 @@ class Dispatcher:
         await self._fetcher.wait_submitted()
 
     def _admit(self, deliveries: Sequence[WaitingDelivery]) -> None:
-        hold_s, ready = self._context.configuration.queue.in_doubt_hold_s, []
-        hooks = self._context.hooks
+        hold_s, hooks = self._context.configuration.queue.in_doubt_hold_s, self._context.hooks
         for waiting in deliveries:
             if waiting.claim.delivery.in_doubt_hop.startswith(PEER):
                 waiting.prefer_until = self._active.doubt(waiting.key, waiting.since + hold_s)
@@ -171,15 +175,15 @@ class Dispatcher:
                 self._committer.fail(waiting, error)
                 continue
             if plan is None:
-                ready.append(waiting)
+                self._arrived.add(waiting)
             else:
                 self._committer.run_for(waiting, self._committer.write(waiting, plan))
-        self._scheduler.append(ready)
 
     # -- taking mail out -----------------------------------------------------------------------------------------------
 
     def return_early(self) -> None:
         """Move waiting deliveries that are not due back to disk, because the node no longer drains."""
+        self._arrived.flush()
         for waiting in self._queues.take_early():
             self._committer.give_back(waiting)
         for waiting in self._active:

@@ -100,7 +100,7 @@ class QueueEntry:
     def as_given(self) -> Original:
         """The sender, recipients and id of the message as its client knows them."""
         original = self.original or Original.of(self.envelope)
-        return replace(original, key=original.key or self.origin or self.queue_id)
+        return Original(original.sender, original.recipients, original.key or self.origin or self.queue_id)
 
     @property
     def submitter(self) -> str:

@@ -20,9 +20,10 @@ from smtp_edge.core.queue.sql.group_commit import Job, JobResult
 from smtp_edge.core.queue.sql.insert import (
     ENTRY_COLUMNS,
     NOTE_COLUMNS,
+    NewRows,
 )
 from smtp_edge.core.queue.sql.rows import CLAIMED, DELIVERY_NAMES, DELIVERY_TYPES, FINAL_STATES, Row, to_json
-from smtp_edge.core.queue.sql.sets import END_COLUMNS, SET_END, Done, EndSet, Puts, PutSet, find_puts
+from smtp_edge.core.queue.sql.sets import END_COLUMNS, SET_END, Done, EndSet, add_puts
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.features.postgres.connection import PostgresConnection
 
@@ -86,13 +87,15 @@ class PostgresSets:
 
     def apply(self, connection: PostgresConnection, batch: Sequence[Job[Any]]) -> Done:
         """Apply those changes of a batch that bulk statements can handle, and return the result of each."""
-        puts, ends = find_puts(batch), EndSet(batch)
-        done = _put(connection, puts) if puts else {}
+        rows = NewRows()
+        done, ends = add_puts(connection, batch, rows), EndSet(batch, rows)
         for job in batch:
             if isinstance(job.change, RecordHistory):
                 done[job] = JobResult(job, None, _record(connection, job.change))
         if ends.rows:
             done |= _settle(connection, ends)
+        if rows.entries:
+            _insert(connection, rows)
         return done
 
     def store_files(self, connection: PostgresConnection, totals: Iterable[TotalsChanges]) -> None:
@@ -131,14 +134,12 @@ def _record(connection: PostgresConnection, change: RecordHistory) -> TotalsChan
     return totals
 
 
-def _put(connection: PostgresConnection, puts: Puts) -> Done:
-    rows = PutSet(connection, puts)
+def _insert(connection: PostgresConnection, rows: NewRows) -> None:
     bodies, contents = [], bytearray()
     for queue_id, header_bytes, content in rows.bodies:
         bodies.append((queue_id, header_bytes, len(contents) + 1, len(content)))
         contents += content
     _execute(connection, _PUT, entries=rows.entries, deliveries=rows.deliveries, bodies=bodies, contents=contents)
-    return rows.done
 
 
 def _settle(connection: PostgresConnection, ends: EndSet) -> Done:

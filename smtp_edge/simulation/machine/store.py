@@ -44,7 +44,7 @@ class SteppedWriter(SQLiteWriter):
         return self._loop.time()
 
     def _enqueue(self, job: Job[Any]) -> None:
-        super()._enqueue(job)
+        self._waiting.put(job)
         self._plan_step()
 
     def _plan_step(self) -> None:

@@ -367,10 +367,12 @@ class QueueAcceptor:
         for delivery in new.deliveries:
             if submitted:
                 self._context.observer.arrived(delivery.class_id)
-        if claims:
-            self._dispatcher.submit(claims)
-        else:
+        if not claims:
             self._dispatcher.note_unclaimed()
+        elif submitted:
+            self._dispatcher.submit_new(claims)
+        else:  # the reply tells the peer how much room is left, so its mail must be in line by then
+            self._dispatcher.submit(claims)
 
     def _check_size(self, message: ReceivedMessage, groups: Groups) -> Reply | None:
         """Return a refusal if the message is too large for all recipients. If only for some, these bounce later."""

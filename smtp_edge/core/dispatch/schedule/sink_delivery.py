@@ -118,7 +118,8 @@ async def _deliver(binding: Binding, claim: Claim, recipients_max: int, now: Cal
     step = recipients_max or len(recipients) or 1
     for start in range(0, len(recipients), step):
         batch = recipients[start : start + step]
-        seen = replace(delivery, envelope=replace(delivery.envelope, recipients=batch))
+        envelope = narrowed(delivery.envelope, batch)
+        seen = delivery if envelope is delivery.envelope else replace(delivery, envelope=envelope)
         try:
             said = _spread(binding, batch, await binding.ask("deliver", binding.sink.deliver(seen), (Reply, Sequence)))
         except SinkFailure as failure:
@@ -139,7 +140,7 @@ def _describe(claim: Claim, content: Content) -> Delivery:
     return Delivery(
         entry.queue_id,
         entry.origin or entry.queue_id,
-        replace(entry.envelope, recipients=delivery.recipients),
+        narrowed(entry.envelope, delivery.recipients),
         entry.received_at,
         delivery.attempts,
         entry.client,

@@ -10,17 +10,19 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from datetime import timedelta
 
 import structlog
 
 from router.decision import PEER
+from router.priority import NORMAL
 from router.waiting import WaitReason, find_reason
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.dispatch.class_queues import ActiveSet, Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.fetch import ClaimFetcher
@@ -34,8 +36,10 @@ from smtp_edge.core.dispatch.settle.settlement import UNTOLD, plan_parking
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import (
     IS_RELAYED,
+    Claim,
     DeliveryState,
     HistoryNote,
+    NewEntry,
     RecipientFate,
     Reclassification,
     Settlement,
@@ -81,14 +85,23 @@ class Gathered:
 class ClaimCommitter:
     """Writes the outcome of each delivery to the store, and then removes the delivery from memory.
 
-    Its synchronous methods never raise, and start a task if they have to write.
+    Its synchronous methods never raise, and start a task if they have to write. `submit` takes the deliveries of new
+    events, which are stored as claimed if memory has room for them.
     """
 
-    def __init__(self, context: Context, active: ActiveSet, fetcher: ClaimFetcher, reports: Reports) -> None:
+    def __init__(
+        self,
+        context: Context,
+        active: ActiveSet,
+        fetcher: ClaimFetcher,
+        reports: Reports,
+        submit: Callable[[Iterable[Claim]], None],
+    ) -> None:
         self._context = context
         self._active = active
         self._fetcher = fetcher
         self._reports = reports
+        self._submit = submit
         self._woken_at: dict[str, float] = {}
         """For each class id, the monotonic time at which its deferred mail was last made due early."""
         self._gathered: Gathered | None = None
@@ -201,9 +214,14 @@ class ClaimCommitter:
             settlement = replace(settlement, state=DeliveryState.FAILED)
         if context.hooks.settling:
             settlement = context.hooks.complete(waiting.claim, settlement, context.clock())
-        if not await self._commit(waiting, settlement, insist):
+        events: list[Claim] | None = [] if settlement.reports and self._admits_events(settlement.reports) else None
+        if not await self._commit(waiting, settlement, insist, events):
             return
         self._note_settled([(waiting, settlement)])
+        if events:
+            self._submit(events)
+        elif settlement.reports:
+            self._fetcher.note_unclaimed()
         if untold:
             log.warning("dsn.nobody_told", queue_id=settlement.queue_id, reply=settlement.reply)
         if settlement.reports and classifier is not context.configuration.classifier:
@@ -214,6 +232,10 @@ class ClaimCommitter:
         being written.
         """
         self._woken_at.update(dict.fromkeys(class_ids, self._context.now()))
+
+    def _admits_events(self, reports: Sequence[NewEntry]) -> bool:
+        lanes = [(EVENTS_CLASS, NORMAL, 0) for new in reports if new.entry.has_events]
+        return len(lanes) == len(reports) and self._active.admits(lanes)
 
     async def _park(self, waiting: WaitingDelivery, answer: Unreachable, asked_at: float) -> None:
         await self.write(waiting, self._plan_parking(waiting, answer, asked_at))
@@ -265,7 +287,13 @@ class ClaimCommitter:
             parking, wait=parking.wait and replace(parking.wait, may_return=may_return, route_failures=route_failures)
         )
 
-    async def _commit(self, waiting: WaitingDelivery, ending: Settlement | Reclassification, insist: bool) -> bool:
+    async def _commit(
+        self,
+        waiting: WaitingDelivery,
+        ending: Settlement | Reclassification,
+        insist: bool,
+        claims: list[Claim] | None = None,
+    ) -> bool:
         """Write to the store, and repeat that while the disk refuses. Returns False if the node stops first."""
         context, refusals = self._context, 0
         for number in itertools.count():
@@ -275,7 +303,7 @@ class ClaimCommitter:
                     return True
                 if not number and waiting.retry and _may_wait(ending):
                     await self._settle_together(ending)
-                elif not await context.store.settle([ending]):
+                elif not await context.store.settle([ending], claims):
                     return True  # the message was never stored, and the store has counted it
                 if not (waiting.early and ending.state is DeliveryState.DEFERRED):  # an early offer is no deferral
                     context.store.tally.add_settled(waiting.claim, ending, context.clock())
@@ -332,7 +360,7 @@ class ClaimCommitter:
                         self._reports.tell(outcome)
                 except Exception:  # the claim has ended, and the others must still leave memory
                     log.exception("dispatcher.bug", queue_id=settlement.queue_id)
-            if settlement.reports or (waiting.early and settlement.state is DeliveryState.QUEUED):  # it may be due now
+            if waiting.early and settlement.state is DeliveryState.QUEUED:  # it may be due now
                 self._fetcher.note_unclaimed()
             elif settlement.next_attempt_at is not None:
                 self._fetcher.note_deferred(settlement.next_attempt_at)

@@ -36,7 +36,7 @@ from smtp_edge.core.queue.entry import (
 )
 from smtp_edge.core.queue.wait import Hold, Holder, Wait
 from smtp_edge.core.send.attempt import AttemptResult, SoftenedRefusal
-from smtp_edge.envelope import NOTIFY_DEFAULT, Recipient
+from smtp_edge.envelope import NOTIFY_DEFAULT, Notify, Recipient
 from smtp_edge.reply import Reply
 
 IN_DOUBT_RETRY_S = 1.0
@@ -401,7 +401,7 @@ def _successes(hop: Hop, result: AttemptResult, accepted: Sequence[Recipient]) -
     """Return the recipients for whom this node may owe a success DSN. A hop that supports DSN sends its own."""
     if result.takes_reports or hop.kind is PEER:
         return ()
-    return [recipient for recipient in accepted if recipient.notify is not NOTIFY_DEFAULT]
+    return [it for it in accepted if it.notify is not NOTIFY_DEFAULT and Notify.SUCCESS in it.notify]  # `in` is slow
 
 
 def _lifetime_over(last: str) -> Reply:

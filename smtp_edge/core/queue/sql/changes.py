@@ -91,16 +91,25 @@ class RecordHistory(Change[None]):
 
 
 @dataclass(frozen=True, slots=True)
-class Settle(Change[None]):
-    """Record the outcomes of attempts by the process `incarnation`, and release its claims, in one transaction."""
+class Settle(Change[list[Claim]]):
+    """Record the outcomes of attempts by the process `incarnation`, and release its claims, in one transaction.
+
+    With `reports_by`, which is that process too, the deliveries of their reports are stored as claimed and returned.
+    """
 
     settlements: Sequence[Settlement]
     incarnation: str
     at: datetime
+    reports_by: str = ""
 
-    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
+    def apply(self, connection: Connection, totals: TotalsChanges) -> list[Claim]:
+        claims = []
         for settlement in self.settlements:
-            sql_settle.settle(connection, totals, settlement, self.incarnation, self.at)
+            claims += sql_settle.settle(connection, totals, settlement, self.incarnation, self.at, self.reports_by)
+        return claims
+
+    def claims_in(self, result: list[Claim]) -> Sequence[Claim]:
+        return result
 
 
 class Call(Change[T]):

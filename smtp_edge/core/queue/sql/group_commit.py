@@ -2,9 +2,9 @@
 
     submit ──> waiting ──> BEGIN, every waiting change, COMMIT (one sync) ──> all futures, in one call of the loop
 
-While a commit waits for the disk, the next batch collects: the slower the disk, the larger the batches. A future is
-done only after its COMMIT has returned. One failing change does not affect the others: the batch is rolled back and its
-changes run again one by one.
+The next batch collects while a commit waits for the disk, and while the event loop is busy: a commit costs nearly as
+much processor time as a message. A future is done only after its COMMIT has returned. One failing change does not
+affect the others: the batch is rolled back and its changes run again one by one.
 
 If the caller of a change is cancelled, the commit still counts. Claims in its result are then given back, or they would
 wait until the next start.
@@ -23,6 +23,7 @@ from typing import Any, Generic, TypeVar
 import structlog
 
 from router.value import value
+from smtp_edge.base.runtime.end_of_turn import Batch
 from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.sql.changes import Change
@@ -79,6 +80,8 @@ class GroupCommitWriter(ABC):
         self._remove_file, self._on_committed, self._on_abandoned = remove_file, on_committed, on_abandoned
         self._loop = asyncio.get_running_loop()
         self._waiting: queue.SimpleQueue[Job[Any] | None] = queue.SimpleQueue()
+        self.submitted = Batch(self._hand_over)
+        """The changes that the thread gets at the loop's next lull. Flush them before calling `stop`."""
         self._pending: set[Job[Any]] = set()
         self._thread = threading.Thread(target=self._run, name="queue-writer", daemon=True)
         self.fault: StoreFault | None = None
@@ -107,7 +110,11 @@ class GroupCommitWriter(ABC):
 
     def _enqueue(self, job: Job[Any]) -> None:
         """Pass a job to the thread. The simulator has no thread, and overrides this."""
-        self._waiting.put(job)
+        self.submitted.add(job)
+
+    def _hand_over(self, jobs: Sequence[Job[Any]]) -> None:
+        for job in jobs:
+            self._waiting.put(job)
 
     def stop(self) -> None:
         """Commit the pending changes, and block until the thread has ended."""

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from router.policy import ANY_WAY
 from smtp_edge.core.queue.entry import (
     FRESH_TOKEN,
+    Claim,
     HistoryNote,
     NewEntry,
     QueuedDelivery,
@@ -43,6 +44,7 @@ from smtp_edge.core.queue.wait import NO_WAIT
 from smtp_edge.envelope import Recipient
 
 NOTE_CHARACTERS_MAX = 1000
+EXACT_ROWS_MAX = 16
 
 
 class KnownTransfer(NamedTuple):
@@ -73,8 +75,10 @@ def put(
         if known.covers(new.entry):
             return Stored(duplicate_of=known.queue_id)
         release_keys(connection, [key])
-    insert(connection, totals, new, key=key, incarnation=incarnation, at=at)
-    return Stored(claim_fresh(new)) if incarnation else Stored()
+    rows = NewRows()
+    claims = rows.add(totals, new, key, incarnation, to_us(at))
+    rows.insert(connection)
+    return Stored(claims)
 
 
 def accept_key(accept_token: str, recipients: Sequence[Recipient]) -> str:
@@ -111,30 +115,45 @@ def insert_all(connection: Connection, insert: str, rows: Sequence[Row], count_m
     """Insert many rows with few statements.
 
     Each statement releases and retakes the GIL, so one statement for each row would waste most of the time on thread
-    switches. The number of rows in a statement is a power of two, so that few different statements are compiled.
+    switches. Above `EXACT_ROWS_MAX`, a statement has a power of two of rows, so that few different ones are compiled.
     """
     into, _, values = insert.partition(" VALUES ")
     start = 0
     while left := len(rows) - start:
-        count = min(count_max, 1 << (left.bit_length() - 1))
+        count = min(count_max, left if left <= EXACT_ROWS_MAX else 1 << (left.bit_length() - 1))
         together = f"{into} VALUES {', '.join([values] * count)}"
         connection.execute(together, reduce(iadd, rows[start : start + count], list[object]()))
         start += count
 
 
-def insert(
-    connection: Connection, totals: TotalsChanges, new: NewEntry, *, key: str | None, incarnation: str, at: datetime
-) -> None:
-    """Insert the rows of an entry."""
-    entry = new.entry
-    connection.execute(INSERT_ENTRY, build_entry_row(entry, key=key, stored_us=to_us(at)))
-    connection.execute(INSERT_BODY, (entry.queue_id, *encode_body(entry.data)))
-    totals.add_entry(entry.data)
-    token = FRESH_TOKEN if incarnation else 0
-    for delivery in new.deliveries:
-        state = CLAIMED if incarnation else delivery.state.value
-        connection.execute(INSERT_DELIVERY, build_delivery_row(entry, delivery, state, token, incarnation))
-        totals.add(delivery.class_id, to_us(entry.received_at), "", state)
+class NewRows:
+    """Collects the rows of new entries, so that they can be inserted with one statement for each table."""
+
+    def __init__(self) -> None:
+        self.entries: list[Row] = []
+        self.bodies: list[Row] = []
+        self.deliveries: list[Row] = []
+
+    def add(
+        self, totals: TotalsChanges, new: NewEntry, key: str | None, incarnation: str, at_us: int
+    ) -> tuple[Claim, ...]:
+        """Add an entry. If `incarnation`, the id of this process, is given, claim its deliveries and return them."""
+        entry = new.entry
+        self.entries.append(build_entry_row(entry, key=key, stored_us=at_us))
+        self.bodies.append((entry.queue_id, *encode_body(entry.data)))
+        totals.add_entry(entry.data)
+        token = FRESH_TOKEN if incarnation else 0
+        for delivery in new.deliveries:
+            state = CLAIMED if incarnation else delivery.state.value
+            self.deliveries.append(build_delivery_row(entry, delivery, state, token, incarnation))
+            totals.add(delivery.class_id, to_us(entry.received_at), "", state)
+        return claim_fresh(new) if incarnation else ()
+
+    def insert(self, connection: Connection) -> None:
+        """Insert all rows."""
+        insert_all(connection, INSERT_ENTRY, self.entries)
+        insert_all(connection, INSERT_BODY, self.bodies)
+        insert_all(connection, INSERT_DELIVERY, self.deliveries)
 
 
 def add_note(connection: Connection, queue_id: str, note: HistoryNote) -> None:

@@ -10,18 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from smtp_edge.core.queue.entry import FRESH_TOKEN, DeliveryState, Key, Settlement, Stored, claim_fresh, to_us
+from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, NewEntry, Settlement, Stored, to_us
 from smtp_edge.core.queue.sql.changes import Put, Settle
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.group_commit import Job, JobResult
-from smtp_edge.core.queue.sql.insert import (
-    accept_key,
-    build_delivery_row,
-    build_entry_row,
-    build_note_row,
-    find_transfers,
-)
-from smtp_edge.core.queue.sql.rows import CLAIMED, Row, encode_body
+from smtp_edge.core.queue.sql.insert import NewRows, accept_key, build_note_row, find_transfers
+from smtp_edge.core.queue.sql.rows import CLAIMED, Row
 from smtp_edge.core.queue.sql.settle import log_stale
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sql.wait_rows import WAIT_NAMES, encode_outcome
@@ -35,72 +29,55 @@ SET_END = ", ".join(f"{name} = s.{name}" for name in _REPLACED) + (
 )
 """The SQL assignments that apply a row `s` with `END_COLUMNS` to a delivery `d`."""
 Done = dict[Job[Any], JobResult]
-Puts = dict[Job[Any], Put]
 
 
-def find_puts(batch: Sequence[Job[Any]]) -> Puts:
-    """Return the jobs of a batch that store a small message."""
-    puts = {job: job.change for job in batch if isinstance(job.change, Put)}
-    return {job: put for job, put in puts.items() if len(put.new.entry.data.inline or b"") <= SMALL_BYTES}
-
-
-class PutSet:
-    """The rows for inserting several new messages in bulk, and in `done` the result of each job that stores one.
+def add_puts(connection: Connection, batch: Sequence[Job[Any]], rows: NewRows) -> Done:
+    """Add the small new messages of a batch to `rows`, and return the result of each job that stores one.
 
     A message from a peer whose transfer key is already known is left out: `insert.put` decides whether it is a repeat.
     """
-
-    def __init__(self, connection: Connection, puts: Puts) -> None:
-        self.entries, self.bodies, self.deliveries = list[Row](), list[Row](), list[Row]()
-        self.done: Done = {}
-        transfers = {job: put for job, put in puts.items() if put.accept_token}
-        keys = {job: accept_key(put.accept_token, put.new.entry.envelope.recipients) for job, put in transfers.items()}
-        in_use = set(find_transfers(connection, list(keys.values())))
-        for job, put in puts.items():
-            key, totals = keys.get(job), TotalsChanges()
-            if key in in_use:
-                continue
-            if key is not None:
-                in_use.add(key)
-            self.done[job] = JobResult(job, self._add(put, key, totals), totals)
-
-    def _add(self, put: Put, key: str | None, totals: TotalsChanges) -> Stored:
-        entry = put.new.entry
-        self.entries.append(build_entry_row(entry, key=key, stored_us=to_us(put.at)))
-        self.bodies.append((entry.queue_id, *encode_body(entry.data)))
-        token = FRESH_TOKEN if put.incarnation else 0
-        for delivery in put.new.deliveries:
-            state = CLAIMED if put.incarnation else delivery.state.value
-            self.deliveries.append(build_delivery_row(entry, delivery, state, token, put.incarnation))
-            totals.add(delivery.class_id, to_us(entry.received_at), "", state)
-        totals.add_entry(entry.data)
-        return Stored(claim_fresh(put.new)) if put.incarnation else Stored()
+    puts = {job: job.change for job in batch if isinstance(job.change, Put) and _is_small(job.change.new)}
+    transfers = {job: put for job, put in puts.items() if put.accept_token}
+    keys = {job: accept_key(put.accept_token, put.new.entry.envelope.recipients) for job, put in transfers.items()}
+    in_use = set(find_transfers(connection, list(keys.values())))
+    done: Done = {}
+    for job, put in puts.items():
+        key, totals = keys.get(job), TotalsChanges()
+        if key in in_use:
+            continue
+        if key is not None:
+            in_use.add(key)
+        done[job] = JobResult(job, Stored(rows.add(totals, put.new, key, put.incarnation, to_us(put.at))), totals)
+    return done
 
 
 class EndSet:
     """The outcomes of attempts in a batch that can be recorded in bulk, because they only end or defer a delivery.
 
-    Each concerns a different delivery.
+    Each concerns a different delivery. The reports of those whose claim is current are added to `new_rows`.
     """
 
-    def __init__(self, batch: Sequence[Job[Any]]) -> None:
+    def __init__(self, batch: Sequence[Job[Any]], new_rows: NewRows) -> None:
+        self._new_rows = new_rows
         self.incarnation, self.at_us = "", 0
         self.rows: list[Row] = []
         """One row with `END_COLUMNS` for each settlement."""
-        self._ends: dict[Key, tuple[Job[Any], Settlement]] = {}
-        self._totals: dict[Job[Any], TotalsChanges] = {}
+        self._ends: dict[Key, tuple[Settlement, str, list[Claim], TotalsChanges]] = {}
+        self._done: Done = {}
         self._final: dict[str, TotalsChanges] = {}
         for job in batch:
             if isinstance(job.change, Settle) and all(map(_is_plain, job.change.settlements)):
                 self._add(job, job.change)
 
     def _add(self, job: Job[Any], change: Settle) -> None:
-        ends = {(end.queue_id, end.copy): (job, end) for end in change.settlements}
+        claims: list[Claim] = []
+        totals = TotalsChanges()
+        ends = {(end.queue_id, end.copy): (end, change.reports_by, claims, totals) for end in change.settlements}
         if len(ends) == len(change.settlements) and self._ends.keys().isdisjoint(ends):
             self.incarnation, self.at_us = change.incarnation, to_us(change.at)
             self.rows += [_build_end_row(end, self.at_us) for end in change.settlements]
             self._ends |= ends
-            self._totals[job] = TotalsChanges()
+            self._done[job] = JobResult(job, claims, totals)
 
     def note_current(self, current: Iterable[Row]) -> tuple[list[Row], list[str]]:
         """Update the totals for the deliveries that the bulk UPDATE has changed, and log the other outcomes as stale.
@@ -109,15 +86,17 @@ class EndSet:
         rows to insert, and the queue ids of the messages that may now be finished.
         """
         found, notes = {(queue_id, copy): rest for queue_id, copy, *rest in current}, list[Row]()
-        for key, (job, end) in self._ends.items():
+        for key, (end, reports_by, claims, totals) in self._ends.items():
             if key not in found:
                 log_stale(end)
                 continue
             class_id, received_us = found[key]
-            self._totals[job].add(class_id, received_us, CLAIMED, end.state.value)
+            totals.add(class_id, received_us, CLAIMED, end.state.value)
             notes += [build_note_row(end.queue_id, note) for note in end.notes]
+            for report in end.reports:
+                claims.extend(self._new_rows.add(totals, report, None, reports_by, self.at_us))
             if end.state.final:
-                self._final[end.queue_id] = self._totals[job]
+                self._final[end.queue_id] = totals
         return notes, list(self._final)
 
     def conclude(self, finished: Iterable[Row]) -> Done:
@@ -127,12 +106,16 @@ class EndSet:
         """
         for queue_id, size_bytes, spool in finished:
             self._final[queue_id].finish_entry(size_bytes, spool)
-        return {job: JobResult(job, None, totals) for job, totals in self._totals.items()}
+        return self._done
+
+
+def _is_small(new: NewEntry) -> bool:
+    return len(new.entry.data.inline or b"") <= SMALL_BYTES
 
 
 def _is_plain(end: Settlement) -> bool:
     ends = end.state.final or (end.state is DeliveryState.DEFERRED and end.wait is not None)
-    return ends and not end.reports and not end.class_id and end.recipients is None
+    return ends and not end.class_id and end.recipients is None and all(map(_is_small, end.reports))
 
 
 def _build_end_row(end: Settlement, at_us: int) -> Row:

@@ -11,9 +11,9 @@ from typing import Any
 
 import structlog
 
-from smtp_edge.core.queue.entry import DeliveryState, Settlement, to_us
+from smtp_edge.core.queue.entry import Claim, DeliveryState, Settlement, to_us
 from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.insert import add_note, insert
+from smtp_edge.core.queue.sql.insert import NewRows, add_note
 from smtp_edge.core.queue.sql.rows import (
     CLAIMED,
     DEFERRED,
@@ -32,11 +32,17 @@ _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
 
 def settle(
-    connection: Connection, totals: TotalsChanges, settlement: Settlement, incarnation: str, at: datetime
-) -> None:
+    connection: Connection,
+    totals: TotalsChanges,
+    settlement: Settlement,
+    incarnation: str,
+    at: datetime,
+    reports_by: str = "",
+) -> list[Claim]:
     """Record the outcome of an attempt: the new state of the delivery, its history and its bounces.
 
-    Changes nothing if the process no longer holds the claim on the delivery.
+    Changes nothing if the process no longer holds the claim on the delivery. If `reports_by`, the id of this process,
+    is given, the deliveries of the reports are stored as claimed, and are returned.
     """
     row = connection.execute(
         "SELECT class_id, received_at, due_at FROM delivery"
@@ -46,7 +52,7 @@ def settle(
     ).fetchone()
     if row is None:
         log_stale(settlement)
-        return
+        return []
     key = settlement.queue_id, settlement.copy
     if settlement.state is DeliveryState.QUEUED:
         after = DEFERRED if row[2] is not None and row[2] > to_us(at) else QUEUED
@@ -66,10 +72,13 @@ def settle(
     totals.add(class_id, received_us, CLAIMED, after)
     for note in settlement.notes:
         add_note(connection, settlement.queue_id, note)
+    rows, claims = NewRows(), list[Claim]()
     for report in settlement.reports:
-        insert(connection, totals, report, key=None, incarnation="", at=at)
+        claims += rows.add(totals, report, None, reports_by, to_us(at))
+    rows.insert(connection)
     if settlement.state.final:
         finish_if_done(connection, totals, settlement.queue_id, at)
+    return claims
 
 
 def log_stale(settlement: Settlement) -> None:

@@ -185,6 +185,7 @@ class DatabaseStore:
                 await self.finder.save()
         writer, self._writer = self._writer, None
         if writer is not None:
+            writer.submitted.flush()
             await asyncio.to_thread(writer.stop)
 
     def _open_writer(self) -> GroupCommitWriter:
@@ -361,16 +362,19 @@ class DatabaseStore:
     def _claimant(self) -> Claimant:
         return Claimant(self._incarnation, self._find_file)
 
-    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
+    async def settle(
+        self, settlements: Sequence[Settlement], claims: list[Claim] | None = None
+    ) -> Sequence[Settlement]:
         """Record the outcomes of claims, and return those that concern stored mail and not a cut-through.
 
-        A settlement whose fencing token is no longer current is ignored.
+        A settlement whose fencing token is no longer current is ignored. With `claims`, the deliveries of the
+        settlements' reports are stored as claimed and are added to that list, so that they are never read back.
         """
         ended = [(settlement.queue_id, settlement.copy) for settlement in settlements]
         if self._cut:  # some messages are in cut-through
             settlements = await self._cut.settle(settlements)
         if settlements:
-            await self._settle_stored(settlements)
+            await self._settle_stored(settlements, claims)
         self._offers.forget(ended)
         return settlements
 
@@ -378,11 +382,14 @@ class DatabaseStore:
         """Settle a cut-through message that a next hop has accepted. Return False if the caller must use `settle`."""
         return self._cut is not None and self._cut.settle_relayed(settlement)
 
-    async def _settle_stored(self, settlements: Sequence[Settlement]) -> None:
+    async def _settle_stored(self, settlements: Sequence[Settlement], claims: list[Claim] | None = None) -> None:
         at = self._clock()
         if any(map(attrgetter("reports"), settlements)):
             settlements = [await self._spool_reports(settlement) for settlement in settlements]
-        await self._commit(changes.Settle(settlements, self._incarnation, at))
+        reports_by = "" if claims is None else self._incarnation
+        claimed = await self._commit(changes.Settle(settlements, self._incarnation, at, reports_by))
+        if claims is not None:
+            claims += claimed
 
     def _give_back(self, claims: Sequence[Claim]) -> None:
         """Release claims whose caller was cancelled before it received them."""

@@ -12,14 +12,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from smtp_edge.core.queue.sql.group_commit import Job
-from smtp_edge.core.queue.sql.insert import INSERT_BODY, INSERT_DELIVERY, INSERT_ENTRY, INSERT_NOTE, insert_all
+from smtp_edge.core.queue.sql.insert import INSERT_NOTE, NewRows, insert_all
 from smtp_edge.core.queue.sql.rows import CLAIMED, FINAL_STATES, Row, to_json
-from smtp_edge.core.queue.sql.sets import END_COLUMNS, SET_END, Done, EndSet, Puts, PutSet, find_puts
+from smtp_edge.core.queue.sql.sets import END_COLUMNS, SET_END, Done, EndSet, add_puts
 
 VERSION_MIN = (3, 38)
 """The first SQLite that always has JSON and `->>`. With an older one, changes are made one by one."""
-COUNT_MIN = 4
-"""The fewest changes in a batch for which bulk statements are faster than making the changes one by one."""
+COUNT_MIN = 2
+"""The fewest outcomes in a batch for which bulk statements are faster than recording them one by one."""
 
 _FIELDS = ", ".join(f"value ->> {index} AS {name}" for index, name in enumerate(END_COLUMNS.split(", ")))
 _ENDS = f"(SELECT {_FIELDS} FROM json_each(?)) s"
@@ -42,17 +42,12 @@ def apply_sets(connection: sqlite3.Connection, batch: Sequence[Job[Any]]) -> Don
     """Apply those changes of a batch that bulk statements can handle, and return the result of each."""
     if sqlite3.sqlite_version_info < VERSION_MIN:
         return {}
-    puts, ends = find_puts(batch), EndSet(batch)
-    done = _put(connection, puts) if len(puts) >= COUNT_MIN else {}
-    return done | _settle(connection, ends) if len(ends.rows) >= COUNT_MIN else done
-
-
-def _put(connection: sqlite3.Connection, puts: Puts) -> Done:
-    rows = PutSet(connection, puts)
-    insert_all(connection, INSERT_ENTRY, rows.entries)
-    insert_all(connection, INSERT_BODY, rows.bodies)
-    insert_all(connection, INSERT_DELIVERY, rows.deliveries)
-    return rows.done
+    rows = NewRows()
+    done, ends = add_puts(connection, batch, rows), EndSet(batch, rows)
+    if len(ends.rows) >= COUNT_MIN:
+        done |= _settle(connection, ends)
+    rows.insert(connection)
+    return done
 
 
 def _settle(connection: sqlite3.Connection, ends: EndSet) -> Done:

@@ -180,7 +180,11 @@ class SQLiteStore(DatabaseStore):
 
     def _connect(self) -> sqlite3.Connection:
         connection = sqlite3.connect(
-            self._directory / DATABASE, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
+            self._directory / DATABASE,
+            timeout=BUSY_TIMEOUT_S,
+            isolation_level=None,
+            check_same_thread=False,
+            cached_statements=256,  # `insert_all` has up to 18 for each table
         )
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
         connection.execute("PRAGMA journal_mode = WAL")

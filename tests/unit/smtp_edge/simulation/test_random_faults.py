@@ -163,7 +163,6 @@ def test_the_workers_of_a_machine_lose_their_disk_together() -> None:
 
 def test_mail_that_is_acknowledged_and_not_stored_is_reported_with_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(insert, "insert_all", lambda *_: None)
-    monkeypatch.setattr(insert, "insert", lambda *_, **__: None)
     with build_pair(seed=5) as mesh, pytest.raises(InvariantError, match="got 250, and is on no disk") as raised:
         mesh.play_faults(2, 5, kinds=["hold"])
     assert raised.value.__notes__[0].startswith("seed 5, with these faults:\n   1 ")

@@ -188,7 +188,7 @@ async def test_mail_that_backs_off_from_a_hop_goes_at_once_when_the_hop_is_back(
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         bench.client.answer = refused
         await bench.acceptor.accept(message())
-        await until(lambda: len(bench.client.attempts) == 1)
+        await until(lambda: len(bench.client.attempts) == 1 and not bench.dispatcher.inflight_count("host:a"))
         bench.client.answer = accepted
         bench.dispatcher.ask_again(news=True, back=["host:b"])
         await asyncio.sleep(0)

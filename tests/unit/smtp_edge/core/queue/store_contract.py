@@ -339,6 +339,17 @@ class StoreContract:
         await store.settle([stale])
         assert await store.claim(10, AT) == []
 
+    @pytest.mark.parametrize("count", [1, 5])
+    async def test_reports_can_be_stored_as_claimed(self, store: DatabaseStore, count: int) -> None:
+        ends = [build_end((await store.put(build_new())).claims[0], reports=(build_new(),)) for _ in range(count + 1)]
+        claims: list[Claim] = []
+        await store.settle([*ends[1:], replace(ends[0], token=9)], claims)
+        assert [claim.entry for claim in claims] == [end.reports[0].entry for end in ends[1:]]
+        assert await store.claim(10, AT) == []
+        await store.settle([ends[0], *map(build_end, claims)])
+        assert [claim.entry for claim in await store.claim(10, AT)] == [ends[0].reports[0].entry]
+        assert len(await store.list()) == 1
+
     async def test_settling_what_is_unknown_is_harmless(self, store: DatabaseStore) -> None:
         await store.settle([Settlement("unknown", 0, 1, DeliveryState.RELAYED)])
 

@@ -208,7 +208,7 @@ def refuse(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     def fail(*_: object, **__: object) -> None:
         raise StoreError("no")
 
-    monkeypatch.setattr(sql_history if name == "record" else sql_insert, name, fail)
+    monkeypatch.setattr(*((sql_history, name) if name == "record" else (sql_insert.NewRows, "add")), fail)
 
 
 async def test_refused_by_the_disk_and_not_relayed_it_is_nobodys(
@@ -343,7 +343,7 @@ async def test_the_file_of_large_mail_that_is_refused_goes_unless_the_disk_may_n
     def put(*_arguments: object, **_options: object) -> None:
         raise error
 
-    monkeypatch.setattr(sql_insert, "put", put)
+    monkeypatch.setattr(sql_insert.NewRows, "add", put)
     with pytest.raises(StoreError):
         await store.put(build_new(data=in_memory()))
     files = [path for path in (tmp_path / "spool").glob("*") if path.is_file()]

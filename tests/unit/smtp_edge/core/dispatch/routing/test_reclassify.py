@@ -139,7 +139,7 @@ async def test_a_report_that_is_being_stored_while_the_routes_change_follows_the
     async with opened(tmp_path, ByClass("default", "new")) as (bench, routes):
         writing, committed, settle = asyncio.Event(), asyncio.Event(), bench.store.settle
 
-        async def settle_slowly(settlements: Sequence[Settlement]) -> None:
+        async def settle_slowly(settlements: Sequence[Settlement], *_: object) -> None:
             if any(settlement.reports for settlement in settlements):
                 writing.set()
                 await committed.wait()

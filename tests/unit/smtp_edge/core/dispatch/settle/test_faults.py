@@ -141,7 +141,7 @@ async def test_a_bounce_that_the_store_never_takes_holds_the_mail(
 ) -> None:
     settle = bench.store.settle
 
-    async def refuse_bounces(settlements):
+    async def refuse_bounces(settlements, *_):
         if settlements[0].reports:
             raise error
         await settle(settlements)

@@ -68,7 +68,9 @@ def find_effect(batches, sets):
 @pytest.mark.slow
 @given(PUTS, st.lists(ENDS, min_size=2, unique_by=lambda end: (end.queue_id, end.copy)), st.integers(1, 3))
 def test_a_set_has_the_effect_of_its_changes(puts, ends, size):
-    settles = [Settle(ends[start : start + size], "me", AT) for start in range(0, len(ends), size)]
+    ends = [replace(end, reports=(build_new(),) * (number % 2)) for number, end in enumerate(ends)]
+    by = "me" * (len(ends) % 2)
+    settles = [Settle(ends[start : start + size], "me", AT, by) for start in range(0, len(ends), size)]
     batches = [puts[:size], puts[size:], settles + settles[:1]]
     with patch("smtp_edge.core.queue.sqlite.sets.COUNT_MIN", 1):
         assert find_effect(batches, apply_sets) == find_effect(batches, lambda *_: {})
@@ -82,7 +84,8 @@ def test_the_work_of_a_set_grows_neither_with_the_queue_nor_by_a_statement_for_e
             connection.set_trace_callback(statements.append)
             connection.set_progress_handler(lambda: steps.append(1), 10)
             stored = commit(connection, [Put(build_new(), f"new{number}", "me", AT) for number in range(16)])
-            commit(connection, [Settle([build_end(item.result.claims[0])], "me", AT) for item in stored])
+            ends = [build_end(item.result.claims[0], reports=(build_new(),)) for item in stored]
+            commit(connection, [Settle([end], "me", AT, "me") for end in ends])
             return len(statements), len(steps)
 
     (statements, few), (_, many) = count_work(10), count_work(1000)

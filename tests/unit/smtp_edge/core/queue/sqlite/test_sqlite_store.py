@@ -383,7 +383,7 @@ async def test_put_cancelled_after_its_commit_gives_its_claims_back(
     store: SQLiteStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     new = build_new()
-    real_put = sql_insert.put
+    real_put = sql_insert.NewRows.add
 
     def put_and_cancel(*args: Any, **named: Any) -> Any:
         answer = real_put(*args, **named)
@@ -395,7 +395,7 @@ async def test_put_cancelled_after_its_commit_gives_its_claims_back(
         task.cancel()
 
     loop = asyncio.get_running_loop()
-    monkeypatch.setattr(sql_insert, "put", put_and_cancel)
+    monkeypatch.setattr(sql_insert.NewRows, "add", put_and_cancel)
     task = loop.create_task(store.put(new))
     with pytest.raises(asyncio.CancelledError):
         await task
