@@ -77,15 +77,18 @@ class LoadError(Exception):
     """The generator gave up; `str()` is its last line."""
 
 
-def send(port: int, mix: Mix, count: int, sessions: int = SESSIONS) -> float:
-    """Send so many messages and wait for all replies; processor seconds of the generator. LoadError."""
+def send(port: int, mix: Mix, count: int, sessions: int = SESSIONS, more: Sequence[str] = ()) -> float:
+    """Send messages, wait for all replies, and return the generator's processor seconds. Raises LoadError.
+
+    `more` has further options for the generator. For smtp-source, they replace the option that gives the size.
+    """
     how = _send_under_tls if mix.tls else _send_in_the_clear
-    return how(port, mix, count, min(sessions, count))
+    return how(port, mix, count, min(sessions, count), more)
 
 
-def _send_in_the_clear(port: int, mix: Mix, count: int, sessions: int) -> float:
+def _send_in_the_clear(port: int, mix: Mix, count: int, sessions: int, more: Sequence[str]) -> float:
     """By smtp-source."""
-    words = ["smtp-source", "-4", "-s", str(sessions), "-m", str(count), "-l", str(mix.size_bytes)]
+    words = ["smtp-source", "-4", "-s", str(sessions), "-m", str(count), *(more or ["-l", str(mix.size_bytes)])]
     words += ["-f", "sender@example.org", "-t", "reader@example.net", "-r", str(mix.recipients)]
     words += [*([] if mix.single else ["-d"]), f"127.0.0.1:{port}"]
     with subprocess.Popen(words, executable=find_command(words[0]), stderr=subprocess.PIPE, text=True) as process:
@@ -98,7 +101,7 @@ def _send_in_the_clear(port: int, mix: Mix, count: int, sessions: int) -> float:
     return used.ru_utime + used.ru_stime
 
 
-def _send_under_tls(port: int, mix: Mix, count: int, sessions: int) -> float:
+def _send_under_tls(port: int, mix: Mix, count: int, sessions: int, more: Sequence[str]) -> float:
     """By our own client: smtp-source does not speak TLS."""
     words = [
         sys.executable,
@@ -111,7 +114,7 @@ def _send_under_tls(port: int, mix: Mix, count: int, sessions: int) -> float:
         str(count),
     ]
     words += ["--sessions", str(sessions), "--size-bytes", str(mix.size_bytes), "--seconds", "600"]
-    words += ["--recipients", str(mix.recipients), *(["--single"] if mix.single else [])]
+    words += ["--recipients", str(mix.recipients), *(["--single"] if mix.single else []), *more]
     done = subprocess.run(words, capture_output=True, text=True, check=False, env=environment())
     if done.returncode != 0:
         raise LoadError(done.stderr.strip().rpartition("\n")[2])

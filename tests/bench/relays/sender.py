@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import base64
 import contextlib
 import json
 import resource
@@ -52,6 +53,8 @@ class Plan:
     single: bool = False
     """A connection for each message."""
     starttls: bool = False
+    login: str = ""
+    """USER:PASSWORD for AUTH PLAIN, or empty."""
     seconds: float = 10.0
     count: int = 0
     """0 = as many as go into the time."""
@@ -196,8 +199,16 @@ class Session(asyncio.Protocol):
             self.end()
         elif self._post.context is not None and not self._upgraded:
             self._say(b"STARTTLS\r\n", self._upgrade)
+        elif login := self._post.plan.login:
+            secret = base64.b64encode(f":{login}".replace(":", "\0", 2).encode())
+            self._say(b"AUTH PLAIN %s\r\n" % secret, self._logged_in)
         else:
             self._go_on()
+
+    def _logged_in(self, code: int) -> None:
+        if code != 235:
+            self._post.stop()
+        self._go_on()
 
     def _upgrade(self, code: int) -> None:
         if code != 220:
@@ -334,6 +345,7 @@ def parse_arguments(words: Sequence[str] | None = None) -> tuple[Plan, Path | No
     for name in ("--seconds", "--rate"):
         parser.add_argument(name, type=float, default=None)
     parser.add_argument("--domain", default=None)
+    parser.add_argument("--login", default=None)
     parser.add_argument("--single", action="store_true")
     parser.add_argument("--starttls", action="store_true")
     values = vars(parser.parse_args(words))
