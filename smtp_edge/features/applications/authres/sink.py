@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import asyncio
 import random
+import secrets
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import structlog
 
 from router.addresses import canonical_domain
-from smtp_edge.features.applications.authres.lookups import build_resolver
+from smtp_edge.base.runtime.outside_server import start_thread
+from smtp_edge.features.applications.authres.lookups import QUESTION_S_MAX, build_resolver
 from smtp_edge.features.applications.authres.results import (
     FAIL,
     FIELD,
@@ -29,7 +30,7 @@ from smtp_edge.features.applications.authres.results import (
     is_foreign_version,
     quote,
 )
-from smtp_edge.sinks.api import Message, Reject, Sink, Verdict
+from smtp_edge.sinks.api import Message, OutsideServer, Reject, ServerOut, Sink, Verdict
 
 if TYPE_CHECKING:
     from smtp_edge.features.applications.authres.verify import AuthenticationVerdict as Dmarc
@@ -38,12 +39,10 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 CHOICES = {"temperror": ("label", "fail"), "header": ("first", "last"), "remove": ("ours", "all")}
-
-T = TypeVar("T")
-
-
-class AuthResError(Exception):
-    """A DNS query failed, so a check ended with a temporary error."""
+TURN_S = 0.2
+"""A check that takes longer probably waits for a name server that the sender has chosen, so it gives up its turn."""
+WAITING_MAX = 500
+"""Most threads of such checks. Further checks wait for a thread."""
 
 
 class AuthRes(Sink):
@@ -77,30 +76,29 @@ class AuthRes(Sink):
         except ImportError as error:
             raise ValueError(f"{error.name} is not installed; pip install 'smtpmesh[authres]'") from None
         self._make_judge: Callable[[str], MessageVerifier] = lambda receiver: MessageVerifier(resolver, receiver)
-        resolver = build_resolver(dns_servers)
-        self._authserv_id, self._timeout_s, self._threads_max = authserv_id, timeout_s, threads_max
+        self._resolver = resolver = build_resolver(dns_servers)
+        self._server = OutsideServer(
+            "the DNS resolver of authres", QUESTION_S_MAX, probe=self._probe, threads_max=2 * threads_max + WAITING_MAX
+        )
+        self.outside_servers, self._turns = (self._server,), asyncio.Semaphore(threads_max)
+        self._authserv_id, self._timeout_s = authserv_id, timeout_s
         self._enforce, self._trusted, self._chance = enforce, frozenset(map(canonical_domain, arc_trusted)), chance
         self._last, self._fails = header == "last", temperror == "fail"
         self.owns = (FIELD,) if remove == "all" else ()
 
     async def start(self) -> None:
-        """Load the public suffix list and start the threads that run the checks."""
+        """Load the public suffix list."""
         self._authserv_id = self._authserv_id or self.node.hostname
         self._judge = await asyncio.to_thread(self._make_judge, self._authserv_id)
-        self._threads = ThreadPoolExecutor(2 * self._threads_max, "authres")
-        self._turns = asyncio.Semaphore(self._threads_max)
-
-    async def stop(self) -> None:
-        """Shut down the threads without waiting. DNS queries in progress end at their timeout."""
-        self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def data(self, message: Message) -> Verdict | None:
-        """Check the message, remove forged result headers, and add the real results. Raises AuthResError."""
-        case = self._judge.begin(message, self._timeout_s)
-        async with self._turns:
-            found, dmarc, results = await self._check(message, case)
-        if self._fails and any(result.result == TEMPERROR for result in results):
-            raise AuthResError("a DNS query that a check needs got no answer")
+        """Check the message, remove forged result headers, and add the real results. Raises ServerOut."""
+        found, dmarc, results = await self._check(message, self._judge.begin(message, self._timeout_s))
+        if any(result.result == TEMPERROR for result in results):
+            self._server.fault = "a DNS query that a check needs got no answer"
+            self._server.keep_probing()  # the probe decides whether the resolver or the sender's domain is at fault
+            if self._fails:
+                raise ServerOut(self._server.fault)
         left = tuple(one for one in message.fields if not (one.is_named(FIELD) and self._is_forged(one.value)))
         if len(left) < len(message.fields):
             message.fields = left
@@ -111,11 +109,15 @@ class AuthRes(Sink):
         return claims(value, self._authserv_id) or is_foreign_version(value)
 
     async def _check(self, message: Message, case: MessageEvidence) -> tuple[Signatures, Dmarc, list[MethodResult]]:
-        if case.wants_body:
-            async for piece in message.body():
-                await self._run(lambda piece=piece: case.feed(piece))  # type: ignore[misc]
-        spf, found = await asyncio.gather(self._run(case.check_spf), self._run(case.check_signatures))
-        dmarc = await self._run(lambda: case.check_dmarc(spf, found.dkim))
+        run = self._server.in_thread
+        async with self._turns:
+            if case.wants_body:
+                async for piece in message.body():
+                    await run(case.feed, piece)
+            checks = asyncio.gather(run(case.check_spf), run(case.check_signatures))
+            await asyncio.wait([checks], timeout=TURN_S)
+        spf, found = await checks
+        dmarc = await run(case.check_dmarc, spf, found.dkim)
         return found, dmarc, [spf, *found.dkim, dmarc.result, found.arc]
 
     def _judge_policy(self, found: Signatures, dmarc: Dmarc) -> Verdict | None:
@@ -131,5 +133,7 @@ class AuthRes(Sink):
             return None
         return Reject(f"refused by the DMARC policy of {quote(domain)}", 550, "5.7.1")
 
-    async def _run(self, step: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, step)
+    async def _probe(self) -> None:
+        """Wait for any reply to a query that a resolver answers by itself (RFC 6761 section 6.4)."""
+        name = f"{secrets.token_hex(6)}.invalid."
+        await start_thread("authres", lambda: self._resolver.resolve(name, lifetime=2 * QUESTION_S_MAX))
