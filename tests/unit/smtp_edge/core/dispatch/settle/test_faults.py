@@ -11,7 +11,7 @@ from typing import NoReturn
 import pytest
 
 from router.decision import OutcomeKind
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.findings import NOTE, Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.settle import commit, faults
 from smtp_edge.core.queue.entry import DeliveryState, OperatorDecision, QueuedDelivery
@@ -191,11 +191,12 @@ async def test_health_names_held_mail_after_a_restart_until_it_is_removed(tmp_pa
                 [build_end(claim, DeliveryState.HELD, wait=Wait(holds=(Hold(holder, words=REASON),)))]
             )
     async with Bench(tmp_path, Ordered()) as bench:
-        await until(lambda: bool(bench.problems.current()))
-        (problem,) = bench.problems.current()
+        await until(lambda: len(bench.problems.current()) == 2)
+        note, problem = sorted(bench.problems.current(), key=lambda finding: finding.level)
+        assert (note.cause, note.level) == (Cause.MAIL_HELD, NOTE)
         assert problem.critical
         assert problem.text.startswith("1 held after repeated failures")
         assert problem.text.endswith(f"QFAILED: {REASON}")
         (failed,) = (await bench.store.find(Selection(queue_ids=("QFAILED",)), 1)).found
         await bench.store.change([OperatorDecision(DeliveryState.HELD, build_end(failed, DeliveryState.FAILED))])
-        await until(lambda: not bench.problems.current())
+        await until(lambda: [finding.cause for finding in bench.problems.current()] == [Cause.MAIL_HELD])
