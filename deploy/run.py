@@ -11,6 +11,7 @@
     python3 deploy/run.py requirements              write docs/rfc.md from the tests
     python3 deploy/run.py reference                 write the reference pages of the manual from the code
     python3 deploy/run.py bench NAME                a benchmark of tests/bench
+    python3 deploy/run.py release [--help]          the wheel, source archive, Debian packages and image, below dist/
     python3 deploy/run.py setup                     only set up .venv
 
 This script uses only the standard library and runs from any folder. Its syntax is that of Python 3.9, so that an older
@@ -67,6 +68,7 @@ APT_PEERS = {
 APT_LIBRARIES = {
     "TLS in swaks": "libnet-ssleay-perl",
     "playwright's driver": "libatomic1",
+    "the build of the Debian package": "python3-venv",
     "ldap: in postmap": "postfix-ldap",
     "mysql: in postmap": "postfix-mysql",
     "pgsql: in postmap": "postfix-pgsql",
@@ -143,6 +145,7 @@ def main(arguments):
         "requirements": requirements,
         "reference": reference,
         "bench": bench,
+        "release": release,
         "setup": setup_only,
     }
     if not arguments or arguments[0] not in verbs:
@@ -253,6 +256,12 @@ def bench(arguments):
         return fail("bench wants one of: {}".format(", ".join(names) or "(this release has none yet)"))
     prepare([RUN_LOCK, DEV_LOCK])
     return call([PYTHON, "-m", f"tests.bench.{arguments[0]}", *arguments[1:]])
+
+
+def release(arguments):
+    """Build the files of a release."""
+    prepare([RUN_LOCK, DEV_LOCK])
+    return subprocess.call([PYTHON, "-m", "deploy.release", *arguments], env=environment())
 
 
 def setup_only(_arguments):

@@ -18,7 +18,7 @@ cat > "$stage/DEBIAN/control" <<CONTROL
 Package: smtpmesh-mta
 Version: $version
 Architecture: all
-Maintainer: smtpmesh <root@localhost>
+Maintainer: ${DEBFULLNAME:-smtpmesh} <${DEBEMAIL:-root@localhost}>
 Depends: smtpmesh (>= $version)
 Provides: mail-transport-agent
 Conflicts: mail-transport-agent

@@ -1,35 +1,44 @@
 #!/bin/sh
 # Builds smtpmesh_VERSION_ARCH.deb and smtpmesh-mta_VERSION_all.deb in the current folder, on the Debian release that
-# they are for. Run it as root: the virtual environment is made at its final place, /opt/smtpmesh, which must not exist.
+# they are for. It installs nothing on this machine, and does not need root.
 #   apt-get install python3-venv binutils
 #   deploy/debian/build.sh [EXTRA,EXTRA...]
-# docs/install.md lists the extras.
+# docs/install.md lists the extras. DEBFULLNAME and DEBEMAIL name the maintainer, as for Debian's own tools. WHEEL can
+# name a wheel of this source that is built already.
 set -eu
+umask 022
 extras=${1:-}
 source=$(cd "$(dirname "$0")/../.." && pwd)
-target=/opt/smtpmesh
-[ ! -e $target ] || { echo "$0: $target exists: build on a machine without smtpmesh" >&2; exit 1; }
-stage=$(mktemp -d)
-trap 'rm -rf "$stage" $target' EXIT
+for extra in $(echo "$extras" | tr , ' '); do
+    sed -n '/^\[project.optional-dependencies\]/,/^$/p' "$source/pyproject.toml" | grep -q "^$extra = " ||
+        { echo "$0: there is no extra named $extra; docs/install.md lists them" >&2; exit 2; }
+done
+version=$(cd "$source/deploy" && /usr/bin/python3 -Bc 'from version import *; print(to_debian(find_version()))')
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+stage=$work/stage
+target=$stage/opt/smtpmesh
+pip() { "$target/bin/python3" -m pip -q --no-cache-dir "$@"; }
 
-/usr/bin/python3 -m venv $target
-$target/bin/pip install -q --no-cache-dir --only-binary :all: --require-hashes -r "$source/deploy/requirements.lock"
-$target/bin/pip install -q --no-cache-dir --no-deps "$source"
-[ -z "$extras" ] || $target/bin/pip install -q --no-cache-dir "$source[$extras]"
-version=$(cd "$source/deploy" && python3 -Bc 'from version import *; print(to_debian(find_version()))')
-packages=$(echo $target/lib/python3*/site-packages)
-minor=$(python3 -c 'import sys; print(sys.version_info.minor)')
+/usr/bin/python3 -m venv "$target"
+pip install --no-compile --only-binary :all: --require-hashes -r "$source/deploy/requirements.lock"
+pip wheel --no-deps -w "$work/wheels" "${WHEEL:-$source}"
+[ -z "$extras" ] || pip wheel --use-pep517 --require-hashes -r "$source/deploy/requirements-extras.lock" -w "$work/wheels"
+# Without the index and the builder's settings, pip can take only the locked files from above.
+PIP_CONFIG_FILE=/dev/null PIP_FIND_LINKS="$work/wheels" pip install --no-compile --no-index "smtpmesh[$extras]"
+packages=$(echo "$target"/lib/python3*/site-packages)
+minor=$(/usr/bin/python3 -c 'import sys; print(sys.version_info.minor)')
 rm -rf "$packages"/pip "$packages"/pip-* "$packages"/setuptools* "$packages"/_distutils_hack \
-    "$packages"/distutils-precedence.pth $target/bin/pip*
-find $target -type d \( -name __pycache__ -o -name tests \) -prune -exec rm -rf {} +
-find $target -name '*.so*' -type f -exec strip --strip-unneeded {} + 2>/dev/null || true
+    "$packages"/distutils-precedence.pth "$target"/bin/pip* "$target"/bin/[Aa]ctivate*
+find "$target" -type d \( -name __pycache__ -o -name tests \) -prune -exec rm -rf {} +
+find "$target" -name '*.so*' -type f -exec strip --strip-unneeded {} + 2>/dev/null || true
+# The commands and pyvenv.cfg name the folder of the environment, which will be /opt/smtpmesh.
+find "$target/bin" "$target/pyvenv.cfg" -type f -exec sed -i "s|$stage||g" {} +
 
-mkdir -p "$stage/DEBIAN" "$stage/opt" "$stage/usr/bin" "$stage/usr/lib/sysusers.d" "$stage/lib/systemd/system" \
-    "$stage/etc/smtpmesh"
-cp -a $target "$stage/opt/"
-cp "$source"/deploy/systemd/*.service "$stage/lib/systemd/system/"
-cp "$source/deploy/systemd/smtpmesh.sysusers" "$stage/usr/lib/sysusers.d/smtpmesh.conf"
-ln -s $target/bin/smtpmesh "$stage/usr/bin/smtpmesh"
+mkdir -p "$stage/DEBIAN" "$stage/usr/bin" "$stage/usr/lib/sysusers.d" "$stage/lib/systemd/system" "$stage/etc/smtpmesh"
+install -m 644 "$source"/deploy/systemd/*.service "$stage/lib/systemd/system/"
+install -m 644 "$source/deploy/systemd/smtpmesh.sysusers" "$stage/usr/lib/sysusers.d/smtpmesh.conf"
+ln -s /opt/smtpmesh/bin/smtpmesh "$stage/usr/bin/smtpmesh"
 for script in postinst prerm postrm; do
     install -m 755 "$source/deploy/debian/$script" "$stage/DEBIAN/$script"
 done
@@ -37,7 +46,8 @@ cat > "$stage/DEBIAN/control" <<CONTROL
 Package: smtpmesh
 Version: $version
 Architecture: $(dpkg --print-architecture)
-Maintainer: smtpmesh <root@localhost>
+Maintainer: ${DEBFULLNAME:-smtpmesh} <${DEBEMAIL:-root@localhost}>
+Installed-Size: $(du -sk --apparent-size "$stage" | cut -f 1)
 Depends: python3 (>= 3.$minor), python3 (<< 3.$((minor + 1))), systemd
 Section: mail
 Priority: optional
