@@ -10,6 +10,7 @@
     python3 deploy/run.py protos                    regenerate the code under proto/
     python3 deploy/run.py requirements              write docs/rfc.md from the tests
     python3 deploy/run.py reference                 write the reference pages of the manual from the code
+    python3 deploy/run.py site [FOLDER]             build the manual as a site, by default in build/site
     python3 deploy/run.py bench NAME                a benchmark of tests/bench
     python3 deploy/run.py release [--help]          the wheel, source archive, Debian packages and image, below dist/
     python3 deploy/run.py setup                     only set up .venv
@@ -36,6 +37,7 @@ VENV = os.path.join(ROOT, ".venv")
 PYTHON = os.path.join(VENV, "bin", "python")
 RUN_LOCK = os.path.join(ROOT, "deploy", "requirements.lock")
 DEV_LOCK = os.path.join(ROOT, "deploy", "requirements-dev.lock")
+SITE_LOCK = os.path.join(ROOT, "deploy", "requirements-site.lock")
 PEERS = os.path.join(VENV, "peers")
 PYTHON_MIN = (3, 11)
 APT_PEERS = {
@@ -144,6 +146,7 @@ def main(arguments):
         "protos": protos,
         "requirements": requirements,
         "reference": reference,
+        "site": build_site,
         "bench": bench,
         "release": release,
         "setup": setup_only,
@@ -165,6 +168,7 @@ def test(arguments):
     prepare([RUN_LOCK, DEV_LOCK])
     slow = arguments[:1] == ["--slow"]
     if slow:
+        prepare([SITE_LOCK])
         install_peers()
         arguments = arguments[1:]
     if arguments:
@@ -245,6 +249,18 @@ def reference(_arguments):
     """Regenerate the reference pages of the manual."""
     prepare([RUN_LOCK, DEV_LOCK])
     return call([PYTHON, "-m", "tests.manual"])
+
+
+def build_site(arguments):
+    """Build the manual with Sphinx. A warning, such as one for a broken link, makes the command fail."""
+    prepare([SITE_LOCK])
+    target = os.path.abspath(arguments[0]) if arguments else os.path.join(ROOT, "build", "site")
+    with tempfile.TemporaryDirectory(prefix="smtpmesh-site-") as cache:
+        options = ["--quiet", "--fail-on-warning", "--conf-dir", "deploy/site", "--doctree-dir", cache]
+        code = call([PYTHON, "-m", "sphinx", *options, ROOT, target])
+    if code == 0:
+        say(f"to read the site, run: python3 -m http.server --bind 127.0.0.1 --directory {target}")
+    return code
 
 
 def bench(arguments):

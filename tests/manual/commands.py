@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import shlex
 from collections import Counter
 from collections.abc import Iterator
 
@@ -91,8 +92,10 @@ def describe_option(option: click.Option, context: click.Context) -> str:
     if option.is_flag:
         default = f"default `{option.opts[0]}`" if option.secondary_opts and option.default is True else ""
         return build_entry(f"`{names}`", [default, note], convert_plain(text))
-    facts = [describe_type(option.type), "can be repeated" * option.multiple, describe_default(option), note]
     value = "CHOICE" if isinstance(option.type, click.Choice) else option.make_metavar(context).removesuffix(" RANGE")
+    kind = describe_type(option.type)
+    says_more = kind not in ("text", "file", "path") and kind.upper() != value
+    facts = [kind * says_more, "can be repeated" * option.multiple, describe_default(option), note]
     return build_entry(f"`{names} {value}`", facts, convert_plain(text))
 
 
@@ -117,4 +120,5 @@ def describe_default(option: click.Option) -> str:
     default = option.to_info_dict()["default"]
     if default is None or default in ("", ()):
         return ""
-    return f"default {list_code(default if option.multiple else [default])}"
+    values = default if option.multiple else [default]
+    return f"default {list_code([shlex.quote(str(value)) for value in values])}"

@@ -1,4 +1,4 @@
-"""The pages: links lead somewhere, the commands, files and modules that they name exist, and the README lists them."""
+"""The pages: each is in a group, links lead somewhere, and the commands, files and modules that they name exist."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ from pathlib import Path
 
 import click
 import pytest
+from click.testing import CliRunner
 
 from smtp_edge.cli import cli
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = sorted((ROOT / "docs").glob("*.md"))
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *DOCS]
-FENCE = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
+GROUPS = tomllib.loads((ROOT / "docs" / "contents.toml").read_text("utf-8"))
+FENCE = re.compile(r"^ *```([^\n]*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 PACKAGES = ("smtp_edge", "router", "gossip")
 FOLDERS = {
     **{path.name: path.parent for path in (ROOT / "smtp_edge").iterdir() if (path / "__init__.py").exists()},
@@ -28,6 +30,13 @@ PATH = re.compile(rf"(?<![\w/.:$-])(?:{'|'.join(FOLDERS)})(?:/[\w.*-]*[\w*])+")
 MODULE = re.compile(r"(?<![\w/.-])(?:smtp_edge|tests)(?:\.\w+)+")
 """Not `router` and `gossip`: in the pages, these begin configuration keys and log events."""
 NOT_OF_THE_REPOSITORY = {"tests/unit/PACKAGE"}
+PUBLISHED_NAMES = """
+    README CHANGELOG addresses architecture automation backup builtin-sinks certificates checks configuration console
+    contributing delivery-events delivery-guarantees deploy direct-delivery finding-mail gossip http-submission
+    install limits oauth operations performance postfix postgresql priorities provider-apis queue-internals refusals
+    rfc routing security senders sendmail sinks tables testing-failover
+"""
+"""The pages of earlier releases, whose names are in runbooks and bookmarks."""
 
 
 def anchors(page: Path) -> set[str]:
@@ -44,20 +53,17 @@ def list_broken_links(page: Path) -> Iterator[str]:
             yield link
 
 
-def list_commands(page: Path) -> Iterator[str]:
-    """Lines of shell blocks that call smtpmesh; continued lines are joined, comments cut."""
-    for language, block in FENCE.findall(page.read_text("utf-8")):
-        if language in {"sh", "console", "bash"}:
-            for line in block.replace("\\\n", " ").splitlines():
-                if found := re.match(r"(?:[\w@.~-]*[$#] )?(?:sudo )?(?:\S*/)?smtpmesh (.*)", line):
-                    yield found[1]
+def list_commands(page: Path) -> list[str]:
+    """Return the arguments of the commands that a page's sentences name. test_examples.py checks the blocks."""
+    spans = re.findall(r"`([^`]+)`", FENCE.sub("", page.read_text("utf-8")))
+    return [span.removeprefix("smtpmesh") for span in spans if re.match(r"smtpmesh\s+[a-z-]", span)]
 
 
 def find_fault(line: str) -> str:
     """The first word that the command line does not know, or nothing."""
     command: click.Command = cli
     for word in shlex.split(line, comments=True):
-        if word in {"|", "&&", "||", ";", ">", "&"}:
+        if word in {"|", "&&", "||", ";", ">", "&", "[OPTIONS]"}:
             break
         names = {name for item in command.params for name in (*item.opts, *item.secondary_opts)}
         if word.startswith("-"):
@@ -122,9 +128,26 @@ def test_a_command_that_does_not_exist_is_found() -> None:
     assert find_fault("node sleep") == "sleep"
 
 
-def test_the_readme_lists_every_page() -> None:
-    listed = re.findall(r"^\| \[[\w-]+\]\(docs/([\w-]+\.md)\)", (ROOT / "README.md").read_text("utf-8"), re.MULTILINE)
-    assert sorted(listed) == [page.name for page in DOCS]
+def test_every_page_is_in_one_of_five_groups() -> None:
+    assert list(GROUPS) == ["Start", "Tasks", "Reference", "How it works", "For developers"]
+    assert sorted(name for names in GROUPS.values() for name in names) == sorted(page.stem for page in DOCS)
+
+
+def test_the_readme_links_every_page_in_its_group() -> None:
+    manual = (ROOT / "README.md").read_text("utf-8").partition("## The manual")[2]
+    items = re.findall(r"(?m)^- \*\*(.*?):\*\*(.*(?:\n  .*)*)", manual)
+    assert {group: re.findall(r"\(docs/([\w-]+)\.md\)", text) for group, text in items} == GROUPS
+
+
+def test_the_docs_command_lists_the_pages_by_group() -> None:
+    _, *parts, others = CliRunner().invoke(cli, ["docs"]).stdout.split("\n\n")
+    assert {part.partition(":")[0]: re.findall(r"\n  (\S+)", part) for part in parts} == GROUPS
+    assert {"README", "CHANGELOG", "node.example.toml", "admin.proto"} <= {*others.split()}
+
+
+@pytest.mark.parametrize("name", PUBLISHED_NAMES.split())
+def test_the_name_of_a_page_keeps_working(name: str) -> None:
+    assert CliRunner().invoke(cli, ["docs", name]).stdout.startswith("# ")
 
 
 def test_the_layers_of_the_architecture_are_those_of_the_import_contracts() -> None:

@@ -113,10 +113,3 @@ def test_the_other_developer_commands_exist() -> None:
     assert shown.returncode == 2
     for verb in ("demo", "test", "lint", "protos", "bench"):
         assert f"deploy/run.py {verb}" in shown.stdout
-
-
-def test_links_of_the_documents_lead_somewhere() -> None:
-    for name in ("README.md",):
-        text = (ROOT / name).read_text("utf-8")
-        for target in re.findall(r"\]\((?!https?:)([^)#]+)\)", text):
-            assert (ROOT / target).exists(), f"{name}: {target}"

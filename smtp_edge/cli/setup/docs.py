@@ -3,23 +3,15 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from difflib import get_close_matches
 from pathlib import Path
 
 import click
 
 PACKAGE = Path(__file__).resolve().parents[2]
-PATTERNS = (
-    "README.md",
-    "docs/*.md",
-    "CHANGELOG.md",
-    "deploy/*.toml",
-    "deploy/scenarios/*.toml",
-    "deploy/fail2ban/*.conf",
-    "proto/**/*.proto",
-)
-"""Glob patterns of the files that `smtpmesh docs` lists, in the order of the list and relative to the manual's folder.
-"""
+PATTERNS = ("*.md", "deploy/*.toml", "deploy/scenarios/*.toml", "deploy/fail2ban/*.conf", "proto/**/*.proto")
+"""Glob patterns of the files that `smtpmesh docs` lists after the pages, relative to the manual's folder."""
 
 
 def find_manual(package: Path = PACKAGE) -> Path:
@@ -28,10 +20,17 @@ def find_manual(package: Path = PACKAGE) -> Path:
     return installed if installed.is_dir() else package.parent
 
 
-def list_pages(manual: Path) -> dict[str, Path]:
-    """Map the page names that `smtpmesh docs` accepts to their files. Only Markdown files lose their suffix."""
+def list_groups(manual: Path) -> dict[str, dict[str, Path]]:
+    """Map each group of the manual to the names and files of its pages. Only Markdown files lose their suffix."""
+    contents = tomllib.loads((manual / "docs" / "contents.toml").read_text("utf-8"))
+    groups = {group: {name: manual / "docs" / f"{name}.md" for name in names} for group, names in contents.items()}
     files = [file for pattern in PATTERNS for file in sorted(manual.glob(pattern))]
-    return {file.stem if file.suffix == ".md" else file.name: file for file in files}
+    return groups | {"Other files": {file.name.removesuffix(".md"): file for file in files}}
+
+
+def list_pages(manual: Path) -> dict[str, Path]:
+    """Map the page names that `smtpmesh docs` accepts to their files."""
+    return {name: file for pages in list_groups(manual).values() for name, file in pages.items()}
 
 
 def read_title(file: Path) -> str:
@@ -53,8 +52,10 @@ def docs(page: str) -> None:
     if not page:
         width = max(map(len, pages), default=0)
         click.echo(f"Pages in {manual}; read one with `smtpmesh docs PAGE`:")
-        for name, file in pages.items():
-            click.echo(f"  {name:{width}}  {read_title(file)}")
+        for group, members in list_groups(manual).items():
+            click.echo(f"\n{group}:")
+            for name, file in members.items():
+                click.echo(f"  {name:{width}}  {read_title(file)}")
         return
     page, _, section = page.partition("#")
     found = pages.get(page) or pages.get(page.removesuffix(".md").rpartition("/")[2])
