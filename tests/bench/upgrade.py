@@ -179,10 +179,10 @@ class Trial:
         load = Submitter(self.cluster.submission_targets(), rate_mps=rate_mps)
         self.clients.append(load)
         load.start()
+        old, new = (self.machines["wheel"].shared / name for name in ("old", "new"))
+        old_version = find_version(old) if (old / "deploy" / "version.py").exists() else "0.1.0"
         try:
-            self.replace_all({name: way.upgrade for name, way in WAYS.items()}, find_version())
-            old = self.machines["wheel"].shared / "old"
-            old_version = find_version(old) if (old / "deploy" / "version.py").exists() else "0.1.0"
+            self.replace_all({name: way.upgrade for name, way in WAYS.items()}, find_version(new))
             self.replace_all({name: way.go_back for name, way in WAYS.items()}, old_version)
         finally:
             load.stop()
