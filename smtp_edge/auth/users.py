@@ -63,13 +63,21 @@ class UsersFile(Authenticator):
         self._users = self.watch_files(lambda: _load_with_decoys(path), path)
         self._seed = os.urandom(16)
         self._slots = asyncio.Semaphore(VERIFICATIONS_MAX)
+        self._proofs: dict[str, bytes] = {}
+        """A keyed digest of each user's hash and last right password, because many clients log in for every message."""
 
     async def verify(self, user: str, password: str, client: Client) -> str | None:
         """Return the user's name if the password is right, else None. An unknown user takes just as long."""
         hashed = self._users.value[0].get(user)
-        async with self._slots:
+        proof = hmac.digest(self._seed, f"{hashed}\0{password}".encode(), "sha256")
+        async with self._slots:  # also for the quick comparison, or guesses could be tested without a bound
+            if hmac.compare_digest(self._proofs.get(user, b""), proof):
+                return user
             right = await asyncio.to_thread(verify_password, password, hashed or self._find_decoy(user))
-        return user if right and hashed is not None else None
+            if not right or hashed is None:
+                return None
+            self._proofs[user] = proof
+            return user
 
     def _find_decoy(self, user: str) -> str:
         """Return a real user's hash to check for an unknown user, so that the delay does not reveal who exists.

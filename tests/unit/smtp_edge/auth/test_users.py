@@ -52,6 +52,22 @@ async def test_known_users_with_their_passwords(tmp_path: Path) -> None:
     assert await users.verify("", "", CLIENT) is None
 
 
+async def test_a_right_password_is_hashed_once_until_the_file_changes(tmp_path, monkeypatch) -> None:
+    hashed = []
+    monkeypatch.setattr("smtp_edge.auth.users.COST_LOG2", 4)
+    monkeypatch.setattr(
+        "smtp_edge.auth.users.verify_password", lambda *pair: hashed.append(pair[0]) or verify_password(*pair)
+    )
+    users = UsersFile(write(tmp_path, f"sue:{hash_password('one')}\n"))
+    answers = [await users.verify("sue", word, CLIENT) for word in ("one", "one", "two", "two", "one")]
+    assert (answers, hashed) == (["sue", "sue", None, None, "sue"], ["one", "two", "two"])
+    assert [await users.verify("nobody", "one", CLIENT) for _ in range(2)] == [None, None]
+    for text in (f"sue:{hash_password('two')}\n", "sue:!\n"):
+        write(tmp_path, text)
+        await users.watched_files[0].read()
+        assert await users.verify("sue", "one", CLIENT) is None
+
+
 @pytest.mark.parametrize(
     "line", ["sue", "sue:secret", ":scrypt$1$8$1$AA==$AA==", "sue:scrypt$99$8$1$AA==$AA==", "a\x1bb:x"]
 )
