@@ -74,6 +74,23 @@ def reword_routing(text: str, names: Mapping[str, str] | None = None) -> str:
     return _HOP_ID.sub(lambda found: name_hop(found[0], names), text[:end]) + text[end:]
 
 
+def name_event(note: Any) -> str:
+    """Return the event of a line of history, with `deferred` for mail that has only found no next hop.
+
+    The queue stores that event as `held` too. A real hold differs by its detail, which says who holds the mail.
+    """
+    return "deferred" if note.event == "held" and not note.detail else str(note.event)
+
+
+def reword_found(message: Any) -> None:
+    """Replace the router's terms in a message that a search has found, before it is shown to a person."""
+    outcomes = (outcome for record in message.records for outcome in record.outcomes)
+    for item in (message.outcome, *outcomes, *message.timeline):
+        item.reply = reword_routing(item.reply)
+    for event in message.timeline:
+        event.event = name_event(event)
+
+
 def find_share(hop: Any) -> float:
     """Return the fraction of a destination class's mail that goes through a next hop.
 

@@ -17,6 +17,7 @@ import click
 
 from smtp_edge.admin.client.answers import NodeAnswer, describe_missing
 from smtp_edge.admin.client.times import Period, parse_period
+from smtp_edge.admin.wording import reword_found
 from smtp_edge.cli.mail.finding import ChosenNodes, When, show_time
 from smtp_edge.cli.shared.all_nodes import CALL_MANY, exit_on_failure
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, Duration, to_dict
@@ -179,6 +180,7 @@ def _show_messages(messages: Sequence[pb.FoundMessage]) -> str:
     """Format a table with a row for each message, or for each group of its recipients if their statuses differ."""
     rows = []
     for message in messages:
+        reword_found(message)
         first = message.first
         outcomes = [outcome for record in message.records for outcome in record.outcomes]
         shown = [outcome for outcome in outcomes if outcome.status != "passed"]
@@ -193,6 +195,7 @@ def _show_messages(messages: Sequence[pb.FoundMessage]) -> str:
 
 
 def _show_timeline(message: pb.FoundMessage) -> str:
+    reword_found(message)
     facts = [("Message-ID", message.first.message_id), ("client", message.first.client)]
     rows = []
     for event in message.timeline:

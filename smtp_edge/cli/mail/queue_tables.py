@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
-from smtp_edge.admin.wording import describe_need, name_hop, omit_events, reword_routing
+from smtp_edge.admin.wording import describe_need, name_event, name_hop, omit_events, reword_routing
 from smtp_edge.base.monitoring.amounts import count_deliveries
 from smtp_edge.cli.shared.tables import count_of, duration, pairs, shorten, size, table, wrap
 
@@ -169,7 +169,9 @@ def show_message(node: str, answer: Any) -> str:
         waits = f", next attempt {_show_time(item.next_attempt_at)}" if due else ""
         waits += f", {item.priority} priority" if item.priority not in ("", "normal") else ""
         rows.append((_show_state(item), f"{shorten(item.recipients)}  ({count_of(item.attempts, 'attempt')}{waits})"))
-    notes = [(_show_time(note.at), note.event, name_hop(note.hop) or "-", _show_note(note)) for note in answer.history]
+    notes = [
+        (_show_time(note.at), name_event(note), name_hop(note.hop) or "-", _show_note(note)) for note in answer.history
+    ]
     return f"{pairs(rows)}\n\n{table(('at', 'event', 'hop', 'what'), notes)}"
 
 
@@ -182,7 +184,7 @@ def _show_lifetime(answer: Any, states: list[str]) -> str:
 def _show_note(note: Any) -> str:
     """Format a line of a message's history: its reply, and then its detail without a repeat of the reply."""
     detail = re.sub(f":? {re.escape(note.reply)}", "", note.detail, count=1) if note.reply else note.detail
-    return "; ".join(filter(None, (note.reply, detail)))
+    return "; ".join(filter(None, (reword_routing(note.reply), detail)))
 
 
 def show_reasons(node: str, answer: Any) -> str:

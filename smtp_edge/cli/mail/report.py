@@ -13,6 +13,7 @@ import click
 
 from smtp_edge.admin.client.answers import describe_missing
 from smtp_edge.admin.client.times import DAY, HOUR, Period
+from smtp_edge.admin.wording import reword_routing
 from smtp_edge.cli.mail.finding import ChosenNodes, When, show_time
 from smtp_edge.cli.shared.all_nodes import CALL_MANY, exit_on_failure
 from smtp_edge.cli.shared.common import to_dict
@@ -127,7 +128,8 @@ def _show_report(merged: pb.GetReportResponse) -> Iterator[str]:
         yield table(("from", *columns), rows)
     for ranking, heading in RANKINGS.items():
         if items := getattr(merged, ranking):
-            yield table(heading, [(item.count, item.name) for item in items])
+            show = reword_routing if ranking.endswith("_reasons") else str
+            yield table(heading, [(item.count, show(item.name)) for item in items])
 
 
 def _describe_delays(merged: pb.GetReportResponse) -> str:

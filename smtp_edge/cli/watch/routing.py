@@ -18,7 +18,7 @@ ASSUMED = "? assumed, not measured yet"
 VERDICTS = {
     "outranked": "could take the next message, but another hop is nearer to an exit or behind its share",
     "no-gain": "mail would not leave the cluster sooner through this node",
-    "no-slot": "has no free connection",
+    "no-slot": "has no free connection, or has reached a rate or quota",
     "no-room": "has as much mail as it can finish soon",
     "edge-down": "is down, or refuses sessions",
     "refusing": "refuses mail of this class",

@@ -19,7 +19,7 @@ from smtp_edge.admin.client.merge import find_delay_s
 from smtp_edge.admin.client.queue_pages import list_queue
 from smtp_edge.admin.client.search import Findings, find_mail, find_timeline, gather_report
 from smtp_edge.admin.client.times import parse_period
-from smtp_edge.admin.wording import describe_backlog, describe_need, find_share, name_hop, reword_routing
+from smtp_edge.admin.wording import describe_backlog, describe_need, find_share, name_hop, reword_found, reword_routing
 from smtp_edge.core.queue.query import split_words
 from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Json, RequestError, check_answers, convert_message, parse_missing
@@ -215,6 +215,8 @@ def _find_zone(name: str) -> tzinfo | None:
 
 
 def _convert_findings(found: Findings) -> Json:
+    for message in found.messages:
+        reword_found(message)
     return {
         "missing": check_answers(found.answers).missing,
         "messages": [convert_message(message) for message in found.messages],

@@ -248,6 +248,22 @@ def test_mail_of_a_stopped_sender_is_explained_without_the_prefix_of_its_name(se
         assert ("the sender news@x.test is stopped" in text, "sender:" in text) == (True, False)
 
 
+def test_mail_that_waits_for_a_next_hop_is_not_called_held(served: Served) -> None:
+    at, reason = datetime.now(UTC), "hold: no path"
+    end = {"hop": "", "reply": reason, "next_attempt_at": at + timedelta(hours=1)}
+    new = arrive(
+        served, "ann@x.test", state=DeliveryState.DEFERRED, notes=(HistoryNote(at, "held", "", reason),), **end
+    )
+    for command in (["find"], ["queue", "show", new.entry.queue_id], ["report"]):
+        text = " ".join(show(served, *command, "--local").split())
+        assert "no next hop can take it now" in text
+        assert ("deferred" in text, "held" in text, "hold" in text) == (True, False, False)
+    assert json.loads(show(served, "find", "--local", "--json"))["deliveries"][0]["reply"] == "hold: no path"
+
+    show(served, "queue", "hold", new.entry.queue_id, "--local")
+    assert "relay-a held by " in " ".join(show(served, "find", "--local").split())
+
+
 def test_find_tells_each_recipients_own_fate(served: Served) -> None:
     at = datetime.now(UTC)
     notes = (
