@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import tomllib
 from dataclasses import dataclass
@@ -19,13 +20,13 @@ from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import Worker
 from smtp_edge.setup.new_node.file_owner import for_owner_of
 from smtp_edge.setup.new_node.node_plan import ProvisionError
+from smtp_edge.setup.new_node.system_service import CONFIGURATION, STATE
 
 
 def load_authority(folder: Path) -> Authority:
     """Load the authority's certificate and key from a folder. Raises ProvisionError."""
     if not (folder / "ca.key").exists():
-        text = f"there is no {folder / 'ca.key'}; --from wants the first node's folder, which holds it"
-        raise ProvisionError(text)
+        raise ProvisionError(f"there is no {folder / 'ca.key'}; name the folder that holds it with --from")
     try:
         return Authority.load(folder / "ca.crt", folder / "ca.key")
     except IdentityError as error:
@@ -224,9 +225,17 @@ def _read_certificate(path: Path) -> bytes:
 
 
 def _cluster_file(folder: Path, key: str, usual: str) -> Path:
-    """Return the path that `key` in [cluster] of the folder's node.toml names, or `folder / usual` if it is unset."""
+    """Return the path that `key` in [cluster] of the folder's node.toml names, or `folder / usual` if it is unset.
+
+    All system services name the same paths. So if the node.toml is a copy from another machine, its path would lead to
+    this machine's own node, or to nothing, and the file of that name in `folder` is returned instead.
+    """
     try:
         cluster = tomllib.loads(read_text(folder / "node.toml")).get("cluster", {})
     except (OSError, ValueError):
         return folder / usual
-    return folder / str(cluster.get(key, usual) if isinstance(cluster, dict) else usual)
+    path = folder / str(cluster.get(key, usual) if isinstance(cluster, dict) else usual)
+    if path.parent != STATE or folder.resolve() == CONFIGURATION.resolve():
+        return path
+    is_copy = os.path.exists(CONFIGURATION / "node.toml") or not os.path.exists(path)
+    return folder / path.name if is_copy else path

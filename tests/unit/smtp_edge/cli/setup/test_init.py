@@ -166,9 +166,7 @@ def test_from_wants_the_folder_that_holds_the_authoritys_key(first: Path) -> Non
     init(second, "--from", first)
     result = init(first.parent / "relay-c", "--from", second)
     assert result.exit_code == 1
-    assert result.stderr == (
-        f"smtpmesh: there is no {second}/ca.key; --from wants the first node's folder, which holds it\n"
-    )
+    assert result.stderr == (f"smtpmesh: there is no {second}/ca.key; name the folder that holds it with --from\n")
     assert not (first.parent / "relay-c").exists()
 
 

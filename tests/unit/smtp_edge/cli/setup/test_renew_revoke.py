@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import stat
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -14,6 +15,7 @@ from gossip.pki.identity import Authority, Identity
 from gossip.pki.revocation_files import load_revocations
 from smtp_edge.cli import cli
 from smtp_edge.config.load import load_configuration
+from smtp_edge.setup.new_node import certificates
 
 NOW = datetime.now(UTC)
 FREE_ADDRESS = f"127.78.{os.getpid() // 250 % 250}.{os.getpid() % 250 + 1}"
@@ -69,6 +71,40 @@ def test_renew_takes_the_certificate_that_the_configuration_names(first: Path, s
     config.write_text(config.read_text().replace("node.crt", "mine.crt"))
     assert run("renew", second, "--from", first).stdout.startswith(f"{second}/mine.crt: node ")
     assert not (second / "node.crt").exists()
+
+
+@pytest.fixture
+def state(first: Path, second: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Make `first` this machine's system service, and `second` a copy of another machine's. Return the state folder."""
+    folder = first.parent / "state"
+    folder.mkdir()
+    for name in ("node.crt", "node.key"):
+        shutil.move(first / name, folder)
+    for config in (first / "node.toml", second / "node.toml"):
+        text = config.read_text()
+        config.write_text(text.replace('"node.crt', f'"{folder}/node.crt').replace('"node.key', f'"{folder}/node.key'))
+    monkeypatch.setattr(certificates, "CONFIGURATION", first)
+    monkeypatch.setattr(certificates, "STATE", folder)
+    return folder
+
+
+def test_a_copy_of_a_system_node_never_changes_this_machines_files(first: Path, second: Path, state: Path) -> None:
+    before = contents(state)
+    assert run("renew", second, "--from", first).stdout.startswith(f"{second}/node.crt: node ")
+    assert run("workers", "2", "--config", second / "node.toml", "--from", first).exit_code == 0
+    assert (second / "node-2.key").exists()
+    (second / "node.crt").unlink()
+    assert f"{second}/node.crt: No such file" in run("renew", second, "--from", first).stderr
+    assert contents(state) == before
+
+
+def test_a_system_node_is_renewed_in_its_state_folder(first: Path, state: Path) -> None:
+    assert run("renew", first, "--from", first).stdout.startswith(f"{state}/node.crt: node ")
+
+
+def test_the_only_node_of_a_machine_may_use_the_state_folder(first: Path, second: Path, state: Path) -> None:
+    (first / "node.toml").unlink()
+    assert run("renew", second, "--from", first).stdout.startswith(f"{state}/node.crt: node ")
 
 
 def new_authority(folder: Path) -> Authority:
@@ -145,7 +181,7 @@ def test_both_want_the_authoritys_key(first: Path, second: Path) -> None:
     for words in (["renew", first], ["revoke", identity(first).node_id]):
         result = run(*words, "--from", second)
         assert result.exit_code == 1
-        assert result.stderr.startswith(f"smtpmesh: there is no {second}/ca.key; --from wants")
+        assert result.stderr.startswith(f"smtpmesh: there is no {second}/ca.key; name the folder")
 
 
 # -- revoke ------------------------------------------------------------------------------------------------------------
