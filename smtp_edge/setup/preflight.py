@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -26,7 +26,7 @@ from smtp_edge.auth.users import UsersFile
 from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.sections.listeners import ListenerSettings
-from smtp_edge.config.settings import OutboundSettings, QueueSettings, Settings, SinkSettings, SmartHostSettings
+from smtp_edge.config.settings import OutboundSettings, QueueSettings, Settings, SmartHostSettings
 from smtp_edge.config.text_files import TextFileError, explain_blanks, explain_pem, read_password
 from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.workers import list_workers
@@ -62,7 +62,7 @@ def find_problems(settings: Settings, *, load_sinks: bool = True, warnings: list
     warnings = [] if warnings is None else warnings
     problems = list(_find(settings, warnings))
     if load_sinks:
-        problems += _check_sinks(settings.sink, settings.smart_host, settings.node.workers, warnings)
+        problems += _check_sinks(settings, warnings)
     return problems
 
 
@@ -239,12 +239,10 @@ def _check_ciphers(settings: Settings) -> Iterator[Problem]:
         yield Problem("outbound.tls_ciphers", f"{settings.outbound.tls_ciphers!r} names no cipher of OpenSSL here")
 
 
-def _check_sinks(
-    sinks: Sequence[SinkSettings], hosts: Sequence[SmartHostSettings], worker_count: int, warnings: list[str]
-) -> Iterator[Problem]:
+def _check_sinks(settings: Settings, warnings: list[str]) -> Iterator[Problem]:
     """Check each sink alone, and then all sinks together."""
     sound = True
-    for number, sink in enumerate(sinks):
+    for number, sink in enumerate(settings.sink):
         try:
             load_bindings([sink])
         except SinkError as error:
@@ -252,10 +250,16 @@ def _check_sinks(
             yield Problem(f"sink[{number}]", str(error).partition(": ")[2])
     if sound:
         try:
-            bindings = load_bindings(sinks)
-            check_exits(bindings, hosts)
-            check_alone(bindings, worker_count)
+            bindings = load_bindings(settings.sink)
+            check_exits(bindings, settings.smart_host)
+            check_alone(bindings, settings.node.workers)
             warnings += [f"sink {item.name}: {text}" for item in bindings for text in item.sink.setting_warnings]
             warnings += [text for item in bindings for text in item.sink.list_file_warnings()]
+            names = [*(listener.name for listener in settings.listener), "sendmail"]
+            warnings += [
+                f"sink {item.name}: its rule names the listener {name}, but this node has only: {', '.join(names)}"
+                for item in bindings
+                for name in item.rule.find_unknown_listeners(names)
+            ]
         except SinkError as error:
             yield Problem("sink", str(error))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tomllib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -71,13 +72,21 @@ def explain_sinks(message: str, config: Path) -> None:
     help="Envelope recipient. Can be repeated.",
 )
 @click.option("--client", default="192.0.2.1", show_default=True, help="The client's IP address.")
+@click.option("--listener", help="The listener on which the message arrives. [default: the first of --config]")
 @click.option(
     "--with", "given", multiple=True, metavar="KEY=VALUE", help="A setting of the sink. VALUE is written as in TOML."
 )
 @CONFIG
 @warnings_only()
 def try_sink(
-    name: str, eml: Path, sender: str, recipients: tuple[str, ...], client: str, given: tuple[str, ...], config: Path
+    name: str,
+    eml: Path,
+    sender: str,
+    recipients: tuple[str, ...],
+    client: str,
+    listener: str | None,
+    given: tuple[str, ...],
+    config: Path,
 ) -> None:
     """Run one sink on a message and show the result.
 
@@ -86,14 +95,20 @@ def try_sink(
     """
     from dataclasses import replace
 
+    from smtp_edge.envelope import Recipient
     from smtp_edge.sinks.api import BEFORE_250, EVENTS
     from smtp_edge.sinks.engine.chain import SinkError, SinkFailure
+    from smtp_edge.sinks.engine.rules import MessageFacts
+    from smtp_edge.sinks.message.fields import split_header
+    from smtp_edge.sinks.message.message import Headers
     from smtp_edge.sinks.testing import CLIENT, ask
 
     text = eml.read_bytes().replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
+    settings = None if given or not config.exists() else load_for_reading(config)
+    first = settings.listener[0].name if settings and settings.listener else CLIENT.listener
+    who = replace(CLIENT, address=client, listener=listener or first)
     try:
-        bindings = _find_bindings(name, given, config)
-        who = replace(CLIENT, address=client)
+        bindings = _find_bindings(name, given, settings.sink if settings else ())
         about_messages = {*BEFORE_250, "expand"} - {"command"}
         if not any(binding.handles(event) for binding in bindings for event in about_messages):
             events = ", ".join(event for event in EVENTS if bindings[0].handles(event))
@@ -103,6 +118,12 @@ def try_sink(
         outcome = asyncio.run(asked)
     except (SinkError, SinkFailure) as error:
         fail(str(error), EXIT_NOT_DONE)
+    headers = Headers(split_header(text).fields)
+    facts = MessageFacts(who, sender, tuple(map(Recipient, recipients)), len(text), headers.all)
+    for binding in bindings:
+        if binding.rule.select(facts) is None:
+            envelope = f"listener {who.listener}, client {client}, from {sender or '<>'}, to {', '.join(recipients)}"
+            click.echo(f"the rule of {binding.name} does not match: {envelope}")
     if outcome.reply:
         click.echo(outcome.reply)
         return
@@ -125,11 +146,10 @@ def try_sink(
     click.echo(f"changed; its header is now:\n{header}")
 
 
-def _find_bindings(name: str, given: tuple[str, ...], config: Path) -> Any:
+def _find_bindings(name: str, given: tuple[str, ...], sections: Sequence[Any]) -> Any:
     from smtp_edge.config.settings import SinkSettings
     from smtp_edge.sinks.engine.bindings import load_bindings
 
-    sections = [] if given or not config.exists() else load_for_reading(config).sink
     chosen = [section for section in sections if name in (section.name, section.use)]
     if chosen:
         return load_bindings(chosen)

@@ -143,6 +143,11 @@ class BindingRule:
         found = tuple(item for item in facts.recipients if all(term.wants(item) for term in self.recipients))
         return found or None
 
+    def find_unknown_listeners(self, names: Sequence[str]) -> list[str]:
+        """Return the patterns of the rule's `listener` conditions that match none of `names`."""
+        globs = (glob for term in self.terms if term.key == "listener" for glob in term.globs)
+        return [glob for glob in globs if not any(map(PatternSet(TEXTS, [glob]).matches, names))]
+
 
 ALWAYS = BindingRule()
 """The rule without conditions, which matches every event and every recipient."""

@@ -72,3 +72,19 @@ def test_a_value_of_a_transport_table_that_is_not_in_hosts_is_named(tmp_path: Pa
     assert list_warnings(tmp_path, f'[[sink]]\nuse = "transport"\nwith = {{ {settings} }}') == [
         "sink transport: mail will wait, because `hosts` lacks these values: :[third], slow:, smtp:[other]:26"
     ]
+
+
+@pytest.mark.parametrize(
+    ("rule", "unknown"),
+    [
+        ("listener=Office,sendmail,off*", []),
+        ("listener=smtp,office,in*", ["smtp", "in*"]),
+        ("client=192.0.2.0/24; listener!=ofice", ["ofice"]),
+    ],
+)
+def test_an_unknown_listener_in_a_sinks_rule_is_named(tmp_path: Path, rule: str, unknown: list[str]) -> None:
+    sink = f'[[sink]]\nuse = "disclaimer"\nrule = "{rule}"\nwith.text = "bye"'
+    assert list_warnings(tmp_path, f'[[listener]]\nname = "office"\n{sink}') == [
+        f"sink disclaimer: its rule names the listener {name}, but this node has only: office, sendmail"
+        for name in unknown
+    ]

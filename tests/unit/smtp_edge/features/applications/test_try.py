@@ -82,3 +82,25 @@ def test_try_shows_what_becomes_of_a_message(name: str, tmp_path: Path, monkeypa
     assert result.exit_code == 0, result.output
     assert shown in result.output
     assert not (tmp_path / "x.db").exists(), "a sink that is not asked is not started"
+
+
+@pytest.mark.parametrize(
+    ("options", "shown"),
+    [
+        ([], "changed; its header is now:"),
+        (["--listener", "inbound"], "the rule of disclaimer does not match: listener inbound, client 192.0.2.1,"),
+        (["--client", "198.51.100.1"], "the rule of disclaimer does not match: listener office, client 198.51.100.1,"),
+    ],
+)
+def test_try_uses_the_first_listener_and_names_a_rule_that_does_not_match(
+    options: list[str], shown: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "x.eml").write_text("From: sue@example.org\nSubject: x\n\nhello\n")
+    (tmp_path / "node.toml").write_text(
+        'node.name = "a"\n[[route]]\nvia = ["mx"]\n[[listener]]\nname = "office"\n'
+        '[[sink]]\nuse = "disclaimer"\nrule = "listener=office; client=192.0.2.0/24"\nwith.text = "bye"'
+    )
+    result = CliRunner().invoke(cli, ["sinks", "try", "disclaimer", "--eml", "x.eml", *options])
+    assert shown in result.output
+    assert ("does not match" in result.output) == bool(options)
