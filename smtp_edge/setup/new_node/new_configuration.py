@@ -112,9 +112,9 @@ via = ["uplink-1"]                # smart hosts share by what they are measured 
 """
 
 TEMPLATE = """\
-# A smtpmesh node. Every key, with its bounds and what it trades: deploy/node.example.toml.
+# A smtpmesh node. `smtpmesh docs reference-keys` lists every key.
 # `smtpmesh check-config` reports every mistake, `smtpmesh reload` applies changes to a running node.
-# Paths are relative to this file.
+# Paths are relative to this file. In a sink's `with`, write absolute paths.
 {notes}
 [node]
 name = "{name}"

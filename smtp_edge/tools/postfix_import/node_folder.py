@@ -24,7 +24,7 @@ KEPT_SECTIONS = ("node", "cluster", "gossip", "mesh", "queue", "dns", "router", 
 """The sections of an existing node.toml that say who the node is and where it keeps mail. The import adds to these."""
 HEADING = (
     "A smtpmesh node, imported from Postfix. `smtpmesh docs postfix` explains how to switch to it.",
-    "`smtpmesh check-config` reports every mistake. Paths are relative to this file.",
+    "`smtpmesh check-config` reports every mistake. Paths are relative to this file, except in a sink's `with`.",
 )
 
 
