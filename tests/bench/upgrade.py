@@ -1,10 +1,11 @@
 """Upgrades three nodes from the last release under load, one after another, and then takes each of them back.
 
-    python3 deploy/run.py bench upgrade [--rate 20] [--release FOLDER]
+    python3 deploy/run.py bench upgrade [--rate 20] [--copies 2] [--release FOLDER]
 
 The first node is upgraded from the wheel, the second from a git URL, and the third from the Debian package, all built
 from the last commit. Each node has held mail in its queue when its program is replaced. The exit status is 1 if an
-installer fails or changes nothing, or if mail is lost.
+installer fails or changes nothing, or if mail is lost. With one copy, the held mail must still be in the same queue
+afterwards. With two, its keeper takes it over if the installer needs more than half a minute.
 
 The trial needs root on Debian, and the full history. Each node has a throw-away copy of this machine's files, so
 nothing is installed on the machine itself. The trial starts and stops the nodes; deploy/debian/check.sh tests systemd.
@@ -117,8 +118,8 @@ def prepare_sources(folder: Path, release: Path | None) -> None:
 class Trial:
     """The running cluster, with one machine for each way to install."""
 
-    def __init__(self, cluster: Cluster, machines: Mapping[str, Machine]) -> None:
-        self.cluster, self.machines, self.calls = cluster, machines, admin_calls(cluster)
+    def __init__(self, cluster: Cluster, machines: Mapping[str, Machine], copies: int) -> None:
+        self.cluster, self.machines, self.copies, self.calls = cluster, machines, copies, admin_calls(cluster)
         self.relays: dict[str, Relay] = dict(zip(machines, cluster.relays.values(), strict=True))
         self.clients: list[Submitter] = []
         for way, relay in self.relays.items():
@@ -145,15 +146,16 @@ class Trial:
         for relay in self.relays.values():
             self.submit(relay, HELD_COUNT, stopped)
         for way, relay in self.relays.items():
-            self.order(way, "node drain --wait --timeout 10s || [ $? = 75 ]")
-            waiting = self.calls.waiting(relay.name) or 0
+            self.order(way, "node drain --wait --timeout 10s || [ $? = 1 ]")  # the held mail is left
+            before = self.calls.waiting(relay.name) or 0
             relay.server.stop()
             self.machines[way].run(scripts[way])
             relay.server.spawn()
             self.order(way, "status --wait && smtpmesh node undrain")
             running = json.loads(self.order(way, "status --json"))["version"]
-            print(f"{way}: runs {running}, after {waiting} deliveries waited in its queue", flush=True)
-            if running != version or waiting < HELD_COUNT:
+            after = self.calls.waiting(relay.name) or 0
+            print(f"{way}: runs {running}; its queue had {before} deliveries, and has {after}", flush=True)
+            if running != version or before < HELD_COUNT or (self.copies == 1 and after < HELD_COUNT):
                 sys.exit(f"expected {version}, and {HELD_COUNT} deliveries or more")
             self.submit(relay, 1)
             wait_members(self.cluster, self.calls)
@@ -196,6 +198,7 @@ def main() -> None:
     """Install the last release on three machines, and run the trial."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rate", type=float, default=20, help="messages per second")
+    parser.add_argument("--copies", type=int, choices=(1, 2), default=1, help="the copies of each waiting message")
     parser.add_argument("--release", type=Path, help="the files of the last commit's release, if they are built")
     arguments = parser.parse_args()
     with contextlib.ExitStack() as stack:
@@ -205,8 +208,9 @@ def main() -> None:
         for name, machine in machines.items():
             machine.run(WAYS[name].install)
         hosts = [HostPlan(letter, arguments.rate * 0.6) for letter in "AB"]
-        cluster = stack.enter_context(Cluster(folder / "c", hosts=hosts, settings="[queue]\ncopies = 2\n"))
-        Trial(cluster, machines).run(arguments.rate)
+        settings = f"[queue]\ncopies = {arguments.copies}\n"
+        cluster = stack.enter_context(Cluster(folder / "c", hosts=hosts, settings=settings))
+        Trial(cluster, machines, arguments.copies).run(arguments.rate)
 
 
 if __name__ == "__main__":
