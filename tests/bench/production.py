@@ -18,7 +18,8 @@ round, and each case is compared with the tuned Postfix of the same round. Needs
     down       all three, and the endpoint is down for the whole run  OpenDKIM
     waiting:N  all three, while N messages wait for a dead next hop   OpenDKIM, with an empty queue
 
-The queue for `waiting:N` is filled once, and takes 1.5 KB for each message; each round works on a copy.
+The queue for `waiting:N` is filled once, and takes 1.5 KB for each message. A node then classifies and indexes it, as
+if the mail had arrived there. Each round works on a copy.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from smtp_edge.core.queue.classify import ROUTES_FILE
 from smtp_edge.core.queue.entry import DeliveryState
 from tests.bench import queue
 from tests.bench.lab.figures import spread, table
@@ -53,6 +55,7 @@ MILTER_PORT, ENDPOINT_PORT, DEAD_PORT = 2527, 2528, 2529
 USER, PASSWORD = "app", "bench"
 WARM_COUNT = 200
 STALL_S = 60.0
+LOOK_S, LOOKS_MAX, IDLE_SHARE = 6.0, 150, 0.1
 HEADER = "From: sender@example.org\nTo: reader@example.net\nSubject: invoice\nDate: Mon, 2 Mar 2026 09:15:04 +0000\n\n"
 LINE = "A line of the invoice, with its amount and with some more words.\n"
 DKIM = """
@@ -173,6 +176,9 @@ def main() -> None:
         sys.exit(reason)
     try:
         with ground.folders(arguments.folder) as place, serving(place) as endpoint:
+            for case in arguments.cases.values():
+                if case.waiting:
+                    prepare_waiting(case, place)
             rounds = [play_round(arguments.cases, arguments.messages, place, endpoint) for _ in range(arguments.rounds)]
     except (RelayError, LoadError) as error:
         sys.exit(str(error))
@@ -259,15 +265,29 @@ def build_node(case: Case, place: Ground) -> Contender:
             text = text.replace("[[listener]]\n", f"[[listener]]\n{login}")
         if case.waiting:
             text = text.replace("[[route]]", f"{DEAD_ROUTE}\n[[route]]")
-            filled = place.disk / f"waiting-{case.waiting}"
-            if not filled.exists():
-                asyncio.run(fill(filled, case.waiting))
-            shutil.copytree(filled, path.parent / "data/queue", dirs_exist_ok=True)
+            shutil.copytree(place.disk / f"waiting-{case.waiting}", path.parent / "data", dirs_exist_ok=True)
             os.sync()
         path.write_text(text)
         return command
 
     return Contender("smtpmesh", lambda: "", prepare)
+
+
+def prepare_waiting(case: Case, place: Ground) -> None:
+    """Fill a queue, and run a node on it until that has nothing left to catch up on. Raises RelayError."""
+    kept = place.disk / f"waiting-{case.waiting}"
+    asyncio.run(fill(kept / "queue", case.waiting))
+    with Relay(build_node(case, place), place.disk / "relay") as relay:
+        shutil.rmtree(kept / "queue")
+        for _ in range(LOOKS_MAX):
+            spent_s = relay.spent_s()
+            time.sleep(LOOK_S)
+            if relay.spent_s() - spent_s < IDLE_SHARE * LOOK_S:
+                break
+        else:
+            raise RelayError(f"a node with {case.waiting} waiting messages does not become idle")
+    for name in ("queue", ROUTES_FILE):
+        shutil.move(relay.folder / "n/data" / name, kept / name)
 
 
 async def fill(folder: Path, count: int) -> None:
