@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import signal
 import subprocess
 from collections.abc import Iterator
 from datetime import datetime
@@ -83,7 +84,9 @@ def test_a_full_disk_costs_nothing_but_the_way_through_that_relay(folder: Path) 
         load.start()
         wait_until(lambda: load.counts().accepted >= 40, 20, "mail flows")
 
+        full.server.process.send_signal(signal.SIGSTOP)  # or the ballast could take the reserve that the relay frees
         fill(full.data_dir / "ballast")
+        full.server.process.send_signal(signal.SIGCONT)
         wait_until(lambda: not is_serving(full.admin), 10, "relay A says that it serves no clients")
         shown = room(full)
         assert (shown["headroom_permille"], shown["overloaded"]) == (0, True)

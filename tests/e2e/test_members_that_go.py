@@ -75,7 +75,8 @@ def test_others_know_what_a_dead_relay_had_waiting_until_it_is_forgotten(folder:
         for name in ("relay A", "relay B"):
             wait_until(lambda name=name: states(cluster, name).get("relay-c") == "unreachable", WAIT_S, f"{name} knows")
             assert waiting(cluster, name, "relay-c") == 5
-        assert "unreachable: relay-c (5 deliveries waited there)" in ask(cluster, "relay A", "health")[1]
+        finding = "unreachable: relay-c (5 deliveries waited there)"
+        wait_until(lambda: finding in ask(cluster, "relay A", "health")[1], WAIT_S, "the finding, after `JOINING_S`")
         code, _ = ask(cluster, "relay A", "node", "forget", "relay-c")
         assert code == 0
         for name in ("relay A", "relay B"):

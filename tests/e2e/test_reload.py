@@ -170,7 +170,7 @@ def test_a_wrong_configuration_is_kept_out_and_every_fault_is_a_sentence(cluster
             mistakes
         )
     hang_up(relay)
-    wait_until(lambda: len(events(relay.server.log, "node.reload_refused")) == 2, 10, "the refusal of the signal")
+    wait_until(lambda: len(events(relay.server.log, "node.reload_refused")) == 3, 10, "the refusal of the signal")
     stranger = socket.create_server(("127.0.0.1", 0))
     taken = stranger.getsockname()[1]
     relay.config.write_text(

@@ -9,7 +9,7 @@ from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.scene import account, admin_calls, cut_off, drain, events, wait_members, wait_until
-from tests.e2e.test_rolling_restart import restart
+from tests.e2e.test_rolling_restart import stop
 from tests.long_form import FULL
 
 KILLS = 10 if FULL else 3
@@ -65,7 +65,8 @@ def test_a_peer_that_goes_in_the_middle_of_a_stream_loses_nothing(folder: Path, 
             cluster.restart("relay B")
         else:
             relay = cluster.relays["relay B"]
-            restart(relay, relay.server.command)
+            stop(relay)
+            relay.server.spawn()
             cluster.wait_relay(relay)
         goal = count_streamed() + 200
         wait_until(lambda: count_streamed() >= goal, 60, "a new stream")
