@@ -1,7 +1,7 @@
 """Checks the passwords of SMTP clients against a file of `user:hash` lines. Hashing runs in a thread.
 
 Hashes are those of `smtpmesh hash-password` (scrypt, RFC 7914) and of `password_hashes`. More fields may follow, as in
-/etc/shadow and in a passwd-file of Dovecot.
+/etc/shadow and in a passwd-file of Dovecot. Of these only the eighth is read, because it can close the account.
 
 The file is read again when it changes.
 """
@@ -12,10 +12,12 @@ import asyncio
 import base64
 import hashlib
 import hmac
+import math
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.auth.password_hashes import parse_hash, verify_hash
@@ -39,6 +41,13 @@ USERS_MAX = 100_000
 USER_CHARACTERS_MAX = 255
 
 
+class Account(NamedTuple):
+    """A user's hash, and the Unix time from which the user cannot log in."""
+
+    hashed: str
+    closes_s: float = math.inf
+
+
 def hash_password(password: str) -> str:
     """Hash a password as `scrypt$N$r$p$salt$key`, for a line of the users file."""
     salt = os.urandom(SALT_BYTES)
@@ -58,17 +67,18 @@ def verify_password(password: str, hashed: str) -> bool:
 class UsersFile(Authenticator):
     """Checks passwords against a file of `user:hash` lines."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, now: Callable[[], float] = time.time) -> None:
         """Read the file. Raises AuthError for a line that is not `user:hash`."""
         self._users = self.watch_files(lambda: _load_with_decoys(path), path)
-        self._seed = os.urandom(16)
+        self._seed, self._now = os.urandom(16), now
         self._slots = asyncio.Semaphore(VERIFICATIONS_MAX)
         self._proofs: dict[str, bytes] = {}
         """A keyed digest of each user's hash and last right password, because many clients log in for every message."""
 
     async def verify(self, user: str, password: str, client: Client) -> str | None:
         """Return the user's name if the password is right, else None. An unknown user takes just as long."""
-        hashed = self._users.value[0].get(user)
+        account = self._users.value[0].get(user)
+        hashed = account.hashed if account and self._now() < account.closes_s else None
         proof = hmac.digest(self._seed, f"{hashed}\0{password}".encode(), "sha256")
         async with self._slots:  # also for the quick comparison, or guesses could be tested without a bound
             if hmac.compare_digest(self._proofs.get(user, b""), proof):
@@ -90,14 +100,14 @@ class UsersFile(Authenticator):
         return decoys[int.from_bytes(digest[:8]) % len(decoys)]
 
 
-def _load_with_decoys(path: Path) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Return each user's hash, and the hashes from which one is chosen for an unknown user."""
-    hashes = read_users(path)
-    return hashes, tuple(hashes.values()) or (hash_password(""),)
+def _load_with_decoys(path: Path) -> tuple[dict[str, Account], tuple[str, ...]]:
+    """Return each user's account, and the hashes from which one is chosen for an unknown user."""
+    accounts = read_users(path)
+    return accounts, tuple(account.hashed for account in accounts.values()) or (hash_password(""),)
 
 
-def read_users(path: Path) -> dict[str, str]:
-    """Read a users file and return each user's hash. Raises AuthError with the file, the line and the fix."""
+def read_users(path: Path) -> dict[str, Account]:
+    """Read a users file and return each user's account. Raises AuthError with the file, the line and the fix."""
     return load_auth_table(path, _parse_users)
 
 
@@ -111,12 +121,12 @@ def load_auth_table(path: Path, parse: Callable[[str], T]) -> T:
         raise AuthError(f"{path} cannot be read: {error.strerror}") from error
 
 
-def _parse_users(text: str) -> dict[str, str]:
-    hashes: dict[str, str] = {}
+def _parse_users(text: str) -> dict[str, Account]:
+    accounts: dict[str, Account] = {}
     for line in split_lines(text, stands_alone=lambda _line: True):
         user, _, rest = map(str.strip, line.text.partition(":"))
-        hashed = rest.partition(":")[0]
-        if not user.isprintable() or not 0 < len(user) <= USER_CHARACTERS_MAX or len(hashes) >= USERS_MAX:
+        hashed, *fields = rest.split(":", 6)
+        if not user.isprintable() or not 0 < len(user) <= USER_CHARACTERS_MAX or len(accounts) >= USERS_MAX:
             raise line.refuse(f"no user's name, or one of more than {USERS_MAX} users")
         if hashed.startswith(LOCKED):
             continue
@@ -125,8 +135,15 @@ def _parse_users(text: str) -> dict[str, str]:
         except ValueError as error:
             reason = "" if hashed.startswith(f"{SCHEME}$") else f" ({error})"
             raise line.refuse(f"expected user:hash; make one: smtpmesh hash-password{reason}") from error
-        hashes[user] = hashed
-    return hashes
+        accounts[user] = Account(hashed, _parse_closing("".join(fields[5:])))
+    return accounts
+
+
+def _parse_closing(text: str) -> float:
+    """Return when an account closes by its eighth field: the day of expiry in shadow(5), or Dovecot's extra fields."""
+    if (day := text.partition(":")[0]).isdecimal():
+        return float(day) * 86400
+    return 0.0 if any(word.partition("=")[0] in ("nologin", "fail") for word in text.split()) else math.inf
 
 
 def _derive(password: bytes, salt: bytes, cost: int, block: int, parallel: int) -> bytes:

@@ -70,6 +70,32 @@ async def test_files_of_other_programs_are_users_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ("19000:0:99999:7::1:", None),  # usermod --expiredate 1
+        ("19000:0:99999:7::0:", None),  # chage --expiredate 0
+        ("19000:0:99999:7::999999:", "ann"),
+        ("1000:1000::/home/ann::nologin", None),
+        (":::::userdb_mail=maildir:~/mail nologin=y reason=unpaid", None),
+        (":::::fail", None),
+        ("1000:1000:nologin:/home/ann:/usr/sbin/nologin:userdb_quota_rule=*:storage=1G", "ann"),
+    ],
+)
+async def test_an_account_that_a_later_field_closes_cannot_log_in(
+    tmp_path: Path, fields: str, expected: str | None
+) -> None:
+    (tmp_path / "users").write_text(f"ann:{{PLAIN}}secret:{fields}\n")
+    assert await UsersFile(tmp_path / "users").verify("ann", "secret", Client("192.0.2.1")) == expected
+
+
+async def test_an_account_expires_although_its_file_stays_the_same(tmp_path: Path) -> None:
+    (tmp_path / "users").write_text("ann:{PLAIN}secret:19000:0:99999:7::20000:\n")
+    times = [1_727_999_999.0, 1_728_000_000.0]
+    users = UsersFile(tmp_path / "users", now=lambda: times.pop(0))
+    assert [await users.verify("ann", "secret", Client("192.0.2.1")) for _ in range(2)] == ["ann", None]
+
+
+@pytest.mark.parametrize(
     ("hashed", "words"),
     [
         ("secret", "it is not a password hash"),

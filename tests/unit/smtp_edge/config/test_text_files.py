@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from smtp_edge.auth.api import AuthError
 from smtp_edge.auth.senders import SenderMap
-from smtp_edge.auth.users import hash_password, read_users
+from smtp_edge.auth.users import Account, hash_password, read_users
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.tables import TableError, load_table
 from smtp_edge.config.text_files import TextFileError, decode_text, explain_blanks, explain_pem, read_password
@@ -44,7 +44,7 @@ def test_node_toml(tmp_path: Path, save) -> None:  # type: ignore[no-untyped-def
 def test_users_senders_aliases_and_passwords(tmp_path: Path, save) -> None:  # type: ignore[no-untyped-def]
     file, hashed = tmp_path / "file", hash_password("secret")
     file.write_bytes(save(f"sue:{hashed}\nann:{hashed}\n"))
-    assert read_users(file) == {"sue": hashed, "ann": hashed}
+    assert read_users(file) == {"sue": Account(hashed), "ann": Account(hashed)}
     file.write_bytes(save("sue: sue@example.org\nann: @example.org\n"))
     assert SenderMap.load(file).permits("sue", "sue@example.org")
     file.write_bytes(save("sales: sue@example.net\ninfo: ann@example.net\n"))
