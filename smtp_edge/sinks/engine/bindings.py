@@ -214,7 +214,8 @@ class SinkSources:
     """
 
     def __init__(self) -> None:
-        self._digests: dict[str, str] = {}
+        self._digests: dict[str, bytes] = {}
+        """The digest of each file when it was first seen. A module that is merely imported later is no change."""
 
     def find_changed(self, sections: Sequence[SinkSettings]) -> tuple[str, ...]:
         """Return the sinks whose code has changed since the first call, as `sink[greeting] (code)`.
@@ -224,21 +225,22 @@ class SinkSources:
         changed = []
         for section, name in zip(sections, sink_names(sections), strict=True):
             if section.use not in BUILT_IN:
-                digest = _digest_source(find_class(section.use).__module__)
-                if self._digests.setdefault(section.use, digest) != digest:
+                digests = _digest_sources(find_class(section.use).__module__)
+                self._digests = digests | self._digests
+                if not digests.items() <= self._digests.items():
                     changed.append(f"sink[{name}] (code)")
         return tuple(changed)
 
 
-def _digest_source(module_name: str) -> str:
-    """Hash the files of all loaded modules in the package of a module."""
+def _digest_sources(module_name: str) -> dict[str, bytes]:
+    """Hash the file of each loaded module in the package of a module, and return the digests by path."""
     package = module_name.partition(".")[0]
-    found = hashlib.sha256()
+    found = {}
     for name, module in sorted(sys.modules.items()):
         path = getattr(module, "__file__", None)
         if path is not None and (name == package or name.startswith(f"{package}.")):
             try:
-                found.update(Path(path).read_bytes())
+                found[path] = hashlib.sha256(Path(path).read_bytes()).digest()
             except OSError:
-                found.update(b"missing")
-    return found.hexdigest()
+                found[path] = b"missing"
+    return found

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -225,6 +226,24 @@ async def test_new_code_of_a_sink_waits_for_a_restart(scene: Scene, monkeypatch:
     for _ in range(2):
         assert (await scene.reloader.reload("sue")).restart == ("sink[stamp] (code)",)
     assert scene.reloader.active.restart == ("sink[stamp] (code)",)
+
+
+async def test_a_module_that_is_imported_later_is_no_new_code(scene: Scene, monkeypatch) -> None:
+    """The sink for delivery events is in smtpmesh's own package, which imports many modules only when it needs them."""
+    package = scene.path.parent / "late_sinks"
+    package.mkdir()
+    (package / "__init__.py").write_text(
+        "from smtp_edge.sinks.api import Sink\nclass Idle(Sink):\n    async def data(self, message): pass\n"
+    )
+    (package / "later.py").write_text("VALUE = 1\n")
+    monkeypatch.syspath_prepend(scene.path.parent)
+    scene.append('\n[[sink]]\nname = "idle"\nuse = "late_sinks:Idle"\n')
+    await scene.reloader.start()
+    assert (await scene.reloader.reload("sue")).restart == ()
+    importlib.import_module("late_sinks.later")
+    assert (await scene.reloader.reload("sue")).restart == ()
+    (package / "later.py").write_text("VALUE = 2\n")
+    assert (await scene.reloader.reload("sue")).restart == ("sink[idle] (code)",)
 
 
 async def test_a_smart_host_may_deliver_to_a_sink_that_stays_the_same(scene: Scene, tmp_path: Path) -> None:
