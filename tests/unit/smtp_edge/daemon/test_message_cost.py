@@ -28,8 +28,9 @@ from smtp_edge.setup.new_node.node_plan import NodePlan
 from smtp_edge.setup.new_node.provision import create_node
 from tests.unit.smtp_edge.core.dispatch.fakes import until
 
-BOUNDS = {"calls": 1350, "statements": 26, "commits": 3, "pool jobs": 1}
+BOUNDS = {"calls": 1350, "statements": 26, "commits": 3, "thread jobs": 1}
 """Commits store the message, its outcome with the event, and the event's outcome. The one job is the signature."""
+HAND_OVERS = (ThreadPoolExecutor.submit.__code__, threading.Thread.start.__code__)
 MESSAGE = (
     b"From: app@example.org\r\nTo: ann@example.net\r\nSubject: invoice\r\n\r\n" + b"A line of the invoice.\r\n" * 170
 )
@@ -87,8 +88,8 @@ async def test_the_work_for_a_stored_signed_counted_and_reported_message_is_boun
     def count(frame, event: str, called) -> None:
         if event == "call" and frame.f_globals.get("__name__", "").startswith(("smtp_edge.", "router.")):
             counts["calls"] += 1
-        elif event == "call" and frame.f_code is ThreadPoolExecutor.submit.__code__:
-            counts["pool jobs"] += 1
+        elif event == "call" and frame.f_code in HAND_OVERS:
+            counts["thread jobs"] += 1
         elif event == "c_call" and isinstance(called.__self__, sqlite3.Connection):
             counts["statements"] += 1
 
