@@ -22,6 +22,8 @@ pip() { "$target/bin/python3" -m pip -q --no-cache-dir "$@"; }
 
 /usr/bin/python3 -m venv "$target"
 pip install --no-compile --only-binary :all: --require-hashes -r "$source/deploy/requirements.lock"
+# The extras are installed later and stay as they are, because strip damages the libraries that NumPy brings.
+find "$target" -name '*.so*' -type f -exec strip --strip-unneeded {} + 2>/dev/null || true
 pip wheel --no-deps -w "$work/wheels" "${WHEEL:-$source}"
 [ -z "$extras" ] || pip wheel --use-pep517 --require-hashes -r "$source/deploy/requirements-extras.lock" -w "$work/wheels"
 # Without the index and the builder's settings, pip can take only the locked files from above.
@@ -31,7 +33,6 @@ minor=$(/usr/bin/python3 -c 'import sys; print(sys.version_info.minor)')
 rm -rf "$packages"/pip "$packages"/pip-* "$packages"/setuptools* "$packages"/_distutils_hack \
     "$packages"/distutils-precedence.pth "$target"/bin/pip* "$target"/bin/[Aa]ctivate*
 find "$target" -type d \( -name __pycache__ -o -name tests \) -prune -exec rm -rf {} +
-find "$target" -name '*.so*' -type f -exec strip --strip-unneeded {} + 2>/dev/null || true
 # The commands and pyvenv.cfg name the folder of the environment, which will be /opt/smtpmesh.
 find "$target/bin" "$target/pyvenv.cfg" -type f -exec sed -i "s|$stage||g" {} +
 
