@@ -18,7 +18,7 @@ class Exit:
     state: HopState = HopState.UP
     """UP, DOWN, DRAINING, or REFUSING if it answers but refuses or defers all mail. A retry does not change it."""
     reason: str = ""
-    """Why it takes no mail. If it is up, why mail may have to wait for it."""
+    """Why it takes no mail, unless only other relays know that. If it is up, why mail may have to wait for it."""
     advice: str = ""
 
 

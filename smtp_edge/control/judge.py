@@ -39,6 +39,8 @@ PINNED_S = 10.0
 EFFECT_OF: Mapping[str, Sequence[Cause]] = {
     Cause.MAIL_REFUSED: (Cause.EXIT_REFUSING, Cause.SENDER_REFUSED, Cause.RUN_OF_REFUSALS, Cause.ADDRESS_BLOCKED),
     Cause.THROTTLED: (Cause.EXIT_REFUSING,),
+    Cause.SINK_FAILED: (Cause.SERVER_OUT,),
+    Cause.ONE_COPY: (Cause.TAKEOVER_UNCLEAR,),
     Cause.TAKEOVER_BLOCKED: (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED),
 }
 """The findings that are shown as a part of another one, if that has one of these causes."""
@@ -79,7 +81,7 @@ def _judge_route(route: Route, facts: Facts, bounds: Bounds) -> Iterator[Finding
     if name == EVENTS_CLASS:  # events are no mail
         if route.waiting and (age or not has_way):
             text = f"delivery events have waited {duration(route.oldest_s)} for their endpoint"
-            yield _find(Cause.EVENTS_WAIT, "", text)
+            yield _find(Cause.EVENTS_WAIT, name, _add_reason(text, failed))
         return
     is_pin_idle = route.oldest_s >= PINNED_S and not route.is_pin_busy
     is_explained = not has_way
@@ -95,8 +97,8 @@ def _judge_route(route: Route, facts: Facts, bounds: Bounds) -> Iterator[Finding
     else:
         yield from _explain_stop(route, failed, facts.members)
     if age is CRITICAL or (route.waiting and not is_explained and (age or route.oldest_s >= NOTED_S)):
-        reason = next((f": {it.reason}" for it in route.exits if it.state is HopState.UP and it.reason), "")
-        text = f"the oldest delivery of {name} has waited for {duration(route.oldest_s)}{reason}"
+        text = f"the oldest delivery of {name} has waited for {duration(route.oldest_s)}"
+        text = _add_reason(text, [exit_ for exit_ in route.exits if exit_.state is HopState.UP])
         yield replace(_find(Cause.MAIL_WAITS, name, text, age), waiting=route.waiting)
 
 
@@ -120,7 +122,11 @@ def _stop(finding: Finding, route: Route) -> Finding:
 
 def _describe_exit(exit_: Exit) -> Finding:
     cause, words = EXIT_FAULTS[exit_.state]
-    return replace(_find(cause, exit_.name, f"{exit_.name} {words}: {exit_.reason}"), advice=exit_.advice)
+    return replace(_find(cause, exit_.name, _add_reason(f"{exit_.name} {words}", [exit_])), advice=exit_.advice)
+
+
+def _add_reason(text: str, exits: Sequence[Exit]) -> str:
+    return next((f"{text}: {exit_.reason}" for exit_ in exits if exit_.reason), text)
 
 
 def _describe_domain(domain: Exit, route: Route, facts: Facts) -> Finding:

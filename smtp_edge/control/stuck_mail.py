@@ -12,6 +12,7 @@ import structlog
 
 from smtp_edge.base.monitoring.findings import CRITICAL, Cause
 from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.queue.wait import Holder, Stuck
 
@@ -71,7 +72,8 @@ async def _report(context: Context) -> bool:
         if stuck in found:
             count, example = found[stuck]
             text = f"{count} {words}, such as {example.queue_id}: {example.wait.describe()}"
-            context.problems.show(cause, "", text, level=CRITICAL if stuck in WITHOUT_WAY_OUT else None, key=stuck)
+            subject = EVENTS_CLASS if cause is Cause.EVENTS_WAIT else ""  # all relays have the same endpoint
+            context.problems.show(cause, subject, text, level=CRITICAL if stuck in WITHOUT_WAY_OUT else None, key=stuck)
         else:
             context.problems.clear(cause, stuck)
     holds = (await context.store.count_held()).items()

@@ -23,6 +23,7 @@ from smtp_edge.base.runtime.descriptors import count_open, find_client_limit
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.config.settings import Settings
 from smtp_edge.control.facts import Certificate, Exit, Facts, Member, Route
+from smtp_edge.control.failing_sinks import find_failing_sinks
 from smtp_edge.control.judge import AWAY, SINKS
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.refusal_watch import SHOWN_S, advise, find_problems
@@ -32,6 +33,7 @@ from smtp_edge.features.copies.second_copies import SecondCopies
 from smtp_edge.node.takeovers import find_by_queue
 from smtp_edge.node.world import World
 from smtp_edge.setup.reload import Reloader
+from smtp_edge.sinks.engine.chain import SinkChain
 
 WAITING_MAX = 100
 """Of the classes with waiting mail, only this many with the oldest mail and as many with the newest are examined."""
@@ -60,6 +62,7 @@ class Parts(Protocol):
     overrides: Overrides
     copies: SecondCopies
     reloader: Reloader
+    sinks: SinkChain
 
     def find_heirs(self) -> Mapping[str, Mapping[str, int]]: ...
 
@@ -82,9 +85,10 @@ def read_facts(node: Parts) -> Facts:
     troubled = [link for link in hosts if link.breaker.fault or link.deferrals or not link.usable]
     classes = _choose_classes(node, backlogs, {it.hop.id for it in hosts}.difference(it.hop.id for it in troubled))
     routes = [_read_route(node, name, backlogs.get(name), others, records.values()) for name in classes]
+    refusals = find_problems(node.engine.refusals.records(), now)
     return Facts(
         name=node.settings.node.name,
-        problems=[*node.problems.current(), *find_problems(node.engine.refusals.records(), now)],
+        problems=[*node.problems.current(), *refusals, *find_failing_sinks(node.sinks.bindings, now)],
         hosts=[_read_exit(link, now) for link in troubled[:TROUBLED_MAX]],
         routes=[route for route in routes if route.exits or not is_joining],
         domains_lost=_count_lost([link for link in links if link.hop.kind is MX]),
@@ -215,7 +219,7 @@ def _find_failed_elsewhere(wanted: DestinationClass, others: Sequence[NodeRecord
             yield hop, Exit(hop.name, HopState.REFUSING, refusals[0].reply)
         elif links and not up:
             state = HopState.DRAINING if all(it.status is LinkStatus.DRAINING for it in links) else HopState.DOWN
-            yield hop, Exit(hop.name, state, "reported by other relays")
+            yield hop, Exit(hop.name, state)
 
 
 def _find_owners(wanted: DestinationClass, records: Iterable[NodeRecord]) -> list[str]:

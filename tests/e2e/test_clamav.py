@@ -245,6 +245,8 @@ def test_a_clamd_that_is_down_stopped_or_mad_means_what_the_binding_says(folder:
             threading.Thread(target=lie, args=(liar,), daemon=True).start()
             replies.append(send(relay, b"while it is mad"))
             liar.shutdown(socket.SHUT_RDWR)
+        level = "critical" if policy == "tempfail" else "warning"
+        wait_until(lambda: f"{level} server-out" in smtpmesh(relay, "health").stdout, 30, "the finding")
         scanner.socket.unlink(missing_ok=True)
         scanner.start()
         assert send(relay, b"when it is well")[0] == 250

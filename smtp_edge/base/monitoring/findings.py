@@ -178,6 +178,7 @@ def merge_findings(findings: Iterable[Finding]) -> list[Finding]:
     """Return one finding for each cause and subject, the worst first.
 
     A merged finding has the worst level and all the effects. Its text is that of one node, which may have several.
+    A text that continues another one replaces it, because only the relay that has an exit knows why that has failed.
     """
     merged: dict[str, Finding] = {}
     for finding in sorted(findings, key=lambda finding: -finding.level.rank):
@@ -188,9 +189,10 @@ def merge_findings(findings: Iterable[Finding]) -> list[Finding]:
                 and finding.text not in first.text
                 and len(first.text) < TEXT_CHARACTERS_MAX
             )
+            text = f"{first.text}; {finding.text}" if adds else first.text
             merged[finding.key] = replace(
                 first,
-                text=f"{first.text}; {finding.text}" if adds else first.text,
+                text=finding.text if finding.text.startswith(first.text) else text,
                 advice=first.advice or finding.advice,
                 routes=tuple(sorted({*first.routes, *finding.routes})),
                 waiting=first.waiting + finding.waiting,

@@ -65,6 +65,10 @@ _problems: WeakKeyDictionary[asyncio.AbstractEventLoop, Problems] = WeakKeyDicti
 class ServerOut(Exception):
     """A server cannot answer now. If this escapes from a sink, the mail waits, and the sink is not blamed."""
 
+    def __init__(self, *arguments: object, server: OutsideServer | None = None) -> None:
+        super().__init__(*arguments)
+        self.server = server
+
 
 class OutsideServer:
     """The state of one server. `name` is shown to the operator, and must not contain a secret.
@@ -102,7 +106,7 @@ class OutsideServer:
             if self._hangs and self._probing is not None and (left_s := self._out_since + PATIENCE_S - now) > 0:
                 await asyncio.wait([self._probing], timeout=left_s)
             if self._hangs and self._probing is not None and now - self._tried_at < TRIAL_S:
-                raise ServerOut(f"{self.name}: {self.fault}")
+                raise ServerOut(f"{self.name}: {self.fault}", server=self)
             self._tried_at = now
             async with self._judge(timeout_s or self.timeout_s, shows=self._probe is None):
                 yield
@@ -170,7 +174,7 @@ class OutsideServer:
                 self.fault, self._hangs = reason, hangs
                 if shows:
                     self._show()
-            raise ServerOut(f"{self.name}: {reason}") from error
+            raise ServerOut(f"{self.name}: {reason}", server=self) from error
         self._answers_count += 1
         self.fault, self._hangs = "", False
         if self._shown:
@@ -207,6 +211,13 @@ class OutsideServer:
     def _free_thread(self, work: asyncio.Future[Any]) -> None:
         self._threads.release()
         work.exception()  # otherwise asyncio logs the error of a function for which nobody waits any more
+
+
+def find_server(error: BaseException | None) -> OutsideServer | None:
+    """Return the server whose outage has caused an exception, or None."""
+    while error is not None and not isinstance(error, ServerOut):
+        error = error.__cause__
+    return error.server if error is not None else None
 
 
 def show_outages(problems: Problems) -> None:

@@ -35,19 +35,19 @@ class Servers(Generic[T]):
 
     async def ask(self, key: str) -> T:
         """Return the first answer. Servers that are out are asked last. Raises LookupFailed."""
-        order, reasons = sorted(enumerate(self._servers), key=lambda item: bool(item[1].fault)), []
+        order, errors = sorted(enumerate(self._servers), key=lambda item: bool(item[1].fault)), []
         for position, server in order:
             try:
                 async with server.call(LAST_TIMEOUT_S if position == order[-1][0] else SERVER_TIMEOUT_S):
                     answer = await self._ask(server, position, key)
             except ServerOut as error:
-                reasons.append(str(error))
+                errors.append(error)
             else:
                 self._good_key = key
                 for other in self._servers:
                     other.keep_probing()
                 return answer
-        raise LookupFailed("; ".join(reasons))
+        raise LookupFailed("; ".join(map(str, errors))) from errors[-1]
 
     def close(self) -> None:
         """Stop testing the servers and showing their outages."""

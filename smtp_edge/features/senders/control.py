@@ -316,7 +316,7 @@ class SenderControl:
         text = f"{forgotten} held here by a stop that this node does not know: {_list_names(unknown)}"
         self._show(Cause.SENDER_MAIL_HELD, f"{text} (`smtpmesh sender resume` or `remove`)" if unknown else "", "stop")
         stopped = _list_names(order.name for order in reversed(self.stops.active))
-        text = f"stopped: {stopped}; {counts.stopped.total() - forgotten} held here until `smtpmesh sender resume`"
+        text = f"stopped: {stopped}; such mail is held until `smtpmesh sender resume`"
         self._show(Cause.SENDER_STOPPED, stopped and text)
         above = _list_names(name for name, _ in counts.above_limit.most_common())
         text = f"{counts.above_limit.total()} held here because {above} was above a limit (`smtpmesh sender list`)"

@@ -17,6 +17,7 @@ from typing import Any
 import structlog
 
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.runtime.outside_server import OutsideServer, find_server
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.base.tables.table import BadEntry
 from smtp_edge.config.own_classes import EVENTS_CLASS
@@ -151,6 +152,16 @@ class CircuitBreaker:
 
 
 @dataclass(frozen=True, slots=True)
+class FailureRun:
+    """The failures in a row of one sink at one event, described by the last one."""
+
+    count: int
+    at: float
+    is_outage: bool
+    server: OutsideServer | None
+
+
+@dataclass(frozen=True, slots=True)
 class Binding:
     """One configured sink: the sink object with its name, rule, priority, timeout and failure policy."""
 
@@ -162,6 +173,13 @@ class Binding:
     """The time limit for one call of the sink, or None to use the default for each event."""
     on_failure: str = TEMPFAIL
     breaker: CircuitBreaker = field(default_factory=CircuitBreaker)
+    failure_runs: dict[str, FailureRun] = field(default_factory=dict)
+    """The events before the 250 at which the last call has failed. An answer at another event does not end a run."""
+
+    def note_failure(self, event: str, failure: SinkFailure, now: float) -> None:
+        """Record that `on_failure` has decided an event."""
+        count = self.failure_runs[event].count if event in self.failure_runs else 0
+        self.failure_runs[event] = FailureRun(count + 1, now, isinstance(failure, SinkOutage), find_server(failure))
 
     def handles(self, event: str) -> bool:
         """Return True if the sink overrides the event and its settings do not leave the event out."""

@@ -210,7 +210,7 @@ class SessionHooks:
             try:
                 verdict = await _answer(binding, self._find_sink(binding), event, question)
             except SinkFailure as failure:
-                verdict = _on_failure(binding, failure)
+                verdict = _on_failure(binding, event, failure)
             if verdict is not None:
                 log.info("sink.verdict", sink=binding.name, event_name=event, verdict=type(verdict).__name__)
                 return verdict
@@ -344,7 +344,7 @@ async def _ask_one(work: Screening, binding: Binding, sink: Sink, recipients: tu
     except SinkFailure as failure:
         if work.editing.scratch.fault is not None:
             raise work.editing.scratch.fault from failure
-        return _on_failure(binding, failure)
+        return _on_failure(binding, "data", failure)
     if not isinstance(verdict, Reject | TempFail | Discard):
         _take_edits(work, binding, seen, recipients)
     return verdict
@@ -443,11 +443,13 @@ async def _answer(
     if not binding.breaker.permits(asyncio.get_running_loop().time()):
         raise SinkFailure(f"sink {binding.name} failed {binding.breaker.failures} times in a row")
     answer: Verdict | None = await binding.ask(event, question(sink), VERDICTS)
+    binding.failure_runs.pop(event, None)
     return answer
 
 
-def _on_failure(binding: Binding, failure: SinkFailure) -> Verdict | None:
-    """Return the verdict that the binding's failure policy gives. The reply to the client reveals no internals."""
+def _on_failure(binding: Binding, event: str, failure: SinkFailure) -> Verdict | None:
+    """Record a failure, and return the verdict that the binding's policy gives. The reply reveals no internals."""
+    binding.note_failure(event, failure, asyncio.get_running_loop().time())
     if binding.on_failure == ACCEPT:
         return None
     if binding.on_failure == QUARANTINE:

@@ -66,7 +66,7 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     (("mail-waits", "default", "note"), route(WORKS, waiting=1, oldest_s=60)),
     (("mail-waits", "default", "warning"), route(WORKS, waiting=1, oldest_s=3600)),
     (("damaged-mail", NODE, "warning"), {"damaged": 1}),
-    (("events-wait", NODE, "warning"), {"routes": [Route("delivery-events", [DOWN], waiting=1)]}),
+    (("events-wait", "delivery-events", "warning"), {"routes": [Route("delivery-events", [DOWN], waiting=1)]}),
     (("overloaded", NODE, "critical"), {"is_overloaded": True, "headroom_permille": 0}),
     (("overloaded", NODE, "critical"), {"open_files": 768, "open_files_max": 768}),
     (("low-headroom", NODE, "warning"), {"headroom_permille": 400}),
@@ -85,6 +85,7 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     (("versions-differ", "version", "note"), three(software="2")),
     (("one-copy", NODE, "warning"), {"lacks_keeper": True}),
     (("takeover-unclear", NODE, "critical"), {"asks_for_heirs": True}),
+    (("takeover-unclear", NODE, "critical"), {"asks_for_heirs": True, "lacks_keeper": True}),
     (("draining", NODE, "note"), {"drained_by": "sue"}),
     (("host-drained", "out", "note"), route(DRAINED) | {"hosts": [DRAINED]}),
     (("host-drained", "out", "critical"), route(DRAINED, waiting=1) | {"hosts": [DRAINED]}),
@@ -191,6 +192,12 @@ def test_ordinary_states_are_no_finding(fields: dict[str, Any]) -> None:
 def test_a_difference_names_the_section_and_the_odd_node() -> None:
     (finding,) = judge(Facts(name=NODE, **three(sections={"reply": "2"})))
     assert finding.text == "the section reply on mx1 differs from that on the other nodes"
+
+
+def test_waiting_events_are_shown_with_the_answer_of_their_endpoint() -> None:
+    endpoint = Exit("delivery-events", HopState.REFUSING, "HTTP 410")
+    (finding,) = judge(Facts(name=NODE, routes=[Route("delivery-events", [endpoint], waiting=1, oldest_s=9)]))
+    assert finding.text == "delivery events have waited 9 s for their endpoint: HTTP 410"
 
 
 def test_mail_that_is_not_taken_over_is_an_effect_of_the_dead_relay_even_if_that_is_a_first_worker() -> None:

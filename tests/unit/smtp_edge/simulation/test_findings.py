@@ -53,6 +53,24 @@ def test_a_relay_without_exits_names_the_exit_that_is_down_elsewhere(mesh: Mesh)
     assert (finding.key, finding.critical, finding.nodes, finding.waiting) == ("exit-down:out", True, ("a", "b"), 2)
 
 
+def test_the_reason_comes_from_the_relay_that_has_the_exit_whichever_is_asked_first(mesh: Mesh) -> None:
+    mesh.host("out")
+    mesh.relay("a")
+    mesh.relay("b", exits=["out"])
+    mesh.kill("out", at=2)
+    send(mesh.run(3), "a", 2)
+    (finding,) = mesh.run(20).health()
+    assert (finding.text, finding.nodes) == ("out is down: connect: connection refused", ("a", "b"))
+
+
+def test_a_stop_does_not_give_the_held_mail_of_one_relay_as_that_of_all(mesh: Mesh) -> None:
+    declare(mesh)
+    mesh.stop_sender("a", "eve@example.org", at=1)
+    mesh.run(3).send("b", ["r@example.org"], sender="eve@example.org")
+    (finding,) = mesh.run(5).health(notes=True)
+    assert finding.text == "stopped: eve@example.org; such mail is held until `smtpmesh sender resume`"
+
+
 def test_a_host_that_another_relay_still_reaches_is_a_warning(mesh: Mesh) -> None:
     declare(mesh)
     mesh.block("a", "out")
