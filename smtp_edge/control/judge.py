@@ -40,6 +40,7 @@ EFFECT_OF: Mapping[str, Sequence[Cause]] = {
     Cause.MAIL_REFUSED: (Cause.EXIT_REFUSING, Cause.SENDER_REFUSED, Cause.RUN_OF_REFUSALS, Cause.ADDRESS_BLOCKED),
     Cause.THROTTLED: (Cause.EXIT_REFUSING,),
     Cause.SINK_FAILED: (Cause.SERVER_OUT,),
+    Cause.STATE_FILE: (Cause.QUEUE_FAILS,),
     Cause.ONE_COPY: (Cause.TAKEOVER_UNCLEAR,),
     Cause.TAKEOVER_BLOCKED: (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED),
 }
@@ -152,8 +153,9 @@ def _fold_effects(findings: Sequence[Finding]) -> list[Finding]:
 
 
 def _brings_about(cause: Finding, effect: Finding) -> bool:
-    """Return True if one finding explains another. Refused mail names no exit, and a queue no first worker."""
-    is_alike = effect.cause == Cause.MAIL_REFUSED or cause.subject in (effect.subject, f"{effect.subject}-1")
+    """Return True if one finding explains another. A queue is named without the suffix of a first worker."""
+    names_no_cause = effect.cause in (Cause.MAIL_REFUSED, Cause.STATE_FILE)
+    is_alike = names_no_cause or cause.subject in (effect.subject, f"{effect.subject}-1")
     return is_alike and cause.cause in EFFECT_OF[effect.cause]
 
 

@@ -194,6 +194,12 @@ def test_a_difference_names_the_section_and_the_odd_node() -> None:
     assert finding.text == "the section reply on mx1 differs from that on the other nodes"
 
 
+def test_a_state_file_that_cannot_be_written_is_a_part_of_a_failing_disk() -> None:
+    unwritten = Finding(Cause.STATE_FILE, "quotas.json", WARNING, "quotas.json cannot be written")
+    (finding,) = judge(Facts(name=NODE, trouble="the disk fails", problems=[unwritten]))
+    assert (finding.cause, finding.text) == ("queue-fails", "the disk fails; quotas.json cannot be written")
+
+
 def test_waiting_events_are_shown_with_the_answer_of_their_endpoint() -> None:
     endpoint = Exit("delivery-events", HopState.REFUSING, "HTTP 410")
     (finding,) = judge(Facts(name=NODE, routes=[Route("delivery-events", [endpoint], waiting=1, oldest_s=9)]))
