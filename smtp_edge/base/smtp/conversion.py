@@ -31,6 +31,7 @@ from smtp_edge.base.smtp.header_encoding import (
     find_parameter,
     guess_charset,
 )
+from smtp_edge.base.smtp.line_ends import has_bare
 from smtp_edge.base.smtp.transfer_encoding import (
     PIECE_BYTES,
     decode_quoted_printable,
@@ -276,7 +277,7 @@ def _encode_body(body: memoryview, kind: str, encoding: str) -> tuple[Iterable[b
 
 def _is_text(data: bytes) -> bool:
     """Return True if there is no NUL, and CR and LF occur only as CRLF."""
-    return b"\0" not in data and data.count(b"\r") == data.count(b"\n") == data.count(b"\r\n")
+    return b"\0" not in data and not has_bare(data)
 
 
 def _force_seven_bit(text: bytes) -> bytes:
