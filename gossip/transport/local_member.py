@@ -61,12 +61,12 @@ class Gossip:
         self._publish(Kind.LINKS, payloads)
 
     def publish_load(self, load: Load) -> None:
-        """Advertise how much mail waits here, a few times a second at most."""
+        """Advertise how much mail waits here, a few times a second at most. An empty `waiting` is filled in."""
         if self._now() >= self._waiting_until:
             waiting = tuple(self._find_waiting())
             self._waiting = fit_waiting(waiting)
             self._waiting_until = self._now() + max(WAITING_S, WAITING_PER_CLASS_S * len(waiting))
-        self._publish(Kind.LOAD, [dataclasses.replace(load, waiting=self._waiting)])
+        self._publish(Kind.LOAD, [dataclasses.replace(load, waiting=load.waiting or self._waiting)])
 
     def forget(self, name: str) -> MemberStatus:
         """Remove a member that is away and will not return from the lists of all nodes, and return its last status.

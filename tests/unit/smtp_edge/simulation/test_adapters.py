@@ -11,7 +11,7 @@ from typing import cast
 
 import pytest
 
-from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, NodeId
+from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, NodeId, WaitingMail
 from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
@@ -205,6 +205,24 @@ def test_a_node_can_be_made_to_tell_its_links_wrong() -> None:
         return {link.capacity_mmps for link in nodes[one].links}
 
     assert run(main()) == {42_000}
+
+
+def test_what_a_program_publishes_reaches_the_others_as_it_was_given() -> None:
+    async def main() -> None:
+        clock = WorldClock(GossipWorld.converged(2))
+        one, other = clock.world.nodes
+        teller, hearer = (
+            SimulatedGossip(clock, node, on_change=lambda _: None, on_session=lambda *_: None) for node in (one, other)
+        )
+        info, load = replace(teller.find_info(one), draining=True), Load(waiting=(WaitingMail("default", 5, 1),))
+        teller.publish_info(info=info)
+        teller.publish_load(load=load)
+        await asyncio.sleep(2)
+        (heard,) = (record for record in hearer.snapshot().nodes if record.node_id == one)
+        assert (heard.info, heard.load) == (info, load)
+        assert hearer.standing().members == hearer.stats().members == 2
+
+    run(main())
 
 
 def test_a_relay_that_dies_is_no_next_hop_for_anybody_within_half_a_second() -> None:
