@@ -70,8 +70,8 @@ def prepare_message(text: bytes, author: str, name: str, hostname: str) -> tuple
 
 def _list_recipients(fields: Sequence[Field]) -> list[str]:
     """Return the recipients that a header names. Those in Resent- fields replace all others."""
-    resent = [field for field in fields if field.name.lower() in ("resent-to", "resent-cc", "resent-bcc")]
-    lists = resent or [field for field in fields if field.name.lower() in ("to", "cc", "bcc")]
+    resent = [field for field in fields if field.key in ("resent-to", "resent-cc", "resent-bcc")]
+    lists = resent or [field for field in fields if field.key in ("to", "cc", "bcc")]
     return [found.address for field in lists for found in find_addresses(field.value)]
 
 

@@ -95,7 +95,7 @@ class HeaderChecks(Sink):
                     return refusal
                 if word in LAST_ACTIONS:
                     break
-        fields = tuple(field for field in edited if field.name.lower() not in self._removed)
+        fields = tuple(field for field in edited if field.key not in self._removed)
         if fields != message.fields:
             message.fields = fields
         return effects.apply(message)

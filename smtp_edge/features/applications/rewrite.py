@@ -163,7 +163,7 @@ class Rewrite(Sink):
 
     async def _rewrite(self, field: Field, table: RewriteTable) -> Field:
         """Rewrite the addresses in a header field if it is of a configured class, keeping its line folding."""
-        if field.name.lower() not in self._field_names:
+        if field.key not in self._field_names:
             return field
         name, _, value = field.raw.decode("utf-8", "surrogateescape").partition(":")
         pieces, done = [], 0

@@ -217,7 +217,7 @@ def _find_last_resending(fields: Sequence[Field]) -> list[Field]:
     """Return the topmost block of Resent fields. Those below are history (RFC 5322 section 3.6.6). Raises Problem."""
     block: dict[str, Field] = {}
     for field in fields:
-        name = field.name.lower()
+        name = field.key
         if block and name in ("received", "return-path"):
             break
         if name in block:
@@ -229,7 +229,7 @@ def _find_last_resending(fields: Sequence[Field]) -> list[Field]:
 
 def _read_addresses(fields: Sequence[Field], *names: str) -> list[str]:
     """Return the addresses in the fields that have one of these names in lower case. Raises Problem."""
-    lists = [field for field in fields if field.name.lower() in names]
+    lists = [field for field in fields if field.key in names]
     for field in lists:
         masked = _ENCLOSED.sub(lambda found: "x" if found[1] else " " if found[2] else '"', field.value)
         entries = re.split("[,;]", masked)

@@ -63,7 +63,7 @@ class Completion:
         return add_missing(fields, sender, self.id_domain) if self.id_domain else fields
 
     def _complete_field(self, field: Field) -> Field:
-        if field.name.lower() not in ADDRESS_FIELDS or len(field.raw) > FIELD_BYTES_MAX:
+        if field.key not in ADDRESS_FIELDS or len(field.raw) > FIELD_BYTES_MAX:
             return field
         name, _, value = field.raw.decode("utf-8", "surrogateescape").partition(":")
         pieces, done = [name, ":"], 0

@@ -195,7 +195,7 @@ def _judge(verify: Any, method: str) -> tuple[str, str]:
 
 def verify_arc(header: Sequence[Field], hashes: Hashes, lookups: Lookups) -> tuple[MethodResult, frozenset[str]]:
     """Verify the ARC chain. Return the result and, if it passes, the sealing domains. Blocks on DNS queries."""
-    sets = [field for field in header if field.name.lower().encode() in dkim.ARC.ARC_HEADERS]
+    sets = [field for field in header if field.key.encode() in dkim.ARC.ARC_HEADERS]
     if not sets:
         return MethodResult("arc", NONE), frozenset()
     tags = [_parse(field) for field in sets if not field.is_named("arc-authentication-results")]

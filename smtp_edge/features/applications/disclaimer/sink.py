@@ -114,7 +114,7 @@ class Disclaimer(Sink):
         The signed content becomes the first part of a new multipart, and the footer becomes the second part.
         """
         boundary = f"smtpmesh-{secrets.token_hex(16)}"
-        header = join_header(tuple(field for field in message.fields if field.name.lower().startswith("content-")))
+        header = join_header(tuple(field for field in message.fields if field.key.startswith("content-")))
 
         async def both() -> AsyncIterator[bytes]:
             yield f"--{boundary}\r\n".encode() + header

@@ -81,7 +81,7 @@ def has_been_here(headers: Headers, of: MailingList) -> bool:
 
 def dress(fields: tuple[Field, ...], of: MailingList) -> tuple[Field, ...]:
     """Return a post's header fields as members receive them, with the list's own headers added."""
-    kept = tuple(field for field in fields if field.name.lower() not in _REPLACED)
+    kept = tuple(field for field in fields if field.key not in _REPLACED)
     return (*kept, *(make_field(name, value) for name, value in list_fields(of)))
 
 
