@@ -32,7 +32,7 @@ class Route:
     is_relayed: bool = False
     """True if another relay leads to a working exit. It is looked up only if no exit works here."""
     behind: Sequence[str] = ()
-    """The relays that have an exit of the class, or had one when they were last heard, if none is reached."""
+    """If the mail has no way out, the names of the relays that had an exit for it when they were last heard."""
     is_optional: bool = False
     """True if the node may lack a way out by design, as when the route's policy excludes its exits."""
     pinned_peer: str = ""

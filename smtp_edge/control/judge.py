@@ -153,7 +153,11 @@ def _fold_effects(findings: Sequence[Finding]) -> list[Finding]:
 
 
 def _brings_about(cause: Finding, effect: Finding) -> bool:
-    """Return True if one finding explains another. A queue is named without the suffix of a first worker."""
+    """Return True if one finding explains another.
+
+    Both must have the same subject, unless the effect's subject says nothing about its cause. The queue `mx1` counts
+    as the same subject as `mx1-1`, which is the name of its node's first worker.
+    """
     names_no_cause = effect.cause in (Cause.MAIL_REFUSED, Cause.STATE_FILE)
     is_alike = names_no_cause or cause.subject in (effect.subject, f"{effect.subject}-1")
     return is_alike and cause.cause in EFFECT_OF[effect.cause]

@@ -42,9 +42,12 @@ TROUBLED_MAX = 200
 OUTDATED_S = 45.0
 """After this long, a refusal is no longer shown if the host has had other mail since, and none waits to test it."""
 JOINING_S = 3.0
-"""A node that starts needs this long to reach the others, and to be reached. Until then nobody is missed."""
+"""The time that a starting node needs to reach the others. Until then neither side is reported as unreachable."""
 DOUBTED_S = 15.0
-"""A node that was frozen still vouches for those that died meanwhile. It needs about ten seconds to notice."""
+"""For this long after a node's return, its word that a third node is reachable does not count.
+
+A node that was frozen needs about ten seconds to notice those that died meanwhile.
+"""
 MAIL_CERTIFICATES = (CertificateKind.LISTENER, CertificateKind.SMART_HOST)
 
 

@@ -177,7 +177,7 @@ class Binding:
     """The events before the 250 at which the last call has failed. An answer at another event does not end a run."""
 
     def note_failure(self, event: str, failure: SinkFailure, now: float) -> None:
-        """Record that `on_failure` has decided an event."""
+        """Count a failure of the sink at an event, so that `smtpmesh health` can report a sink that keeps failing."""
         count = self.failure_runs[event].count if event in self.failure_runs else 0
         self.failure_runs[event] = FailureRun(count + 1, now, isinstance(failure, SinkOutage), find_server(failure))
 

@@ -42,7 +42,7 @@ CHOICES = {"temperror": ("label", "fail"), "header": ("first", "last"), "remove"
 TURN_S = 0.2
 """A check that takes longer probably waits for a name server that the sender has chosen, so it gives up its turn."""
 WAITING_MAX = 500
-"""Most threads of such checks. Further checks wait for a thread."""
+"""Most threads for checks that have run for longer than `TURN_S`. Further checks wait for a thread."""
 
 
 class AuthRes(Sink):
