@@ -525,11 +525,12 @@ class Feed:
     async def _settle_in(self, node: NodeId) -> None:
         """Copy all waiting mail to `node`, and return when a better keeper should replace `node`."""
         await self._copy_waiting()
-        if not any(self._find_flaws(node)):
+        if not any(flaws := self._find_flaws(node)):
             self._move_pause_s = CHECK_S
-        await asyncio.sleep(self._move_pause_s)
+        every_s = TICK_S if flaws.routes else CHECK_S  # the mail of those routes has no copy until the move
+        await asyncio.sleep(self._move_pause_s - CHECK_S + every_s)
         while (best := self._choose()) is None or self._find_flaws(best) >= self._find_flaws(node):  # noqa: ASYNC110
-            await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(every_s)
         self._move_pause_s = min(2 * self._move_pause_s, MOVE_PAUSE_MAX_S)
 
     async def _copy_waiting(self) -> None:

@@ -68,6 +68,22 @@ def test_a_relay_that_may_carry_the_mail_is_a_better_keeper_than_one_in_another_
     assert "c" not in find_keepers(mesh)
 
 
+@pytest.mark.parametrize("later_s", [0, 1])
+def test_copies_move_at_once_when_a_relay_that_the_route_allows_has_come(build, later_s) -> None:
+    mesh = build(a=(EU, EU_ROUTE), b=(EU, EU_ROUTE), c=("", EU_ROUTE))
+    mesh.kill("b")
+    owner = mesh.run(60 + later_s).relays["a"].node
+    assert owner.copies.status().keeper == "c"
+    mesh.restart("b")
+    late_s = 0.0
+    for _ in range(50):
+        mesh.run(0.1)
+        if len(owner.gossip.standing().heard_at) == 2 and owner.copies.status().keeper != "b":
+            late_s += 0.1
+    assert owner.copies.status().keeper == "b"
+    assert late_s < 0.5
+
+
 @pytest.mark.parametrize("route", [EU_ROUTE, 'via = ["out"]\ntransit = false'])
 def test_mail_gets_no_copy_at_a_keeper_that_its_policy_excludes(build, route) -> None:
     mesh = build(a=(EU, route), b=("", route))
