@@ -85,9 +85,13 @@ def check_killed(server: PostgreSQL, cluster: Cluster) -> None:
     listed = json.loads(smtpmesh(first, "queue", "--json").stdout)["deliveries"]
     cluster.kill(first.name)
     wait_until(lambda: count_at(server, "relay-b", "relay-c") == 20, 30, "the others take over")
-    # A relay reads the takeovers of the others with the next renewal of its lease.
+    # Each relay reads the takeovers, its own too, with the next renewal of its lease.
     wait_until(lambda: "its mail was taken over by relay-" in smtpmesh(second, "nodes").stdout, 30, "`nodes` shows it")
-    assert "taken over from relay-a: " in "".join(smtpmesh(relay, "queue").stdout for relay in (second, third))
+    wait_until(
+        lambda: any("taken over from relay-a: " in smtpmesh(relay, "queue").stdout for relay in (second, third)),
+        30,
+        "`queue` shows it",
+    )
     answers = [smtpmesh(relay, "why", listed[0]["queue_id"]) for relay in (second, third)]
     assert "taken over from relay-a" in "".join(answer.stdout for answer in answers)
     assert "here: relay-" in "".join(answer.stderr for answer in answers)
