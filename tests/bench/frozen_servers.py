@@ -4,7 +4,8 @@
 
 Each kind has a real relay with the default time limits. It gets four messages a second that do not need the server, and
 two that do, which their client repeats after a 4yz reply. The databases are real, and the other servers are stand-ins.
-The kind `nothing` has no server, and shows how much the machine's own delays vary.
+The kind `nothing` has no server, and shows how much the machine's own delays vary. Kinds that run together begin and
+end their timed phases together, so that the start of one relay or a command for it does not delay the mail of another.
 
 The exit status is 1 unless, for each kind, the 95th percentile of other mail's delay at most doubles, `health` names
 the server, all mail leaves after the thaw, and SIGTERM ends the relay in time while the server is frozen again.
@@ -47,6 +48,7 @@ TURN_S = 1 / 6
 ASKS_MAX = 45
 """How often `health` is asked before the server thaws, until it names the server."""
 LEAVE_S_MAX = 300.0
+TRIES_MAX, RETRY_S = 100, 5.0
 STOP_S_MAX = 75.0
 """The time that the service file gives a relay to stop."""
 TRUSTING = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -164,7 +166,7 @@ async def submit(port: int, mark: str, *, needs: bool, logs_in: bool) -> None:
     login = {"username": "app", "password": "secret", "tls_context": TRUSTING} if logs_in else {}
     source = "127.0.0.2" if needs else "127.0.0.1", 0  # each client has its own limit of connections
     recipient = f"{mark}@{NEEDING}" if needs else "bob@demo.test"
-    while True:
+    for _ in range(TRIES_MAX):
         with contextlib.suppress(aiosmtplib.SMTPException, OSError):
             await aiosmtplib.send(
                 f"From: app@demo.test\r\nTo: {recipient}\r\nSubject: {mark}\r\n\r\ntext\r\n",
@@ -178,11 +180,14 @@ async def submit(port: int, mark: str, *, needs: bool, logs_in: bool) -> None:
                 **login,
             )
             return
-        await asyncio.sleep(5)
+        await asyncio.sleep(RETRY_S)
 
 
-async def play(kind: str, usual_s: float, frozen_s: float, timeout: str = "") -> Result:
-    """Run one kind. `timeout` shortens the time limit of its sink."""
+async def play(
+    kind: str, usual_s: float, frozen_s: float, timeout: str = "", group: asyncio.Barrier | None = None
+) -> Result:
+    """Run one kind. `timeout` shortens the time limit of its sink, and `group` is shared by kinds that run together."""
+    group = group or asyncio.Barrier(1)
     servers, numbers, clients, began = StandIns(), itertools.count(), list[asyncio.Task[None]](), dict[str, float]()
 
     async def load(seconds: float) -> list[str]:
@@ -215,10 +220,12 @@ async def play(kind: str, usual_s: float, frozen_s: float, timeout: str = "") ->
         cluster = stack.enter_context(Cluster(folder / "c", relays=("A",), hosts=(), external=exits, settings=settings))
         await asyncio.to_thread(cluster.start)
         relay = cluster.relays["relay A"]
+        await asyncio.sleep(TURN_S * await group.wait() / group.parties)  # the kinds take turns to send
         await load(usual_s / 4)  # the first messages open connections and import modules
         usual = await load(usual_s)
         servers.thawed.clear()
         frozen = await load(frozen_s)
+        await group.wait()
         for _ in range(1 if kind == "nothing" else ASKS_MAX):  # a short freeze may end before the first time limit
             health = await asyncio.to_thread(forked.run_command, "health", "--config", relay.config)
             if finding := next((part for part in re.split("[;|\n]", health.stdout) if " is out: " in part), ""):
@@ -240,7 +247,9 @@ async def play_all(kinds: list[str], frozen_s: float, together: int) -> bool:
     passed = True
     for start in range(0, len(kinds), together):
         group = kinds[start : start + together]
-        for kind, it in zip(group, await asyncio.gather(*(play(kind, 30, frozen_s) for kind in group)), strict=True):
+        barrier = asyncio.Barrier(len(group))
+        results = await asyncio.gather(*(play(kind, 30, frozen_s, group=barrier) for kind in group))
+        for kind, it in zip(group, results, strict=True):
             figures = f"{it.usual_s * 1000:.0f} | {it.frozen_s * 1000:.0f} | {it.missing} | {it.left_s:.0f}"
             print(f"| {kind} | {figures} | {it.stop_s:.1f} | {it.finding.strip()} |", flush=True)
             is_named = bool(it.finding) or kind == "nothing"
