@@ -61,7 +61,7 @@ class JoinedCluster:
             self.nodes[name] = machines.processes[-1]
         for name in NAMES:
             self.run("status", "--wait", "--timeout", "55s", "--config", f"{name}/node.toml")
-        wait_until(lambda: machines.members("mx1") == list(NAMES), 60, "mx1 sees all nodes")
+        wait_until(lambda: all(machines.members(name) == list(NAMES) for name in NAMES), 60, "each node sees all")
 
     def stop(self) -> None:
         self.machines.close()

@@ -7,7 +7,7 @@ instead of three, 1,000 messages through Postfix instead of 60.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,8 @@ from tests.closed_port import closed_port
 
 POLL_S = 0.05
 DRAIN_MAX_S = 60.0
+CALL_MAX_S = 20.0
+"""The limit of an admin call. A call that exceeds it returns None, which a test would take for the relay's answer."""
 
 
 def wait_until(condition: Callable[[], object], timeout_s: float, what: str) -> None:
@@ -31,13 +33,49 @@ def wait_until(condition: Callable[[], object], timeout_s: float, what: str) -> 
 
 def admin_calls(cluster: Cluster) -> AdminCalls:
     """Admin clients of all relays."""
-    return AdminCalls({name: relay.admin for name, relay in cluster.relays.items()})
+    return AdminCalls({name: relay.admin for name, relay in cluster.relays.items()}, CALL_MAX_S)
 
 
 def wait_members(cluster: Cluster, calls: AdminCalls, timeout_s: float = 60.0) -> None:
     """Wait until every relay has a session with every other."""
     count = len(cluster.relays)
     wait_until(lambda: all(calls.members(relay) == count for relay in cluster.relays), timeout_s, "a full mesh")
+
+
+def wait_no_way(calls: AdminCalls, relays: Collection[str], peer_count: int) -> None:
+    """Wait until these relays have reached their peers, and have heard that those reach no exit.
+
+    Until then a relay may pass mail to a peer, so a test cannot know where the mail waits.
+    """
+
+    def knows(relay: str) -> bool:
+        answer = calls.call(relay, "GetRoutes")
+        return answer is not None and all(
+            [(hop.state, hop.verdict) for hop in route.next_hops].count(("up", "no-path")) == peer_count
+            for route in answer.routes
+        )
+
+    wait_until(lambda: all(map(knows, relays)), 60, "no relay would pass mail to another")
+
+
+def wait_empty(calls: AdminCalls, relays: Collection[str], timeout_s: float = DRAIN_MAX_S) -> None:
+    """Wait until all queues are empty at the same moment.
+
+    The relays are asked one after another, and mail may move to one that was asked before. So the answers count only if
+    no relay has accepted a message meanwhile.
+    """
+
+    def list_accepted() -> list[int | None]:
+        return [getattr(calls.call(relay, "GetStatus"), "accepted", None) for relay in relays]
+
+    def is_each_empty() -> bool:
+        return all(calls.waiting(relay) == 0 for relay in relays)
+
+    def are_all_empty() -> bool:
+        before = list_accepted()
+        return is_each_empty() and list_accepted() == before
+
+    wait_until(lambda: is_each_empty() and are_all_empty(), timeout_s, "empty queues")
 
 
 def cut_off(cluster: Cluster, name: str) -> None:
@@ -53,7 +91,7 @@ def cut_off(cluster: Cluster, name: str) -> None:
 def drain(cluster: Cluster, calls: AdminCalls, submitter: Submitter, timeout_s: float = DRAIN_MAX_S) -> None:
     """Wait until all queues are empty; what is missing then is for the ledger to say."""
     submitter.stop()
-    wait_until(lambda: all(calls.waiting(relay) == 0 for relay in cluster.relays), timeout_s, "empty queues")
+    wait_empty(calls, cluster.relays, timeout_s)
 
 
 def account(cluster: Cluster, *submitters: Submitter) -> Ledger:
@@ -69,7 +107,7 @@ def account(cluster: Cluster, *submitters: Submitter) -> Ledger:
 
 
 def events(path: Path, *names: str) -> list[dict[str, Any]]:
-    """Log lines with one of these events."""
+    """Log lines with one of these events. A running relay writes a line of the level `info` up to 0.1 s late."""
     return [line for line in LogReader("", path).read() if line.get("event") in names]
 
 

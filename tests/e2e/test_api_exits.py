@@ -75,7 +75,7 @@ def test_beside_an_smtp_host_no_fault_loses_or_bounces_mail_and_each_duplicate_w
                 total += 200
                 wait_until(lambda: len(count_arrivals()) > total - 20, 60, "most of the mail")  # noqa: B023
             wait_until(lambda: not list_waiting(relay), 60, "an empty queue")
-            attempts = events(relay.server.log, "attempt")
+    attempts = events(relay.server.log, "attempt")
     arrivals = count_arrivals()
     in_doubt = Counter(find_number(it["message_id"].encode()) for it in attempts if it["outcome"] == "in-doubt")
     repeats = arrivals - Counter(range(total))

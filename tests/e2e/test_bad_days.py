@@ -14,7 +14,7 @@ from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
 from tests.closed_port import closed_port
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.e2e.scene import admin_calls, wait_members, wait_no_way, wait_until
 from tests.e2e.test_drain import smtpmesh
 
 DESCRIPTORS = 400
@@ -137,13 +137,13 @@ def test_what_a_dead_machine_held_is_known_to_the_others(folder: Path) -> None:
         cluster.start()
         calls = admin_calls(cluster)
         wait_members(cluster, calls, 30)
+        wait_no_way(calls, ["relay B"], 1)
         left, dead = cluster.relays.values()
         assert [send(dead, MAIL % number)[0] for number in range(3)] == [250] * 3
-        wait_until(lambda: find_waiting(left, "relay-b") + find_waiting(left, "relay-a") == 3, 30, "all mail is known")
-        held = find_waiting(left, "relay-b")
+        wait_until(lambda: find_waiting(left, "relay-b") == 3, 30, "all mail is known")
         cluster.kill("relay B")
         wait_until(lambda: "unreachable: relay-b" in smtpmesh(left, "health").stdout, 30, "its death is noticed")
-        assert not held or f"relay-b ({held} deliver" in smtpmesh(left, "health").stdout
+        assert "relay-b (3 deliver" in smtpmesh(left, "health").stdout
         done = smtpmesh(left, "node", "forget", "relay-b")
         assert (done.returncode, "relay-b is removed" in done.stdout) == (0, True), done.stderr
         assert "relay-b" not in smtpmesh(left, "health").stdout

@@ -53,11 +53,14 @@ class Machines:
                 return process, line.split()[-1]
         raise AssertionError("no token")
 
+    def states(self, name: str) -> dict[str, str]:
+        """The state of each node by its name, as one node sees it."""
+        found = self.run("nodes", "--json", "--config", f"{name}/node.toml")
+        return {node["name"]: node["state"] for node in json.loads(found.stdout or "{}").get("nodes", [])}
+
     def members(self, name: str) -> list[str]:
         """Names of the nodes that one sees alive."""
-        found = self.run("nodes", "--json", "--config", f"{name}/node.toml")
-        nodes = json.loads(found.stdout or "{}").get("nodes", [])
-        return sorted(node["name"] for node in nodes if node["state"] in ("this node", "up"))
+        return sorted(node for node, state in self.states(name).items() if state in ("this node", "up"))
 
     def close(self) -> None:
         for process in self.processes:
@@ -100,7 +103,8 @@ def test_three_machines_become_a_cluster_by_invitation(machines: Machines, first
     assert "The node is empty. Stop it now" in left.stdout
     machines.processes.pop().terminate()
     for name in ("mx1", "mx2"):
-        wait_until(lambda name=name: machines.members(name) == ["mx1", "mx2"], 60, f"{name} knows that mx3 has left")
+        wait_until(lambda name=name: machines.states(name).get("mx3") == "left", 60, f"{name} knows that mx3 has left")
+        assert machines.members(name) == ["mx1", "mx2"]
         health = machines.run("health", "--config", f"{name}/node.toml")
         assert "mx3" not in health.stdout, "who has left is not missed"
 

@@ -84,14 +84,19 @@ def test_events_are_not_routed_or_counted_as_mail_and_health_names_an_endpoint_t
 
 def test_events_outlive_a_crash_and_a_dead_endpoint_does_not_stop_mail(folder: Path) -> None:
     with scene(folder, "waiting_max = 3\n") as (endpoint, cluster, relay):
+
+        def count_stored() -> int:
+            return len(list_deliveries(relay, "--class", "delivery-events"))
+
         for count, name in enumerate(("a", "b", "c", "d"), 1):
             assert send(relay, MAIL, name)[0] == 250
             wait_until(lambda: len(cluster.arrivals()) == count, 30, "the mail")  # noqa: B023
+            wait_until(lambda: count_stored() == min(count, 3), 30, "its event")  # noqa: B023
         wait_until(lambda: "events.dropped" in relay.server.log.read_text(), 30, "the fourth event to be dropped")
         health = smtpmesh(relay, "health").stdout
         assert "delivery events are dropped" in health
         assert "no way out" not in health
-        assert len(list_deliveries(relay, "--class", "delivery-events")) == 3
+        assert count_stored() == 3
         cluster.kill("relay A")
         endpoint.start()
         cluster.restart("relay A")

@@ -12,7 +12,7 @@ from smtp_edge.tools.demo.cluster import SMART_HOST, Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send, wait_kept
 from tests.e2e.releases import from_release, unpack_release
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.e2e.scene import admin_calls, wait_empty, wait_members, wait_until
 from tests.e2e.test_one_cluster import ask, edit
 
 MAIL = b"Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?= <b>\r\nMessage-ID: <crossing@demo.test>\r\n\r\nhello\r\n"
@@ -47,6 +47,7 @@ def test_mail_is_found_and_counted_once_over_two_relays_and_an_upgrade(folder: P
             client.ehlo()
             assert client.docmd("MAIL FROM:<scanner>")[0] == 501
         wait_until(lambda: " delivered  to up" in ask(b, "find", "GRÜßE").stdout, 60, "it is delivered")
+        wait_empty(admin_calls(cluster), cluster.relays)  # relay A records its transfer when it has the reply
         text = ask(b, "find", "--message-id", "crossing@demo.test", "--since", "yesterday").stdout
         events = [line.split()[2:4] for line in text.partition("details\n")[2].splitlines() if " relay-" in line[:28]]
         assert events[0] == ["relay-a", "accepted"]

@@ -18,6 +18,7 @@ import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -345,8 +346,13 @@ def test_what_we_send_to_a_server_keeps_its_body(scene: Scene, server: str, lett
     kept = scene.arrived(word, len(recipients))
     assert sorted(who for message in kept for who in message.recipients) == sorted(recipients)
     assert {message.body for message in kept} == {what.body}
-    attempts = events(scene.cluster.relays["relay A"].server.log, "attempt")
-    used = {line["tls"].rpartition(" ")[2] for line in attempts if line["next_hop"] == f"host:{server}"}
+
+    def list_attempts() -> list[dict[str, Any]]:
+        attempts = events(scene.cluster.relays["relay A"].server.log, "attempt")
+        return [line for line in attempts if line["next_hop"] == f"host:{server}"]
+
+    wait_until(lambda: any(word in line["message_id"] for line in list_attempts()), TIMEOUT_S, "the line in the log")
+    used = {line["tls"].rpartition(" ")[2] for line in list_attempts()}
     assert used == {"verified"} or (server == "opensmtpd" and used <= {"", "unverified"})
 
 

@@ -96,7 +96,7 @@ def test_a_full_disk_costs_nothing_but_the_way_through_that_relay(folder: Path) 
         begun = load.counts().accepted
         wait_until(lambda: load.counts().accepted >= begun + 60, 20, "clients find relay B")
         node_id = json.loads(smtpmesh(full, "status", "--json").stdout)["node_id"]
-        assert calls.waiting("relay A") == 0  # what it had has left: its ends could be recorded
+        wait_until(lambda: calls.waiting("relay A") == 0, 30, "its mail has left, and it could record that")
         assert full.server.alive
 
         (full.data_dir / "ballast").unlink()

@@ -28,30 +28,40 @@ def count_events(cluster: Cluster, event: str) -> int:
     return sum(len(events(relay.server.log, event)) for relay in cluster.relays.values())
 
 
+def restart(cluster: Cluster, relay: Relay) -> None:
+    """Start a killed relay, and wait until it has a keeper. It logs that again whenever it finds a better one."""
+    before = len(events(relay.server.log, "copies.whole"))
+    cluster.restart(relay.name)
+    wait_until(lambda: len(events(relay.server.log, "copies.whole")) > before, LIMIT_S, "it has a keeper again")
+
+
 def test_another_relay_delivers_the_mail_of_one_that_died(folder: Path) -> None:
     with Cluster(folder, hosts=(HostPlan("K"),), settings="[queue]\ncopies = 2\n") as cluster:
         cluster.start()
         wait_members(cluster, admin_calls(cluster))
         relay = cluster.relays["relay A"]
-        wait_until(lambda: count_events(cluster, "copies.whole") == 3, LIMIT_S, "each relay has a keeper")
+        others = [other for other in cluster.relays.values() if other is not relay]
+        wait_until(lambda: all(events(log, "copies.whole") for log in cluster.logs().values()), LIMIT_S, "keepers")
         cluster.kill("smart host K")
         submit(relay, range(20))
         cluster.kill(relay.name)
         shutil.rmtree(relay.data_dir)
         wait_until(lambda: count_events(cluster, "copies.taken_over") == 1, LIMIT_S, "its keeper takes over")
         relay.data_dir.mkdir(mode=0o700)
-        cluster.restart(relay.name)
-        wait_until(lambda: len(events(relay.server.log, "copies.whole")) == 2, LIMIT_S, "it has a keeper again")
+        restart(cluster, relay)
         submit(relay, range(20, 40))
         own = list_ids(relay)
         cluster.kill(relay.name)
         wait_until(lambda: count_events(cluster, "copies.taken_over") == 2, LIMIT_S, "its keeper takes over")
-        others = [other for other in cluster.relays.values() if other is not relay]
+        # The heir logs the takeover before it counts the messages and tells the other relay.
+        wait_until(
+            lambda: all("its mail was taken over by relay-" in smtpmesh(other, "nodes").stdout for other in others),
+            LIMIT_S,
+            "`nodes` shows it",
+        )
         assert "taken over from relay-a: " in "".join(smtpmesh(other, "queue").stdout for other in others)
-        assert all("its mail was taken over by relay-" in smtpmesh(other, "nodes").stdout for other in others)
         assert "another relay has copies" in smtpmesh(relay, "queue", "export", str(folder / "mail")).stderr
-        cluster.restart(relay.name)
-        wait_until(lambda: len(events(relay.server.log, "copies.whole")) == 3, LIMIT_S, "it has a keeper")
+        restart(cluster, relay)
         # The new keeper may be another relay than the one that took over, which is asked as soon as it is heard.
         # The heir may meanwhile transfer mail to the relay, which then has it under another queue id.
         wait_until(lambda: not own & list_ids(relay), LIMIT_S, "it gives up what was taken over")

@@ -13,7 +13,7 @@ import pytest
 
 from smtp_edge.tools.demo.cluster import Cluster, DemoProcess, HostPlan, find_port
 from tests.e2e.forked import run_command
-from tests.e2e.scene import admin_calls, cut_off, events, wait_members, wait_until
+from tests.e2e.scene import admin_calls, cut_off, events, wait_members, wait_no_way, wait_until
 
 WAIT_S = 30.0
 
@@ -39,13 +39,6 @@ def waiting(cluster: Cluster, at: str, name: str) -> int:
     return sum(item.count for node in found for item in node.waiting)
 
 
-def knows_no_way(cluster: Cluster, at: str) -> bool:
-    """The relay has tried both peers, and has heard that they reach no exit."""
-    answer = admin_calls(cluster).call(at, "GetRoutes")
-    hops = answer.routes[0].next_hops if answer is not None else []
-    return [(hop.state, hop.verdict) for hop in hops].count(("up", "no-path")) == 2
-
-
 def ask(cluster: Cluster, at: str, *words: str) -> tuple[int, str]:
     """Exit code and output of a command."""
     done = run_command(*words, "--admin", cluster.relays[at].admin)
@@ -66,11 +59,12 @@ def test_others_know_what_a_dead_relay_had_waiting_until_it_is_forgotten(folder:
             cut_off(cluster, name)
         cluster.start()
         wait_members(cluster, admin_calls(cluster))
-        wait_until(lambda: knows_no_way(cluster, "relay C"), WAIT_S, "relay C would pass no mail to the others")
+        wait_no_way(admin_calls(cluster), ["relay C"], 2)
         with smtplib.SMTP("127.0.0.1", cluster.relays["relay C"].ports["smtp"]) as client:
             for number in range(5):
                 client.sendmail("a@example.org", [f"{number}@example.net"], "Subject: test\r\n\r\ntest\r\n")
-        wait_until(lambda: waiting(cluster, "relay A", "relay-c") == 5, WAIT_S, "relay A knows of the mail")
+        for name in ("relay A", "relay B"):
+            wait_until(lambda name=name: waiting(cluster, name, "relay-c") == 5, WAIT_S, f"{name} knows of the mail")
         cluster.kill("relay C")
         for name in ("relay A", "relay B"):
             wait_until(lambda name=name: states(cluster, name).get("relay-c") == "unreachable", WAIT_S, f"{name} knows")

@@ -330,7 +330,8 @@ def test_rspamd_replaces_bodies_small_and_large_whole_byte_by_byte(folder: Path,
             assert send(relay, b"please rewrite" + rest)[0] == 250
         wait_until(lambda: len(keeper.messages) == 3, 30, "all messages")
         new = HEADER + b"please rewritten by a filter\r\n.and dots\r\n"
-        for kept, rest in zip(keeper.messages, (b"", b"\r\n.\r\n..\r\nend", tail), strict=True):
+        by_size = sorted(keeper.messages, key=lambda kept: len(kept.body))  # one may overtake another
+        for kept, rest in zip(by_size, (b"", b"\r\n.\r\n..\r\nend", tail), strict=True):
             assert kept.below(1) == new + rest + b"\r\n"
 
 

@@ -80,7 +80,7 @@ def test_a_hook_is_asked_at_every_stage_and_its_answers_count(folder: Path) -> N
         assert [line["stage"] for line in records(service.ledger)][:5] == ["connect", "ehlo", "mail", "rcpt", "data"]
         assert [one.data.count(b"X-Checked: yes\r\n") for one in kept] == [1, 1]
         assert all(sorted(one.recipients) == ["ann@demo.test", "bob@demo.test"] for one in kept)
-        assert kept[1].body == large
+        assert [one.body for one in keeper.named(b"Subject: large")] == [large]
 
 
 @pytest.mark.parametrize("policy", POLICIES)

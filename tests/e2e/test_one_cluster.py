@@ -18,13 +18,14 @@ from gossip.pki.identity import Authority, Identity, server_name
 from gossip.pki.revocation_files import build_text
 from smtp_edge.cli import cli
 from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.tools.demo.relay_watch import AdminCalls
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.closed_port import closed_port
 from tests.e2e.one_relay import send
 from tests.e2e.postgresql import postgresql
 from tests.e2e.releases import from_release, unpack_release
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.e2e.scene import CALL_MAX_S, admin_calls, wait_members, wait_no_way, wait_until
 from tests.unit.smtp_edge.admin.views import make_identity
 
 MAIL = b"Subject: waits\r\n\r\nhello\r\n"
@@ -91,7 +92,10 @@ def cluster(module_folder: Path) -> Iterator[Cluster]:
         edit(first, json.dumps(first.admin), '"127.0.0.1:0"')
         for relay in cluster.relays.values():
             relay.server.spawn()
-        wait_until(lambda: ask(first, "status", "--everywhere").stdout.count("version") == 3, 60, "all relays answer")
+        sockets = {name: relay.admin for name, relay in cluster.relays.items()}
+        calls = AdminCalls(sockets | {first.name: f"unix:{first.data_dir}/admin.sock"}, CALL_MAX_S)
+        wait_members(cluster, calls)
+        wait_no_way(calls, cluster.relays, 2)
         yield cluster
 
 
@@ -224,6 +228,7 @@ def test_mail_in_a_shared_database_is_counted_and_changed_once(folder: Path) -> 
             edit(relay, "[admin]\n", f'{store}[admin]\npeers = "change"\n')
         cluster.start()
         wait_members(cluster, admin_calls(cluster))
+        wait_no_way(admin_calls(cluster), [b.name], 1)
         queue_id = queue_mail(b, "news@demo.test")
         wait_until(lambda: ask(a, "queue", "hold", queue_id).stdout == "relay-b: 1 delivery held\n", 30, "it is held")
         assert "0 waiting, 1 held" in ask(a, "queue").stdout

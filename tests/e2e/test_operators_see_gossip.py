@@ -108,6 +108,8 @@ def test_a_killed_relay_is_seen_in_nodes_monitor_stats_and_metrics(cluster: Clus
     with monitoring(relay, folder, "all") as everything, monitoring(relay, folder, "some", "--json", "--kind",
                                                                     "node-unreachable") as some:  # fmt: skip
         cluster.kill("relay C")
+        # Until it is unreachable, its sources are the same two relays, as those that have a session with it.
+        wait_until(lambda: member(relay, "relay-c")["state"] == "unreachable", WAIT_S, "it is missed")
         wait_until(lambda: sources(member(relay, "relay-c")) == ["relay-a", "relay-b"], WAIT_S, "both say so")
         gone = member(relay, "relay-c")
         assert (gone["state"], gone["session"]) == ("unreachable", False)

@@ -43,6 +43,7 @@ def test_one_mesh_connection_with_a_foreign_certificate_is_one_line(cluster: Clu
 
 
 def test_a_whole_node_of_another_authority_does_not_become_a_member(cluster: Cluster, other: Authority) -> None:
+    wait_members(cluster, admin_calls(cluster))
     intruder: Relay = cluster.add_relay("X", authority=other)
     intruder.server.spawn()
     cluster.wait_relay(intruder)

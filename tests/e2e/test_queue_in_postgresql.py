@@ -17,7 +17,7 @@ from tests.closed_port import closed_port
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send
 from tests.e2e.postgresql import PostgreSQL, postgresql
-from tests.e2e.scene import wait_until
+from tests.e2e.scene import admin_calls, wait_empty, wait_until
 from tests.e2e.test_drain import smtpmesh
 
 pytest.importorskip("psycopg")
@@ -67,10 +67,12 @@ def test_mail_survives_the_loss_of_the_machine_and_a_restart_of_the_database(fol
         relay.server.spawn()
         wait_until(lambda: len(keeper.messages) == 3, 60, "the mail of the lost machine arrives")
         cluster.wait_relay(relay)
+        wait_empty(admin_calls(cluster), cluster.relays)
         server.kill()
         assert send(relay, MAIL % 3)[0] == 250, "mail that the next hop takes at once needs no database"
-        wait_until(lambda: smtpmesh(relay, "health").returncode == 2, 30, "the operator hears of it")
-        assert "the queue's database cannot be reached" in smtpmesh(relay, "health").stdout
+        finding = "the queue's database cannot be reached"
+        wait_until(lambda: finding in smtpmesh(relay, "health").stdout, 30, "the operator hears of it")
+        assert smtpmesh(relay, "health").returncode == 2
         server.start()
         wait_until(lambda: smtpmesh(relay, "health").returncode == 0, 30, "all is well again")
         subjects = Counter(message.data.partition(b"Subject: ")[2][:1] for message in keeper.messages)

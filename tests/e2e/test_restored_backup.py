@@ -16,7 +16,7 @@ from smtp_edge.core.queue.sql.queue_memo import decode_memo
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.e2e.scene import admin_calls, wait_members, wait_no_way, wait_until
 from tests.e2e.test_drain import smtpmesh
 
 MAIL = b"Subject: %d\r\n\r\nhello\r\n"
@@ -57,6 +57,7 @@ def test_a_restored_node_sends_only_what_still_waited(folder: Path) -> None:
         cluster.start()
         calls = admin_calls(cluster)
         wait_members(cluster, calls, 30)
+        wait_no_way(calls, ["relay A"], 2)
         node = relays[0]
         assert [send(node, MAIL % number)[0] for number in range(3)] == [250] * 3
         with smtplib.SMTP(*node.smtp, timeout=60) as client:

@@ -62,9 +62,7 @@ def test_a_renewed_certificate_is_on_both_doors_after_a_signal(cluster: Cluster)
         shown = ssl.get_server_certificate(("127.0.0.1", relay.ports[listener]), timeout=5.0)
         assert ssl.PEM_cert_to_DER_cert(shown) == certificate_der(renewed), listener
     assert [calls.members(name) for name in cluster.relays] == [3, 3, 3]
-    assert events(relay.server.log, "gossip.session") == [
-        line for line in events(relay.server.log, "gossip.session") if line["up"]
-    ]
+    assert [line for line in events(relay.server.log, "gossip.session") if not line["up"]] == []
 
 
 def test_a_damaged_certificate_is_refused_and_the_old_one_stays(cluster: Cluster) -> None:

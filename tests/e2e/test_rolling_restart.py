@@ -17,7 +17,7 @@ from smtp_edge.tools.demo.cluster import Cluster, Relay
 from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.keeper import Keeper
 from tests.e2e.releases import RELEASES, from_release, unpack_release
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.e2e.scene import admin_calls, wait_empty, wait_members, wait_until
 from tests.long_form import FULL
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -94,8 +94,7 @@ def test_a_rolling_upgrade_loses_nothing_and_doubles_nothing(folder: Path, relea
                 continue
         clients.stop()
         assert running.returncode == 0
-        calls = admin_calls(cluster)
-        wait_until(lambda: not sum(calls.waiting(name) for name in cluster.relays), 120, "empty queues")
+        wait_empty(admin_calls(cluster), cluster.relays, 120)
         submitted = [item.message_id for item in clients.submissions()]
         arrived = Counter(
             match[1].decode() for host in hosts for item in host.messages if (match := ID.search(item.data)) is not None

@@ -17,7 +17,7 @@ from smtp_edge.features.senders.stops import FILE
 from smtp_edge.tools.demo.cluster import Cluster, Relay
 from tests.bench.deferred import until
 from tests.bench.lab.host import DOT, Host, Mail, listening
-from tests.e2e.scene import admin_calls, closed_port, events, wait_members
+from tests.e2e.scene import admin_calls, closed_port, events, wait_members, wait_until
 from tests.e2e.test_drain import smtpmesh
 from tests.unit.smtp_edge.core.send.certificates import issue
 
@@ -96,6 +96,16 @@ async def run(relay: Relay, *words: str) -> str:
     return done.stdout + done.stderr
 
 
+async def wait_stored(cluster: Cluster, state: str, count: int) -> None:
+    """Wait until the relays have so many deliveries in a state. They store an outcome after the provider's reply."""
+    calls = admin_calls(cluster)
+
+    def count_stored() -> int:
+        return sum(len(calls.call(name, "GetQueue", states=[state]).deliveries) for name in cluster.relays)
+
+    await asyncio.to_thread(wait_until, lambda: count_stored() == count, 60, f"{count} deliveries are {state}")
+
+
 async def restart(cluster: Cluster, *relays: Relay) -> None:
     for relay in relays:
         relay.server.spawn()
@@ -136,7 +146,7 @@ async def test_a_stop_holds_mail_everywhere_and_resume_releases_only_that(folder
         await until(lambda: host.recipients["bob.test"] == 1, 60)
         host.busy = True
         await asyncio.gather(send(a, "alice", 3), send(b, "alice", 2), send(c, "alice", 2))
-        await until(lambda: sum(len(events(relay.server.log, "attempt")) for relay in (b, c)) >= 8, 60)
+        await wait_stored(cluster, "deferred", 7)
         by_operator = await run(b, "queue", "hold", "--sender", "B0@alice.test", "--local")
         assert "1" in by_operator
         c.server.kill()
@@ -176,6 +186,7 @@ async def test_commands_count_only_what_leaves_and_no_stop_is_forgotten_with_its
         await call(a, "StopSender", name="B0@alice.test")
         assert await run(a, "sender", "resume", "alice") == f"user:alice is resumed; 1 delivery released; 1 {STAY}\n"
         await until(lambda: host.recipients == {"alice.test": 1, "bob.test": 1}, 60)
+        await wait_stored(cluster, "claimed", 0)  # or the crash would repeat a delivery
 
         for relay in (a, b, c):
             relay.server.kill()

@@ -25,7 +25,7 @@ from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.namespaces import Row, call_inside, unavailable
 from tests.e2e.keeper import Keeper, Kept
 from tests.e2e.relay_row import settle_in
-from tests.e2e.scene import admin_calls, wait_until
+from tests.e2e.scene import admin_calls, wait_empty, wait_until
 from tests.e2e.test_sinks_in_mesh import MEMBERS, SINKS, Scene, expanded, kill_at_the_question, kill_at_the_scan
 from tests.unit.smtp_edge.features.applications.lists.members import add_members
 
@@ -118,7 +118,7 @@ def test_a_list_that_all_three_know_posts_once(way: Way) -> None:
     with way.client() as client:
         client.sendmail("sue@demo.test", ["talk@lists.test"], "Subject: post\r\n\r\nhello\r\n")
     wait_until(lambda: set(way.reached("post")) == MEMBERS, 60, "the post at all members")
-    wait_until(lambda: not any(way.waits_at(name) for name in ROW), 30, "empty queues")
+    wait_empty(way.calls, ROW)
     assert way.reached("post") == Counter(MEMBERS)
     for message in way.keeper.named(b"Subject: post\r\n"):
         assert visited(message) == [b"relay-c", b"relay-b", b"relay-a"]

@@ -21,7 +21,7 @@ from smtp_edge.tools.demo.cluster import Cluster
 from smtp_edge.tools.demo.relay_watch import AdminCalls
 from tests.closed_port import closed_port
 from tests.e2e.keeper import Keeper
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.e2e.scene import admin_calls, wait_empty, wait_members, wait_until
 
 SINKS = """\
 [[sink]]
@@ -74,7 +74,7 @@ class Scene:
     def check(self, subject: str) -> None:
         """All members have it once, marked once, by A."""
         wait_until(lambda: set(self.reached(subject)) == MEMBERS, 60, f"{subject} at all members")
-        wait_until(lambda: all(self.calls.waiting(name) == 0 for name in self.cluster.relays), 30, "empty queues")
+        wait_empty(self.calls, self.cluster.relays)
         assert set(self.reached(subject).values()) == {1}
         for message in self.keeper.named(f"Subject: {subject}\r\n".encode()):
             assert message.sender == "all-bounces@demo.test"

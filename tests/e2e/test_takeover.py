@@ -14,7 +14,7 @@ import pytest
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
 from tests.e2e.one_relay import send
 from tests.e2e.postgresql import PostgreSQL, postgresql
-from tests.e2e.scene import admin_calls, events, wait_members, wait_until
+from tests.e2e.scene import admin_calls, events, wait_empty, wait_members, wait_no_way, wait_until
 from tests.e2e.test_drain import smtpmesh
 
 pytest.importorskip("psycopg")
@@ -70,6 +70,7 @@ def check_frozen(server: PostgreSQL, cluster: Cluster) -> None:
     wait_until(lambda: events(first.server.log, "queue.regained"), 30, "it asks before it sends")
     submit(first, range(30, 33))
     wait_until(lambda: len(count_arrived(cluster)) == 33, 60, "it works as before")
+    wait_empty(admin_calls(cluster), cluster.relays)
     assert set(count_arrived(cluster).values()) == {1}
     command = [sys.executable, "-m", "smtp_edge.cli", "monitor", "--recent", "50", "--kind", "takeover"]
     with subprocess.Popen([*command, "--config", str(first.config)], stdout=subprocess.PIPE, text=True) as monitor:
@@ -82,6 +83,7 @@ def check_killed(server: PostgreSQL, cluster: Cluster) -> None:
     """Operators see whose mail it was, and who has it."""
     first, second, third = cluster.relays.values()
     submit(first, range(40, 60))
+    wait_no_way(admin_calls(cluster), [first.name], 2)  # the first messages may go to the others
     listed = json.loads(smtpmesh(first, "queue", "--json").stdout)["deliveries"]
     cluster.kill(first.name)
     wait_until(lambda: count_at(server, "relay-b", "relay-c") == 20, 30, "the others take over")
@@ -92,7 +94,7 @@ def check_killed(server: PostgreSQL, cluster: Cluster) -> None:
         30,
         "`queue` shows it",
     )
-    answers = [smtpmesh(relay, "why", listed[0]["queue_id"]) for relay in (second, third)]
+    answers = [smtpmesh(relay, "why", listed[-1]["queue_id"]) for relay in (second, third)]
     assert "taken over from relay-a" in "".join(answer.stdout for answer in answers)
     assert "here: relay-" in "".join(answer.stderr for answer in answers)
     cluster.restart("smart host K")

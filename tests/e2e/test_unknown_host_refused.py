@@ -9,7 +9,7 @@ import pytest
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, find_port
 from smtp_edge.tools.demo.relay_watch import AdminCalls
 from tests.e2e.outsiders import call
-from tests.e2e.scene import events, wait_until
+from tests.e2e.scene import CALL_MAX_S, events, wait_until
 
 REFUSED_WITHIN_S = 10.0
 
@@ -49,4 +49,4 @@ def test_a_client_that_may_not_relay_is_refused_and_nothing_is_queued(relay: Rel
         assert (code, text[:5]) in {(550, b"5.7.1"), (554, b"5.7.1")}
         assert client.rcpt("b@ours.test")[0] == 250
         client.rset()
-    assert AdminCalls({"relay A": relay.admin}).waiting("relay A") == 0
+    assert AdminCalls({"relay A": relay.admin}, CALL_MAX_S).waiting("relay A") == 0

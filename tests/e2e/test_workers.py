@@ -18,7 +18,7 @@ from smtp_edge.tools.demo.ledger import Kill, Ledger, to_text
 from smtp_edge.tools.demo.relay_watch import AdminCalls
 from smtp_edge.tools.demo.submit import Connections, Submitter
 from tests.bench.lab.account import is_alive
-from tests.e2e.scene import account, cut_off, events, wait_until
+from tests.e2e.scene import CALL_MAX_S, account, cut_off, events, wait_empty, wait_no_way, wait_until
 from tests.e2e.test_drain import smtpmesh
 
 WORKERS = 2
@@ -39,7 +39,7 @@ def relay(cluster: Cluster) -> Relay:
 
 def calls_of(relay: Relay) -> AdminCalls:
     """Admin clients by the number of the worker."""
-    return AdminCalls({str(number): admin for number, admin in enumerate(relay.admins, 1)})
+    return AdminCalls({str(number): admin for number, admin in enumerate(relay.admins, 1)}, CALL_MAX_S)
 
 
 def pid_of(relay: Relay, worker: int) -> int:
@@ -69,6 +69,13 @@ def submit(relay: Relay, count: int) -> Submitter:
     return load
 
 
+def start_cut_off(cluster: Cluster, relay: Relay) -> None:
+    """Start the relay without a way out, so that mail stays at the worker that accepts it."""
+    cut_off(cluster, relay.name)
+    cluster.start()
+    wait_no_way(calls_of(relay), ["1", "2"], 1)
+
+
 def accepted(calls: AdminCalls, worker: int) -> int:
     answer = calls.call(str(worker), "GetStatus")
     return int(answer.accepted) if answer is not None else 0
@@ -84,7 +91,7 @@ def finish(cluster: Cluster, calls: AdminCalls, *loads: Submitter) -> Ledger:
     for load in loads:
         load.stop()
     relay = cluster.relays["relay A"]
-    wait_until(lambda: all(calls.waiting(str(n)) == 0 for n in range(1, relay.workers + 1)), 60, "empty queues")
+    wait_empty(calls, [str(number) for number in range(1, relay.workers + 1)])
     return account(cluster, *loads)
 
 
@@ -101,6 +108,7 @@ def test_both_workers_take_and_deliver_what_comes_to_one_port(cluster: Cluster, 
     done = smtpmesh(relay, "status", "--json")
     assert done.returncode == 0, done.stderr
     assert list(json.loads(done.stdout)["workers"]) == ["relay-a-1", "relay-a-2"]
+    wait_until(lambda: calls.members("1") == WORKERS, 30, "the workers have met")
     names = [line["name"] for line in json.loads(smtpmesh(relay, "nodes", "--json").stdout)["nodes"]]
     assert sorted(names) == ["relay-a-1", "relay-a-2"]
 
@@ -130,8 +138,7 @@ def kill_worker(cluster: Cluster, relay: Relay, number: int) -> None:
 
 def test_mail_that_a_dead_worker_held_is_delivered_when_it_is_back(cluster: Cluster, relay: Relay) -> None:
     whole = relay.config.read_text()
-    cut_off(cluster, relay.name)
-    cluster.start()
+    start_cut_off(cluster, relay)
     calls = calls_of(relay)
     load = submit(relay, 60)
     held = {number: calls.waiting(str(number)) or 0 for number in (1, 2)}
@@ -182,7 +189,7 @@ def test_drain_and_reload_reach_both(cluster: Cluster, relay: Relay) -> None:
     cluster.start()
     done = smtpmesh(relay, "node", "drain", "--wait", "--timeout", "30s")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert [is_serving(admin) for admin in relay.admins] == [False, False]
+    assert [is_serving(admin, CALL_MAX_S) for admin in relay.admins] == [False, False]
     health = smtpmesh(relay, "health")
     assert health.returncode == 0
     assert "relay-a-1: draining" in health.stdout
@@ -191,7 +198,7 @@ def test_drain_and_reload_reach_both(cluster: Cluster, relay: Relay) -> None:
         "relay-a-1 accepts mail again",
         "relay-a-2 accepts mail again",
     ]
-    assert [is_serving(admin) for admin in relay.admins] == [True, True]
+    assert [is_serving(admin, CALL_MAX_S) for admin in relay.admins] == [True, True]
 
     text = relay.config.read_text()
     relay.config.write_text(text.replace("allow_networks =", "recipients_max = 7\nallow_networks ="))
@@ -201,7 +208,7 @@ def test_drain_and_reload_reach_both(cluster: Cluster, relay: Relay) -> None:
     relay.server.process.send_signal(signal.SIGHUP)  # the supervisor passes it on
     wait_until(lambda: len(events(relay.server.log, "node.reloaded")) == 4, 20, "both read it again")
     by = [line["by"] for line in events(relay.server.log, "node.reloaded")]
-    assert by[2:] == ["signal", "signal"]
+    assert by.count("signal") == 2
     relay.config.write_text(text.replace("workers = 2", "workers = 1"))
     assert smtpmesh(relay, "reload").stdout.splitlines() == ["relay-a-1: applied nothing, needs restart: node.workers"]
     assert json.loads(smtpmesh(relay, "status", "--json").stdout)["configuration"]["needs_restart"] == ["node.workers"]
@@ -240,8 +247,7 @@ def dial(port: int, patience_s: float = 0.3) -> str:
 
 
 def test_a_message_is_found_in_the_worker_that_has_it(cluster: Cluster, relay: Relay) -> None:
-    cut_off(cluster, relay.name)
-    cluster.start()
+    start_cut_off(cluster, relay)
     submit(relay, 40)
     shown = json.loads(smtpmesh(relay, "queue", "--json").stdout)["workers"]
     ids = {name: [item["queue_id"] for item in answer["deliveries"]] for name, answer in shown.items()}
@@ -261,8 +267,7 @@ def test_a_message_is_found_in_the_worker_that_has_it(cluster: Cluster, relay: R
 
 def test_mail_of_a_worker_that_is_no_more_is_brought_out(cluster: Cluster, relay: Relay) -> None:
     whole = relay.config.read_text()
-    cut_off(cluster, relay.name)
-    cluster.start()
+    start_cut_off(cluster, relay)
     calls = calls_of(relay)
     load = submit(relay, 60)
     count = calls.waiting("2") or 0

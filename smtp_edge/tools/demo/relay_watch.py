@@ -28,13 +28,13 @@ UNUSABLE = frozenset({"down", "half-open"})
 class AdminCalls:
     """Makes blocking admin calls to several relays, from any thread. A failed call returns None."""
 
-    def __init__(self, addresses: Mapping[str, str]) -> None:
+    def __init__(self, addresses: Mapping[str, str], timeout_s: float = CALL_TIMEOUT_S) -> None:
         import grpc
 
         from smtpmesh.admin.v1 import admin_pb2, admin_pb2_grpc
 
         self._grpc, self._messages = grpc, admin_pb2
-        self._addresses = dict(addresses)
+        self._addresses, self._timeout_s = dict(addresses), timeout_s
         self._stubs: dict[str, Any] = {}
         self._channels = contextlib.ExitStack()
         options = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 200)]
@@ -47,7 +47,7 @@ class AdminCalls:
         """Call an admin method on a relay and return the answer, or None if the call fails."""
         request = getattr(self._messages, f"{method}Request")(**fields)
         try:
-            return getattr(self._stubs[relay], method)(request, timeout=CALL_TIMEOUT_S)
+            return getattr(self._stubs[relay], method)(request, timeout=self._timeout_s)
         except self._grpc.RpcError:
             return None
 
