@@ -1,6 +1,6 @@
 """Plots the throughput of a simulation over time, beside the most that the mesh could carry, and marks the failures.
 
-Needs matplotlib (`pip install smtpmesh[plot]`).
+Needs matplotlib (the extra `plot`).
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.simulation.report import Report
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-MISSING = "plots need matplotlib: pip install 'smtpmesh[plot]'"
+MISSING = f"plots need matplotlib: {advise_extra('plot')}"
 LABEL_ROOM = 0.025
 """The share of the plot's width that the label of one failure needs."""
 STEPS: Any = {"drawstyle": "steps-mid"}

@@ -20,6 +20,7 @@ from smtp_edge.base.tables.match_list import MatchList
 from smtp_edge.base.tables.servers import SERVER_TIMEOUT_S, Servers
 from smtp_edge.base.tables.table import LookupFailed, LookupTable
 from smtp_edge.config.tables import TableError
+from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.config.values.table_names import TableName
 
 IDLE_S = 60.0
@@ -142,4 +143,4 @@ def import_library(module: str, extra: str) -> Any:
     try:
         return import_module(module)
     except ImportError:
-        raise TableError(f"this table needs the library {module}: pip install 'smtpmesh[{extra}]'") from None
+        raise TableError(f"this table needs the library {module}: {advise_extra(extra)}") from None

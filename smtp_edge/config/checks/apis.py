@@ -11,6 +11,7 @@ from smtp_edge.config.checks.oauth import find_url_fault
 from smtp_edge.config.providers import API_KEYS, API_PRESETS
 from smtp_edge.config.settings import SmartHostSettings
 from smtp_edge.config.values.endpoints import check_host
+from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.values.section import show_value
 
@@ -76,4 +77,4 @@ def _check_aws_credentials(key: str, host: SmartHostSettings) -> Iterator[Proble
     if host.aws_credentials != "file" and host.aws_credentials_file is not None:
         yield Problem(f"{key}.aws_credentials_file", f'has no effect with aws_credentials = "{host.aws_credentials}"')
     if host.aws_credentials == "auto" and find_spec("botocore") is None:
-        yield Problem(f"{key}.aws_credentials", "needs a library: pip install 'smtpmesh[aws]'")
+        yield Problem(f"{key}.aws_credentials", f"needs a library: {advise_extra('aws')}")

@@ -27,6 +27,7 @@ from smtp_edge.config.sections import senders as sender_settings
 from smtp_edge.config.sections.sites import find_site_problems
 from smtp_edge.config.settings import RouteSettings, Settings, SmartHostSettings, sink_names
 from smtp_edge.config.values.endpoints import DNS_PORT, IMPLICIT_TLS_PORT, Endpoint, check_host
+from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.config.values.problem import Problem
 
 SMTP_PORT, SUBMISSION_PORT = 25, 587
@@ -323,7 +324,7 @@ def _check_queue(settings: Settings) -> Iterator[Problem]:
     if queue.store and queue.copies > 1:
         yield Problem("queue.copies", "is for queues in data_dir: with queue.store the database has the mail")
     if queue.store and find_spec("psycopg") is None:
-        yield Problem("queue.store", "needs a library: pip install 'smtpmesh[postgres]'")
+        yield Problem("queue.store", f"needs a library: {advise_extra('postgres')}")
 
 
 def _check_smart_host(key: str, host: SmartHostSettings) -> Iterator[Problem]:

@@ -20,6 +20,7 @@ import structlog
 from router.addresses import list_spellings
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.config.values.database_urls import has_password
+from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.features.applications.secret import load_password
 from smtp_edge.sinks.api import (
     Client,
@@ -172,7 +173,7 @@ class _Tables:
         try:
             import sqlalchemy as sa
         except ImportError as error:
-            raise ValueError("SQLAlchemy is missing: pip install 'smtpmesh[sql]'") from error
+            raise ValueError(f"SQLAlchemy is missing: {advise_extra('sql')}") from error
         self._sa = sa
         meta = self._meta = sa.MetaData()
         big = sa.BigInteger().with_variant(sa.Integer, "sqlite")
@@ -272,7 +273,7 @@ def _open(url: str, password: Watched[str], timeout_s: float, connections_max: i
             pool_pre_ping=True,
         )
     except ImportError as error:
-        raise ValueError(f"{DRIVERS[parsed.drivername]} is missing: pip install 'smtpmesh[sql]'") from error
+        raise ValueError(f"{DRIVERS[parsed.drivername]} is missing: {advise_extra('sql')}") from error
     if engine.dialect.name == "sqlite":
         event.listen(engine.sync_engine, "connect", _tune_sqlite)
     else:

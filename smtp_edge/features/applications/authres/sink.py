@@ -18,6 +18,7 @@ import structlog
 
 from router.addresses import canonical_domain
 from smtp_edge.base.runtime.outside_server import start_thread
+from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.features.applications.authres.lookups import QUESTION_S_MAX, build_resolver
 from smtp_edge.features.applications.authres.results import (
     FAIL,
@@ -74,7 +75,7 @@ class AuthRes(Sink):
         try:
             from smtp_edge.features.applications.authres.verify import MessageVerifier
         except ImportError as error:
-            raise ValueError(f"{error.name} is not installed; pip install 'smtpmesh[authres]'") from None
+            raise ValueError(f"{error.name} is not installed; {advise_extra('authres')}") from None
         self._make_judge: Callable[[str], MessageVerifier] = lambda receiver: MessageVerifier(resolver, receiver)
         self._resolver = resolver = build_resolver(dns_servers)
         self._server = OutsideServer(

@@ -17,6 +17,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.features.applications.replication.databases import (
     Applied,
     Conflict,
@@ -139,7 +140,7 @@ class PostgreSQL:
         self, address: str, password: Watched[str], tables: Mapping[str, ReplicatedTable], timeout_s: float
     ) -> None:
         if asyncpg is None:
-            raise ValueError("PostgreSQL needs asyncpg: pip install 'smtpmesh[postgres]'")
+            raise ValueError(f"PostgreSQL needs asyncpg: {advise_extra('postgres')}")
         self._address, self._password, self._timeout_s = address, password, timeout_s
         self._begin = BEGIN.format(statement_ms=round(timeout_s * 1000), idle_ms=round(timeout_s * 1000 * MARGIN))
         self._effects = {table.name: _statements(table) for table in tables.values()}

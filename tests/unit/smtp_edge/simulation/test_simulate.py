@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from smtp_edge.cli import cli
+from smtp_edge.config.values.extras import advise_extra
 from tests.long_form import FULL
 
 MESH = """
@@ -139,7 +140,7 @@ def test_a_format_that_nobody_knows_and_a_missing_library_are_one_sentence(
     result = simulate(mesh, "--duration", 1, "--plot", tmp_path / "x.png")
     assert (result.exit_code, result.stderr) == (
         1,
-        "smtpmesh: plots need matplotlib: pip install 'smtpmesh[plot]'\n",
+        f"smtpmesh: plots need matplotlib: {advise_extra('plot')}\n",
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import sys
 import time
 
@@ -13,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.config.settings import SinkSettings
+from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.features.applications.authres.body_hash import BodyHash, BodyHashParameters
 from smtp_edge.features.applications.authres.dmarc import BadRecord, DmarcPolicy, find_policy, parse_record
@@ -270,7 +272,7 @@ def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in sys.modules if name.startswith("smtp_edge.features.applications.authres.verify")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "publicsuffixlist", None)
-    with pytest.raises(SinkError, match=r"publicsuffixlist is not installed; pip install 'smtpmesh\[authres\]'"):
+    with pytest.raises(SinkError, match=re.escape(f"publicsuffixlist is not installed; {advise_extra('authres')}")):
         load_bindings([parse_section(SinkSettings, {"use": "authres", "with": {}})])
 
 

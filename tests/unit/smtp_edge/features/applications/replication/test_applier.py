@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import re
 import sqlite3
 from collections.abc import AsyncIterator
 
 import pytest
 
+from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.features.applications.replication.applier import APPLIED, LATER, NOT_YET, REPEATED, Applier
 from smtp_edge.features.applications.replication.table_changes import build_message
 from smtp_edge.reply import Reply
@@ -218,5 +220,5 @@ def test_a_setting_that_means_nothing_is_named(settings: dict[str, object], reas
 
 def test_without_asyncpg_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtp_edge.features.applications.replication.postgresql.asyncpg", None)
-    with pytest.raises(ValueError, match=r"pip install 'smtpmesh\[postgres\]'"):
+    with pytest.raises(ValueError, match=re.escape(advise_extra("postgres"))):
         Applier("postgresql://x@127.0.0.1/y", TABLES)
