@@ -115,6 +115,11 @@ class OutsideServer:
                 timer.cancel()
             self.keep_probing()
 
+    def suspect(self, reason: str) -> None:
+        """Record a failure that was noticed outside `call`. It appears in `health` only if the probe fails too."""
+        self.fault = reason
+        self.keep_probing()
+
     def keep_probing(self) -> None:
         """Go on probing a server that is out, also while another server gets its calls."""
         self._called_at = asyncio.get_running_loop().time()

@@ -96,8 +96,8 @@ class AuthRes(Sink):
         """Check the message, remove forged result headers, and add the real results. Raises ServerOut."""
         found, dmarc, results = await self._check(message, self._judge.begin(message, self._timeout_s))
         if any(result.result == TEMPERROR for result in results):
-            self._server.fault = "a DNS query that a check needs got no answer"
-            self._server.keep_probing()  # the probe decides whether the resolver or the sender's domain is at fault
+            # The probe decides whether the resolver or the sender's domain is at fault.
+            self._server.suspect("a DNS query that a check needs got no answer")
             if self._fails:
                 raise ServerOut(self._server.fault)
         left = tuple(one for one in message.fields if not (one.is_named(FIELD) and self._is_forged(one.value)))
