@@ -25,7 +25,7 @@ from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import UsersFile
 from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.config.load import find_hostname
-from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.config.sections.listeners import SENDMAIL, ListenerSettings
 from smtp_edge.config.settings import OutboundSettings, QueueSettings, Settings, SmartHostSettings
 from smtp_edge.config.text_files import TextFileError, explain_blanks, explain_pem, read_password
 from smtp_edge.config.values.problem import Problem
@@ -255,7 +255,7 @@ def _check_sinks(settings: Settings, warnings: list[str]) -> Iterator[Problem]:
             check_alone(bindings, settings.node.workers)
             warnings += [f"sink {item.name}: {text}" for item in bindings for text in item.sink.setting_warnings]
             warnings += [text for item in bindings for text in item.sink.list_file_warnings()]
-            names = [*(listener.name for listener in settings.listener), "sendmail"]
+            names = [*(listener.name for listener in settings.listener), SENDMAIL]
             warnings += [
                 f"sink {item.name}: its rule names the listener {name}, but this node has only: {', '.join(names)}"
                 for item in bindings

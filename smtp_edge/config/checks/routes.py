@@ -11,7 +11,7 @@ from router.addresses import canonical_domain
 from router.patterns import ADDRESSES, DOMAINS, NULL_SENDER, PatternSet
 from router.policy import ANY_WAY, MX_VIA, RouteTable
 from smtp_edge.config.routes import build_policy, build_table, find_accounts, lets_clients_relay
-from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.config.sections.listeners import SENDMAIL, ListenerSettings
 from smtp_edge.config.settings import RouteSettings, Settings
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.config.values.networks import parse_address
@@ -61,7 +61,7 @@ def find_warnings(settings: Settings) -> Iterator[str]:
             if takes_all:
                 first.setdefault(pattern, rule.name)
         listeners = [item for item in settings.listener if not rule.listeners or item.name in rule.listeners]
-        for name in sorted(set(rule.listeners) - {"sendmail", *(item.name for item in listeners)}):
+        for name in sorted(set(rule.listeners) - {SENDMAIL, *(item.name for item in listeners)}):
             yield f"route {rule.name} names the listener {name}, which this node lacks; other nodes may have it"
         doors = list(_describe_free_senders(listeners))
         if doors and set(rule.senders) - {NULL_SENDER} and not (rule.users or rule.for_strangers):

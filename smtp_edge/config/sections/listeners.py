@@ -28,6 +28,8 @@ from smtp_edge.config.values.types import (
 )
 
 MIB = 1024 * 1024
+SENDMAIL = "sendmail"
+"""The listener name that rules and `omit_received` use for mail from the `sendmail` command, which has no listener."""
 PerMinute = Annotated[int, Meta(ge=0, le=10_000_000)]
 """A limit on events per minute; 0 means no limit. A client may use up a whole minute's allowance at once."""
 

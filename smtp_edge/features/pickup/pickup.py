@@ -27,7 +27,7 @@ from smtp_edge.base.smtp.drop_folder import Dropped, LocalEnvelope, NotMail, ope
 from smtp_edge.base.smtp.line_ends import TextChunks
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import MailDataLost
-from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.config.sections.listeners import SENDMAIL, ListenerSettings
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.context import Context
@@ -42,7 +42,7 @@ from smtp_edge.sinks.engine.session_hooks import SessionHooks
 
 log = structlog.get_logger()
 
-CLIENT = Client("127.0.0.1", helo="localhost", protocol="ESMTP", listener="sendmail")
+CLIENT = Client("127.0.0.1", helo="localhost", protocol="ESMTP", listener=SENDMAIL)
 POLL_S, RETRY_S, STOP_S = 0.5, 10.0, 5.0
 AT_ONCE_MAX = 8
 """Most files that are taken at the same time."""
@@ -169,7 +169,7 @@ class Pickup:
         if isinstance(data, Reply):
             reply = data
         else:
-            traced = "sendmail" not in listener.omit_received
+            traced = SENDMAIL not in listener.omit_received
             message = ReceivedMessage(CLIENT, envelope, data, anonymous=True, traced=traced)
             reply = await self._offer(message)
         if not reply.permanent:

@@ -11,6 +11,7 @@ from typing import NoReturn
 import structlog
 
 from smtp_edge.base.storage.spool import SpoolWriter
+from smtp_edge.config.sections.listeners import SENDMAIL
 from smtp_edge.envelope import Client, Envelope, MailData
 from smtp_edge.sinks.engine.chain import TEMPFAIL, SinkChain, SinkFailure, SinkOutage
 from smtp_edge.sinks.engine.rules import MessageFacts
@@ -20,7 +21,7 @@ from smtp_edge.sinks.message.new_body import Scratch
 
 log = structlog.get_logger()
 
-OWN_CLIENT = Client("127.0.0.1", helo="localhost", listener="sendmail")
+OWN_CLIENT = Client("127.0.0.1", helo="localhost", listener=SENDMAIL)
 """The client that `data` sinks and their rules see for the relay's own mail, which counts as mail of this machine."""
 answered: ContextVar[int] = ContextVar("answered", default=0)
 """The `QueueEntry.generation` of the message about which the running task is asking a sink."""

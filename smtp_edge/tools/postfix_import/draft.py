@@ -11,6 +11,7 @@ from typing import Any
 
 from router.policy import MX_VIA
 from smtp_edge.config.checks.configuration import RESERVED_LISTENER_NAMES
+from smtp_edge.config.sections.listeners import SENDMAIL
 from smtp_edge.config.toml_text import format_key, format_value
 from smtp_edge.config.values.types import NAME_CHARACTERS_MAX
 
@@ -20,8 +21,6 @@ ORDER = (
     "tls", "mta_sts", "outbound", "dns", "queue", "dsn", "sink", "router", "admin", "metrics", "log",
 )  # fmt: skip
 """The sections of node.toml, in the order in which they are written."""
-SENDMAIL = "sendmail"
-"""The name that the rule of a sink uses for mail from the `sendmail` command, as if that were a listener."""
 SESSION_SINKS = ("restrictions", "recipients", "xclient")
 """The sinks that judge SMTP sessions, and so never see mail from the `sendmail` command."""
 UNFINISHED = "the relay is not fully configured"

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from smtp_edge.config.sections.listeners import LimitsSettings
-from smtp_edge.tools.postfix_import.draft import SENDMAIL, Draft
+from smtp_edge.config.sections.listeners import SENDMAIL, LimitsSettings
+from smtp_edge.tools.postfix_import.draft import Draft
 from smtp_edge.tools.postfix_import.reading.lists import parse_network, read_fixed_networks
 from smtp_edge.tools.postfix_import.reading.parameters import Parameters, label_service
 from smtp_edge.tools.postfix_import.reading.syntax import Service
