@@ -1,6 +1,8 @@
 """The `ratelimit` sink, which throttles messages and recipients per user, sender or client.
 
-The node does the counting, over the whole cluster and as it does for `[[sender_limit]]`. Refused mail is not counted.
+The node does the counting, over the whole cluster and as it does for `[[sender_limit]]`.
+A command that the limit refuses is not counted. A count stays if the mail is refused later, because sinks are not told
+how a transaction ends.
 
 Manual: docs/builtin-sinks.md.
 """
