@@ -31,6 +31,7 @@ from tests.conftest import find_command
 from tests.e2e.keeper import Keeper
 from tests.e2e.scene import admin_calls, wait_members, wait_until
 from tests.e2e.test_drain import smtpmesh
+from tests.repository.test_examples import BLOCKS, CLAMD_CONF
 
 pytestmark = pytest.mark.peer("clamd")
 
@@ -43,11 +44,8 @@ LogFile {folder}/clamd.log
 Foreground yes
 StreamMaxLength 1M
 User {user}
-AlertExceedsMax {alerts}
-AlertEncrypted {alerts}
-MaxFileSize 100M
-MaxScanSize 100M
 """
+LIMITS = "AlertExceedsMax yes\nAlertEncrypted yes\nMaxFileSize 100M\nMaxScanSize 100M\n"
 SINK = """
 [[sink]]
 use = "clamav"
@@ -60,12 +58,12 @@ with = {{ address = "unix:{socket}", infected = "{infected}" }}
 class Clamd:
     """A private one."""
 
-    def __init__(self, folder: Path, *, alerts: bool = True) -> None:
+    def __init__(self, folder: Path, limits: str = LIMITS) -> None:
         self.folder, self.socket = folder, folder / "clamd.sock"
         (folder / "db").mkdir(parents=True)
         (folder / "db" / "test.ndb").write_text(SIGNATURE + "\n")
         user = "root" if os.geteuid() == 0 else os.environ.get("USER", "nobody")
-        (folder / "clamd.conf").write_text(CLAMD.format(folder=folder, user=user, alerts="yes" if alerts else "no"))
+        (folder / "clamd.conf").write_text(CLAMD.format(folder=folder, user=user) + limits)
         self.start()
 
     def start(self) -> None:
@@ -91,8 +89,8 @@ class Clamd:
 
 
 @contextlib.contextmanager
-def clamd(folder: Path, *, alerts: bool = True) -> Iterator[Clamd]:
-    running = Clamd(folder, alerts=alerts)
+def clamd(folder: Path, limits: str = LIMITS) -> Iterator[Clamd]:
+    running = Clamd(folder, limits)
     try:
         yield running
     finally:
@@ -210,13 +208,23 @@ async def test_archives_beyond_the_limits_of_clamd_are_neither_clean_nor_malware
         assert (await ask(sink, with_attachment(zipped(MALWARE)))).reply.startswith("550 5.7.1")
 
 
-@pytest.mark.parametrize("alerts", [True, False])
-async def test_a_clamd_that_hides_its_limits_is_noticed(folder: Path, alerts: bool) -> None:
-    with clamd(folder / "clamd", alerts=alerts) as scanner, structlog.testing.capture_logs() as logs:
+async def count_warnings(folder: Path, limits: str) -> int:
+    """Scan two messages with these lines in clamd.conf, and count the warnings that clamd hides its limits."""
+    with clamd(folder / "clamd", limits) as scanner, structlog.testing.capture_logs() as logs:
         sink = ClamAV(f"unix:{scanner.socket}")
         for _ in range(2):
-            await ask(sink, b"Subject: x\r\n\r\n")
-        assert [entry["event"] for entry in logs].count("clamav.limits_not_reported") == (0 if alerts else 1)
+            outcome = await ask(sink, b"Subject: x\r\n\r\n")
+            assert outcome.content.startswith(b"X-Virus-Status: Clean\r\n")
+    return [entry["event"] for entry in logs].count("clamav.limits_not_reported")
+
+
+async def test_a_clamd_that_hides_its_limits_is_noticed(folder: Path) -> None:
+    assert await count_warnings(folder, LIMITS.replace("yes", "no")) == 1
+
+
+async def test_a_clamd_with_the_lines_of_the_manual_reports_its_limits(folder: Path) -> None:
+    (lines,) = [block.text for block in BLOCKS if block.text.startswith(CLAMD_CONF)]
+    assert await count_warnings(folder, lines) == 0
 
 
 def lie(listening: socket.socket) -> None:

@@ -40,8 +40,8 @@ FILES: dict[str, tuple[str, Callable[[Path], dict[str, object]]]] = {
     "/^Subject:": ("header_checks", lambda file: {"tables": [f"regexp:{file}"]}),
 }
 """Files of sinks, whose blocks have no language: some text of each, the sink that reads it, and the sink's settings."""
-UNCHECKED = ("New-ServicePrincipal", "Add-RecipientPermission", "AlertExceedsMax")
-"""The first words of the blocks that only Microsoft 365 and ClamAV can judge."""
+CLAMD_CONF = "AlertExceedsMax"
+"""The first word of the block for clamd.conf, with which tests/e2e/test_clamav.py starts a real clamd."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,11 +151,11 @@ CHECKS: dict[str, Callable[[str, Path], object]] = {
     "toml": check_toml,
     "yaml": check_prometheus,
 }
+BLOCKS = [block for page in PAGES for block in list_blocks(page)]
 EXAMPLES = [
     pytest.param(block, id=str(block), marks=[pytest.mark.slow] if block.language == "yaml" else [])
-    for page in PAGES
-    for block in list_blocks(page)
-    if block.language != "text" and not block.text.startswith(UNCHECKED)
+    for block in BLOCKS
+    if block.language != "text" and not block.text.startswith(CLAMD_CONF)
 ]
 
 
