@@ -15,13 +15,13 @@ KEEPALIVE_S = 2.0
 RETRY_AFTER_MAX_S = 86400.0
 
 
-def open_session(timeout_s: float | None = None) -> aiohttp.ClientSession:
-    """Create a client without cookies, compression, proxies or a limit on connections. `timeout_s` is per request."""
+def open_session() -> aiohttp.ClientSession:
+    """Create a client without cookies, compression, proxies, or limits on connections and time."""
     import aiohttp
 
     return aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEPALIVE_S),
-        timeout=aiohttp.ClientTimeout(total=timeout_s),
+        timeout=aiohttp.ClientTimeout(total=None),
         cookie_jar=aiohttp.DummyCookieJar(),
         headers={"User-Agent": "smtpmesh", "Accept-Encoding": "identity"},
         auto_decompress=False,

@@ -76,9 +76,7 @@ class MatchList(FileOwner):
         return bool(keys and await self._decide(text, keys))
 
     def _list_domain_keys(self, text: str) -> list[str]:
-        domain = canonical_domain(text)
-        names = [domain, *list_parents(domain, dotted=not self._subdomains)] if domain else []
-        return list(dict.fromkeys(spelling for name in names for spelling in (name, unicode_domain(name))))
+        return list_domain_keys(text, parent_matches=self._subdomains) if canonical_domain(text) else []
 
     def _list_address_keys(self, address: str) -> list[str]:
         """Return the keys that Postfix's access(5) tries for an address, and also `@domain` as in virtual(5)."""
@@ -137,6 +135,13 @@ class MatchList(FileOwner):
             ADDRESSES.parse(item.lstrip("!"))
         elif DOMAINS.parse(parse_domain(item.lstrip("!"))) == "*":  # it matches nothing in Postfix
             raise ValueError("* is not a domain")
+
+
+def list_domain_keys(name: str, *, parent_matches: bool) -> list[str]:
+    """Return the keys for a host name: itself, then its parent domains, with a leading dot unless `parent_matches`."""
+    domain = canonical_domain(name)
+    names = [domain, *list_parents(domain, dotted=not parent_matches)]
+    return list(dict.fromkeys(spelling for each in names for spelling in (each, unicode_domain(each))))
 
 
 def list_parents(domain: str, *, dotted: bool) -> list[str]:

@@ -16,7 +16,6 @@ from dataclasses import KW_ONLY, dataclass, field
 from fnmatch import fnmatchcase
 from typing import Literal, get_args
 
-from router.decision import Hop, HopKind
 from router.limits.limit import Limit
 from smtp_edge.base.replies.parsing import parse_refusal
 from smtp_edge.core.send.attempt import DeliveryJob
@@ -108,11 +107,6 @@ class ModelledHost(ModelledServer):
     _first_seen: dict[tuple[str, str], float] = field(default_factory=dict)
     _recent: dict[HostReply, deque[float]] = field(default_factory=lambda: defaultdict(deque))
     """For each reply with `beyond_per_minute`, the times of the recent commands that were within that limit."""
-
-    @classmethod
-    def named(cls, name: str, deliver: Callable[[DeliveryJob], None], now: Callable[[], float]) -> ModelledHost:
-        """Create a host that accepts all mail."""
-        return cls(Hop(HopKind.SMART_HOST, name), deliver=deliver, now=now)
 
     def greet(self, client: str) -> tuple[str, Reply] | None:
         """Return the command at which a new session is refused, with the reply, or None."""

@@ -120,8 +120,8 @@ class Scratch:
         """Store a body that is already dot-stuffed 7-bit text. Raises the same errors as `keep`."""
         return NewBody(await self.keep_raw(chunks_of(split_pieces(stuffed))), eight_bit=False)
 
-    async def keep_raw(self, chunks: AsyncIterable[bytes], memory_bytes_max: int = MEMORY_BYTES_MAX) -> MailData:
-        """Store `chunks` unchanged, in memory up to `memory_bytes_max` and otherwise in a spool file.
+    async def keep_raw(self, chunks: AsyncIterable[bytes]) -> MailData:
+        """Store `chunks` unchanged, in memory up to `MEMORY_BYTES_MAX` and otherwise in a spool file.
 
         Raises StoreError, ValueError if they exceed `BODY_BYTES_MAX`, and RuntimeError after `close`.
         """
@@ -133,7 +133,7 @@ class Scratch:
                 size += len(chunk)
                 if size > BODY_BYTES_MAX:
                     raise ValueError(f"a body of more than {BODY_BYTES_MAX} bytes")
-                if writer is None and size > memory_bytes_max and self._begin_file is not None:
+                if writer is None and size > MEMORY_BYTES_MAX and self._begin_file is not None:
                     writer = self._begin_file()
                     writer.write(bytes(small))
                     small.clear()

@@ -21,6 +21,7 @@ from typing import assert_never
 import structlog
 
 from router.addresses import canonical_domain, fold_text, split_address
+from smtp_edge.base.tables.match_list import list_domain_keys
 from smtp_edge.config.values.networks import parse_address
 from smtp_edge.features.applications.actions import (
     MISCONFIGURED,
@@ -287,7 +288,7 @@ class Evaluation:
         if subject in ("client", "reverse_client"):
             return await self._search_client(tables, subject)
         if subject == "helo":
-            keys = names.list_domain_keys(client.helo, parent_matches=setup.parent_matches)
+            keys = list_domain_keys(client.helo, parent_matches=setup.parent_matches)
         elif subject == "user":
             keys = [client.user] if client.user else []
         elif subject == "sender" or self._request.recipient:
@@ -304,7 +305,7 @@ class Evaluation:
         name, found = "", None
         if needs_name := await tables.may_have_names():
             name = await self._find_name(subject)
-            keys = names.list_domain_keys(name or "unknown", parent_matches=self._setup.parent_matches)
+            keys = list_domain_keys(name or "unknown", parent_matches=self._setup.parent_matches)
             found = await tables.find(keys)
         by_address = (
             None if found and name else await tables.find(names.list_network_keys(self._request.client.address))

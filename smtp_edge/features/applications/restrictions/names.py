@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 
-from router.addresses import canonical_domain, split_address, unicode_domain, unquote
+from router.addresses import split_address, unquote
 from smtp_edge.base.smtp.address import DOMAIN_BYTES_MAX
 from smtp_edge.base.tables.address_keys import list_address_keys, split_extension
-from smtp_edge.base.tables.match_list import list_parents
+from smtp_edge.base.tables.match_list import list_domain_keys
 from smtp_edge.config.values.networks import parse_address
 
 _LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)")
@@ -30,13 +30,6 @@ def is_literal(name: str) -> bool:
     inner = name[1:-1].lower()
     bracketed = name.startswith("[") and name.endswith("]") and inner.startswith("ipv6:") == (":" in inner)
     return bracketed and parse_address(inner.removeprefix("ipv6:")) is not None
-
-
-def list_domain_keys(name: str, *, parent_matches: bool) -> list[str]:
-    """Return the keys for a host name: itself, then its parent domains, with a leading dot unless `parent_matches`."""
-    domain = canonical_domain(name)
-    names = [domain, *list_parents(domain, dotted=not parent_matches)]
-    return list(dict.fromkeys(spelling for each in names for spelling in (each, unicode_domain(each))))
 
 
 def list_network_keys(address: str) -> list[str]:

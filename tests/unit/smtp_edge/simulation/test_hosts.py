@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from router.decision import Hop, HopKind
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.envelope import Envelope, MailData, Recipient
 from smtp_edge.simulation import HostReply, Mesh, MeshError
@@ -53,7 +54,7 @@ def ask(host: ModelledHost, sender: str = "ann@client.test", *recipients: str) -
 def test_a_reply_is_given_at_its_command_to_those_it_names(
     reply: HostReply, of_ann: list[int], of_eve: list[int]
 ) -> None:
-    host = ModelledHost.named("s1", lambda _: None, lambda: 0.0)
+    host = ModelledHost(Hop(HopKind.SMART_HOST, "s1"), deliver=lambda _: None, now=lambda: 0.0)
     host.replies = (reply,)
     to = ("bob@example.org", "gone@example.org")
     assert ask(host, "ann@client.test", *to) == of_ann
@@ -62,7 +63,7 @@ def test_a_reply_is_given_at_its_command_to_those_it_names(
 
 def test_a_rate_limit_counts_the_last_minute_of_what_it_names() -> None:
     clock = Clock()
-    host = ModelledHost.named("s1", lambda _: None, lambda: clock.at)
+    host = ModelledHost(Hop(HopKind.SMART_HOST, "s1"), deliver=lambda _: None, now=lambda: clock.at)
     host.replies = (HostReply(450, "mail", sender="*@bulk.test", beyond_per_minute=2),)
     assert [ask(host, "x@bulk.test") for _ in range(3)] == [[250], [250], [450]]
     assert ask(host, "ann@client.test") == [250]
