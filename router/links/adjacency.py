@@ -49,6 +49,13 @@ TRIALS_PER_S = 10
 With a hundred dead hosts, each is retried every 10 s.
 """
 PROBES_AT_ONCE = 50
+PEER_IDLE_S = 15.0
+"""An idle link to a peer is checked this often. Gossip uses another port, so it does not show that mail gets through.
+
+With the default timeout for connecting, a blocked link is then known within half a minute.
+"""
+CHECK_GAP_S = 1.0
+"""The shortest time between two checks of any idle peers. It bounds the TLS handshakes in a large cluster."""
 REPORTED_DOWN = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN})
 UNUSED = frozenset({HopState.UNKNOWN, HopState.HALF_OPEN, *CLOSED})
 ON_TRIAL = frozenset({HopState.HALF_OPEN, HopState.SUSPECT})
@@ -99,7 +106,7 @@ class Adjacency:
         self.recipients_told: dict[str, int] = {}
         """The limits on the recipients of a message that other relays have learned from exits, by hop id."""
         self._advertised: tuple[tuple[object, ...], ...] = ()
-        self._drift_at = self._scan_at = -math.inf
+        self._drift_at = self._scan_at = self._check_at = -math.inf
         self._active: set[MeasuredLink] = set()
         """The links that have transactions in flight or are being tested, and so may need a probe or a stall check.
 
@@ -393,16 +400,29 @@ class Adjacency:
         while self._new and not self._is_new(self._new[0]):
             self._new.popleft()
         known: Iterable[MeasuredLink] = self._active.union(filter(self._is_new, islice(self._new, PROBES_AT_ONCE)))
+        checked: tuple[Hop, ...] = ()
         if now >= self._scan_at:
             self._scan_at = now + PER_LINK_S * len(self._edges)
-            known = self._edges.values()
+            known, checked = self._edges.values(), self._take_check(now)
         due = [edge for edge in known if self._probe_due(edge, now)]
         due.sort(key=lambda edge: (edge.used_at, edge.hop.id))
         del due[PROBES_AT_ONCE:]
         for edge in due:
             edge.probing, edge.used_at = True, now
             self._active.add(edge)
-        return tuple(sorted(edge.hop for edge in due))
+        return tuple(sorted((*checked, *(edge.hop for edge in due))))
+
+    def _take_check(self, now: float) -> tuple[Hop, ...]:
+        """Return the peer whose link has been idle and unchecked for the longest time, if a check is due."""
+        if now < self._check_at:
+            return ()
+        up = (edge for edge in self._edges.values() if not edge.exit and edge.breaker.state is UP)
+        idle = [(max(it.used_at, it.checked_at), it.hop.id) for it in up if not (it.inflight or it.probing)]
+        if not idle or now - min(idle)[0] < PEER_IDLE_S:
+            return ()
+        edge, self._check_at = self._edges[min(idle)[1]], now + CHECK_GAP_S
+        edge.probing, edge.checking, edge.checked_at = True, True, now
+        return (edge.hop,)
 
     def _is_new(self, edge: MeasuredLink) -> bool:
         return edge.breaker.state is HopState.UNKNOWN and edge not in self._active and self.get(edge.hop) is edge

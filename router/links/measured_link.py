@@ -159,7 +159,10 @@ class MeasuredLink:
     sent: float = 0.0
     sent_at: float = 0.0
     used_at: float = 0.0
-    """When the link was last used or probed."""
+    """When the link was last used or probed. A check that finds nothing new does not count."""
+    checked_at: float = -math.inf
+    """When the last check began. A *check* is a probe of an idle peer that is up, and only looks for a failure."""
+    checking: bool = False
     inflight_bytes: int = 0
     """The total size of the messages that are being sent over the link."""
     progress_at: float = 0.0
@@ -452,7 +455,10 @@ class MeasuredLink:
     def record(self, outcome: AttemptOutcome, now: float) -> str | None:
         """Record an outcome in the breaker and all estimators. Return the reason if the state changed."""
         if outcome.probe:
-            self.probing = False
+            was_check, self.probing, self.checking = self.checking, False, False
+            is_as_before = outcome.kind is ACCEPTED and not self.breaker.failures
+            if was_check and (is_as_before or self.breaker.succeeded_at > outcome.began):
+                return None  # otherwise routes would change with the round-trip time of each check
         else:
             self._count_end(outcome)
             if outcome.kind is not OutcomeKind.CANCELLED:

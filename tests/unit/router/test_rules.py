@@ -383,10 +383,40 @@ def test_a_new_edge_is_looked_at_before_mail_has_to_find_out() -> None:
     assert candidate(engine.decide(RouteQuery(CLASS), 0.7), host("a")).state is HopState.UP
 
 
-def test_an_idle_exit_is_probed_now_and_then_and_an_idle_peer_is_not() -> None:
+def test_idle_peers_are_checked_in_turn_and_at_most_one_in_a_second() -> None:
+    engine = with_peers(record(2), record(3))
+    for hop in (host("a"), peer(2), peer(3)):
+        succeed(engine, hop)
+    assert [engine.probes_due(now) for now in (14, 15, 15.5, 16, 17)] == [(), (peer(2),), (), (peer(3),), ()]
+    probe(engine, peer(2), 17)
+    assert [engine.probes_due(now) for now in (29, 30)] == [(), (peer(2),)]
+    probe(engine, peer(2), 30, OutcomeKind.CONNECT_FAILED)
+    assert engine.state_of(peer(2)) is HopState.DOWN
+
+
+def test_a_slow_check_of_an_idle_peer_changes_nothing_that_is_advertised() -> None:
+    engine = with_peers(record(2))
+    succeed(engine, host("a"))
+    probe(engine, peer(2), 0)
+    assert engine.probes_due(15) == (peer(2),)
+    before = engine.links(16)
+    engine.record(AttemptOutcome(peer(2), OutcomeKind.ACCEPTED, 15, 0.9, probe=True), "", 16)
+    assert engine.links(16) == before
+
+
+def test_a_failed_check_is_ignored_if_the_peer_has_taken_mail_since_it_began() -> None:
     engine = with_peers(record(2))
     succeed(engine, host("a"))
     succeed(engine, peer(2))
+    assert engine.probes_due(15) == (peer(2),)
+    succeed(engine, peer(2), 20)
+    engine.record(AttemptOutcome(peer(2), OutcomeKind.CONNECT_FAILED, 15, 10, probe=True), "", 25)
+    assert engine.state_of(peer(2)) is HopState.UP
+
+
+def test_an_idle_exit_is_probed_now_and_then() -> None:
+    engine = with_peers()
+    succeed(engine, host("a"))
     assert engine.probes_due(59) == ()
     assert engine.probes_due(60) == (host("a"),)
     assert engine.probes_due(200) == ()  # still being probed

@@ -199,3 +199,11 @@ def test_a_dead_relay_stays_a_finding_when_a_frozen_one_returns_that_has_not_not
     mesh.silence("a", at=2)
     mesh.run(18)
     assert all("node-unreachable:a" in {it.key for it in mesh.run(1).health("b")} for _ in range(20))
+
+
+def test_a_blocked_link_to_the_only_relay_with_an_exit_is_named_before_mail_needs_it(mesh: Mesh) -> None:
+    declare(mesh, with_exit="a", without="b")
+    mesh.block("b", "a", at=1)
+    assert read(mesh.run(31)) == [("no-path:default", "critical", 0)]
+    mesh.heal()
+    assert read(mesh.run(15)) == []
