@@ -208,13 +208,13 @@ class Stage:
             first, *others = plan.entries[route]
             mesh.load(first, 1 / MAIL_EVERY_S, domain=f"{route}.test", even=True, fallback=others, user=USER)
 
-    def step(self) -> None:
-        """Begin and end the faults that are due, and let one second pass."""
+    def step(self, early_s: float = 0.0) -> None:
+        """Begin and end the faults that are due, and run until `early_s` before the next second."""
         now = round(self.mesh.run(0).now)
         for fault in self.plan.faults:
             if now in (fault.began, fault.ended):
                 self._list_actions(fault)[now == fault.ended]()
-        self.mesh.run(now + 1 - self.mesh.now)
+        self.mesh.run(now + 1 - early_s - self.mesh.now)
 
     def _list_actions(self, fault: Fault) -> tuple[Callable[[], object], Callable[[], object]]:
         """Return the functions that begin and end a fault."""

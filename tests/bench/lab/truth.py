@@ -24,6 +24,8 @@ from tests.bench.lab.lasting_faults import (
 )
 
 LOOK_S = 3
+COMMITTED_S = 0.01
+"""A relay learns of a commit a moment after its disk has it, so mail that was there this long ago may be reported."""
 NOTICE_S = 30
 """A fault must have its finding this long after it could first be noticed."""
 PROBE_S = 60
@@ -97,8 +99,11 @@ def check(plan: Plan, *, logs: bool = False, trace: bool = False) -> Verdict:
     over_at = max((fault.ended for fault in plan.faults), default=0)
     with stage.mesh as mesh:
         for now in range(LOOK_S, over_at + 2 * END_S, LOOK_S):
-            for _ in range(LOOK_S):
+            for _ in range(LOOK_S - 1):
                 stage.step()
+            stage.step(COMMITTED_S)
+            watch.read_disks()
+            mesh.run(now - mesh.now)
             found = watch.look(now)
             before, shown = shown, [(it.key, it.level, it.nodes, it.routes) for it in found]
             if trace and shown != before:
@@ -119,12 +124,18 @@ class _Watch:
         self._held: set[str] = set()
         self._stored_at: dict[str, float] = {}
         """For each message, the last look before it was on a disk. Until then its client may have been kept waiting."""
+        self._just_before: list[tuple[str, str, str]] = []
+        """The relay, the route and the name of each message that was on a disk `COMMITTED_S` before the look."""
         self._mail_at = -math.inf
         """When mail was last seen in a queue."""
         self._taken: dict[tuple[Fault, str], int] = {}
         """How many messages a host had accepted from each relay when its refusals ended."""
         self._tested: dict[tuple[Fault, str], int] = {}
         """When the host first accepted another message from that relay."""
+
+    def read_disks(self) -> None:
+        """Remember which mail is in the queues just before a look."""
+        self._just_before = list(self._list_stored())
 
     def look(self, now: int) -> list[Finding]:
         """Ask the relays that run, check their findings, and return them merged."""
@@ -185,6 +196,9 @@ class _Watch:
         since, plan = self._now - NOTICE_S, self._plan
         if not self._exposed.get(fault, math.inf) <= since or self._now > fault.ended:
             return False
+        stops = (it for it in plan.faults if it.kind is Kind.STOP and it.relay == fault.relay)
+        if fault.kind is Kind.ISOLATE and any(it.began < fault.began and since <= it.ended for it in stops):
+            return False  # the relay has said that it leaves, so nobody tries to reach it
         if fault.kind in AWAY:
             return any(not self._suffers(name, OF_PROCESSES, since) for name in plan.exits if name != fault.relay)
         if fault.kind in OF_DISKS:  # only a write shows it
@@ -220,15 +234,18 @@ class _Watch:
         others = self._plan.faults if fault.kind in ORDERS else ()
         return max([fault.ended, *(it.ended for it in others if it.kind in UNWELL | AWAY)])
 
-    def _list_waiting(self) -> Iterator[tuple[str, str, str, float]]:
-        """Yield the relay, the route, the name and the age of each message in a queue."""
-        accepted = self._mesh.ledger.accepted
+    def _list_stored(self) -> Iterator[tuple[str, str, str]]:
+        """Yield the relay, the route and the name of each accepted message in a queue."""
         for name, relay in self._mesh.relays.items():
             for item in relay.read_queue():
-                if item.parcel.name in accepted:
-                    since = max(accepted[item.parcel.name], self._now - LOOK_S)
-                    since = self._stored_at.setdefault(item.parcel.name, since)
-                    yield name, item.class_id, item.parcel.name, self._mesh.now - since
+                if item.parcel.name in self._mesh.ledger.accepted:
+                    yield name, item.class_id, item.parcel.name
+
+    def _list_waiting(self) -> Iterator[tuple[str, str, str, float]]:
+        """Yield the relay, the route, the name and the age of each message in a queue."""
+        for relay, route, name in self._list_stored():
+            since = self._stored_at.setdefault(name, max(self._mesh.ledger.accepted[name], self._now - LOOK_S))
+            yield relay, route, name, self._mesh.now - since
 
     def _names(self, finding: Finding, fault: Fault) -> bool:
         """Return True if a finding is the fault's own. An isolated relay misses all the others."""
@@ -269,9 +286,13 @@ class _Watch:
         merged: Sequence[Finding],
         waiting: Sequence[tuple[str, str, str, float]],
     ) -> None:
-        """Check that a finding explains each message that has waited for `HELD_S`, wherever it is now."""
+        """Check that a finding explains each message that has waited for `HELD_S`, wherever it is now.
+
+        After a takeover, the disk of the absent relay still has the message, but it waits at the heir or has left.
+        """
+        elsewhere = {name for relay, _, name, _ in waiting if relay in lists}.union(self._mesh.ledger.arrived)
         for relay, route, name, age_s in waiting:
-            if age_s < HELD_S:
+            if age_s < HELD_S or (relay not in lists and name in elsewhere):
                 continue
             self._held.add(name)
             self.verdict.held = len(self._held)
@@ -300,7 +321,8 @@ class _Watch:
         recent = [it for it in begun if self._now <= self._find_end(it, relay) + END_S]
         text = _quote(finding)
         if finding.cause == Cause.MAIL_WAITS:
-            offered = (self._mesh.ledger.accepted[it[2]] for it in waiting if it[:2] == (relay, finding.subject))
+            stored = (it[2] for it in (*waiting, *self._just_before) if it[:2] == (relay, finding.subject))
+            offered = (self._mesh.ledger.accepted[name] for name in stored)
             if self._mesh.now - min(offered, default=math.inf) < WAITS_S - 1:
                 self._break("groundless", text)
             return self._list_blocking(relay, finding.subject, begun)

@@ -15,6 +15,11 @@ SEEDS = {
     83: "a refusal that no mail of its route tests again",
     91: "a frozen relay that returns and vouches for a dead one",
     97: "a relay that starts after an orderly stop",
+    7016: "a look in the millisecond after a commit",
+    7039: "mail that was taken over and is still on the disk of the stopped relay",
+    7061: "a blocked link that carries no mail",
+    7098: "a relay that is isolated after it has left",
+    7245: "a link that is blocked while the host behind it is drained",
 }
 FOUND_BY = {
     "dead_node_unnamed": (264, "unnamed"),
