@@ -121,6 +121,8 @@ class NodeInfo:
     """The local addresses from which the node connects to MX hosts, if the operator has set any."""
     section_digests: tuple[str, ...] = ()
     """`SECTION=DIGEST` for further sections of the configuration that nodes compare; at most `DIGESTS_MAX`."""
+    machine: str = ""
+    """For one of several worker processes, the name that they have together, such as `mx1` for `mx1-2`."""
 
 
 @dataclass(frozen=True, slots=True)

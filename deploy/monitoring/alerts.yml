@@ -89,13 +89,13 @@ groups:
       summary: '{{ $labels.instance }} gets permanent refusals for more than 5 % of its mail'
       description: 'A blocklist, or a list of old addresses.'
   - alert: SmtpmeshMembersUnreachable
-    expr: 'smtpmesh:finding{cause=~"node-unreachable|node-stopped",level!="note"}'
+    expr: 'smtpmesh:finding{cause=~"node-unreachable|cut-off|node-stopped",level!="note"}'
     for: 5m
     labels: *level
     annotations: *finding
   - alert: SmtpmeshSessionsMissing
     # A node has fewer gossip sessions than it needs, although no node is reported unreachable.
-    expr: 'smtpmesh_gossip_sessions < smtpmesh_gossip_sessions_wanted unless on () smtpmesh:finding{cause="node-unreachable"}'
+    expr: 'smtpmesh_gossip_sessions < smtpmesh_gossip_sessions_wanted unless on () smtpmesh:finding{cause=~"node-unreachable|cut-off"}'
     for: 5m
     labels: {severity: warning}
     annotations:
@@ -156,7 +156,7 @@ groups:
       description: 'It has too little processor time.'
   - alert: SmtpmeshFinding
     # Every other warning and critical finding.
-    expr: 'smtpmesh:finding{level!="note",cause!~"exit-down|exit-refusing|overloaded|queue-fails|mail-waits|events-wait|node-unreachable|node-stopped|reload-refused|restart-needed|configuration-differs|drains-differ|cluster-certificate|mail-certificate|file-unusable|sender-above-limit|sender-mail-held|damaged-mail"}'
+    expr: 'smtpmesh:finding{level!="note",cause!~"exit-down|exit-refusing|overloaded|queue-fails|mail-waits|events-wait|node-unreachable|cut-off|node-stopped|reload-refused|restart-needed|configuration-differs|drains-differ|cluster-certificate|mail-certificate|file-unusable|sender-above-limit|sender-mail-held|damaged-mail"}'
     for: 2m
     labels: *level
     annotations: *finding

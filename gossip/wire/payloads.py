@@ -159,6 +159,7 @@ def _decode_node(message: pb.NodePayload) -> NodeInfo:
         admin_address=_text(message.admin_address),
         sinks_digest=_text(message.sinks_digest),
         left=message.left,
+        machine=_text(message.machine),
         section_digests=tuple(map(_text, message.section_digests[:DIGESTS_MAX])),
         mx_sources=tuple(map(_text, message.mx_sources[:SOURCES_MAX])),
         receives_at=tuple(map(_text, message.receives_at[:RECEIVES_AT_MAX])),

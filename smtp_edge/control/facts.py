@@ -52,6 +52,10 @@ class Member:
     waiting: int = 0
     """How many deliveries waited there when it was last heard, unless other relays have taken them over."""
     is_duplicate: bool = False
+    since_s: float = 0.0
+    """How long it has been in its state."""
+    machine: str = ""
+    """For one of several workers, the name that they have together."""
     is_draining: bool = False
     is_overloaded: bool = False
     software: str = ""

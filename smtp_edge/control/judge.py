@@ -41,6 +41,7 @@ EFFECT_OF: Mapping[str, Sequence[Cause]] = {
     Cause.THROTTLED: (Cause.EXIT_REFUSING,),
     Cause.SINK_FAILED: (Cause.SERVER_OUT,),
     Cause.STATE_FILE: (Cause.QUEUE_FAILS,),
+    Cause.OVERLOADED: (Cause.QUEUE_FAILS,),
     Cause.ONE_COPY: (Cause.TAKEOVER_UNCLEAR,),
     Cause.TAKEOVER_BLOCKED: (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED),
 }
@@ -49,6 +50,19 @@ DIFFERENCES = (Cause.CONFIGURATION_DIFFERS, Cause.DRAINS_DIFFER, Cause.VERSIONS_
 SINKS = "sink"
 """A difference in this section is only a note, because a sink such as a mailbox often belongs to one machine."""
 AWAY = (MemberState.UNREACHABLE, MemberState.LEFT, MemberState.REVOKED)
+OF_MACHINES = (
+    Cause.OVERLOADED,
+    Cause.LOW_HEADROOM,
+    Cause.QUEUE_FAILS,
+    Cause.RELOAD_REFUSED,
+    Cause.RESTART_NEEDED,
+    Cause.DRAINING,
+    Cause.ONE_COPY,
+    Cause.TAKEOVER_UNCLEAR,
+)
+"""The causes that the workers of a machine share, because they have one disk, one file and the same neighbours."""
+TOGETHER_S = 0.2
+"""Nodes that became unreachable within this time were lost together, as all are when this node's last session ends."""
 
 
 def judge(facts: Facts, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]:
@@ -64,7 +78,7 @@ def judge(facts: Facts, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]:
         *_compare_members([member for member in facts.members if member.state not in AWAY], facts),
     ]
     named = (replace(finding, subject=finding.subject or facts.name, nodes=(facts.name,)) for finding in found)
-    return merge_findings(_bound(_fold_effects(merge_findings(named))))
+    return merge_findings(_bound(list(_join_nodes(_fold_effects(merge_findings(named)), facts))))
 
 
 def _find(cause: Cause, subject: str, text: str, level: Level | None = None) -> Finding:
@@ -229,6 +243,37 @@ def _describe_member(member: Member) -> Finding | None:
     if member.is_overloaded:
         return _find(Cause.OVERLOADED, name, f"{name} takes no mail")
     return _find(Cause.DRAINING, name, f"{name} is draining") if member.is_draining else None
+
+
+def _join_nodes(findings: Sequence[Finding], facts: Facts) -> Iterator[Finding]:
+    """Yield one finding for the workers of a machine, and one for all the nodes from which this one is cut off."""
+    machines = {member.name: member.machine or member.name for member in facts.members}
+    running = {machines[member.name] for member in facts.members if member.state not in AWAY}
+    own, lost = machines.get(facts.name, facts.name), _find_lost_together(facts.members, machines)
+    groups = defaultdict[tuple[str, str], list[Finding]](list)
+    for finding in findings:
+        cause, subject = finding.cause, finding.subject
+        is_absence = cause in (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED)
+        if cause == Cause.NODE_UNREACHABLE and subject in lost and running == {own}:
+            cause, subject = Cause.CUT_OFF, own
+        elif cause in OF_MACHINES or (is_absence and machines.get(subject) not in running):
+            subject = machines.get(subject, subject)
+        groups[cause, subject].append(replace(finding, cause=cause, subject=subject))
+    for (cause, _), group in groups.items():
+        (joined,) = merge_findings(group)
+        if len(group) > 1:
+            texts = ["reaches no other node"] * (cause == Cause.CUT_OFF) + sorted(it.text for it in group)
+            waiting = sum(route.waiting for route in facts.routes if route.class_id in joined.routes)
+            joined = replace(joined, text=tidy_line("; ".join(texts)), waiting=waiting)
+        yield joined
+
+
+def _find_lost_together(members: Sequence[Member], machines: Mapping[str, str]) -> set[str]:
+    """Return the names of the members that became unreachable last, if they are on several machines."""
+    ages_s = {member.name: member.since_s for member in members if member.state is MemberState.UNREACHABLE}
+    latest_s = min(ages_s.values(), default=0.0)
+    lost = {name for name, age_s in ages_s.items() if age_s <= latest_s + TOGETHER_S}
+    return lost if len({machines[name] for name in lost}) > 1 else set()
 
 
 def _compare_members(members: Sequence[Member], facts: Facts) -> Iterator[Finding]:

@@ -241,13 +241,14 @@ def _count_lost(links: Sequence[MeasuredLink]) -> int:
 def _read_member(node: Parts, member: MemberStatus, record: NodeRecord | None) -> Member:
     heirs = find_by_queue(node.find_heirs(), member.name) if member.state in AWAY else None
     waiting = 0 if heirs else sum(item.count for item in member.waiting if item.class_id != EVENTS_CLASS)
-    found = Member(member.name, member.state, waiting, bool(member.duplicate_reporters))
+    found = Member(member.name, member.state, waiting, bool(member.duplicate_reporters), member.since_s)
     if record is None:
         return found
     info, hosts = record.info, (link for link in record.links if link.hop.startswith("host:"))
     sections = dict(text.partition("=")[::2] for text in info.section_digests)
     return replace(
         found,
+        machine=info.machine,
         is_draining=info.draining,
         is_overloaded=info.overloaded,
         software=info.software,

@@ -762,6 +762,7 @@ class Node:
         self.gossip.publish_info(
             NodeInfo(
                 name=settings.node.name,
+                machine="" if self.worker == ONLY_WORKER else settings.node.name.rpartition("-")[0],
                 gossip_address=settings.gossip.advertise or self.addresses["gossip"],
                 mesh_address=settings.mesh.advertise or self.addresses["mesh"],
                 zone=settings.node.zone,

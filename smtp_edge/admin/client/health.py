@@ -70,14 +70,21 @@ def merge_answers(
 def describe_failure(answer: NodeAnswer, found: Sequence[Finding]) -> Finding:
     """Return the finding for a node that gave no answer. If `found` has its absence already, only the level is new."""
     is_broken, name = answer.failure in (Failure.SILENT, Failure.BUSY), answer.node
-    for known in found:
-        if is_broken and known.subject == name and known.cause in (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED):
-            is_missed = answer.required and (answer.local or known.cause == Cause.NODE_UNREACHABLE)
-            return replace(known, level=CRITICAL if is_missed else known.level, waiting=0)
+    if is_broken and (known := _find_absence(answer, found)) is not None:
+        is_missed = answer.required and (answer.local or known.cause != Cause.NODE_STOPPED)
+        return replace(known, level=CRITICAL if is_missed else known.level, waiting=0)
     cause, level = (Cause.NODE_UNREACHABLE, CRITICAL) if is_broken else (Cause.NOT_ASKED, UNKNOWN)
     if not answer.required:  # it still gossips, or it need not answer other nodes
         level = WARNING if is_broken else NOTE
     return Finding(cause, name, level, answer.reason, nodes=(name,) if name else ())
+
+
+def _find_absence(answer: NodeAnswer, found: Sequence[Finding]) -> Finding | None:
+    """Return the finding that says that a node is away, or its whole machine, or that the way to it is cut."""
+    machine, _, number = answer.node.rpartition("-")
+    absences = {it.subject: it for it in found if it.cause in (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED)}
+    known = absences.get(answer.node) or (absences.get(machine) if number.isdecimal() else None)
+    return known or next((it for it in found if it.cause == Cause.CUT_OFF and not answer.local), None)
 
 
 def _list_findings(answer: NodeAnswer, bounds: Bounds) -> list[Finding]:

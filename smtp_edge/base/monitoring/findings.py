@@ -96,6 +96,7 @@ class Cause(enum.StrEnum):
 
     # -- the cluster --
     NODE_UNREACHABLE = "node-unreachable"
+    CUT_OFF = "cut-off"
     NODE_STOPPED = "node-stopped"
     NOT_ASKED = "not-asked", UNKNOWN
     DUPLICATE_KEY = "duplicate-key", CRITICAL

@@ -170,7 +170,10 @@ def _describe_relay(node: Any, sample: Sample) -> Json:
         return _build_status("dim", DEPARTED[node.state])
     if node.state == "unreachable":
         return _build_status("bad", "unreachable", f"for {duration(node.since_s)}")
-    if found := _find_state(RELAY_STATES, node.name, sample):
+    found = _find_state(RELAY_STATES, node.name, sample)
+    if not found and (node.overloaded or node.draining):  # the finding of a worker has its machine as the subject
+        found = _find_state(RELAY_STATES, node.name.rpartition("-")[0], sample)
+    if found:
         finding, word = found[0]
         return _build_status("info" if word == "draining" else "bad", word, finding.text)
     if node.overloaded or node.draining:  # gossip tells this much of a node that cannot be asked

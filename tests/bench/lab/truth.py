@@ -249,6 +249,8 @@ class _Watch:
 
     def _names(self, finding: Finding, fault: Fault) -> bool:
         """Return True if a finding is the fault's own. An isolated relay misses all the others."""
+        if finding.cause == Cause.CUT_OFF:
+            return fault in self._list_cuts(finding.subject)
         if finding.cause not in OWN_CAUSES[fault.kind]:
             return False
         if fault.kind is Kind.ISOLATE:
@@ -256,6 +258,14 @@ class _Watch:
         if fault.kind is Kind.HOLD:  # held mail may move to another relay
             return True
         return fault.kind is Kind.STOP_SENDER or finding.subject == (fault.route or fault.hop or fault.relay)
+
+    def _list_cuts(self, relay: str) -> list[Fault]:
+        """Return the faults that have parted a relay from all others: its isolation, or the loss of each of them."""
+        losses = [it for it in self._plan.faults if it.began <= self._now and OWN_CAUSES[it.kind] == UNREACHABLE]
+        others = [it for it in losses if it.relay != relay]
+        is_alone = len({it.relay for it in others}) == len(self._plan.exits) - 1
+        isolations = [it for it in losses if it.relay == relay and it.kind is Kind.ISOLATE]
+        return isolations + (others if isolations or is_alone else [])
 
     def _list_blocking(self, relay: str, route: str, faults: Sequence[Fault]) -> list[Fault]:
         """Return the faults that are part of a smallest set that leaves a relay without a way out for a route."""
@@ -300,7 +310,7 @@ class _Watch:
                 is_stopped = not self._plan.has_way(relay, route, self._list_failures())
                 is_explained = any(_explains(finding, route, is_stopped=is_stopped) for finding in lists[relay])
             else:
-                is_explained = not lists or any(finding.subject == relay for finding in merged)
+                is_explained = not lists or any(it.subject == relay or it.cause == Cause.CUT_OFF for it in merged)
             if not is_explained:
                 self._break("unexplained", f"no finding says why {name} has waited for {age_s:.0f} s at {relay}")
 
@@ -373,7 +383,7 @@ def _quote(finding: Finding) -> str:
 
 
 def _is_of_absence(finding: Finding) -> bool:
-    return finding.cause in (Cause.NODE_UNREACHABLE, Cause.NO_PATH)
+    return finding.cause in (Cause.NODE_UNREACHABLE, Cause.CUT_OFF, Cause.NO_PATH)
 
 
 def _explains(finding: Finding, route: str, *, is_stopped: bool) -> bool:

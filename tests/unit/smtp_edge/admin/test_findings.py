@@ -39,6 +39,7 @@ DOWN, REFUSING, DRAINED = (Exit("out", state, "why") for state in (HopState.DOWN
 DEAD_DOMAIN = Route("mx:dead.test", [replace(DOWN, name="dead.test")], waiting=1, oldest_s=9000)
 REFUSED_MAIL = Finding(Cause.MAIL_REFUSED, "", CRITICAL, "3 wait")
 STRANDED = Finding(Cause.TAKEOVER_BLOCKED, "mx1", CRITICAL, "mail of mx1 is not taken over")
+UNWRITTEN = Finding(Cause.QUEUE_FAILS, "", CRITICAL, "a state cannot be written")
 Row = tuple[str, str, str]
 
 
@@ -50,6 +51,12 @@ def three(state: MemberState = MemberState.UP, **odd: Any) -> dict[str, Any]:
     """Return three members, of which the first has the fields `odd`."""
     usual = Member("mx2", MemberState.UP, software="1", sections={"reply": "1", "sink": ""}, drains={"out": False})
     return {"members": [replace(usual, name="mx1", state=state, **odd), usual, replace(usual, name="mx3")]}
+
+
+def alone(*ages_s: float) -> dict[str, Any]:
+    """Return this node and other members, which have been unreachable for these times."""
+    lost = [Member(f"mx{at}", MemberState.UNREACHABLE, since_s=age_s) for at, age_s in enumerate(ages_s, 1)]
+    return {"members": [Member(NODE, MemberState.SELF), *lost]}
 
 
 JUDGED: list[tuple[Row, dict[str, Any]]] = [
@@ -71,11 +78,14 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     (("overloaded", NODE, "critical"), {"open_files": 768, "open_files_max": 768}),
     (("low-headroom", NODE, "warning"), {"headroom_permille": 400}),
     (("queue-fails", NODE, "critical"), {"trouble": "the disk fails", "is_overloaded": True}),
+    (("queue-fails", NODE, "critical"), {"problems": [UNWRITTEN], "is_overloaded": True}),
     (("reload-refused", NODE, "warning"), {"reload_mistakes": ["a typo"]}),
     (("restart-needed", NODE, "warning"), {"needs_restart": ["node.name"]}),
     (("cluster-certificate", "mx2", "warning"), {"certificates": [Certificate("mx2", 20, "ends")]}),
     (("mail-certificate", "smtp", "critical"), {"certificates": [Certificate("smtp", 6, "ends", is_for_mail=True)]}),
     (("node-unreachable", "mx1", "warning"), three(MemberState.UNREACHABLE, software="0")),
+    (("cut-off", NODE, "warning"), alone(5, 5)),
+    (("cut-off", NODE, "critical"), alone(5, 5) | {"problems": [STRANDED]}),
     (("node-stopped", "mx1", "warning"), three(MemberState.LEFT, waiting=2)),
     (("duplicate-key", "mx1", "critical"), three(is_duplicate=True)),
     (("configuration-differs", "reply", "warning"), three(sections={"reply": "2"})),
@@ -209,6 +219,25 @@ def test_waiting_events_are_shown_with_the_answer_of_their_endpoint() -> None:
 def test_mail_that_is_not_taken_over_is_an_effect_of_the_dead_relay_even_if_that_is_a_first_worker() -> None:
     (finding,) = judge(Facts(name=NODE, members=[Member("mx1-1", MemberState.UNREACHABLE)], problems=[STRANDED]))
     assert (finding.critical, finding.text) == (True, "unreachable: mx1-1; mail of mx1 is not taken over")
+
+
+@pytest.mark.parametrize(
+    ("ages_s", "keys"),
+    [
+        ((5,), ["node-unreachable:mx1"]),
+        ((60, 5), ["node-unreachable:mx1", "node-unreachable:mx2"]),
+        ((60, 5, 5), ["node-unreachable:mx1", f"cut-off:{NODE}"]),
+    ],
+)
+def test_only_nodes_that_were_lost_together_are_one_finding(ages_s: tuple[float, ...], keys: list[str]) -> None:
+    assert [finding.key for finding in judge(Facts(name=NODE, **alone(*ages_s)))] == keys
+
+
+def test_the_nodes_that_a_node_which_is_cut_off_cannot_ask_are_no_further_findings() -> None:
+    told = pb.Finding(cause="cut-off", subject="a", level="warning", since="2026-03-01T12:00:00Z")
+    own = NodeAnswer("a", {"GetStatus": pb.GetStatusResponse(findings=[told], has_findings=True)}, local=True)
+    report = merge_answers([own, *(NodeAnswer(name, failure=Failure.SILENT, required=False) for name in "bc")])
+    assert [(it.key, it.level.word) for it in report.findings] == [("cut-off:a", "warning")]
 
 
 def test_the_log_has_the_beginning_each_change_of_level_and_the_end(served: Served) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+
 import pytest
 from msgspec.structs import replace
 
@@ -198,7 +200,8 @@ def test_a_dead_relay_stays_a_finding_when_a_frozen_one_returns_that_has_not_not
     mesh.freeze("c", 20, at=1)
     mesh.silence("a", at=2)
     mesh.run(18)
-    assert all("node-unreachable:a" in {it.key for it in mesh.run(1).health("b")} for _ in range(20))
+    seen = [[it.key for it in mesh.run(1).health("b")] for _ in range(20)]
+    assert [keys for keys, _ in groupby(seen)] == [["cut-off:b"], ["node-unreachable:a"]]
 
 
 def test_a_blocked_link_to_the_only_relay_with_an_exit_is_named_before_mail_needs_it(mesh: Mesh) -> None:
@@ -207,3 +210,31 @@ def test_a_blocked_link_to_the_only_relay_with_an_exit_is_named_before_mail_need
     assert read(mesh.run(31)) == [("no-path:default", "critical", 0)]
     mesh.heal()
     assert read(mesh.run(15)) == []
+
+
+def test_an_isolated_relay_has_one_finding_that_counts_its_mail_once(mesh: Mesh) -> None:
+    declare(mesh, with_exit="ab", without="c")
+    mesh.partition(["c"], ["a", "b"], at=1)
+    send(mesh.run(15), "c", 2)
+    (finding,) = mesh.run(5).health("c")
+    assert (finding.key, finding.critical, finding.waiting) == ("cut-off:c", True, 2)
+    assert finding.text == "reaches no other node; unreachable: a; unreachable: b"
+
+
+@pytest.mark.parametrize(
+    ("fault", "name", "key"),
+    [("silence", "a", "node-unreachable:a"), ("kill", "a-2", "node-unreachable:a-2"), ("drain", "a", "draining:a")],
+)
+def test_a_fault_of_a_machine_is_one_finding_for_all_its_workers(mesh: Mesh, fault: str, name: str, key: str) -> None:
+    mesh.host("out")
+    mesh.relay("a", exits=["out"], workers=2)
+    mesh.relay("b", exits=["out"])
+    getattr(mesh, fault)(name, at=1)
+    assert [finding.key for finding in mesh.run(15).health(notes=True)] == [key]
+
+
+def test_the_workers_of_an_isolated_machine_are_cut_off_together(mesh: Mesh) -> None:
+    declare(mesh)
+    mesh.relay("c", exits=["out"], workers=2)
+    mesh.partition(["c"], ["a", "b"], at=1)
+    assert [(it.key, it.nodes) for it in mesh.run(15).health("c")] == [("cut-off:c", ("c-1", "c-2"))]
