@@ -31,7 +31,7 @@ from weakref import WeakKeyDictionary
 import structlog
 
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.findings import CRITICAL, Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.values.networks import parse_address
 
@@ -52,6 +52,8 @@ PATIENCE_S = 3.0
 """How long calls wait for the first probe, so that one slow request does not make them fail."""
 REMEMBERED_S = 300.0
 """An outage is forgotten this long after the last call. That also ends the probes of a server that a reload removed."""
+REFUSALS_MIN = 3
+"""An outage is critical once it has caused this many refusals of clients in a row."""
 CONNECT_S = 5.0
 """The time limit for connecting to each address of a host."""
 SLOW_S = 0.05
@@ -92,7 +94,7 @@ class OutsideServer:
         self._threads = asyncio.Semaphore(threads_max)
         self._hangs = self._shown = False
         self._errors: tuple[type[Exception], ...] = (OSError, EOFError, ServerOut, *errors)
-        self._answers_count = 0
+        self._answers_count = self._refusals_count = 0
         self._called_at = self._out_since = self._tried_at = -math.inf
         self._probing: asyncio.Task[None] | None = None
 
@@ -125,6 +127,12 @@ class OutsideServer:
         self._called_at = asyncio.get_running_loop().time()
         if self.fault and self._probe is not None and self._probing is None:
             self._probing = asyncio.create_task(self._probe_until_answered(self._probe))
+
+    def note_refusal(self) -> None:
+        """Record that a client has got a temporary refusal because this server gave no answer."""
+        self._refusals_count += 1
+        if self._shown:
+            self._show()
 
     async def in_thread(self, function: Callable[..., T], *arguments: object) -> T:
         """Run a blocking function in one of this server's threads, which never keep the process from ending.
@@ -181,7 +189,7 @@ class OutsideServer:
                     self._show()
             raise ServerOut(f"{self.name}: {reason}", server=self) from error
         self._answers_count += 1
-        self.fault, self._hangs = "", False
+        self.fault, self._hangs, self._refusals_count = "", False, 0
         if self._shown:
             log.info("server.back", server=self.name)
             self._hide()
@@ -195,7 +203,7 @@ class OutsideServer:
                 except ServerOut:
                     await asyncio.sleep(PROBE_S)
                 except Exception:  # the server has objected to the request, so it answers
-                    self.fault, self._hangs = "", False
+                    self.fault, self._hangs, self._refusals_count = "", False, 0
             self._hide()
         finally:
             self._probing = None
@@ -205,8 +213,10 @@ class OutsideServer:
             log.warning("server.out", server=self.name, reason=self.fault)
         self._shown = True
         if (problems := _problems.get(asyncio.get_running_loop())) is not None:
-            text = f"{self.name} is out: {self.fault}"
-            problems.show(Cause.SERVER_OUT, self.name, text, lasts_s=REMEMBERED_S)
+            text, level = f"{self.name} is out: {self.fault}", None
+            if self._refusals_count >= REFUSALS_MIN:
+                text, level = f"{text}; clients that need it get a temporary refusal", CRITICAL
+            problems.show(Cause.SERVER_OUT, self.name, text, level=level, lasts_s=REMEMBERED_S)
 
     def _hide(self) -> None:
         if self._shown and (problems := _problems.get(asyncio.get_running_loop())) is not None:
@@ -223,6 +233,12 @@ def find_server(error: BaseException | None) -> OutsideServer | None:
     while error is not None and not isinstance(error, ServerOut):
         error = error.__cause__
     return error.server if error is not None else None
+
+
+def blame_refusal(error: BaseException) -> None:
+    """Record that a client is refused because of an exception, if the outage of a server has caused it."""
+    if (server := find_server(error)) is not None:
+        server.note_refusal()
 
 
 def show_outages(problems: Problems) -> None:

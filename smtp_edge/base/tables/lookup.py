@@ -142,4 +142,4 @@ async def _guard(name: TableName) -> AsyncIterator[None]:
     except (LookupFailed, OSError) as error:  # TimeoutError is an OSError
         reason = str(error) or f"no answer within {TIMEOUT_S:g} s"
         log.warning("table.lookup_failed", table=str(name), reason=reason)
-        raise LookupFailed(f"{name}: {reason}") from None
+        raise LookupFailed(f"{name}: {reason}") from error  # the cause leads to the server that is out

@@ -16,6 +16,7 @@ from contextlib import aclosing
 
 import structlog
 
+from smtp_edge.base.runtime.outside_server import blame_refusal
 from smtp_edge.features.applications.actions import (
     LOOKUP_FAILED,
     MISCONFIGURED,
@@ -70,7 +71,8 @@ class HeaderChecks(Sink):
         """Carry out the action for each header field, from the top."""
         try:
             return await self._check(message)
-        except LookupFailed:
+        except LookupFailed as error:
+            blame_refusal(error)
             return LOOKUP_FAILED
         except TooComplex:
             return TOO_COMPLEX

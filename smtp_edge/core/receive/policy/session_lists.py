@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from smtp_edge.base.runtime.outside_server import blame_refusal
 from smtp_edge.base.tables.match_list import MatchList
 from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.reply import Reply
@@ -41,6 +42,7 @@ class SessionList:
     async def _look_up(self, key: str) -> bool:
         try:
             self._answers = {key: await self._items.matches(key)}
-        except LookupFailed:  # the failure has been logged
+        except LookupFailed as error:  # the failure has been logged
+            blame_refusal(error)
             return False
         return True

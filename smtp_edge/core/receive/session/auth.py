@@ -69,6 +69,7 @@ class PasswordCheck:
             async with self._server.call():
                 known_as = await self._authenticator.verify(user, password, client)
         except ServerOut as error:
+            self._server.note_refusal()
             return self._refuse(UNAVAILABLE, str(error), user, client)
         except Exception:
             log.exception("auth.bug", client=client.address, user=user)

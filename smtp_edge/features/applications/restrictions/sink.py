@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
+from smtp_edge.base.runtime.outside_server import blame_refusal
 from smtp_edge.base.tables.file import list_watched
 from smtp_edge.features.applications.actions import LOOKUP_FAILED, Refusal
 from smtp_edge.features.applications.authres.lookups import parse_servers
@@ -128,7 +129,8 @@ class Restrictions(Sink):
         try:
             async with asyncio.timeout(TOTAL_S):
                 return await Evaluation(self._setup, resolver, transaction, request).judge(lists)
-        except (LookupFailed, TimeoutError):
+        except (LookupFailed, TimeoutError) as error:
+            blame_refusal(error)
             return LOOKUP_FAILED
 
 
