@@ -23,11 +23,11 @@ from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.own_classes import OWN_CLASSES
 from smtp_edge.core.dispatch.accept.new_entry import build_entry
-from smtp_edge.core.dispatch.accept.returned_mail import MARK, ReturnedMail
 from smtp_edge.core.dispatch.class_queues import Turn
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.originator import Originator, group
+from smtp_edge.core.dispatch.returned_mail import MARK, ReturnedMail
 from smtp_edge.core.dispatch.transfer import NO_RECORD, Record, read_record
 from smtp_edge.core.hooks import Ticket
 from smtp_edge.core.queue.classify import Classifier, Groups, choose_priority, routed_bytes

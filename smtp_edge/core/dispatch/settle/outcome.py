@@ -13,7 +13,7 @@ from functools import partial
 
 import structlog
 
-from router.decision import ACCEPTED, CANCELLED, MX, OutcomeKind
+from router.decision import ACCEPTED, CANCELLED, MX, HopKind, OutcomeKind
 from router.reading import ABOUT_A_LIMIT, ABOUT_THE_MESSAGE, About, Reading, Stage, blames_address
 from router.refusals import Evidence, Step, decide, decide_at_mx, is_firm
 from smtp_edge.base.runtime.breadcrumbs import call_for
@@ -21,6 +21,7 @@ from smtp_edge.base.storage.spool import MailDataLost
 from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.refusals import HOPS_MAX, build_refusal, mark_reply, shorten
+from smtp_edge.core.dispatch.returned_mail import report_loop
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.core.dispatch.settle.settlement import (
     MEMORY_ATTEMPTS_MAX,
@@ -92,6 +93,8 @@ class Outcomes:
         if result.kind is CANCELLED:  # the delivery waits until the store knows who owns it
             self._requeue(waiting)
             return None
+        if result.kind in REFUSING and hop.kind is HopKind.SMART_HOST:
+            report_loop(context.problems, waiting.queue_key[0], hop.name, result.reply)
         awaits_exit = result.unable and hop.kind is not MX and context.has_untried_exit(waiting)
         if awaits_exit and waiting.tries < MEMORY_ATTEMPTS_MAX and context.observer.has_alternative(waiting, hop):
             self._try_elsewhere(attempt)  # the other exit may only have been busy

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from smtp_edge.config.sections.replies import ReplySettings
+from smtp_edge.core.dispatch.returned_mail import LOOPING
 from smtp_edge.simulation import HostReply, Mesh
 
 PAUSED = "554 5.7.1 Sending is paused for this account"
@@ -238,3 +239,10 @@ def test_the_workers_of_an_isolated_machine_are_cut_off_together(mesh: Mesh) -> 
     mesh.relay("c", exits=["out"], workers=2)
     mesh.partition(["c"], ["a", "b"], at=1)
     assert [(it.key, it.nodes) for it in mesh.run(15).health("c")] == [("cut-off:c", ("c-1", "c-2"))]
+
+
+def test_a_loop_of_a_strangers_mail_is_a_warning_at_the_relay_whose_smart_host_reports_it(mesh: Mesh) -> None:
+    declare(mesh, with_exit="a")
+    mesh.answer("out", HostReply(str(LOOPING), "dot"))
+    mesh.load("a", 1, until=2, even=True, stranger=True)
+    assert read(mesh.run(10)) == [("mail-loop:default", "warning", 0)]

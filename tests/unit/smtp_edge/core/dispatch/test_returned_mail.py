@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.received import build_received
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
-from smtp_edge.core.dispatch.accept.returned_mail import CIRCLING, LOOPING, ReturnedMail, count_visits
+from smtp_edge.core.dispatch.returned_mail import CIRCLING, LOOPING, ReturnedMail, count_visits
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
@@ -91,6 +91,17 @@ def test_mail_whose_next_hop_is_the_cluster_is_deferred_and_shown(header: bytes,
     message = ReceivedMessage(CLIENT, Envelope("", (Recipient(ANN),)), MailData(0, inline=b"", header=header))
     assert ReturnedMail(problems, lambda: MEMBERS).check(message, ["out"]) == refusal
     assert len(problems.current()) == bool(refusal)
+
+
+@pytest.mark.parametrize("header", [by("a.test") * 4, (FOREIGN + by("a.test")) * 4], ids=["itself", "through others"])
+def test_the_fields_of_a_stranger_cause_only_a_note_and_end_no_warning(header: bytes) -> None:
+    returned = ReturnedMail(problems := Problems(), lambda: MEMBERS)
+    message = ReceivedMessage(CLIENT, Envelope("", (Recipient(ANN),)), MailData(0, inline=b"", header=header))
+    assert returned.check(replace(message, stranger=True), ["mx:example.net"]) is not None
+    assert [it.level.word for it in problems.current()] == ["note"]
+    returned.check(message, ["mx:example.net"])
+    returned.check(replace(message, stranger=True), ["mx:example.net"])
+    assert [it.level.word for it in problems.current()] == ["warning", "note"]
 
 
 @pytest.mark.parametrize(("rounds", "refusal"), [(6, None), (9, None), (10, LOOPING)])

@@ -13,6 +13,9 @@ Mail that listeners of the cluster have accepted `ROUNDS_REFUSED` times in a row
 next hop that leads back here. It gets 451 whatever its route, so the relay that sends it keeps it, and `health` warns.
 Each listener that a route names allows one more round, because it may be a step in a chain of content filters.
 A listener with `omit_received` adds its field after all to a message that keeps coming, so that its rounds count too.
+
+Anybody can write Received fields, so those of a client that may not relay lead only to a note. If such a client is
+really a relay of the cluster, the warning comes from that relay, when its smart host answers with the 451.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from itertools import takewhile
 
 import structlog
 
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.base.smtp.received import FROM_PEER
@@ -75,7 +78,7 @@ class ReturnedMail:
                 f"mail of {', '.join(class_ids)} loops, and so waits: its next hop hands it straight back to the "
                 f"listener {message.client.listener}, from {client}; check host and port of the route's smart hosts"
             )
-            self._problems.show(Cause.MAIL_LOOP, ", ".join(class_ids), text, lasts_s=SHOWN_S, key="own listener")
+            self._show(message, ", ".join(class_ids), text, "own listener")
             return LOOPING
         visits = count_visits(message.data.header, names, recipients)
         if not visits:
@@ -87,8 +90,21 @@ class ReturnedMail:
                 f"mail for {direct.removeprefix('mx:')} leaves this cluster and keeps coming back from {client}; "
                 "check the domain's MX records, mx.own_names and the route's smart hosts"
             )
-            self._problems.show(Cause.MAIL_LOOP, direct.removeprefix("mx:"), text, lasts_s=SHOWN_S, key="returned")
+            self._show(message, direct.removeprefix("mx:"), text, "returned")
         return CIRCLING if direct and visits >= VISITS_REFUSED else None
+
+    def _show(self, message: ReceivedMessage, subject: str, text: str, key: str) -> None:
+        level = WARNING
+        if message.stranger:  # a key of its own keeps the note from replacing a warning
+            level, key, text = NOTE, f"{key}, stranger", f"{text}; the client may not relay, and may have forged this"
+        self._problems.show(Cause.MAIL_LOOP, subject, text, level=level, lasts_s=SHOWN_S, key=key)
+
+
+def report_loop(problems: Problems, class_id: str, host: str, reply: Reply | None) -> None:
+    """Warn if a smart host has deferred mail of a class with the status for a routing loop (RFC 3463 3.5)."""
+    if reply is not None and reply.status == LOOPING.status:
+        text = f"mail of {class_id} loops, and so waits: check host and port of {host}, which answers {reply}"
+        problems.show(Cause.MAIL_LOOP, class_id, text, lasts_s=SHOWN_S, key="own listener")
 
 
 def count_rounds(header: bytes, names: Collection[str], recipients: Collection[str]) -> int:
