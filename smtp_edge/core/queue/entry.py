@@ -381,6 +381,16 @@ class Stored:
     duplicate_of: str = ""
 
 
+@value
+class Settled:
+    """The result of `DatabaseStore.settle`."""
+
+    was_stored: bool = True
+    """False if all the messages were cut through, and so never were in the queue."""
+    claims: tuple[Claim, ...] = ()
+    """The deliveries of the settlements' reports, if they were stored as claimed."""
+
+
 @dataclass(frozen=True, slots=True)
 class KnownRequest:
     """An HTTP request with an Idempotency-Key that was accepted earlier, and the queue id of its message."""

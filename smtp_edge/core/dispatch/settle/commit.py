@@ -42,6 +42,7 @@ from smtp_edge.core.queue.entry import (
     NewEntry,
     RecipientFate,
     Reclassification,
+    Settled,
     Settlement,
     plan_state,
 )
@@ -200,7 +201,7 @@ class ClaimCommitter:
         since.
         """
         if isinstance(ending, Reclassification):
-            if await self._commit(waiting, ending, insist):
+            if await self._commit(waiting, ending, insist) is not None:
                 self._active.leave(waiting)
                 self._fetcher.note_unclaimed()
             return
@@ -214,12 +215,13 @@ class ClaimCommitter:
             settlement = replace(settlement, state=DeliveryState.FAILED)
         if context.hooks.settling:
             settlement = context.hooks.complete(waiting.claim, settlement, context.clock())
-        events: list[Claim] | None = [] if settlement.reports and self._admits_events(settlement.reports) else None
-        if not await self._commit(waiting, settlement, insist, events):
+        claim_reports = bool(settlement.reports) and self._admits_events(settlement.reports)
+        settled = await self._commit(waiting, settlement, insist, claim_reports=claim_reports)
+        if settled is None:
             return
         self._note_settled([(waiting, settlement)])
-        if events:
-            self._submit(events)
+        if settled.claims:
+            self._submit(settled.claims)
         elif settlement.reports:
             self._fetcher.note_unclaimed()
         if untold:
@@ -292,19 +294,22 @@ class ClaimCommitter:
         waiting: WaitingDelivery,
         ending: Settlement | Reclassification,
         insist: bool,
-        claims: list[Claim] | None = None,
-    ) -> bool:
-        """Write to the store, and repeat that while the disk refuses. Returns False if the node stops first."""
-        context, refusals = self._context, 0
+        *,
+        claim_reports: bool = False,
+    ) -> Settled | None:
+        """Write to the store, and repeat that while the disk refuses. Returns None if the node stops first."""
+        context, refusals, settled = self._context, 0, Settled()
         for number in itertools.count():
             try:
                 if isinstance(ending, Reclassification):
                     await context.store.regroup([ending])
-                    return True
+                    return settled
                 if not number and waiting.retry and _may_wait(ending):
                     await self._settle_together(ending)
-                elif not await context.store.settle([ending], claims):
-                    return True  # the message was never stored, and the store has counted it
+                else:
+                    settled = await context.store.settle([ending], claim_reports=claim_reports)
+                if not settled.was_stored:
+                    return settled  # the store has counted it
                 if not (waiting.early and ending.state is DeliveryState.DEFERRED):  # an early offer is no deferral
                     context.store.tally.add_settled(waiting.claim, ending, context.clock())
                 break
@@ -316,9 +321,9 @@ class ClaimCommitter:
                 text = f"the state of {ending.queue_id} cannot be written to the queue: {summarise_error(error)}"
                 context.problems.show(Cause.QUEUE_FAILS, "", text, lasts_s=2 * RETRY_S)
                 if context.tasks.stopping:
-                    return False
+                    return None
                 await asyncio.sleep(RETRY_S)
-        return True
+        return settled
 
     async def _settle_together(self, settlement: Settlement) -> None:
         """Write a delivery's outcome in one transaction with the others that arrive within `GATHER_S` seconds.

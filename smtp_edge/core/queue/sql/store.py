@@ -43,6 +43,7 @@ from smtp_edge.core.queue.entry import (
     QueueSummary,
     Reclassification,
     RestoredMail,
+    Settled,
     Settlement,
     Stored,
 )
@@ -362,34 +363,31 @@ class DatabaseStore:
     def _claimant(self) -> Claimant:
         return Claimant(self._incarnation, self._find_file)
 
-    async def settle(
-        self, settlements: Sequence[Settlement], claims: list[Claim] | None = None
-    ) -> Sequence[Settlement]:
-        """Record the outcomes of claims, and return those that concern stored mail and not a cut-through.
+    async def settle(self, settlements: Sequence[Settlement], *, claim_reports: bool = False) -> Settled:
+        """Record the outcomes of claims.
 
-        A settlement whose fencing token is no longer current is ignored. With `claims`, the deliveries of the
-        settlements' reports are stored as claimed and are added to that list, so that they are never read back.
+        A settlement whose fencing token is no longer current is ignored. With `claim_reports`, the deliveries of the
+        settlements' reports are stored as claimed and returned, so that they are never read back.
         """
         ended = [(settlement.queue_id, settlement.copy) for settlement in settlements]
         if self._cut:  # some messages are in cut-through
             settlements = await self._cut.settle(settlements)
-        if settlements:
-            await self._settle_stored(settlements, claims)
+        claims = await self._settle_stored(settlements, claim_reports=claim_reports) if settlements else ()
         self._offers.forget(ended)
-        return settlements
+        return Settled(bool(settlements), tuple(claims))
 
     def settle_relayed(self, settlement: Settlement) -> bool:
         """Settle a cut-through message that a next hop has accepted. Return False if the caller must use `settle`."""
         return self._cut is not None and self._cut.settle_relayed(settlement)
 
-    async def _settle_stored(self, settlements: Sequence[Settlement], claims: list[Claim] | None = None) -> None:
+    async def _settle_stored(
+        self, settlements: Sequence[Settlement], *, claim_reports: bool = False
+    ) -> Sequence[Claim]:
         at = self._clock()
         if any(map(attrgetter("reports"), settlements)):
             settlements = [await self._spool_reports(settlement) for settlement in settlements]
-        reports_by = "" if claims is None else self._incarnation
-        claimed = await self._commit(changes.Settle(settlements, self._incarnation, at, reports_by))
-        if claims is not None:
-            claims += claimed
+        reports_by = self._incarnation if claim_reports else ""
+        return await self._commit(changes.Settle(settlements, self._incarnation, at, reports_by))
 
     def _give_back(self, claims: Sequence[Claim]) -> None:
         """Release claims whose caller was cancelled before it received them."""

@@ -342,8 +342,7 @@ class StoreContract:
     @pytest.mark.parametrize("count", [1, 5])
     async def test_reports_can_be_stored_as_claimed(self, store: DatabaseStore, count: int) -> None:
         ends = [build_end((await store.put(build_new())).claims[0], reports=(build_new(),)) for _ in range(count + 1)]
-        claims: list[Claim] = []
-        await store.settle([*ends[1:], replace(ends[0], token=9)], claims)
+        claims = (await store.settle([*ends[1:], replace(ends[0], token=9)], claim_reports=True)).claims
         assert [claim.entry for claim in claims] == [end.reports[0].entry for end in ends[1:]]
         assert await store.claim(10, AT) == []
         await store.settle([ends[0], *map(build_end, claims)])

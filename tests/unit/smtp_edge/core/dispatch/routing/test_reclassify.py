@@ -139,11 +139,11 @@ async def test_a_report_that_is_being_stored_while_the_routes_change_follows_the
     async with opened(tmp_path, ByClass("default", "new")) as (bench, routes):
         writing, committed, settle = asyncio.Event(), asyncio.Event(), bench.store.settle
 
-        async def settle_slowly(settlements: Sequence[Settlement], *_: object) -> None:
+        async def settle_slowly(settlements: Sequence[Settlement], **options):
             if any(settlement.reports for settlement in settlements):
                 writing.set()
                 await committed.wait()
-            await settle(settlements)
+            return await settle(settlements, **options)
 
         bench.store.settle = settle_slowly  # type: ignore[method-assign]
         answers = [AttemptResult(OutcomeKind.ACCEPTED, (Reply(550, "no such user", "5.1.1"),))]

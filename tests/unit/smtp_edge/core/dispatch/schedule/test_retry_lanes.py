@@ -152,9 +152,9 @@ async def test_retries_are_claimed_and_written_to_disk_together(
         bench.client.answer = lambda hop, job: DEFERRED
         settle, batches = bench.store.settle, list[int]()
 
-        async def count(settlements: Sequence[Settlement]) -> None:
+        async def count(settlements: Sequence[Settlement], **options):
             batches.append(len(settlements))
-            await settle(settlements)
+            return await settle(settlements, **options)
 
         await put_deferred(bench, 20)
         monkeypatch.setattr(bench.store, "settle", count)

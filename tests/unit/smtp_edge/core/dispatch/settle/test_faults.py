@@ -141,10 +141,10 @@ async def test_a_bounce_that_the_store_never_takes_holds_the_mail(
 ) -> None:
     settle = bench.store.settle
 
-    async def refuse_bounces(settlements, *_):
+    async def refuse_bounces(settlements, **options):
         if settlements[0].reports:
             raise error
-        await settle(settlements)
+        return await settle(settlements, **options)
 
     monkeypatch.setattr(bench.store, "settle", refuse_bounces)
     bench.client.answer = lambda hop, job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (GONE,), GONE)
