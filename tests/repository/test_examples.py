@@ -40,6 +40,8 @@ FILES: dict[str, tuple[str, Callable[[Path], dict[str, object]]]] = {
     "/^Subject:": ("header_checks", lambda file: {"tables": [f"regexp:{file}"]}),
 }
 """Files of sinks, whose blocks have no language: some text of each, the sink that reads it, and the sink's settings."""
+UNCHECKED = ("New-ServicePrincipal", "Add-RecipientPermission")
+"""The first words of the blocks that only Microsoft 365 can judge."""
 CLAMD_CONF = "AlertExceedsMax"
 """The first word of the block for clamd.conf, with which tests/e2e/test_clamav.py starts a real clamd."""
 
@@ -155,7 +157,7 @@ BLOCKS = [block for page in PAGES for block in list_blocks(page)]
 EXAMPLES = [
     pytest.param(block, id=str(block), marks=[pytest.mark.slow] if block.language == "yaml" else [])
     for block in BLOCKS
-    if block.language != "text" and not block.text.startswith(CLAMD_CONF)
+    if block.language != "text" and not block.text.startswith((*UNCHECKED, CLAMD_CONF))
 ]
 
 
