@@ -10,12 +10,18 @@ import enum
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from router.decision import Hop, HopKind
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
+from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
+from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.core.queue.selection import Selection
+from smtp_edge.node.node import Node
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.simulation.machine.disk import DiskFault
-from smtp_edge.simulation.relay import OPERATOR
+from smtp_edge.simulation.relay import OPERATOR, SimulatedRelay
 
 BEGINS_S, LASTS_S = (3, 20), (66, 76)
 MAIL_EVERY_S = 4.0
@@ -236,11 +242,11 @@ class Stage:
                 return lambda: mesh.partition([name], [it for it in mesh.relays if it != name]), mesh.heal
             case Kind.DRAIN | Kind.HOST_DRAIN:
                 return lambda: mesh.drain(name), lambda: mesh.undrain(name)
-            case Kind.HOLD:
-                return lambda: mesh.hold(name), lambda: [mesh.release(it) for it in mesh.relays]
             case Kind.STOP_SENDER:
                 return lambda: mesh.stop_sender(name, f"user:{USER}"), lambda: mesh.resume_sender(name, f"user:{USER}")
         assert relay is not None
+        if fault.kind is Kind.HOLD:
+            return lambda: relay.order(partial(_hold, relay)), lambda: [mesh.release(it) for it in mesh.relays]
         if fault.kind is Kind.PIN:
             peer = mesh.relays.get(fault.hop)
             hop = Hop(HopKind.PEER, peer.node_id) if peer else Hop(HopKind.SMART_HOST, fault.hop)
@@ -261,3 +267,12 @@ class Stage:
         self.mesh.answer(fault.hop)
         for name in self.plan.list_owners(fault.hop) if "auth" in fault.reply else ():
             self.mesh.relays[name].reload(self.mesh.relays[name].settings)
+
+
+async def _hold(relay: SimulatedRelay, node: Node) -> None:
+    """Hold all mail. The command fails if the keeper of the copies does not confirm it, but the mail is held here."""
+    try:
+        await node.queue_commands.carry_out_fully(QueueOrder(OrderAction.HOLD, Selection(), OPERATOR, all=True))
+    except QueueOrderError as error:
+        if relay.disk.fault is not None or not isinstance(error.__cause__, StoreError):
+            raise

@@ -20,6 +20,7 @@ SEEDS = {
     7061: "a blocked link that carries no mail",
     7098: "a relay that is isolated after it has left",
     7245: "a link that is blocked while the host behind it is drained",
+    7305: "a hold that the keeper of the copies does not confirm",
 }
 FOUND_BY = {
     "dead_node_unnamed": (264, "unnamed"),
