@@ -555,7 +555,9 @@ class Feed:
             await asyncio.sleep(TICK_S)
             if self._owner.is_silent(self._now()):
                 raise KeeperError("it confirms nothing")
-            if self._now() >= check_at:
+            # Gossip alone is not enough for haste, because it can miss a relay for a second just after its start.
+            is_gone = self._owner.is_silent(self._now(), AGAIN_S) and node not in self._cluster.standing().heard_at
+            if is_gone or self._now() >= check_at:
                 check_at, candidates = self._now() + CHECK_S, self._cluster.find_candidates(self._cluster.machine)
                 if candidates and node not in candidates:
                     raise KeeperError("it takes no mail now")

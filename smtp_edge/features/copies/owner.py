@@ -257,9 +257,9 @@ class Owner:
             self._advance(Event.SESSION_LOST)
             self.current, self._lost_at = None, now
 
-    def is_silent(self, now: float) -> bool:
-        """Return True if the keeper of the copies has left a change unconfirmed for more than `SILENT_S`."""
-        return bool(self.current and self.groups) and now - self.groups[0].sent_at > SILENT_S
+    def is_silent(self, now: float, for_s: float = SILENT_S) -> bool:
+        """Return True if the keeper of the copies has left a change unconfirmed for more than `for_s`."""
+        return bool(self.current and self.groups) and now - self.groups[0].sent_at > for_s
 
     # -- changes -------------------------------------------------------------------------------------------------------
 

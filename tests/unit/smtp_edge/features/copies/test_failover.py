@@ -629,6 +629,17 @@ def test_mail_that_got_451_for_lack_of_a_keeper_is_not_delivered(build) -> None:
     assert (site.mesh.accepted, len(site.mesh.ledger.deliveries)) == (accepted, accepted)
 
 
+@pytest.mark.parametrize("later_s", [0, 1])
+def test_a_silent_keeper_is_replaced_as_soon_as_gossip_misses_it(build, later_s) -> None:
+    site = build()
+    keeper, owner = site.keeper_of("a"), site.relays["a"].node
+    site.mesh.run(1 + later_s).freeze(keeper, 30)
+    site.mesh.send("a", "ann@example.org", at=site.mesh.now + 2)
+    site.until(lambda: site.relays[keeper].node_id not in owner.gossip.standing().heard_at)
+    site.mesh.run(0.4)
+    assert [owner.copies.status().keeper] == site.others("a", keeper)
+
+
 @pytest.mark.parametrize(("wanted", "zones"), [("other", "xxyx"), ("same", "xyxy")])
 def test_copies_move_to_the_preferred_zone_whenever_it_has_a_relay(build, monkeypatch, wanted, zones) -> None:
     zone_of = dict(zip("abcd", zones, strict=True))
