@@ -66,7 +66,8 @@ CHECK_S = 2.0
 MOVE_PAUSE_MAX_S = 3600.0
 """The longest pause between two attempts to move the copies to a better keeper.
 
-Each move copies all waiting mail, so the pause doubles after each one.
+Each move copies all waiting mail, so the pause doubles after each one. Mail that the keeper's tags leave without a copy
+does not wait for this pause.
 """
 
 
@@ -382,10 +383,19 @@ class Feed:
         return self._owner.choose(candidates, self._find_flaws, self._now())
 
     def _find_flaws(self, node: NodeId) -> Flaws:
-        cluster, tags = self._cluster, self._cluster.tags_of(node)
+        cluster, refusing = self._cluster, self._count_refusing(self._cluster.tags_of(node))
         same = cluster.zone_of(node) == cluster.zone_of(cluster.node_id)
-        refusing = [rule for rule in self._routes().rules if rule.policy.transit and rule.policy.refuse_relay(tags)]
-        return Flaws(not cluster.has_transit(node), len(refusing), same != (self._settings().copies_zone == "same"))
+        return Flaws(not cluster.has_transit(node), refusing, same != (self._settings().copies_zone == "same"))
+
+    def _count_refusing(self, tags: Sequence[str]) -> int:
+        """Count the routes whose mail may have a copy, but not at a relay with these tags."""
+        return sum(1 for rule in self._routes().rules if rule.policy.transit and rule.policy.refuse_relay(tags))
+
+    def _has_fitter(self, tags: Sequence[str]) -> bool:
+        """Return True if the routes exclude a keeper with these tags more often than the one that would be chosen now."""
+        if not (refusing := self._count_refusing(tags)) or (best := self._choose()) is None:
+            return False
+        return self._find_flaws(best).routes < refusing
 
     async def _try(self, node: NodeId, work: Callable[[NodeId, Connection], Awaitable[None]]) -> bool:
         """Connect to a relay and run `work` on the connection. Returns False after a failure.
@@ -498,6 +508,10 @@ class Feed:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _send(self, stream: Stream, tags: Sequence[str]) -> None:
+        """Send the changes to a keeper with these `tags`. Return rather than leave out mail that another one can keep.
+
+        The next session then begins with the unconfirmed changes, and their clients wait for it.
+        """
         while True:
             while self._outbox and not self._awaits:
                 groups, self._outbox = self._outbox, deque()
@@ -508,8 +522,10 @@ class Feed:
                         group.changes = replace(group.changes, missed=False)  # the next session copies all mail
                 if changes.missed:
                     raise StoreError("changes of the queue could not be read")
-                self._awaits, changes = True, leave_out(changes, tags, self._left_out)
-                async for part in build_parts(groups[-1].number, changes, self._directory / "spool"):
+                self._awaits, allowed = True, leave_out(changes, tags, self._left_out)
+                if len(allowed.messages) < len(changes.messages) and self._has_fitter(tags):
+                    return
+                async for part in build_parts(groups[-1].number, allowed, self._directory / "spool"):
                     await stream.write(part)
             self._news.clear()
             await self._news.wait()
@@ -525,12 +541,11 @@ class Feed:
     async def _settle_in(self, node: NodeId) -> None:
         """Copy all waiting mail to `node`, and return when a better keeper should replace `node`."""
         await self._copy_waiting()
-        if not any(flaws := self._find_flaws(node)):
+        if not any(self._find_flaws(node)):
             self._move_pause_s = CHECK_S
-        every_s = TICK_S if flaws.routes else CHECK_S  # the mail of those routes has no copy until the move
-        await asyncio.sleep(self._move_pause_s - CHECK_S + every_s)
+        await asyncio.sleep(self._move_pause_s)
         while (best := self._choose()) is None or self._find_flaws(best) >= self._find_flaws(node):  # noqa: ASYNC110
-            await asyncio.sleep(every_s)
+            await asyncio.sleep(CHECK_S)
         self._move_pause_s = min(2 * self._move_pause_s, MOVE_PAUSE_MAX_S)
 
     async def _copy_waiting(self) -> None:
@@ -548,13 +563,16 @@ class Feed:
         """Monitor the keeper of the copies, and raise KeeperError when it should be replaced.
 
         That is when it stops confirming changes, or when it is away, draining or overloaded and another relay is
-        available, or when it no longer has the `tags` by which its mail was chosen.
+        available, or when it no longer has the `tags` by which its mail was chosen. Return without an error if
+        waiting mail has no copy, and another relay can keep one.
         """
         check_at = self._now() + CHECK_S
         while True:
             await asyncio.sleep(TICK_S)
             if self._owner.is_silent(self._now()):
                 raise KeeperError("it confirms nothing")
+            if self._left_out and self._has_fitter(tags):
+                return
             # Gossip alone is not enough for haste, because it can miss a relay for a second just after its start.
             is_gone = self._owner.is_silent(self._now(), AGAIN_S) and node not in self._cluster.standing().heard_at
             if is_gone or self._now() >= check_at:

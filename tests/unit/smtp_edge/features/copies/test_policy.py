@@ -84,6 +84,22 @@ def test_copies_move_at_once_when_a_relay_that_the_route_allows_has_come(build, 
     assert late_s < 0.5
 
 
+def test_no_mail_is_accepted_without_a_copy_once_a_relay_that_the_route_allows_has_come(build) -> None:
+    mesh = build('copies_missing = "defer"', a=(EU, EU_ROUTE), b=(EU, EU_ROUTE), c=("", EU_ROUTE))
+    owner, fit = mesh.relays["a"].node, mesh.relays["b"].node_id
+    for _ in range(3):  # the pause between two moves grows
+        mesh.kill("b")
+        mesh.run(35.05).restart("b")
+        for _ in range(1000):
+            if fit in owner.gossip.standing().heard_at:
+                break
+            mesh.run(0.01)
+        accepted = mesh.accepted
+        mesh.send("a", "ann@example.org", at=mesh.now)
+        assert mesh.run(1).accepted == accepted + 1
+        assert len(mesh.relays["b"].read_copies()) == mesh.accepted
+
+
 @pytest.mark.parametrize("route", [EU_ROUTE, 'via = ["out"]\ntransit = false'])
 def test_mail_gets_no_copy_at_a_keeper_that_its_policy_excludes(build, route) -> None:
     mesh = build(a=(EU, route), b=("", route))
