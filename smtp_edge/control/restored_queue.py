@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
+from typing import Protocol
 
 import structlog
 
@@ -70,6 +71,16 @@ class KeptMemo:
     memo: QueueMemo
 
 
+class KeptCopies(Protocol):
+    """The second copies of other relays' mail, which a backup of the data folder contains too."""
+
+    async def has_copies(self) -> bool:
+        """Return True if there are any."""
+
+    async def note_restore(self) -> None:
+        """Record that the copies come from a backup."""
+
+
 def order_hold(data_dir: Path) -> None:
     """Create the file in `data_dir` that makes the node put all queued mail on hold when it next starts.
 
@@ -85,6 +96,7 @@ async def begin_run(
     recall: Callable[[], Awaitable[list[Recalled]]],
     *,
     run: int,
+    copies: KeptCopies | None = None,
     clock: Callable[[], datetime] = utc_now,
 ) -> None:
     """Record this start of the node under the number `run`, after checking for a queue restored from a backup.
@@ -97,13 +109,16 @@ async def begin_run(
     if hold:
         await store.hold_stopped_relays(HistoryNote(clock(), "held", detail=hold))
     memos: list[KeptMemo] = []
-    if runs is not None and await runs.has_mail() and (known := await runs.read()):
+    has_copies = copies is not None and await copies.has_copies()
+    if runs is not None and (has_copies or await runs.has_mail()) and (known := await runs.read()):
         recalled = _read(await recall())
         memos = [item for item in recalled if item.memo.continues(known)]
         if not hold and any(item.memo.branches_from(known) for item in recalled):
             hold = UNKNOWN
     restored = RestoredMail()
     if memos or hold:
+        if copies is not None:
+            await copies.note_restore()
         restored = await _sort(store, memos, clock(), hold=hold)
         counts = {"ended": restored.ended, "waiting": restored.waiting, "held": restored.held}
         log.warning("queue.restored", **counts, known_by=[item.keeper for item in memos])

@@ -469,7 +469,12 @@ class Node:
         settings, addresses, self._front = self.settings, self.addresses, front
         self.closed_because = "starting"
         beginning = begin_run(
-            settings.node.data_dir, self.store, self.gossip.recall, run=self._queue_ids.run, clock=self.world.clock
+            settings.node.data_dir,
+            self.store,
+            self.gossip.recall,
+            run=self._queue_ids.run,
+            copies=self.copies.keeper,
+            clock=self.world.clock,
         )
         await blame_async("node.data_dir", beginning)
         await blame_async("node.data_dir", self.overrides.restore(retiring=self.worker.retiring))

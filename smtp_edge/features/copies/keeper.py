@@ -34,6 +34,7 @@ from smtp_edge.features.copies.kept_queue import (
     KeptQueue,
     KeptState,
     SessionOverError,
+    count_kept,
     find_kept,
     is_damage,
     set_aside,
@@ -80,7 +81,7 @@ _TAKEOVER_STAYS = "a drain waits until another relay has recorded what was taken
 _WAITS_FOR = {
     Verdict.AWAIT_MAJORITY: "too few relays confirm that it is dead",
     Verdict.AWAIT_WITNESSES: "they may be out of date, and the relays that would know do not answer",
-    Verdict.AWAIT_OWNER: "it has worked without a keeper, so they are out of date",
+    Verdict.AWAIT_OWNER: "they are out of date, because it has worked without a keeper or this relay was restored",
 }
 
 
@@ -210,6 +211,19 @@ class Keeper:
             else:
                 self._problems.clear(Cause.COPIES_STAY, shelf.kept.queue)
         return count
+
+    async def has_copies(self) -> bool:
+        """Return True if any file has copies, or cannot be read."""
+        return bool(self._unopened) and await asyncio.to_thread(count_kept, self._folder) > 0
+
+    async def note_restore(self) -> None:
+        """Record that all files come from a backup, so that their copies are not delivered. Call this before `run`."""
+        self._called.set()
+        for queue in sorted(self._unopened):
+            with suppress(*_DISK_ERRORS):  # a damaged file or a full disk must not prevent the start
+                shelf = await self._find_shelf(queue)
+                is_taking = shelf.kept.state.phase is KeeperState.TAKING
+                await shelf.run(partial(shelf.kept.remember, restored=True, held=is_taking))
 
     async def close(self) -> None:
         """Close all files."""
@@ -467,9 +481,8 @@ class Keeper:
         state = shelf.kept.state
         if state.phase is not KeeperState.KEEPING:
             return Verdict.TAKE_OVER if state.phase is KeeperState.TAKING else Verdict.KEEP
-        orphans = Orphans(
-            state.owner, shelf.kept.latest, frozenset(state.members), shelf.current, abandoned, state.outdated
-        )
+        latest, members = shelf.kept.latest, frozenset(state.members)
+        orphans = Orphans(state.owner, latest, members, shelf.current, abandoned, state.outdated, state.restored)
         others = self._list_others(state.owner)
         answers = await asyncio.gather(*(ask(self._cluster, node, _build_question(shelf.kept)) for node in others))
         votes = {

@@ -55,7 +55,7 @@ STEP_COUNT, STEP_BYTES = 250, 8 * 1024 * 1024
 BRANCHES_MAX = 4
 """The most diverging histories of one queue that are remembered. Each restore from a backup can start a new one."""
 
-_FACTS = ("mark", "wholes", "members", "held", "heirs", "heir_name", "outdated")
+_FACTS = ("mark", "wholes", "members", "held", "heirs", "heir_name", "outdated", "restored")
 _COUNT_COPIES = "SELECT count(*) FROM message WHERE columns != ''"
 _CONTENT = ("piece", "delivery", "history")
 _FILE_SUFFIXES = ("", "-wal", "-shm")
@@ -87,6 +87,8 @@ class KeptState:
     """The name of the other relay that has last named mail which it took over."""
     outdated: int = 0
     """The owner has said that the copies up to this session are out of date; 0 if it has not."""
+    restored: bool = False
+    """True if this file comes from a backup, and the owner has not sent a whole copy since."""
 
     def find_whole(self, mark: Mark | None) -> int:
         """Return the number of the latest session that made a complete copy of the owner's queue, or 0.
@@ -150,7 +152,8 @@ class KeptQueue:
         wholes = tuple((number, tuple(Mark(*item) for item in marks)) for number, marks in facts.get("wholes", ()))
         members = tuple(facts.get("members", [owner]))
         state = KeptState(owner, name, session, phase, mark, wholes, members, heirs=tuple(facts.get("heirs", ())))
-        return replace(state, **{key: facts[key] for key in ("held", "heir_name", "outdated") if key in facts})
+        plain = ("held", "heir_name", "outdated", "restored")
+        return replace(state, **{key: facts[key] for key in plain if key in facts})
 
     def _find_latest(self) -> int:
         (latest,) = self._connection.execute("SELECT max(session) FROM message").fetchone()
@@ -238,7 +241,7 @@ class KeptQueue:
             lineage = decode_lineage(opening.lineage)
             branches = [whole for whole in state.wholes if not descends_from(lineage, whole[1][-1])]
             wholes = (*branches, (session, lineage))[-BRANCHES_MAX:] if lineage else ()
-            state = replace(state, session=session, wholes=wholes, outdated=0)
+            state = replace(state, session=session, wholes=wholes, outdated=0, restored=False)
         elif state.session != session:
             self._replace("ended", [(queue_id, session) for queue_id in part.ended])
         if part.number:

@@ -214,6 +214,8 @@ class Orphans:
     """
     outdated: int = 0
     """The owner has told this keeper that the copies up to this session are out of date; 0 if it has not."""
+    restored: bool = False
+    """True if the copies come from a backup of the keeper. Either relay may have sent the mail since."""
 
 
 def is_dead(standing: Standing, node: NodeId) -> bool:
@@ -240,8 +242,8 @@ def judge_orphans(orphans: Orphans, votes: Mapping[NodeId, Vote], standing: Stan
     if not (orphans.abandoned or alone or 2 * (1 + sum(vote.away for vote in votes.values())) > members):
         return Verdict.AWAIT_MAJORITY
     outdated = max([orphans.outdated, *(vote.outdated for vote in votes.values())])
-    if outdated >= orphans.session > 0 and not alone:
-        return Verdict.HOLD if orphans.abandoned else Verdict.AWAIT_OWNER
+    if orphans.restored or (outdated >= orphans.session > 0 and not alone):
+        return Verdict.HOLD if orphans.abandoned or alone else Verdict.AWAIT_OWNER
     silent = known.union(orphans.members).difference(votes, [orphans.owner])
     if orphans.current or alone or (votes and not silent):
         return Verdict.TAKE_OVER

@@ -71,7 +71,7 @@ class Excuse(enum.Enum):
     ALONE = "twice", 'a keeper with "alone" was out of touch with the owner', "what it took over, once for each cut"
     NO_WITNESS = "twice", "a keeper lost its disk, and no witness could tell the owner", "what it took over"
     BACKUP = "twice", "a backup was restored without --hold", "what no neighbour could know to have left"
-    KEEPER_BACKUP = "twice", "a keeper was restored to before a takeover", "what it takes over again"
+    KEEPER_BACKUP = "twice", "a keeper was restored to before a takeover, without --hold", "what it takes over again"
     EXPORT = "twice", "a disk failed during an export", "the mail of that export"
     HELD_BACKUP = "held", "a backup was restored", "the mail in the backup"
     HELD_UNKNOWN = (
@@ -122,6 +122,8 @@ class Excuses:
         """The recipients whose mail (with False) or final event (with True) may have been lost with a disk."""
         self.holds: dict[Parcel, Excuse] = {}
         """The recipients whose mail may be held for the operator, because it may have been delivered."""
+        self.held_at: dict[SimulatedRelay, float] = {}
+        """When the disk of each relay was last restored with `--hold`."""
         self._endings: dict[Parcel, list[Ending]] = defaultdict(list)
         self._doubts: dict[tuple[str, SimulatedRelay, Parcel], _Doubt] = {}
         self._risky: dict[tuple[SimulatedRelay, str, Parcel], dict[Hashable, Excuse]] = defaultdict(dict)
@@ -246,7 +248,7 @@ class Excuses:
         missed = defaultdict[SimulatedRelay, list[tuple[Ending, StoredParcel]]](list)
         for ending, item in self._find_endings(copies):
             owner = ending.relay
-            if owner is keeper and ending.at < restored_at:
+            if owner is keeper and max(ending.at, self.held_at.get(keeper, -math.inf)) < restored_at:
                 self._risky[keeper, item.queue_id, item.parcel][ending, restored_at] = Excuse.KEEPER_BACKUP
             elif owner is not keeper and (owner in away or keeper in away):
                 spells = history.between(owner, keeper)

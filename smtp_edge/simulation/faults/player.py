@@ -279,6 +279,7 @@ class FaultPlayer:
                 excuses.holds |= dict.fromkeys((item.parcel for item in restored), Excuse.HELD_BACKUP)
                 if fault.kind is FaultKind.RESTORE_HOLD:
                     order_hold(relay.disk.folder)
+                    excuses.held_at[relay] = lost_at
             await asyncio.sleep(fault.for_s)
         if fault.kind is FaultKind.RESTORE:
             await _wait_until(lambda: not self._active["down", relay.name])

@@ -19,6 +19,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.control.restored_queue import order_hold
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.features.copies import kept_queue
 from smtp_edge.features.copies.cluster import Cluster
@@ -510,6 +511,47 @@ def test_a_backup_from_before_the_copies_gives_up_what_the_keeper_has(build) -> 
     (site.relays["a"].disk.folder / "queue" / FILE).unlink()
     site.mesh.restart("a")
     site.mesh.run(10)
+    assert site.deliver() == [1]
+
+
+def test_a_restored_keeper_does_not_repeat_a_takeover_that_the_witnesses_have_forgotten(build) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    site.send()
+    backup = site.relays[keeper].disk.back_up()
+    site.mesh.kill("a")
+    assert site.deliver() == [1]
+    site.start_with(*site.others("a", keeper), None)
+    site.mesh.run(10)
+    site.start_with(keeper, backup)
+    site.mesh.run(20)
+    assert site.deliver() == [1]
+    assert "this relay was restored" in site.problems(keeper)
+
+
+def test_a_lone_keeper_that_is_restored_with_hold_holds_what_it_takes_over_again(build) -> None:
+    site = build("ab", copies_takeover="alone")
+    site.send()
+    backup = site.relays["b"].disk.back_up()
+    site.mesh.destroy("a")
+    assert site.deliver() == [1]
+    site.mesh.kill("b")
+    site.relays["b"].disk.replace(backup)
+    order_hold(site.relays["b"].disk.folder)
+    site.mesh.restart("b")
+    site.mesh.run(20)
+    assert (site.deliver(), site.waiting("b")) == ([1], ["held"] * 5)
+
+
+def test_a_restored_keeper_delivers_the_copies_that_it_has_got_since(build) -> None:
+    site = build("ab", copies_takeover="alone")
+    site.send()
+    backup = site.relays["b"].disk.back_up()
+    site.mesh.restart("b")
+    site.mesh.run(5)
+    site.start_with("b", backup)
+    site.mesh.run(10)
+    site.mesh.destroy("a")
     assert site.deliver() == [1]
 
 
