@@ -16,7 +16,7 @@ from datetime import timedelta
 
 import structlog
 
-from router.decision import PEER
+from router.decision import PEER, OutcomeKind
 from router.priority import NORMAL
 from router.waiting import WaitReason, find_reason
 from smtp_edge.base.monitoring.findings import Cause
@@ -116,6 +116,8 @@ class ClaimCommitter:
         additions = self._context.hooks.settling
         for attempt, settlement in settled:
             waiting = attempt.waiting
+            if 0 < waiting.prefer_until <= attempt.began and attempt.result.kind is OutcomeKind.IN_DOUBT:
+                self._active.forget_doubts([waiting.key])  # the earlier wait had ended, and this reply needs its own
             try:
                 if (not additions or attempt.hop.kind is PEER) and self._context.store.settle_relayed(settlement):
                     passed.append((waiting, settlement))

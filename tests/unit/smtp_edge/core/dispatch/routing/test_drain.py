@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
 from router.decision import OutcomeKind
 from router.waiting import WaitReason
@@ -178,6 +179,28 @@ async def test_a_doubt_ends_in_its_time_however_often_the_mail_goes_back_to_disk
             bench.dispatcher.ask_again(news=True)
             await until(lambda: bench.counters.relayed == 1)
         assert bench.dispatcher._active._doubts == {}
+
+
+async def test_a_reply_that_is_lost_after_an_earlier_doubt_has_run_out_gets_a_wait_of_its_own(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def first_in_doubt(hop: str, job: DeliveryJob) -> AttemptResult:
+        if len(bench.client.attempts) > 1:
+            return accepted(hop, job)
+        bench.settings, sink.hops = structs.replace(bench.settings, in_doubt_hold_s=600), [EXIT, OTHER]
+        bench.reload()
+        return AttemptResult(OutcomeKind.IN_DOUBT, reason="connection lost after the final dot")
+
+    monkeypatch.setattr("smtp_edge.core.dispatch.settle.settlement.IN_DOUBT_RETRY_S", 0.0)
+    sink = Ordered(OTHER)
+    async with Bench(tmp_path, sink) as bench:
+        bench.client.answer, bench.settings = first_in_doubt, structs.replace(bench.settings, in_doubt_hold_s=0)
+        bench.reload()
+        new = build_new(received_at=datetime.now(UTC))
+        stored = await bench.store.put(replace(new, deliveries=(new.deliveries[0].but(in_doubt_hop=PEER),)))
+        bench.dispatcher.submit(stored.claims)
+        await until(lambda: bench.counters.relayed == 1)
+        assert [hop for hop, _ in bench.client.attempts] == [OTHER, OTHER]
 
 
 async def test_a_class_that_no_peer_takes_stays_on_disk(tmp_path: Path) -> None:
