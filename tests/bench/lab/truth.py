@@ -180,7 +180,9 @@ class _Watch:
             return len(self._stage.refusals[fault].given) > 2 * len(self._plan.list_owners(fault.hop))
         if fault.kind in (Kind.HOST_DOWN, Kind.HOST_SILENT, Kind.HOST_BLOCKED):
             relays = [fault.relay] if fault.relay else self._plan.list_owners(fault.hop)
-            if not any(self._is_needed(fault.hop, relay) for relay in relays):
+            stops = (it for it in self._plan.faults if it.kind is Kind.STOP_SENDER)  # all mail is of that sender
+            is_idle = any(it.began < fault.began and self._now <= it.ended for it in stops)
+            if is_idle or not any(self._is_needed(fault.hop, relay) for relay in relays):
                 return fault.began + PROBE_S <= self._now
         return fault.began <= self._now
 

@@ -21,6 +21,7 @@ SEEDS = {
     7098: "a relay that is isolated after it has left",
     7245: "a link that is blocked while the host behind it is drained",
     7305: "a hold that the keeper of the copies does not confirm",
+    7514: "a host that dies while it is idle, because the only sender is stopped",
 }
 FOUND_BY = {
     "dead_node_unnamed": (264, "unnamed"),
