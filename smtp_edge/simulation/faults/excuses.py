@@ -43,8 +43,6 @@ RECALL_S = 3.0
 """How long a relay that starts asks its neighbours for that."""
 ANSWER_S = 1.5
 """The quiet time in which a relay repeats a transfer whose reply was lost."""
-ASK_S = 6.0
-"""The shortest time for which an owner that returns waits for an absent keeper."""
 ENDS_MAX, SENDING_S = 16, 1.0
 """A keeper may miss that so many messages have left, and those that were being sent: the ones of the next second."""
 
@@ -70,7 +68,7 @@ class Excuse(enum.Enum):
     KEPT = "twice", "a relay that could not store or copy mail has answered 4yz", "once for each reply"
     UNRECORDED = "twice", "a relay ended before it could record that mail had left", "what left just before"
     OLD_COPY = "twice", "a keeper could not learn that mail had left", f"what was being sent, and {ENDS_MAX} more"
-    ALONE = "twice", 'a keeper with "alone" was out of touch with the owner', "what it took over, once each time"
+    ALONE = "twice", 'a keeper with "alone" was out of touch with the owner', "what it took over, once for each cut"
     NO_WITNESS = "twice", "a keeper lost its disk, and no witness could tell the owner", "what it took over"
     BACKUP = "twice", "a backup was restored without --hold", "what no neighbour could know to have left"
     KEEPER_BACKUP = "twice", "a keeper was restored to before a takeover, without --hold", "what it takes over again"
@@ -280,15 +278,6 @@ class Excuses:
             others = (it for it in self._relays.values() if it is not relay and it.machine != heir.machine)
             if lost_at is not None and not any(self._is_witness(it, heir, had[heir], lost_at, relay) for it in others):
                 self.grant(Excuse.NO_WITNESS, [parcel], (heir, lost_at))
-            if (back_at := self._find_vain_wait(relay, heir)) is not None:
-                self.grant(Excuse.ALONE, [parcel], (heir, back_at))
-
-    def _find_vain_wait(self, owner: SimulatedRelay, heir: SimulatedRelay) -> float | None:
-        """Return when an `owner` with "alone" has returned, if its wait is over and `heir` was down or frozen since."""
-        history, queue, down = self._history, owner.settings.queue, AWAY - {Trouble.CUT}
-        back_at = max((spell.ended for spell in history.select(down, owner)), default=math.inf)
-        is_over = queue.copies_takeover == "alone" and self._now() >= back_at + max(ASK_S, queue.in_doubt_hold_s)
-        return back_at if is_over and not history.was_quiet(history.select(down, heir), back_at, ANSWER_S) else None
 
     def _is_witness(
         self, other: SimulatedRelay, heir: SimulatedRelay, since: float, until: float, owner: SimulatedRelay

@@ -140,17 +140,6 @@ def test_a_kill_excuses_no_mail_that_has_left_in_time() -> None:
         assert mesh.play_faults(1, 6, only=[]).excused.may_repeat == 0
 
 
-@pytest.mark.parametrize(("heir_back_at", "doubled"), [(24, False), (60, True)])
-def test_alone_excuses_a_takeover_only_if_the_heir_is_down_while_the_owner_waits(heir_back_at, doubled) -> None:
-    with build_pair(copies=2, copies_takeover="alone") as mesh:
-        mesh.kill("a", at=4)
-        mesh.kill("b", at=9)
-        mesh.restart("a", at=20)
-        mesh.restart("b", at=heir_back_at)
-        excused = mesh.play_faults(1, 65, only=[]).excused
-        assert mesh.doubled == excused.granted[Excuse.ALONE] == excused.may_repeat == mesh.accepted * doubled
-
-
 def test_a_move_leaves_mail_whose_tags_exclude_the_target() -> None:
     with Mesh() as mesh:
         mesh.host("s1", greylist_s=5, tags=["eu"])
