@@ -403,7 +403,8 @@ class Feed:
         A failure is logged unless the previous one with this relay had the same reason.
         """
         try:
-            async with self._cluster.connect(node) as connection:
+            async with contextlib.AsyncExitStack() as stack:
+                connection = await self._while_there(node, stack.enter_async_context(self._cluster.connect(node)))
                 await work(node, connection)
         except (OSError, StoreError, KeeperError) as error:
             reason = describe_error(error)

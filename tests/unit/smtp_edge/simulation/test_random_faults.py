@@ -41,6 +41,7 @@ FOUND_BY = {
 }
 """For each planted bug, a seed that has found it, and the promise that it breaks. That seed is tried first."""
 RARE_FAULTS = {
+    "the chosen keeper dies before it accepts the connection": (2948, 4),
     "a restored relay meets its keeper late": (2015, 5),
     "mail is imported before a start with --hold": (2112, 3),
     "mail that a limit holds is taken over": (2304, 6),
