@@ -139,7 +139,7 @@ def leave_out(changes: QueueChanges, tags: Collection[str], left_out: set[str]) 
 
     `left_out` holds the queue ids of the waiting messages that the keeper did not get, and is brought up to date.
     """
-    refused = {key for key, _, columns in changes.deliveries if _read_policy(columns).refuse_relay(tags)}
+    refused = find_excluded(changes.deliveries, tags)
     if not (refused or left_out):
         return changes
     left_out.difference_update(changes.ended, (message.queue_id for message in changes.messages))
@@ -153,9 +153,14 @@ def leave_out(changes: QueueChanges, tags: Collection[str], left_out: set[str]) 
     )
 
 
+def find_excluded(deliveries: Iterable[tuple[str, int, str]], tags: Collection[str]) -> set[str]:
+    """Return the queue ids of the copied deliveries whose policy excludes a keeper with these tags."""
+    return {key for key, _, columns in deliveries if _read_policy(columns).refuse_relay(tags)}
+
+
 def _read_policy(columns: str) -> RoutePolicy:
     try:
-        return ANY_WAY if '"policy":""' in columns else decode_policy(json.loads(columns)["policy"])
+        return ANY_WAY if '"policy":""' in columns else decode_policy(json.loads(columns).get("policy", ""))
     except ValueError:  # a damaged row is counted and logged when it is claimed
         return ANY_WAY
 

@@ -222,8 +222,16 @@ class Feed:
                 self._owner.suspect(keeper)
             answer.unsettled = self.asks or (bool(self._owner.keepers) and not self._owner.whole)
         # Old copies are better than none, so they stay until another relay has new ones.
-        answer.kept_by_you = keeper in self._owner.keepers or (self.wanted and not self._owner.whole)
+        is_needed = self.wanted and (not self._owner.whole or self._may_keep_more(keeper))
+        answer.kept_by_you = keeper in self._owner.keepers or is_needed
         return answer
+
+    def _may_keep_more(self, node: NodeId) -> bool:
+        """Return True if the keeper's tags leave mail without a copy, and `node` is available and fits more routes."""
+        current, cluster = self._owner.current, self._cluster
+        if current is None or not self._left_out or node not in cluster.find_candidates(cluster.machine):
+            return False
+        return self._find_flaws(node).routes < self._find_flaws(current).routes
 
     async def wait_room(self) -> None:
         """Wait until the relay that keeps the copies has confirmed all but a few commits.

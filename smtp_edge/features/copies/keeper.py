@@ -485,12 +485,16 @@ class Keeper:
         orphans = Orphans(state.owner, latest, members, shelf.current, abandoned, state.outdated, state.restored)
         others = self._list_others(state.owner)
         answers = await asyncio.gather(*(ask(self._cluster, node, _build_question(shelf.kept)) for node in others))
-        votes = {
-            node: Vote(answer.away, answer.session, answer.outdated)
-            for node, answer in zip(others, answers, strict=True)
-            if answer is not None
-        }
+        votes = {}
+        for node, answer in zip(others, answers, strict=True):
+            if answer is not None:
+                is_partial = answer.session > latest and bool(await self._find_excluded(shelf, node))
+                votes[node] = Vote(answer.away, answer.session, answer.outdated, is_partial)
         return judge_orphans(orphans, votes, self._cluster.standing(), alone=self._heir.may_take_alone())
+
+    async def _find_excluded(self, shelf: _Shelf, node: NodeId) -> set[str]:
+        """Return the ids of the copied messages that `node` cannot have a copy of, because of its tags."""
+        return await shelf.run(shelf.kept.find_excluded, self._cluster.tags_of(node))
 
     async def _carry_out(self, shelf: _Shelf, verdict: Verdict) -> None:
         """Take over, drop or keep the copies as `verdict` says, or report why they wait.
@@ -530,9 +534,9 @@ class Keeper:
         shelf.untold = untold
         log.warning("copies.takeover", owner=state.owner_name, held=state.held)
         async with connect_all(self._cluster, self._cluster.standing().heard_at) as others:
-            after = ""
+            after, excluded = "", {node: await self._find_excluded(shelf, node) for node in others}
             while messages := await shelf.run(kept.read, after):
-                received, newer = await self._find_elsewhere(shelf, messages, others)
+                received, newer = await self._find_elsewhere(shelf, messages, others, excluded)
                 wanted = [item for item in messages if item.queue_id not in newer]
                 await self._heir.adopt(state, wanted, received)
                 await shelf.run(kept.finish_step, _count_adoptions(wanted), sorted(newer))
@@ -580,12 +584,17 @@ class Keeper:
         return [node for node in self._cluster.standing().heard_at if node != owner]
 
     async def _find_elsewhere(
-        self, shelf: _Shelf, messages: Sequence[KeptMessage], others: dict[NodeId, Connection]
+        self,
+        shelf: _Shelf,
+        messages: Sequence[KeptMessage],
+        others: dict[NodeId, Connection],
+        excluded: Mapping[NodeId, set[str]],
     ) -> tuple[dict[str, str], set[str]]:
         """Ask the other relays about these messages, and remove the relays that do not answer from `others`.
 
         Returns the transfers that they accepted before the owner died, and the ids of the messages that they have
-        taken over already, or of which they have newer copies because the owner was changing its keeper.
+        taken over already, or of which they have newer copies because the owner was changing its keeper. A relay
+        cannot say that of the messages in `excluded`, which it was never given.
         """
         kept = shelf.kept
         question = pb.Transfers(
@@ -603,7 +612,7 @@ class Keeper:
                 continue
             name = self._cluster.name_of(node)
             received.update({key: f"{queue_id} by {name}" for key, queue_id in answer.queue_ids.items()})
-            newer.update(answer.newer)
+            newer.update(set(answer.newer) - excluded[node])
         return received, newer
 
     def _note_heir(self, owner: NodeId, heir: str, count: int) -> None:

@@ -28,7 +28,7 @@ from gossip.linkstate import NodeId
 from smtp_edge.core.queue.sql.insert import insert_all
 from smtp_edge.core.queue.sql.rows import Row, split_rows
 from smtp_edge.core.queue.sql.transfer import Message
-from smtp_edge.features.copies.capture import Mark
+from smtp_edge.features.copies.capture import Mark, find_excluded
 from smtp_edge.features.copies.parts import decode_lineage, decode_mark
 from smtp_edge.features.copies.states import KEEPER_TRANSITIONS, Event, KeeperState, descends_from
 from smtpmesh.copies.v1 import copies_pb2 as pb
@@ -355,6 +355,11 @@ class KeptQueue:
                 known.update(self._connection.execute(query, some))
         whole = self.state.find_whole(mark)
         return sorted(key for key, session in sessions.items() if max(whole, known.get(key, 0)) > session)
+
+    def find_excluded(self, tags: Sequence[str]) -> set[str]:
+        """Return the ids of the messages of which a relay with these tags may not have a copy."""
+        query = """SELECT queue_id, copy, columns FROM delivery WHERE json_extract(columns, '$.policy') != ''"""
+        return find_excluded(self._connection.execute(query), tags)
 
     def find_taken(self, adoptions: Mapping[str, int]) -> list[str]:
         """Return the ids of the messages that are recorded here with at least the given numbers of takeovers."""

@@ -153,7 +153,11 @@ class Owner:
         return node in self._reporting or (others is not None and may_have_taken(node, self.answers, others))
 
     def note_return(self, node: NodeId, now: float) -> None:
-        """Record that a relay is reachable again. If its answer is awaited, it gets the whole time for that."""
+        """Record that a relay is reachable again. If its answer is awaited, it gets the whole time for that.
+
+        Its absence explains an earlier failure as the keeper, so it is no longer avoided.
+        """
+        self._avoided.pop(node, None)
         if node in self.unasked:
             self.unasked[node] = max(self.unasked[node], now + self._hold_s)
 

@@ -187,6 +187,8 @@ class Vote:
     """
     outdated: int = 0
     """The owner has told the answering relay that the copies up to this session are out of date; 0 if it has not."""
+    is_partial: bool = False
+    """True if the tags of the answering relay exclude some of the asking keeper's mail, which its copy then lacks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,15 +236,17 @@ def judge_orphans(orphans: Orphans, votes: Mapping[NodeId, Vote], standing: Stan
 
     While copies move from one keeper to the next, each has a part of the mail, and both take over. A keeper that was
     out of touch relies on the others: if all of them answer and none has a newer copy, the owner had no later keeper.
+    A newer copy that lacks some of the mail shows only that the older one is out of date.
     """
-    if any(vote.session > orphans.session for vote in votes.values()):
+    newer = [vote for vote in votes.values() if vote.session > orphans.session]
+    if not all(vote.is_partial for vote in newer):
         return Verdict.DROP
     known = {*standing.heard_at, *standing.away_s}
     members = standing.members + len(orphans.members - known)
     if not (orphans.abandoned or alone or 2 * (1 + sum(vote.away for vote in votes.values())) > members):
         return Verdict.AWAIT_MAJORITY
     outdated = max([orphans.outdated, *(vote.outdated for vote in votes.values())])
-    if orphans.restored or (outdated >= orphans.session > 0 and not alone):
+    if newer or orphans.restored or (outdated >= orphans.session > 0 and not alone):
         return Verdict.HOLD if orphans.abandoned or alone else Verdict.AWAIT_OWNER
     silent = known.union(orphans.members).difference(votes, [orphans.owner])
     if orphans.current or alone or (votes and not silent):

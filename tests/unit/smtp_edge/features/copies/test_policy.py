@@ -100,6 +100,36 @@ def test_no_mail_is_accepted_without_a_copy_once_a_relay_that_the_route_allows_h
         assert len(mesh.relays["b"].read_copies()) == mesh.accepted
 
 
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+def test_a_short_absence_of_the_only_relay_that_the_route_allows_costs_no_copy(build, fault) -> None:
+    mesh = build(a=(EU, EU_ROUTE), b=(EU, EU_ROUTE), c=("", EU_ROUTE))
+    owner = mesh.relays["a"].node
+    if fault == "kill":
+        mesh.kill("b")
+        mesh.restart("b", at=mesh.now + 8)
+    else:
+        mesh.freeze("b", 8)
+    assert mesh.run_until(lambda: owner.copies.status().keeper == "c", 8)
+    for _ in range(100):
+        assert len(mesh.run(0.1).relays["b"].read_copies()) == 5
+    assert owner.copies.status().keeper == "b"
+    mesh.destroy("a")
+    mesh.answer("out")
+    assert (mesh.run(20).delivered, mesh.doubled) == (5, 0)
+
+
+def test_old_copies_are_held_if_the_later_keeper_was_not_allowed_to_have_the_mail(build) -> None:
+    mesh = build(a=(EU, EU_ROUTE), b=(EU, EU_ROUTE), c=("", EU_ROUTE))
+    mesh.kill("b")
+    assert mesh.run(10).relays["a"].node.copies.status().keeper == "c"
+    mesh.destroy("a")
+    mesh.answer("out")
+    mesh.run(5).restart("b")
+    assert "copies of 5 messages of a are not delivered" in list_problems(mesh.run(40), "b")
+    mesh.restart("a")  # with an empty disk
+    assert (mesh.run(20).delivered, mesh.held, mesh.lost) == (0, 5, 0)
+
+
 @pytest.mark.parametrize("route", [EU_ROUTE, 'via = ["out"]\ntransit = false'])
 def test_mail_gets_no_copy_at_a_keeper_that_its_policy_excludes(build, route) -> None:
     mesh = build(a=(EU, route), b=("", route))
