@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import structlog
 
+from gossip.protocol.member_view import find_forgettable
 from router.decision import Hop
 from smtp_edge.admin.calls.handler import changes, reads
 from smtp_edge.admin.responses import convert
@@ -72,13 +73,19 @@ async def get_gossip_stats(node: Node, _request: pb.GetGossipStatsRequest) -> pb
 
 @changes
 async def forget_node(node: Node, request: pb.ForgetNodeRequest, by: str) -> pb.ForgetNodeResponse:
-    """Remove a node that will not come back from the lists of all nodes."""
-    member = node.gossip.forget(request.name)
-    log.warning("order", order="forget", what=f"the node {member.name} is removed from the cluster's lists", by=by)
+    """Remove a node that will not come back from the lists of all nodes: all of its workers, or none if one runs."""
+    members = node.gossip.members()
+    listed = {member.name for member in members}
+    infos = (record.info for record in node.gossip.snapshot().nodes if record.info.machine)
+    workers = [] if request.name in listed else sorted(listed & {it.name for it in infos if it.machine == request.name})
+    gone = [find_forgettable(members, name) for name in workers or [request.name]]
+    for member in gone:
+        node.gossip.forget(member.node_id)
+        log.warning("order", order="forget", what=f"the node {member.name} is removed from the cluster's lists", by=by)
     return pb.ForgetNodeResponse(
         node_name=node.settings.node.name,
-        forgotten=pb.NodeName(node_id=member.node_id, name=member.name),
-        waiting=convert.convert_waiting(member, node.context.clock()),
+        forgotten=pb.NodeName(node_id=gone[0].node_id, name=request.name if workers else gone[0].name),
+        waiting=[item for member in gone for item in convert.convert_waiting(member, node.context.clock())],
     )
 
 

@@ -95,7 +95,8 @@ def forget_node(name: str, config: Path, admin: str | None, as_json: bool) -> No
     """Remove the node NAME from the member lists of all nodes.
 
     Use this for a node that will not come back. The node must be stopped or unreachable. If it does come back, it
-    becomes a member again; use `revoke` to exclude it permanently.
+    becomes a member again; use `revoke` to exclude it permanently. For a node with several workers, NAME is the node
+    (`mx1`), which removes them all, or one worker (`mx1-2`).
     """
     show_one(config, admin, as_json, "ForgetNode", {"name": name}, _show_forgotten)
 
