@@ -44,7 +44,7 @@ groups:
     annotations: *finding
   - alert: SmtpmeshQueueGrows
     # More than 1,000 deliveries of a route wait and their number grows, while no failed exit stops mail.
-    expr: 'sum by (class) (smtpmesh_queue_deliveries) > 1000 and sum by (class) (deriv(smtpmesh_queue_deliveries[15m])) > 0 unless on () smtpmesh:finding{cause=~"exit-.*|no-path",level="critical"}'
+    expr: 'sum by (class) (smtpmesh_queue_deliveries) > 1000 and sum by (class) (deriv(smtpmesh_queue_deliveries[15m])) > 0 unless on () smtpmesh:finding{cause=~"exit-.*|no-path|link-down",level="critical"}'
     for: 15m
     labels: {severity: warning}
     annotations:

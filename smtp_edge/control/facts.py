@@ -63,6 +63,11 @@ class Member:
     """The digests of the sections of its configuration that nodes should share."""
     drains: Mapping[str, bool] = field(default_factory=dict)
     """For each of its smart hosts, whether it is drained there."""
+    link_fault: str = ""
+    """Why this node's link for mail to it is down; empty if the link works or there is none."""
+    link_down_s: float = 0.0
+    """How long that link has failed without any success."""
+    takes_transit: bool = True
 
 
 @dataclass(frozen=True, slots=True)

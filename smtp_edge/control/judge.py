@@ -59,8 +59,11 @@ OF_MACHINES = (
     Cause.DRAINING,
     Cause.ONE_COPY,
     Cause.TAKEOVER_UNCLEAR,
+    Cause.LINK_DOWN,
 )
 """The causes that the workers of a machine share, because they have one disk, one file and the same neighbours."""
+LINK_DOWN_S = 20.0
+"""A link is reported when it has failed for this long while gossip reached its peer, which rules out a restart."""
 TOGETHER_S = 0.2
 """Nodes that became unreachable within this time were lost together, as all are when this node's last session ends."""
 
@@ -121,7 +124,7 @@ def _explain_stop(route: Route, failed: Sequence[Exit], members: Sequence[Member
     """Yield the exits and relays that leave a route without a way out. An order is to blame only if none has failed."""
     owners = (it for it in members if it.name in route.behind and it.state is not MemberState.SELF)
     causes = [*map(_describe_exit, failed), *filter(None, map(_describe_member, owners))]
-    if broken := [finding for finding in causes if finding.level]:
+    if broken := [finding for finding in causes if finding.level or finding.cause == Cause.LINK_DOWN]:
         yield from (_stop(finding, route) for finding in broken)
     elif causes:
         yield from (_stop(finding, route) for finding in causes if route.waiting)
@@ -181,19 +184,21 @@ def _brings_about(cause: Finding, effect: Finding) -> bool:
 
 
 def _judge_node(facts: Facts) -> Iterator[Finding]:
+    # The findings of a machine show the text of one worker, so its figures must not pass for those of all.
+    where = f" (on {facts.name})" if any(it.name == facts.name and it.machine for it in facts.members) else ""
     if facts.trouble:
         yield _find(Cause.QUEUE_FAILS, "", facts.trouble)
     elif facts.is_overloaded:
-        yield _find(Cause.OVERLOADED, "", f"takes no mail: {facts.scarce}")
+        yield _find(Cause.OVERLOADED, "", f"takes no mail: {facts.scarce}{where}")
     elif facts.headroom_permille < LOW_HEADROOM_PERMILLE:
-        yield _find(Cause.LOW_HEADROOM, "", f"headroom {facts.headroom_permille / 10:.0f} %: {facts.scarce}")
+        yield _find(Cause.LOW_HEADROOM, "", f"headroom {facts.headroom_permille / 10:.0f} %: {facts.scarce}{where}")
     if 0 < facts.open_files_max <= facts.open_files:
-        text = f"{facts.open_files} open files: clients are refused; raise the limit (ulimit -n)"
+        text = f"{facts.open_files} open files{where}: clients are refused; raise the limit (ulimit -n)"
         yield _find(Cause.OVERLOADED, "", text)
     if facts.lacks_keeper:
         yield _find(Cause.ONE_COPY, "", "no other relay has a copy of all waiting mail")
     if facts.asks_for_heirs:
-        text = "stored mail waits until other relays have said whether they took it over"
+        text = "sends no stored mail until other relays have said whether they took it over"
         yield _find(Cause.TAKEOVER_UNCLEAR, "", text)
     if facts.reload_mistakes:
         yield _find(Cause.RELOAD_REFUSED, "", f"the last reload was refused: {facts.reload_mistakes[0]}")
@@ -225,7 +230,7 @@ def _rate(value: float, warning: float | None, critical: float | None) -> Level:
 def _judge_members(members: Sequence[Member]) -> Iterator[Finding]:
     """Yield the findings about other nodes. Those that still run report their own drain or overload."""
     for member in members:
-        if member.state in AWAY and (finding := _describe_member(member)):
+        if finding := _describe_member(member) if member.state in AWAY else _describe_link(member):
             yield finding
         if member.is_duplicate:
             text = f"two machines use the key of {member.name}: stop one, and set it up as a new node"
@@ -242,7 +247,20 @@ def _describe_member(member: Member) -> Finding | None:
         return _find(Cause.NODE_STOPPED, name, f"stopped: {name}{mail}") if is_missed else None
     if member.is_overloaded:
         return _find(Cause.OVERLOADED, name, f"{name} takes no mail")
-    return _find(Cause.DRAINING, name, f"{name} is draining") if member.is_draining else None
+    return _find(Cause.DRAINING, name, f"{name} is draining") if member.is_draining else _describe_link(member)
+
+
+def _describe_link(member: Member) -> Finding | None:
+    """Return the finding for a node that runs and takes mail, but to which this node cannot send any, or None.
+
+    It is only a note if the link may be closed on purpose: gossip has no direct way either, or no mail needs the link.
+    """
+    is_ready = member.state in (MemberState.UP, MemberState.REACHABLE) and member.since_s >= LINK_DOWN_S
+    if not is_ready or member.is_draining or member.is_overloaded or member.link_down_s < LINK_DOWN_S:
+        return None
+    text = f"the link for mail to {member.name} is down, although that node runs: {member.link_fault}"
+    level = WARNING if member.state is MemberState.UP and member.takes_transit else NOTE
+    return _find(Cause.LINK_DOWN, member.name, text, level)
 
 
 def _join_nodes(findings: Sequence[Finding], facts: Facts) -> Iterator[Finding]:

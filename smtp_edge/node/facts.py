@@ -246,8 +246,12 @@ def _read_member(node: Parts, member: MemberStatus, record: NodeRecord | None) -
         return found
     info, hosts = record.info, (link for link in record.links if link.hop.startswith("host:"))
     sections = dict(text.partition("=")[::2] for text in info.section_digests)
+    if (link := node.engine.link(Hop(PEER, member.node_id))) is not None and link.breaker.fault:
+        down_s = node.world.now() - max(link.breaker.closed_since, link.breaker.succeeded_at)
+        found = replace(found, link_fault=link.breaker.fault, link_down_s=down_s)
     return replace(
         found,
+        takes_transit=not info.no_transit,
         machine=info.machine,
         is_draining=info.draining,
         is_overloaded=info.overloaded,

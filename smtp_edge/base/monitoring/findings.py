@@ -98,6 +98,7 @@ class Cause(enum.StrEnum):
     NODE_UNREACHABLE = "node-unreachable"
     CUT_OFF = "cut-off"
     NODE_STOPPED = "node-stopped"
+    LINK_DOWN = "link-down"
     NOT_ASKED = "not-asked", UNKNOWN
     DUPLICATE_KEY = "duplicate-key", CRITICAL
     CONFIGURATION_DIFFERS = "configuration-differs"
@@ -180,13 +181,14 @@ def merge_findings(findings: Iterable[Finding]) -> list[Finding]:
 
     A merged finding has the worst level and all the effects. Its text is that of one node, which may have several.
     A text that continues another one replaces it, because only the relay that has an exit knows why that has failed.
+    `one-copy` has the texts of all workers of its node, because each counts only its own queue.
     """
     merged: dict[str, Finding] = {}
     for finding in sorted(findings, key=lambda finding: -finding.level.rank):
         first = merged.setdefault(finding.key, finding)
         if first is not finding:
             adds = (
-                first.nodes == finding.nodes
+                (first.nodes == finding.nodes or finding.cause == Cause.ONE_COPY)
                 and finding.text not in first.text
                 and len(first.text) < TEXT_CHARACTERS_MAX
             )

@@ -15,7 +15,8 @@ Each listener that a route names allows one more round, because it may be a step
 A listener with `omit_received` adds its field after all to a message that keeps coming, so that its rounds count too.
 
 Anybody can write Received fields, so those of a client that may not relay lead only to a note. If such a client is
-really a relay of the cluster, the warning comes from that relay, when its smart host answers with the 451.
+really a relay of the cluster, the warning comes from that relay, when its smart host answers with the 451. A content
+filter that returns such a client's mail cannot be told from that case, so behind one, forged fields lead to a warning.
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ ROUNDS_REFUSED = 4
 UNTRACED_MAX = 10_000
 """Most messages without a Received field of ours whose arrivals are counted. The table is cleared when full."""
 SHOWN_S = 900.0
+LATELY = f"in the last {SHOWN_S / 60:.0f} minutes"
+"""The findings outlast their cause, so their texts say what has happened, and not that mail still waits."""
 LOOPING = Reply(451, "mail loops back to this relay: its next hop is the relay itself", "4.4.6")
 CIRCLING = Reply(451, "this message keeps coming back to this cluster; try a better MX host later", "4.4.6")
 
@@ -75,7 +78,7 @@ class ReturnedMail:
         names, client = self._find_names(), message.client.address
         if count_rounds(message.data.header, names, recipients) >= ROUNDS_REFUSED + routed_listeners:
             text = (
-                f"mail of {', '.join(class_ids)} loops, and so waits: its next hop hands it straight back to the "
+                f"mail of {', '.join(class_ids)} has looped {LATELY}: its next hop handed it straight back to the "
                 f"listener {message.client.listener}, from {client}; check host and port of the route's smart hosts"
             )
             self._show(message, ", ".join(class_ids), text, "own listener")
@@ -87,8 +90,8 @@ class ReturnedMail:
         direct = next((class_id for class_id in class_ids if class_id.startswith("mx:")), "")
         if direct and visits >= VISITS_WARNED:
             text = (
-                f"mail for {direct.removeprefix('mx:')} leaves this cluster and keeps coming back from {client}; "
-                "check the domain's MX records, mx.own_names and the route's smart hosts"
+                f"mail for {direct.removeprefix('mx:')} has left this cluster and kept coming back from {client} "
+                f"{LATELY}; check the domain's MX records, mx.own_names and the route's smart hosts"
             )
             self._show(message, direct.removeprefix("mx:"), text, "returned")
         return CIRCLING if direct and visits >= VISITS_REFUSED else None
@@ -103,7 +106,7 @@ class ReturnedMail:
 def report_loop(problems: Problems, class_id: str, host: str, reply: Reply | None) -> None:
     """Warn if a smart host has deferred mail of a class with the status for a routing loop (RFC 3463 3.5)."""
     if reply is not None and reply.status == LOOPING.status:
-        text = f"mail of {class_id} loops, and so waits: check host and port of {host}, which answers {reply}"
+        text = f"mail of {class_id} has looped {LATELY}: check host and port of {host}, which answered {reply}"
         problems.show(Cause.MAIL_LOOP, class_id, text, lasts_s=SHOWN_S, key="own listener")
 
 

@@ -591,7 +591,8 @@ class Feed:
                 if node in candidates and self._cluster.tags_of(node) != tags:
                     raise KeeperError("its tags have changed")
                 if self._left_out:
-                    text = f"{len(self._left_out)} messages have no second copy: their routes exclude the keeper"
+                    count = len(self._left_out)
+                    text = f"on {self._name}, {count} messages have no second copy: their routes exclude the keeper"
                     self._problems.show(Cause.ONE_COPY, "", text, lasts_s=2 * CHECK_S)
 
     @property

@@ -56,7 +56,7 @@ OWN_CAUSES: Mapping[Kind, Collection[Cause]] = {
     Kind.FREEZE: UNREACHABLE,
     Kind.ISOLATE: UNREACHABLE,
     Kind.STOP: {Cause.NODE_STOPPED},
-    Kind.PEER_BLOCKED: (),
+    Kind.PEER_BLOCKED: {Cause.LINK_DOWN},
     Kind.DRAIN: {Cause.DRAINING},
     Kind.HOST_DRAIN: {Cause.HOST_DRAINED},
     Kind.PIN: {Cause.PINNED},
@@ -257,6 +257,8 @@ class _Watch:
             return False
         if fault.kind is Kind.ISOLATE:
             return finding.subject == fault.relay or fault.relay in finding.nodes
+        if fault.kind is Kind.PEER_BLOCKED:
+            return finding.subject == fault.hop and fault.relay in finding.nodes
         if fault.kind is Kind.HOLD:  # held mail may move to another relay
             return True
         return fault.kind is Kind.STOP_SENDER or finding.subject == (fault.route or fault.hop or fault.relay)

@@ -87,6 +87,10 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     (("cut-off", NODE, "warning"), alone(5, 5)),
     (("cut-off", NODE, "critical"), alone(5, 5) | {"problems": [STRANDED]}),
     (("node-stopped", "mx1", "warning"), three(MemberState.LEFT, waiting=2)),
+    (("link-down", "mx1", "warning"), three(since_s=20, link_down_s=20)),
+    (("link-down", "mx1", "note"), three(MemberState.REACHABLE, since_s=20, link_down_s=20)),
+    (("link-down", "mx1", "note"), three(since_s=20, link_down_s=20, takes_transit=False)),
+    (("link-down", "mx1", "critical"), three(since_s=20, link_down_s=20) | route(behind=["mx1"])),
     (("duplicate-key", "mx1", "critical"), three(is_duplicate=True)),
     (("configuration-differs", "reply", "warning"), three(sections={"reply": "2"})),
     (("configuration-differs", "reply", "note"), three(sections={"reply": "2"}) | {"is_operated_alone": True}),
@@ -265,3 +269,23 @@ def test_a_node_of_an_earlier_release_is_judged_by_the_same_rules_and_merged_wit
         ("not-asked:c", "unknown", ("c",), 0),
         ("earlier-release:task:x", "warning", ("a",), 0),
     ]
+
+
+@pytest.mark.parametrize("odd", [{"since_s": 19}, {"link_down_s": 19}, {"is_draining": True}, {"is_overloaded": True}])
+def test_a_link_is_not_blamed_while_its_peer_may_be_the_cause(odd: dict[str, Any]) -> None:
+    assert judge(Facts(name=NODE, **three(**{"since_s": 60, "link_down_s": 60} | odd))) == []
+
+
+@pytest.mark.parametrize(
+    ("facts", "text"),
+    [
+        ({"is_overloaded": True}, "takes no mail: 900 undelivered messages (on a-1)"),
+        ({"headroom_permille": 400}, "headroom 40 %: 900 undelivered messages (on a-1)"),
+        ({"open_files": 768, "open_files_max": 768}, "768 open files (on a-1): clients are refused"),
+        ({"asks_for_heirs": True}, "sends no stored mail until"),
+    ],
+)
+def test_the_text_of_an_idle_or_busy_worker_is_true_for_its_machine(facts: dict[str, Any], text: str) -> None:
+    members = [Member("a-1", MemberState.SELF, machine="a")]
+    (finding,) = judge(Facts(name="a-1", members=members, scarce="900 undelivered messages", **facts))
+    assert (finding.subject, finding.text[: len(text)]) == ("a", text)

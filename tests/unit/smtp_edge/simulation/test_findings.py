@@ -7,9 +7,13 @@ from itertools import groupby
 import pytest
 from msgspec.structs import replace
 
+from smtp_edge.admin.calls.table import Calls
+from smtp_edge.admin.client.connection import CallError
 from smtp_edge.config.sections.replies import ReplySettings
 from smtp_edge.core.dispatch.returned_mail import LOOPING
+from smtp_edge.node.node import Node
 from smtp_edge.simulation import HostReply, Mesh
+from smtpmesh.admin.v1 import admin_pb2 as pb
 
 PAUSED = "554 5.7.1 Sending is paused for this account"
 
@@ -209,6 +213,8 @@ def test_a_blocked_link_to_the_only_relay_with_an_exit_is_named_before_mail_need
     declare(mesh, with_exit="a", without="b")
     mesh.block("b", "a", at=1)
     assert read(mesh.run(31)) == [("no-path:default", "critical", 0)]
+    (finding,) = mesh.run(20).health(notes=True)
+    assert (finding.key, finding.critical, finding.routes) == ("link-down:a", True, ("default",))
     mesh.heal()
     assert read(mesh.run(15)) == []
 
@@ -246,3 +252,48 @@ def test_a_loop_of_a_strangers_mail_is_a_warning_at_the_relay_whose_smart_host_r
     mesh.answer("out", HostReply(str(LOOPING), "dot"))
     mesh.load("a", 1, until=2, even=True, stranger=True)
     assert read(mesh.run(10)) == [("mail-loop:default", "warning", 0)]
+    mesh.answer("out")
+    assert mesh.run_until(lambda: mesh.queued == 0, 600)
+    assert mesh.health()[0].text.startswith("mail of default has looped in the last 15 minutes: ")
+
+
+def test_a_blocked_mail_port_is_one_warning_for_all_relays_that_need_it(mesh: Mesh) -> None:
+    declare(mesh, with_exit="abc")
+    for name in "ab":
+        mesh.block(name, "c", at=1)
+    assert [(it.key, it.level.word, it.nodes) for it in mesh.run(55).health()] == [
+        ("link-down:c", "warning", ("a", "b"))
+    ]
+    mesh.heal()
+    assert read(mesh.run(15)) == []
+
+
+@pytest.mark.parametrize(("begin", "end"), [("kill", "restart"), ("drain", "undrain")])
+def test_the_link_to_a_relay_that_returns_is_not_blamed(mesh: Mesh, begin: str, end: str) -> None:
+    declare(mesh, with_exit="a", without="b")
+    mesh.load("b", 0.5, until=50)
+    getattr(mesh, begin)("a", at=22)
+    getattr(mesh, end)("a", at=47)
+    assert "link-down" not in {it.cause for _ in range(40) for it in mesh.run(0.25 if mesh.now > 44 else 5).health()}
+
+
+def test_the_machine_that_a_finding_names_can_be_forgotten_once_all_its_workers_are_gone(mesh: Mesh) -> None:
+    answers = list[str]()
+
+    async def forget(node: Node) -> None:
+        try:
+            answer = await Calls(node).answer("ForgetNode", pb.ForgetNodeRequest(name="a"), lambda: "sue")
+            answers.append(answer.forgotten.name)
+        except CallError as error:
+            answers.append(str(error).partition(":")[0])
+
+    mesh.host("out")
+    mesh.relay("a", exits=["out"], workers=2)
+    mesh.relay("b", exits=["out"])
+    mesh.kill("a-1", at=1)
+    mesh.run(15).relays["b"].order(forget)
+    assert [it.key for it in mesh.run(1).health("b")] == ["node-unreachable:a-1"]
+    mesh.kill("a-2")
+    assert [it.key for it in mesh.run(15).health("b")] == ["node-unreachable:a"]
+    mesh.relays["b"].order(forget)
+    assert (mesh.run(1).health("b"), answers) == ([], ["a-2 is up", "a"])

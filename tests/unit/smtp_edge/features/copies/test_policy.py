@@ -174,3 +174,11 @@ def test_a_transfer_that_gets_no_copy_is_sent_once_and_without_delay(cut_through
         mesh.route("eu", require_tags=["eu"])
         mesh.send("b", "ann@example.org", at=1)
         assert (mesh.run(8).delivered, mesh.doubled, mesh.queued) == (1, 0, 0)
+
+
+def test_the_messages_without_a_copy_are_counted_for_each_worker(build) -> None:
+    mesh = build(a=(f"{EU}\nworkers = 2", EU_ROUTE), b=("", EU_ROUTE))
+    counts = {name: len(mesh.relays[name].read_queue()) for name in ("a-1", "a-2")}
+    assert all(counts.values())
+    (finding,) = mesh.run(10).health()
+    assert all(f"on {name}, {count} messages have no second copy" in finding.text for name, count in counts.items())
