@@ -30,7 +30,8 @@ class MemoWriter:
     """Sends summaries of the waiting mail (memos) to the neighbours, for use after a restore from a backup.
 
     `runs` is None if the queue is in a shared database, which is not restored together with this node. `commits`
-    returns the number of commits so far, and `leave` sends a memo to the neighbours.
+    returns the number of commits so far, and `leave` sends a memo to the neighbours. Commits to the copies of other
+    relays' mail count too, because only a newer memo shows that a backup of those copies is old.
     """
 
     def __init__(self, runs: QueueRuns | None, commits: Callable[[], int], leave: Callable[[bytes], None]) -> None:

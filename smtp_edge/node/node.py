@@ -264,7 +264,9 @@ class Node:
             find_waiting=self._find_waiting,
             add_calls=self._add_calls,
         )
-        self._memos = MemoWriter(self.store.runs, lambda: self.store.commits_count, self.gossip.leave_memo)
+        self._memos = MemoWriter(
+            self.store.runs, lambda: self.store.commits_count + self.copies.keeper.changes_count, self.gossip.leave_memo
+        )
 
     def _build_dispatch(self) -> None:
         settings, now = self.settings, self.world.now
@@ -322,7 +324,7 @@ class Node:
         """Attach the features. Those with large imports are built only when a configuration asks for them."""
         node, node_id = self.settings.node, self.identity.node_id
         workers = set(self.world.read_node_ids(self.worker.list_certificates(self.settings)))
-        self.copies = SecondCopies(
+        self.copies: SecondCopies = SecondCopies(
             Cluster(node_id, self.gossip, workers),
             self.store,
             self._takeovers,

@@ -177,6 +177,8 @@ class Keeper:
         self._damaged = set(find_kept(folder, DAMAGED_SUFFIX))
         self.taken: dict[str, dict[str, int]] = {}
         """For the name of each dead relay, which relays have taken over how many of its messages."""
+        self.changes_count = 0
+        """How often copies have changed or were dropped, so that an earlier backup of them is out of date."""
         self._dead = set[NodeId]()
         """The ids of the relays in `taken`."""
         self._called = asyncio.Event()
@@ -259,6 +261,7 @@ class Keeper:
                 if number := await shelf.run(shelf.kept.add, opening, part):
                     shelf.current = shelf.current or shelf.kept.state.session == opening.session
                     shelf.ask_at = _now() + QUIET_S
+                    self.changes_count += bool(part.ended or part.deliveries or part.whole)
                     yield pb.Receipt(number=number)
         except ConnectionError:
             raise
@@ -517,6 +520,7 @@ class Keeper:
                 await shelf.run(kept.retire)
             else:
                 await self._remove(shelf)
+            self.changes_count += state.phase is KeeperState.KEEPING
         self._problems.clear(Cause.TAKEOVER_BLOCKED, kept.queue)
 
     # -- taking over ---------------------------------------------------------------------------------------------------

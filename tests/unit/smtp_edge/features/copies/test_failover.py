@@ -529,6 +529,19 @@ def test_a_restored_keeper_does_not_repeat_a_takeover_that_the_witnesses_have_fo
     assert "this relay was restored" in site.problems(keeper)
 
 
+def test_a_restored_keeper_without_mail_of_its_own_does_not_send_what_the_owner_has_delivered(build) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    site.send()
+    site.mesh.run(5)
+    backup = site.relays[keeper].disk.back_up()
+    assert site.deliver() == [1]
+    site.mesh.destroy("a")
+    site.start_with(keeper, backup)
+    assert site.deliver() == [1]
+    assert "this relay was restored" in site.problems(keeper)
+
+
 def test_a_lone_keeper_that_is_restored_with_hold_holds_what_it_takes_over_again(build) -> None:
     site = build("ab", copies_takeover="alone")
     site.send()
