@@ -281,8 +281,9 @@ class Feed:
             owner.check_patience(now)
             if owner.alone:
                 self._confirmed.set()
-            if owner.current in owner.unasked and not owner.groups:
-                self.add(QueueChanges())  # its confirmation shows that the keeper has not taken over
+            if owner.current and not owner.groups and (owner.current in owner.unasked or owner.current not in heard):
+                # A confirmation shows that the keeper has not taken over. Silence ends the session before mail comes.
+                self.add(QueueChanges())
             if waited != (waited := (owner.surveying, owner.may_send(now))) and not owner.surveying:
                 self._on_sure()
             await asyncio.sleep(TICK_S)

@@ -37,14 +37,14 @@ pytestmark = pytest.mark.slow
 
 
 class Site:
-    """A mesh whose relays all have `copies = 2`."""
+    """A mesh whose relays all have `copies = 2`. Only `a` has several `workers`."""
 
-    def __init__(self, names: str, **settings: Any) -> None:
+    def __init__(self, names: str, workers: int = 1, **settings: Any) -> None:
         queue = replace(QUEUE, copies=2, retry_first_s=5, retry_max_s=5, in_doubt_hold_s=8, cut_through=False)
         self.mesh = mesh = Mesh(queue=replace(queue, **settings), sample_s=0)
         mesh.host("out")
         for name in names:
-            mesh.relay(name, exits=["out"])
+            mesh.relay(name, exits=["out"], workers=workers if name == "a" else 1)
         mesh.answer("out", HostReply(450))
         mesh.run(1)
         self.relays = mesh.relays
@@ -693,6 +693,15 @@ def test_a_silent_keeper_is_replaced_as_soon_as_gossip_misses_it(build, later_s)
     site.until(lambda: site.relays[keeper].node_id not in owner.gossip.standing().heard_at)
     site.mesh.run(0.4)
     assert [owner.copies.status().keeper] == site.others("a", keeper)
+
+
+@pytest.mark.parametrize(("names", "workers", "owner"), [("abc", 2, "a-1"), ("ab", 1, "a")])
+def test_an_idle_owner_gives_up_an_unreachable_keeper_before_mail_comes(build, names, workers, owner) -> None:
+    site = build(names, workers=workers)
+    site.keeper_of(owner)
+    site.mesh.run(5).partition(["a"], list(names[1:]))
+    site.mesh.run(20).send("a", "ann@example.org")
+    assert site.mesh.run(1).accepted == 1
 
 
 @pytest.mark.parametrize(("wanted", "zones"), [("other", "xxyx"), ("same", "xyxy")])
