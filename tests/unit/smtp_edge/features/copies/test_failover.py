@@ -612,6 +612,24 @@ def test_copies_are_not_delivered_after_their_owner_has_worked_without_a_keeper(
     assert site.waiting(keeper) == ["held"] * 5
 
 
+def test_a_takeover_waits_for_the_other_worker_which_alone_knows_that_the_copies_are_old(build) -> None:
+    site = build("abcd", workers=2)
+    site.keeper_of("a-1")
+    site.keeper_of("a-2")
+    site.mesh.send("a", "ann@example.org")
+    site.mesh.run(2)
+    for name in "bcd":
+        site.relays[name].stop()
+    site.mesh.run(10)
+    assert site.deliver() == [1]
+    site.mesh.destroy("a")
+    for name in "bcd":
+        site.mesh.restart(name)
+    site.mesh.run(40)
+    assert site.deliver() == [1]
+    assert any("the relays that would know do not answer" in site.problems(name) for name in "bcd")
+
+
 def test_old_copies_that_nobody_can_vouch_for_are_held(build) -> None:
     site = build("ab")
     site.send()
