@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sqlite3
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -488,16 +488,19 @@ class Keeper:
         orphans = Orphans(state.owner, latest, members, shelf.current, abandoned, state.outdated, state.restored)
         others = self._list_others(state.owner)
         answers = await asyncio.gather(*(ask(self._cluster, node, _build_question(shelf.kept)) for node in others))
-        votes = {}
-        for node, answer in zip(others, answers, strict=True):
-            if answer is not None:
-                is_partial = answer.session > latest and bool(await self._find_excluded(shelf, node))
-                votes[node] = Vote(answer.away, answer.session, answer.outdated, is_partial)
+        given = {node: answer for node, answer in zip(others, answers, strict=True) if answer is not None}
+        excluded = await self._find_excluded(shelf, [node for node, it in given.items() if it.session > latest])
+        votes = {node: Vote(it.away, it.session, it.outdated, bool(excluded.get(node))) for node, it in given.items()}
         return judge_orphans(orphans, votes, self._cluster.standing(), alone=self._heir.may_take_alone())
 
-    async def _find_excluded(self, shelf: _Shelf, node: NodeId) -> set[str]:
-        """Return the ids of the copied messages that `node` cannot have a copy of, because of its tags."""
-        return await shelf.run(shelf.kept.find_excluded, self._cluster.tags_of(node))
+    async def _find_excluded(self, shelf: _Shelf, nodes: Iterable[NodeId]) -> dict[NodeId, set[str]]:
+        """Return for each relay the ids of the messages in this file of which its tags allow it no copy.
+
+        The file is read once for each distinct list of tags.
+        """
+        tags_of = {node: self._cluster.tags_of(node) for node in nodes}
+        found = {tags: await shelf.run(shelf.kept.find_excluded, tags) for tags in dict.fromkeys(tags_of.values())}
+        return {node: found[tags] for node, tags in tags_of.items()}
 
     async def _carry_out(self, shelf: _Shelf, verdict: Verdict) -> None:
         """Take over, drop or keep the copies as `verdict` says, or report why they wait.
@@ -538,7 +541,7 @@ class Keeper:
         shelf.untold = untold
         log.warning("copies.takeover", owner=state.owner_name, held=state.held)
         async with connect_all(self._cluster, self._cluster.standing().heard_at) as others:
-            after, excluded = "", {node: await self._find_excluded(shelf, node) for node in others}
+            after, excluded = "", await self._find_excluded(shelf, others)
             while messages := await shelf.run(kept.read, after):
                 received, newer = await self._find_elsewhere(shelf, messages, others, excluded)
                 wanted = [item for item in messages if item.queue_id not in newer]
