@@ -68,6 +68,7 @@ class Member:
     link_down_s: float = 0.0
     """How long that link has failed without any success."""
     takes_transit: bool = True
+    """Whether it carries mail for other relays (`mesh.transit`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,7 +80,7 @@ def describe_failure(answer: NodeAnswer, found: Sequence[Finding]) -> Finding:
 
 
 def _find_absence(answer: NodeAnswer, found: Sequence[Finding]) -> Finding | None:
-    """Return the finding that says that a node is away, or its whole machine, or that the way to it is cut."""
+    """Return the finding that explains why a node gave no answer: it or its machine is away, or there is a cut-off."""
     machine, _, number = answer.node.rpartition("-")
     absences = {it.subject: it for it in found if it.cause in (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED)}
     known = absences.get(answer.node) or (absences.get(machine) if number.isdecimal() else None)

@@ -388,7 +388,7 @@ class Settled:
     was_stored: bool = True
     """False if all the messages were cut through, and so never were in the queue."""
     claims: tuple[Claim, ...] = ()
-    """The deliveries of the settlements' reports, if they were stored as claimed."""
+    """The deliveries of the bounces and events that the outcomes have caused, if they were stored as claimed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -401,7 +401,7 @@ class Feed:
         return sum(1 for rule in self._routes().rules if rule.policy.transit and rule.policy.refuse_relay(tags))
 
     def _has_fitter(self, tags: Sequence[str]) -> bool:
-        """Return True if fewer routes exclude the relay that would be chosen now than a keeper with these tags."""
+        """Return True if the best available keeper may have the mail of more routes than a keeper with these tags."""
         if not (refusing := self._count_refusing(tags)) or (best := self._choose()) is None:
             return False
         return self._find_flaws(best).routes < refusing

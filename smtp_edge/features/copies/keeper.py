@@ -81,7 +81,7 @@ _TAKEOVER_STAYS = "a drain waits until another relay has recorded what was taken
 _WAITS_FOR = {
     Verdict.AWAIT_MAJORITY: "too few relays confirm that it is dead",
     Verdict.AWAIT_WITNESSES: "they may be out of date, and the relays that would know do not answer",
-    Verdict.AWAIT_OWNER: "they are out of date, because it has worked without a keeper or this relay was restored",
+    Verdict.AWAIT_OWNER: "they are out of date: it has worked without a keeper for them, or this relay was restored",
 }
 
 

@@ -311,7 +311,7 @@ class ClaimCommitter:
                 else:
                     settled = await context.store.settle([ending], claim_reports=claim_reports)
                 if not settled.was_stored:
-                    return settled  # the store has counted it
+                    return settled  # a message that was cut through is in the store's tally already
                 if not (waiting.early and ending.state is DeliveryState.DEFERRED):  # an early offer is no deferral
                     context.store.tally.add_settled(waiting.claim, ending, context.clock())
                 break
