@@ -32,12 +32,24 @@ def list_held(relay: Relay) -> dict[str, str]:
     return {item["sender"].partition("@")[0]: item["last_reply"] for item in held}
 
 
+def wait_ready(cluster: Cluster) -> None:
+    """Wait until the relays have met and can confirm orders: each has a keeper, and knows what was taken over."""
+    calls = admin_calls(cluster)
+    wait_members(cluster, calls, 30)
+
+    def is_ready(relay: str) -> bool:
+        status = calls.call(relay, "GetStatus")
+        return status is not None and not status.copies.asks and bool(status.copies.keeper or not status.copies.wanted)
+
+    wait_until(lambda: all(map(is_ready, cluster.relays)), 60, "each relay can confirm an order")
+
+
 def join(cluster: Cluster, owner: Relay, *names: str) -> None:
     """Start relays again, and wait until they have met and, if there are copies, those of `owner` are complete."""
     before = len(events(owner.server.log, "copies.whole"))
     for name in names:
         cluster.restart(name)
-    wait_members(cluster, admin_calls(cluster), 30)
+    wait_ready(cluster)
     if "copies = 2" in owner.config.read_text():
         wait_until(lambda: len(events(owner.server.log, "copies.whole")) > before, 60, "the copies are complete")
 
@@ -59,7 +71,7 @@ def test_holds_survive_an_upgrade_and_takeovers_in_both_directions(folder: Path,
             relay.config.write_text(relay.config.read_text().replace("[admin]\n", '[admin]\npeers = "change"\n'))
             relay.server.command = from_release(old, relay.server.command)
         cluster.start()
-        wait_members(cluster, admin_calls(cluster), 30)
+        wait_ready(cluster)
         for name in ("stopped", "both"):
             order(first, "sender", "stop", f"sender:{name}@demo.test")
         assert {send(first, MAIL, sender=f"{name}@demo.test")[0] for name in ("stopped", "both")} == {250}
