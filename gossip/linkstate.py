@@ -189,7 +189,7 @@ class LinkState:
     samples: int = 0
     """Number of recent attempts on which the reliability is based; 0 if it is only the initial assumption."""
     cost: int = 0
-    """The cost that the operator set for the link. It makes paths over the link longer, and so less preferred."""
+    """The cost that the operator set for the link. Exits with the same cost form a tier."""
     classes: tuple[str, ...] = ()
     """The destination classes (routes or domains) whose mail may leave the cluster over this link; empty for a link to
     a peer.
@@ -210,6 +210,8 @@ class LinkState:
     """How much longer the round-trip time to a peer makes a path: 1 for each 100 ms, in steps of 0.25."""
     refusals: tuple[ClassRefusal, ...] = ()
     """The classes whose mail the smart host refuses, as the advertising node has found out itself."""
+    share_ppm: int = 0
+    """The part of the mail of its routes that the smart host gets at least, in millionths."""
 
 
 @dataclass(frozen=True, slots=True)

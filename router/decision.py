@@ -237,6 +237,34 @@ class Candidate:
     """The operator's tags of the smart host or peer."""
     site: str = ""
     """For a domain, the name of the group of MX hosts that it may share with others; empty if that is not known."""
+    tier: int = 0
+    """The number of an exit's tier, or of the cheapest tier to which a peer leads, from 1; 0 if there is none."""
+    share_min: float = 0.0
+    """The part of the class's mail, from 0 to 1, that the operator has promised to a smart host."""
+
+
+class TierState(enum.StrEnum):
+    """What a tier does for the mail of a class now."""
+
+    FIRST = "first"
+    """It is the cheapest tier that works, and gets all the mail that it can take in time."""
+    OVERFLOW = "overflow"
+    """It takes the mail that would wait too long for the cheaper tiers."""
+    STANDBY = "standby"
+    """It is not needed, and gets only the shares of its hosts."""
+    OUT = "out"
+    """None of its exits takes the mail, at any relay."""
+
+
+@dataclass(frozen=True, slots=True)
+class TierRow:
+    """The exits of a class that have the same cost, here and at other relays, as they are shown to operators."""
+
+    cost: int
+    exits: tuple[Hop, ...]
+    state: TierState
+    wait_s: float = 0.0
+    """The longest time for which mail at this relay would wait if only this tier and the cheaper ones took it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,6 +340,10 @@ class Decision:
     """How many messages of the class all relays have, and how many their exits accept in a second."""
     awaited: tuple[Hop, ...] = ()
     """If the message or a backlog waits for a free slot or for room, the exits by which it can leave."""
+    tiers: tuple[TierRow, ...] = ()
+    """The tiers of the class, the cheapest first."""
+    overflow_after_s: float = 0.0
+    """For how long the message may wait for a tier before it overflows to the next. It is 0 for urgent mail."""
 
     @property
     def site(self) -> str:
@@ -408,6 +440,8 @@ class ExitHop:
     """Most recipients of one transaction; 0 for no limit."""
     urgent_reserve: float = 0.0
     """The share of each quota that only mail of high priority may use."""
+    share: float = 0.0
+    """The part of the mail of each of its routes that the exit gets at least, whatever its cost."""
 
     @property
     def all_limits(self) -> tuple[Limit, ...]:

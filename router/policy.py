@@ -138,6 +138,8 @@ DIRECT_PREFIX = f"{MX_VIA}:"
 ABOVE = ">"
 """Separates a route's name from the size that the mail of a class exceeds."""
 LIMIT_DIGITS_MAX = 16
+OVERFLOW_AFTER_S = 3.0
+"""The default of a route's `overflow_after_s`. It is long enough to open further connections to a distant host."""
 CLASS_CACHE_MAX = 10_000
 """Most domains whose classes are cached. The cache is cleared when full, so that clients cannot make it grow."""
 
@@ -196,6 +198,8 @@ class RouteRule:
 
     Only rules with fallback hosts need them: those hosts would not keep a demand, so such domains do not use them.
     """
+    overflow_after_s: float = OVERFLOW_AFTER_S
+    """Mail that would wait longer than this for a tier of exits also uses the next tier."""
 
     @property
     def conditional(self) -> bool:
@@ -243,6 +247,7 @@ class DestinationClass:
     """The priority that the matching route sets, if any. Routes with different ones may share a class `mx:DOMAIN`."""
     fallbacks: tuple[str, ...] = ()
     """For direct delivery, the hop ids of the smart hosts that take the mail when its MX hosts cannot."""
+    overflow_after_s: float = OVERFLOW_AFTER_S
 
     @property
     def served_as(self) -> str:
@@ -423,7 +428,7 @@ def split_class_id(class_id: str) -> tuple[str, int]:
 
 def _build_class(rule: RouteRule) -> DestinationClass:
     base = DestinationClass(rule.name, tuple(sorted(f"host:{name}" for name in rule.via)), rule.policy)
-    base = replace(base, priority=rule.priority)
+    base = replace(base, priority=rule.priority, overflow_after_s=rule.overflow_after_s)
     return replace(base, larger=tuple(_build_larger(rule, base, limit) for limit in rule.limits()))
 
 
@@ -432,9 +437,7 @@ def _build_larger(rule: RouteRule, base: DestinationClass, above_bytes: int) -> 
         return base
     policy = replace(rule.policy, above_bytes=above_bytes)
     nobody = bool(rule.allowed()) and not rule.allowed(policy)
-    return DestinationClass(
-        f"{rule.name}{ABOVE}{above_bytes}", base.exits, policy, too_large=nobody, priority=rule.priority
-    )
+    return replace(base, class_id=f"{rule.name}{ABOVE}{above_bytes}", policy=policy, larger=(), too_large=nobody)
 
 
 def _describe(rule: RouteRule) -> str:
@@ -457,4 +460,5 @@ def _describe(rule: RouteRule) -> str:
     words += [f"listeners={','.join(rule.listeners)}"] if rule.listeners else []
     words += [f"headers={','.join(rule.headers)}"] if rule.headers else []
     words += [f"priority={WORDS[rule.priority]}"] if rule.priority is not None else []
+    words += [f"overflow={rule.overflow_after_s:g}"] if rule.overflow_after_s != OVERFLOW_AFTER_S else []
     return " ".join(words)

@@ -79,6 +79,7 @@ def _configured(link: LinkState) -> tuple[object, ...]:
     """Return the fields of a link that are not measurements: its configuration and the host's limit on recipients."""
     return (
         link.cost,
+        link.share_ppm,
         link.classes,
         link.tags,
         link.tls,

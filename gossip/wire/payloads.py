@@ -184,6 +184,7 @@ def _encode_link(link: LinkState) -> pb.LinkPayload:
         tls=int(link.tls),
         size_bytes_max=link.size_bytes_max,
         sustained_mmps=link.sustained_mmps,
+        share_ppm=link.share_ppm,
     )
 
 
@@ -216,6 +217,7 @@ def _decode_link(message: pb.LinkPayload) -> LinkState:
         tls=TlsLevel(min(message.tls, max(TlsLevel))),
         size_bytes_max=min(COUNT_MAX, message.size_bytes_max),
         sustained_mmps=min(CAPACITY_MAX_MMPS, message.sustained_mmps),
+        share_ppm=min(10**6, message.share_ppm),
         revealed=_decode_revealed(message.revealed) if message.HasField("revealed") else NO_LIMITS,
     )
 

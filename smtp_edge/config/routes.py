@@ -115,6 +115,7 @@ def build_exits(settings: Settings) -> list[ExitHop]:
             limits=host.limits,
             urgent_reserve=reserves.get(host.name, 0.0),
             recipients_max=host.recipients_max,
+            share=host.share,
         )
         for host in settings.smart_host
         if not host.elsewhere
@@ -208,4 +209,5 @@ def _build_rule(
         headers=route.headers,
         priority=PRIORITIES[route.priority] if route.priority else None,
         tls_demands=tls_demands if MX_VIA in route.via and route.via[1:] else (),
+        overflow_after_s=route.overflow_after_s,
     )

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, field
 
+from router.policy import OVERFLOW_AFTER_S
 from smtp_edge.config.providers import API_PRESETS, parse_provider
 from smtp_edge.config.sections.events import EventSettings
 from smtp_edge.config.sections.listeners import AccessSettings, AuthSettings, LimitsSettings, ListenerSettings
@@ -163,8 +164,10 @@ class SmartHostSettings(Explicit):
     helo: Hostname = ""
     """The name that this node sends to the host in EHLO. Empty = `node.hostname`."""
     cost: Annotated[int, Meta(ge=0, le=1000)] = 0
-    """The operator's cost of using this host. With `router.decision.BACKUP_COST` or more, the host is a backup."""
+    """The host's tier: mail uses the cheapest hosts that work. From `router.decision.BACKUP_COST` on it is a backup."""
     backup: bool = False
+    share: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    """The fraction of the mail of each of its routes that the host gets at least while it works, whatever its tier."""
     messages_per_minute: Annotated[int, Meta(ge=0)] = 0
     """A short form of `limits = ["N/minute"]`. 0 = no limit."""
     limits: Limits = ()
@@ -175,7 +178,7 @@ class SmartHostSettings(Explicit):
     size_bytes_max: Annotated[int, Meta(ge=0)] = 0
     """Larger messages are never sent to this host. 0 = no limit; any other value is at least 65536."""
     reserve: Annotated[float, Meta(ge=0, le=0.9)] = 0.0
-    """The fraction of the host's capacity that its share of the mail and `what-if` do not count on."""
+    """The fraction by which the host's weight within its tier, and its advertised capacity, are lowered."""
     connections_max: Annotated[int, Meta(ge=1, le=1000)] = 50
     """Most connections to this host. Fewer are used if more do not raise the throughput.
 
@@ -239,6 +242,8 @@ class RouteSettings(Section):
 
     Without it, mail is `normal`, or keeps the priority that it got at another relay.
     """
+    overflow_after_s: Annotated[float, Meta(ge=0, le=604_800)] = OVERFLOW_AFTER_S
+    """Mail that would wait longer than this for the cheapest smart hosts also uses those with the next `cost`."""
     require_tags: Tags = ()
     """Mail of this route neither leaves by an exit nor passes through a relay that lacks one of these tags."""
     forbid_tags: Tags = ()

@@ -225,6 +225,8 @@ class Attempt(msgspec.Struct, eq=False):
     """The refusal as the router counts it, if a smart host has accepted none of the recipients."""
     error: Exception | None = None
     """The exception that this node's own code raised during the attempt, if any."""
+    overflow: bool = False
+    """True if the message has gone to this exit because it would have waited too long for a cheaper one that works."""
 
 
 @dataclass(slots=True, eq=False)

@@ -841,6 +841,7 @@ class LinkPayload(_message.Message):
     REVEALED_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
     DISTANCE_PERCENT_FIELD_NUMBER: _builtins.int
+    SHARE_PPM_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     status: _builtins.int
     availability_permille: _builtins.int
@@ -857,6 +858,8 @@ class LinkPayload(_message.Message):
     """seen, not hoped for"""
     distance_percent: _builtins.int
     """to a peer: the round-trip time as a percentage of 100 ms, in steps of 25"""
+    share_ppm: _builtins.int
+    """the least part of its routes' mail that a smart host gets, in millionths"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -888,10 +891,11 @@ class LinkPayload(_message.Message):
         revealed: Global___RevealedLimitsPayload | None = ...,
         refusals: _abc.Iterable[Global___ClassRefusalPayload] | None = ...,
         distance_percent: _builtins.int = ...,
+        share_ppm: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revealed", b"revealed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "capacity_mmps", b"capacity_mmps", "classes", b"classes", "cost", b"cost", "distance_percent", b"distance_percent", "hop", b"hop", "latency_us", b"latency_us", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "capacity_mmps", b"capacity_mmps", "classes", b"classes", "cost", b"cost", "distance_percent", b"distance_percent", "hop", b"hop", "latency_us", b"latency_us", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
