@@ -36,7 +36,7 @@ from gossip.linkstate import NodeInfo
 from router.decision import Hop, HopKind
 from router.limits.limit import Limit, parse_limit
 from router.planning.graph_copy import MeshGraph, copy_read_only
-from router.policy import DIRECT_PREFIX, MX_VIA, DestinationClass, RouteTable, Submission
+from router.policy import DIRECT_PREFIX, MX_VIA, OVERFLOW_AFTER_S, DestinationClass, RouteTable, Submission
 from router.settings import RouterSettings
 from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.config.event_route import add_event_route
@@ -210,6 +210,7 @@ class Mesh:
         cost: int = 0,
         connections_max: int | None = None,
         backup: bool = False,
+        share: float = 0.0,
         tls: Literal["opportunistic", "encrypted"] = "opportunistic",
     ) -> None:
         """Declare a smart host that accepts `capacity_mps` messages a second from all relays together.
@@ -218,7 +219,7 @@ class Mesh:
         relays together keep to `messages_per_minute`, and the host answers 450 beyond it; 0 means no limit. For a limit
         that the relays do not know, use a reply with `beyond_per_minute`. `replies` says what the host refuses, until
         `answer` changes that. `reply_delay_s` is the time from the final dot to its reply. `cost`, `backup`,
-        `connections_max`, `tags`, `tls` and `size_bytes_max` are those of `[[smart_host]]` in a node's configuration.
+        `share`, `connections_max`, `tags`, `tls` and `size_bytes_max` are those of `[[smart_host]]` in node.toml.
 
         The times for a message (`reply_delay_s`, and 1 / `capacity_mps`) are means. `reply_spread` is the standard
         deviation of their logarithm; with 0, all messages take equally long.
@@ -232,6 +233,7 @@ class Mesh:
         known, hidden = _parse_limits(limits, name), _parse_limits(hidden_limits, name)
         check_number(capacity_mps, f"capacity_mps of {name}", above=True)
         check_number(error_rate, f"error_rate of {name}", high=1)
+        check_number(share, f"share of {name}", high=1)
         check_number(reply_spread, f"reply_spread of {name}", high=3)
         for value, what in ((greylist_s, "greylist_s"), (reply_delay_s, "reply_delay_s"), (cost, "cost")):
             check_number(value, f"{what} of {name}", high=1e9)
@@ -258,6 +260,7 @@ class Mesh:
             host=f"{name}.test",
             cost=cost,
             backup=backup,
+            share=share,
             tls=tls,
             messages_per_minute=messages_per_minute,
             limits=known,
@@ -361,6 +364,7 @@ class Mesh:
         transit: bool = True,
         tls_min: Literal["none", "encrypted", "verified"] = "none",
         priority: Literal["high", "normal", "low"] | None = None,
+        overflow_after_s: float = OVERFLOW_AFTER_S,
         relays: Sequence[str] = (),
     ) -> None:
         """Declare a class of destinations, whose exits are the hosts in `via` or else all hosts.
@@ -372,8 +376,9 @@ class Mesh:
         self._check_not_built()
         if name in [route.name for route in self._shared.route]:
             raise MeshError(f"there is a route {name!r} already: give the domains of both to one")
+        check_number(overflow_after_s, f"overflow_after_s of {name}", high=604_800)
         route = RouteSettings(_names(via), name, tuple(domain.lower() for domain in _names(domains)), transit=transit)
-        route = replace(route, tls_min=tls_min, priority=priority)
+        route = replace(route, tls_min=tls_min, priority=priority, overflow_after_s=overflow_after_s)
         if relays:
             self._only_at[name] = _names(relays)
             self._check_when_built(lambda: list(map(self._topology.check_relay, self._only_at[name])))

@@ -22,6 +22,7 @@ from typing import Annotated, Any, Literal, TypeVar
 from msgspec import Meta, field
 from msgspec.structs import asdict, replace
 
+from router.policy import OVERFLOW_AFTER_S
 from smtp_edge.config.load import ConfigurationError, read_toml
 from smtp_edge.config.values.section import Section, SectionError, parse_section
 from smtp_edge.config.values.types import Name, Seconds, Tags
@@ -79,6 +80,8 @@ class HostSection(Section):
     cost: Annotated[int, Meta(ge=0, le=1000)] = 0
     backup: bool = False
     """The host carries mail only while no other host of the route takes any."""
+    share: Share = 0.0
+    """The part of the mail of each of its routes that the host gets at least, whatever its `cost`."""
     connections_max: Annotated[int, Meta(ge=1, le=1000)] | None = None
     """Most connections from the whole cluster. Without this key, each relay opens up to 50."""
 
@@ -124,6 +127,7 @@ class RouteSection(Section):
     require_tags: Tags = ()
     forbid_tags: Tags = ()
     transit: bool = True
+    overflow_after_s: Annotated[float, Meta(ge=0, le=604_800)] = OVERFLOW_AFTER_S
 
 
 class WaySection(Section):

@@ -49,6 +49,21 @@ def test_a_node_toml_that_a_node_would_refuse_is_refused(tmp_path: Path) -> None
         mesh.node(tmp_path / "node.toml")
 
 
+def test_shares_and_the_wait_before_an_overflow_reach_the_relays(tmp_path: Path) -> None:
+    (tmp_path / "mesh.toml").write_text(
+        """
+        host = [{ name = "s1" }, { name = "s2", cost = 10, share = 0.05 }]
+        relay = [{ name = "a", exits = ["s1", "s2"] }]
+        route = [{ name = "news", overflow_after_s = 3600 }]
+        """
+    )
+    with read_mesh(tmp_path / "mesh.toml") as mesh:
+        mesh.run(0.1)
+        settings = mesh.relays["a"].node.settings
+        assert [host.share for host in settings.smart_host] == [0, 0.05]
+        assert [route.overflow_after_s for route in settings.route] == [3600]
+
+
 def test_a_scenario_can_pin_and_destroy(tmp_path: Path) -> None:
     (tmp_path / "mesh.toml").write_text(
         """
