@@ -35,6 +35,7 @@ import enum
 import math
 from dataclasses import dataclass, field, replace
 
+from router.pause import Pause
 from router.reading import ABOUT_A_LIMIT, ABOUT_THE_MESSAGE, About, Reading, Stage, blames_address
 
 ABOUT_THE_EXIT = frozenset({About.ACCOUNT, About.ADDRESS, About.HOST})
@@ -213,9 +214,8 @@ class Run:
     """The latest refusal for which the exit is held; None if it is not held."""
     firm: bool = False
     """True if the hold applies even if mail has no other exit."""
-    trial_at: float = 0.0
-    """When the next message may test the held exit."""
-    pause_s: float = 0.0
+    pause: Pause = field(default_factory=Pause)
+    """The wait until the next message may test the held exit."""
     kept_mail: bool = False
     """True if mail was deferred because of the hold, and so must be woken when the hold ends."""
     blamed_exit_at: float = math.inf
@@ -235,13 +235,12 @@ class Run:
     def hold(self, cause: Refusal, now: float, pause_s: float = TRIAL_FIRST_S) -> None:
         """Hold the exit because of a refusal. If it is held already, only the reason is replaced."""
         if self.cause is None:
-            self.pause_s, self.trial_at = pause_s, now + pause_s
+            self.pause = Pause(pause_s, now + pause_s)
         self.cause, self.firm = cause, self.firm or is_firm(cause.reading)
 
     def begin_trial(self, now: float) -> None:
         """Record that a message tests the held exit, and double the pause before the next one."""
-        self.pause_s = min(TRIAL_MAX_S, 2 * self.pause_s)
-        self.trial_at = now + self.pause_s
+        self.pause.double(now, TRIAL_FIRST_S, TRIAL_MAX_S)
 
     def release(self) -> None:
         """End the hold, and forget the refusals that led to it."""

@@ -107,7 +107,7 @@ class HeldExits:
     def begin_trial(self, hop: Hop, class_id: str, sender: str, now: float) -> RoutingChanges:
         """Record that a message which the exit has not refused before is being sent to it."""
         run = self.find_hold(hop, class_id, sender)
-        if run is None or now < run.trial_at:
+        if run is None or not run.pause.is_over(now):
             return NO_CHANGES
         run.begin_trial(now)
         if not self.refuses(hop, class_id):
@@ -173,7 +173,7 @@ class HeldExits:
         opened, advertise = [], False
         for class_id, phases in self._held.items():
             for hop, phase in phases.items():
-                overdue_s = now - self._records[hop, class_id].all.trial_at
+                overdue_s = now - self._records[hop, class_id].all.pause.until
                 if phase is Phase.CLOSED and overdue_s >= 0:
                     phases[hop] = Phase.OPEN
                     opened.append(class_id)
@@ -258,7 +258,7 @@ class HeldExits:
         for _, hop, class_id in sorted(before.keys() - self._reported.keys()):
             run = self.find_hold(hop, class_id)
             if run is not None and _is_first_hand(run):
-                run.trial_at = now
+                run.pause.end(now)
             elif run is not None:
                 changes.append(self._end_hold(hop, class_id, run, now))
                 run.release()

@@ -61,7 +61,7 @@ def _find_sender_holds(query: RouteQuery, view: ClassView, holds: HeldExits, now
     barred = {
         hop: run
         for hop, run in runs.items()
-        if run is not None and now < run.trial_at and not holds.refuses(hop, query.class_id)
+        if run is not None and now < run.pause.until and not holds.refuses(hop, query.class_id)
     }
     return barred if len(barred) < len(usable) else {hop: run for hop, run in barred.items() if run.firm}
 

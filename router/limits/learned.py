@@ -16,6 +16,7 @@ from collections.abc import Sequence
 
 from gossip.linkstate import LimitUse
 from router.limits.pace import SLACK_S
+from router.pause import Pause
 
 MICRO = 10**6
 TRIAL_MIN_S, TRIAL_SOON_S, TRIAL_MAX_S = 0.05, 10.0, 600.0
@@ -209,26 +210,26 @@ class LearnedConnections:
         """The most connections that may be open; 0 if there is no limit."""
         self._proven = self._step = 0
         """During a test, the number that had worked before, and by how many connections it was raised."""
-        self._wait_s = GROW_FIRST_S
-        self._cut_at = self._grow_at = -math.inf
+        self._pause = Pause(GROW_FIRST_S)
+        self._cut_at = -math.inf
 
     def refuse(self, others: int, began: float, now: float) -> None:
         """Record that the host refused a connection while `others` are open."""
         if began > self._cut_at:  # otherwise the attempt was under way at the last refusal, which stands for both
-            self._wait_s = min(GROW_MAX_S, 2 * self._wait_s) if self._step <= 1 else GROW_FIRST_S
+            self._pause.double(now, GROW_FIRST_S, GROW_MAX_S if self._step <= 1 else GROW_FIRST_S)
             self._proven = self._proven if self._step else 0
-            self._cut_at, self._grow_at, self._step = now, now + self._wait_s, 0
+            self._cut_at, self._step = now, 0
         self.most = max(1, self._proven, min(others, self.most or others))
 
     def grow(self, now: float, *, full: bool) -> None:
         """Allow more connections if a test is due and all are in use. Drop a limit that has long been out of reach."""
-        if not self.most or now < self._grow_at:
+        if not self.most or not self._pause.is_over(now):
             return
-        if self._step >= CONNECTIONS_MAX or now > self._grow_at + GROW_MAX_S:
+        if self._step >= CONNECTIONS_MAX or now > self._pause.until + GROW_MAX_S:
             self.forget()
         elif full:
             self._proven, self._step = self.most, max(1, 2 * self._step)
-            self.most, self._grow_at = self.most + self._step, now + GROW_FIRST_S
+            self.most, self._pause.until = self.most + self._step, now + GROW_FIRST_S
 
     def has_outgrown(self, configured: int) -> bool:
         """Return True if tests have raised the limit above the `configured` number of connections."""
@@ -236,4 +237,4 @@ class LearnedConnections:
 
     def forget(self) -> None:
         """Drop the limit."""
-        self.most, self._step, self._wait_s = 0, 0, GROW_FIRST_S
+        self.most, self._step, self._pause.length_s = 0, 0, GROW_FIRST_S

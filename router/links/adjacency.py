@@ -269,7 +269,7 @@ class Adjacency:
             return RoutingChanges()
         before = edge.breaker.state
         if up:
-            edge.breaker.pause_s = 0.0
+            edge.breaker.pause.length_s = 0.0
             reason = edge.breaker.regain("gossip session is up", now)
         else:
             reason = edge.breaker.lose("gossip session lost", now)

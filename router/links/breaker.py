@@ -19,9 +19,10 @@ from __future__ import annotations
 
 import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from router.decision import ACCEPTED, UP, HopState, OutcomeKind
+from router.pause import Pause
 from router.settings import RouterSettings
 
 CLOSED = frozenset({HopState.DOWN, HopState.REFUSING})
@@ -73,9 +74,7 @@ class Breaker:
     usual_loss: float = 0.0
     """The share of attempts that normally fail on this link, as measured before the current run of failures."""
     successes: int = 0
-    retry_at: float | None = None
-    """When the link is next retried, if it is down or refuses sessions; otherwise None."""
-    pause_s: float = 0.0
+    pause: Pause = field(default_factory=Pause)
     closed_since: float = 0.0
     """When the link went out of use. Failed retries do not change this time."""
     closed_as: HopState = HopState.DOWN
@@ -110,6 +109,11 @@ class Breaker:
     failed_message: str = ""
     """The id of the mail message that failed last, so that its repeated failures count only once."""
 
+    @property
+    def retry_at(self) -> float | None:
+        """When the link is next retried, if it is down or refuses sessions; otherwise None."""
+        return self.pause.until if self.state in CLOSED else None
+
     def record(
         self, kind: OutcomeKind, reason: str, now: float, *, began: float | None = None, message: str = ""
     ) -> str | None:
@@ -134,8 +138,7 @@ class Breaker:
 
     def postpone(self, until: float) -> None:
         """Do not retry the link before `until`, if it is out of use."""
-        if self.retry_at is not None:
-            self.retry_at = max(self.retry_at, until)
+        self.pause.until = max(self.pause.until, until)
 
     def suspect(self, reason: str, now: float) -> str | None:
         """Mark the link as suspect, which allows only one transaction at a time, because the hop may be down."""
@@ -162,7 +165,7 @@ class Breaker:
 
     def on_timer(self, now: float) -> str | None:
         """Begin to test a link that is out of use (the half-open state), if its pause before a retry is over."""
-        if self.state in CLOSED and self.retry_at is not None and now >= self.retry_at:
+        if self.state in CLOSED and self.pause.is_over(now):
             return self._try(f"{self.state} for {now - self.closed_since:.1f} s, trying again", now)
         return None
 
@@ -215,7 +218,7 @@ class Breaker:
         self.successes += 1
         if self.successes < self.settings.trial_successes:
             return None
-        self.ramp_at, self.pause_s = now, 0.0
+        self.ramp_at, self.pause = now, Pause()
         return self._enter(HopState.UP, f"{self.successes} successes on trial", now)
 
     def _climb(self, now: float) -> None:
@@ -274,12 +277,11 @@ class Breaker:
             self.penalty = self._penalty(now) + settings.flap_penalty
             self.penalty_at = now
         shortest_s = min(self.pause_min_s, now - self.succeeded_at)
-        self.pause_s = max(shortest_s, min(longest_s, max(first_s, self.pause_s * 2)))
+        self.pause.double(since, max(first_s, shortest_s), max(longest_s, shortest_s))
+        jitter = 1 + settings.retry_jitter * (self.rng.random() * 2 - 1)
+        self.pause.until = max(now, since + self.pause.length_s * jitter)
         self.ramp, self.fault = settings.ramp_first, reason
-        self._enter(state, reason, now)
-        pause_s = self.pause_s * (1 + settings.retry_jitter * (self.rng.random() * 2 - 1))
-        self.retry_at = max(now, since + pause_s)
-        return reason
+        return self._enter(state, reason, now)
 
     def _try(self, reason: str, now: float) -> str:
         self.failures = self.successes = 0
@@ -288,7 +290,6 @@ class Breaker:
 
     def _enter(self, state: HopState, reason: str, now: float) -> str:
         self.state, self.since, self.reason = state, now, reason
-        self.retry_at = None
         return reason
 
     def _penalty(self, now: float) -> float:

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from router.decision import ACCEPTED, AttemptOutcome, Hop, OutcomeKind
 from router.limits.limiter import Ending, Limiter
 from router.limits.pace import Pace
+from router.pause import Pause
 from router.reading import About, Stage, blames_address
 from router.sites.naming import SitePolicy
 
@@ -54,11 +55,10 @@ class Site:
         self._turns = 0
         self.refusal: AddressRefusal | None = None
         """The last refusal of this relay's address, unless the site has accepted a message since."""
-        self.trial_at: float | None = None
-        """When the next test message may go to a site that blocks this relay; None if the site does not."""
+        self.block: Pause | None = None
+        """The wait until the next test message, if the site blocks this relay; otherwise None."""
         self.is_failing = False
         """Whether the last refusal that slowed the site reported a fault of the host, instead of a limit."""
-        self._trial_gap_s = 0.0
         self._last_throttled: tuple[Hop | None, float] = None, -math.inf
         self._last_failed: Hop | None = None
         self.configure(policy)
@@ -69,7 +69,7 @@ class Site:
         self.limiter.paces = [paces.get(limit) or Pace(self.name, limit) for limit in rule.limits]
         self.limiter.forget()
         self._connections_set = rule.connections_max or policy.connections_max
-        self.refusal = self.trial_at = None
+        self.refusal = self.block = None
 
     @property
     def connections_max(self) -> int:
@@ -79,6 +79,10 @@ class Site:
     def has_slot(self, now: float) -> bool:
         """Return True if the site's connections and rates allow one more attempt now."""
         return self.limiter.open_count < self._connections_set and self.limiter.free_slots(now) > 0
+
+    def is_blocked(self, now: float) -> bool:
+        """Return True if the site blocks this relay's address, and no test message is due."""
+        return self.block is not None and not self.block.is_over(now)
 
     def is_idle(self, now: float) -> bool:
         """Return True if the site is unused, and nothing about it needs to be remembered."""
@@ -103,8 +107,8 @@ class Site:
     def begin(self, recipients: int, now: float) -> None:
         """Count an attempt that begins. If the site blocks this relay, the attempt is a test."""
         self.limiter.begin(now, recipients)
-        if self.trial_at is not None:
-            self.trial_at = now + self._trial_gap_s
+        if self.block is not None:
+            self.block.repeat(now)
 
     def end(self, outcome: AttemptOutcome, gaps_s: tuple[float, float], now: float, *, domain_paused: bool) -> bool:
         """Count the end of an attempt and learn from it. Return True if it was a refusal that concerns only the site.
@@ -116,7 +120,7 @@ class Site:
         if self.limiter.end(ending, outcome.began, now, outcome.recipients, outcome.sender):
             self.limiter.reply, self.is_failing = outcome.reason, ending is Ending.UNEXPLAINED
         if outcome.kind is ACCEPTED:
-            self.refusal = self.trial_at = None
+            self.refusal = self.block = None
         elif blames_address(outcome.reading):
             self._note_refusal(outcome, gaps_s, now)
             return True
@@ -125,8 +129,9 @@ class Site:
     def on_timer(self, now: float) -> None:
         """Let learned limits grow, and forget an old refusal. Call this about once a second."""
         self.limiter.on_timer(now)
-        if self.refusal is not None and now - self.refusal.at > max(REFUSAL_KEPT_S, 2 * self._trial_gap_s):
-            self.refusal = self.trial_at = None
+        kept_s = max(REFUSAL_KEPT_S, 2 * self.block.length_s if self.block else 0.0)
+        if self.refusal is not None and now - self.refusal.at > kept_s:
+            self.refusal = self.block = None
 
     def _read_ending(self, outcome: AttemptOutcome, now: float, *, domain_paused: bool) -> Ending:
         reading = outcome.reading
@@ -150,12 +155,11 @@ class Site:
     def _note_refusal(self, outcome: AttemptOutcome, gaps_s: tuple[float, float], now: float) -> None:
         before = self.refusal
         self.refusal = AddressRefusal(outcome.hop, outcome.message, outcome.sender, outcome.reason, now)
-        if self.trial_at is not None:
-            if outcome.began >= self.trial_at - self._trial_gap_s:  # otherwise it was no test, but already under way
-                self._trial_gap_s = min(gaps_s[1], 2 * self._trial_gap_s)
-                self.trial_at = now + self._trial_gap_s
-        elif before is not None and self._confirms(before, outcome):
-            self._trial_gap_s, self.trial_at = gaps_s[0], now + gaps_s[0]
+        if self.block is None and before is not None and self._confirms(before, outcome):
+            self.block = Pause()
+        # An attempt that began before the current wait was no test, but already under way.
+        if self.block is not None and outcome.began >= self.block.until - self.block.length_s:
+            self.block.double(now, *gaps_s)
 
     def _confirms(self, before: AddressRefusal, outcome: AttemptOutcome) -> bool:
         """Return True if two refusals in a row cannot be put down to one message, one domain or one sender."""

@@ -85,7 +85,7 @@ class Sites:
 
     def list_blocked(self) -> dict[str, set[Hop]]:
         """Return the domains of each site that blocks this relay's address, by the name of the site."""
-        found: dict[str, set[Hop]] = {site.name: set() for site in self.all() if site.trial_at is not None}
+        found: dict[str, set[Hop]] = {site.name: set() for site in self.all() if site.block is not None}
         for hop, domain in self._domains.items() if found else ():
             if domain.site.name in found:
                 found[domain.site.name].add(hop)
@@ -219,7 +219,7 @@ class Sites:
             if site.is_idle(now) and not site.waiting:
                 del self._sites[site.name]
         before = self._blocked
-        self._blocked = {site.name for site in self.all() if site.trial_at is not None and now < site.trial_at}
+        self._blocked = {site.name for site in self.all() if site.is_blocked(now)}
         return before != self._blocked
 
     def mark_blocked(self, links: tuple[LinkState, ...], now: float) -> tuple[LinkState, ...]:
@@ -236,4 +236,4 @@ class Sites:
     def is_blocked(self, hop: Hop, now: float) -> bool:
         """Return True if a domain's site blocks this relay's address, and no test message is due."""
         domain = self._domains.get(hop)
-        return domain is not None and domain.site.trial_at is not None and now < domain.site.trial_at
+        return domain is not None and domain.site.is_blocked(now)
