@@ -87,7 +87,7 @@ def _build(
         reliability=edge.reliability.value,
         capacity_mps=edge.capacity_mps(now),
         capacity_proven=edge.capacity.proven(now),
-        latency_s=edge.latency.peak,
+        latency_s=edge.latency.typical,
         window=edge.breaker.slots(edge.window.size, now),
         inflight=edge.open_count,
         state=edge.breaker.state,

@@ -103,7 +103,7 @@ def _describe_measured(link: MeasuredLink, arc: Arc, now: float) -> dict[str, An
         "availability": round(float(link.availability.at(now)), 3),
         "reliability": round(float(link.reliability.value), 3),
         "capacity_mps": arc.capacity_mmps / 1000,
-        "latency_s": round(link.latency.peak or 0.0, 6),
+        "latency_s": round(link.latency.typical or 0.0, 6),
         "cost": link.cost,
         "state": link.breaker.state.value,
         "tags": link.terms.tags if link.hop.kind is HopKind.SMART_HOST else (),

@@ -4,7 +4,7 @@ availability   share of time in which the link accepts a session; a slow, time-w
 reliability    share of attempts that succeed, counting only the hop's own faults; a Beta distribution that forgets
 capacity       messages a second; proven by seconds in which the link, not the supply of mail, was the limit
 speed          messages a second in the last few seconds in which the link had any work
-latency        from MAIL to the final reply; a typical value, a peak-sensitive average, and the round-trip time
+latency        from MAIL to the final reply; the typical value, the least one, and the round-trip time
 delay          the time that a message costs, including failed attempts; the link's share of mail follows it
 """
 
@@ -60,12 +60,6 @@ FAILURE_S = 2.0
 """A failed attempt counts as this many seconds in a link's mean delay.
 
 The penalty is high because a failure makes the message late, and can cause a duplicate.
-"""
-LATENCY_PEAK_TAU_S = 10.0
-PEAK_WEIGHT_MIN = 0.05
-"""The least weight that a new measurement has in the moving average of a link's latency.
-
-Weights depend on the time since the previous measurement, so replies that arrive together would otherwise be ignored.
 """
 TYPICAL_WEIGHT = 0.15
 """The weight of each new measurement in a link's typical latency, which is a moving geometric mean."""
@@ -263,15 +257,12 @@ class Latency:
 
     typical: float | None = None
     """A moving geometric mean of the latency, on which a single slow reply has little effect."""
-    peak: float | None = None
-    """An average of the latency that follows an increase at once and a decrease slowly."""
     round_trip_s: float = math.inf
     """The network's round-trip time, as measured by the last probe or by any quicker transaction since then."""
     least_s: float = math.inf
     """The latency of a transaction that waits behind no other. Only one that was alone on its link can raise it."""
-    seen_at: float = 0.0
 
-    def observe(self, latency_s: float, now: float) -> None:
+    def observe(self, latency_s: float) -> None:
         """Record the latency of one transaction."""
         if latency_s < self.least_s:
             self.least_s = latency_s
@@ -280,12 +271,6 @@ class Latency:
         positive_s = latency_s if latency_s > TYPICAL_MIN_S else TYPICAL_MIN_S
         typical = self.typical or positive_s
         self.typical = typical * (positive_s / typical) ** TYPICAL_WEIGHT
-        if self.peak is None or latency_s >= self.peak:
-            self.peak = latency_s
-        else:
-            weight = 1 - math.exp((self.seen_at - now) / LATENCY_PEAK_TAU_S) if now > self.seen_at else 0.0
-            self.peak += (latency_s - self.peak) * (weight if weight > PEAK_WEIGHT_MIN else PEAK_WEIGHT_MIN)
-        self.seen_at = now
 
 
 @dataclass(slots=True)

@@ -588,7 +588,7 @@ class MeasuredLink:
         if self.begun == 1:
             latency.least_s = (latency.least_s + latencies_s[0]) / 2
         for latency_s in latencies_s:
-            latency.observe(latency_s, now)
+            latency.observe(latency_s)
             self.window.observe(latency_s, wall_s)
 
     def link_state(self, classes: tuple[str, ...], now: float) -> LinkState:
@@ -602,7 +602,7 @@ class MeasuredLink:
             availability_permille=round(1000 * self.availability.at(now)),
             reliability_permille=round(1000 * self.reliability.value),
             capacity_mmps=0 if useless else round(1000 * self.effective_capacity(now)),
-            latency_us=round(1e6 * (self.latency.peak or 0.0)),
+            latency_us=round(1e6 * (self.latency.typical or 0.0)),
             distance=self.distance,
             samples=self.reliability.samples,
             cost=self.cost,

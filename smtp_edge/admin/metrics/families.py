@@ -210,7 +210,7 @@ def _build_hops(sample: MetricsSample) -> Iterator[Metric]:
             f"Measured capacity; before that, an assumption{rest} the sum",
             "capacity_mps",
         ),
-        ("latency_seconds", "Recent time from MAIL to the final reply; absent before the first delivery", "latency_s"),
+        ("latency_seconds", "Typical time from MAIL to the final reply; absent before the first delivery", "latency_s"),
         ("inflight_transactions", f"Transactions under way{rest} the sum", "inflight"),
         ("window_transactions", f"Limit of simultaneous transactions{rest} the sum", "window"),
         ("quota_used_ratio", "Share that the cluster has used of the fullest quota; absent without one", "quota_used"),

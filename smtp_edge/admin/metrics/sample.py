@@ -163,7 +163,7 @@ def _read_hop(edge: MeasuredLink, state: HopState, now: float) -> HopSample:
         availability=edge.availability.at(now),
         reliability=edge.reliability.value,
         capacity_mps=edge.capacity_mps(now),
-        latency_s=edge.latency.peak,
+        latency_s=edge.latency.typical,
         inflight=edge.open_count,
         window=edge.breaker.slots(edge.window.size, now),
         quota_used=max((quota.used / quota.limit.count for quota in quotas), default=None),

@@ -127,7 +127,7 @@ def _any(usable: Sequence[Option], rng: random.Random) -> Option:
 
 def _better_of_two(usable: Sequence[Option], rng: random.Random) -> Option:
     two = rng.sample(usable, min(2, len(usable)))
-    return min(two, key=lambda item: (item.edge.latency.peak or LATENCY_UNKNOWN_S) * (item.edge.inflight + 1))
+    return min(two, key=lambda item: (item.edge.latency.typical or LATENCY_UNKNOWN_S) * (item.edge.inflight + 1))
 
 
 def _strategy(pick: Choose) -> Strategy:

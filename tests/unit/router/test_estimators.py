@@ -103,14 +103,14 @@ def test_proof_grows_old() -> None:
     assert not capacity.proven(400)
 
 
-def test_one_slow_reply_raises_the_peak_latency_but_hardly_the_typical_one() -> None:
+def test_one_slow_reply_hardly_raises_the_typical_latency() -> None:
     latency = Latency()
-    latency.observe(0.1, 0)
-    latency.observe(5.0, 1)
-    assert (latency.peak, latency.typical, latency.round_trip_s) == (5.0, pytest.approx(0.18, abs=0.01), 0.1)
-    for second in range(2, 100):
-        latency.observe(0.4, second)
-    assert (latency.peak, latency.typical) == pytest.approx((0.4, 0.4), abs=0.01)
+    latency.observe(0.1)
+    latency.observe(5.0)
+    assert (latency.typical, latency.round_trip_s) == (pytest.approx(0.18, abs=0.01), 0.1)
+    for _ in range(98):
+        latency.observe(0.4)
+    assert latency.typical == pytest.approx(0.4, abs=0.01)
 
 
 @pytest.mark.parametrize(

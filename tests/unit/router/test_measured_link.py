@@ -9,12 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.linkstate import LinkStatus
-from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind
+from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind, RouteQuery
 from router.links import adjacency
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink, build_edge
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
+from tests.unit.router.example_meshes import CLASS, peer, record
+from tests.unit.router.test_engine import with_peers
 
 A = Hop(HopKind.SMART_HOST, "a")
 OK, REFUSED, TIMEOUT = OutcomeKind.ACCEPTED, OutcomeKind.CONNECT_FAILED, OutcomeKind.TIMEOUT
@@ -152,6 +154,19 @@ def test_a_slow_link_weighs_less_until_what_is_known_of_it_is_old() -> None:
     assert edge.plan_weight(40) > 0.1 * first
     edge.begin(40)
     assert edge.plan_weight(40) < 0.001 * first, "one message is enough to find out"
+
+
+def test_the_latency_that_is_shown_is_the_typical_one_after_a_few_slow_replies() -> None:
+    engine = with_peers(record(2))
+    for second, latency_s in enumerate([0.5] * 20 + [5.0, 0.5, 5.0, 0.5]):
+        engine.begin(A, CLASS, second)
+        engine.record(AttemptOutcome(A, OK, second, latency_s), CLASS, second + 0.5)
+    shown = [
+        next(link.latency_us / 1e6 for link in engine.links(24) if link.hop == A.id),
+        next(it.latency_s for it in engine.decide(RouteQuery(CLASS), 24).candidates if it.hop == A),
+        engine.graph(CLASS, 24).edges[peer(1).id, A.id]["latency_s"],
+    ]
+    assert shown == pytest.approx([0.83] * 3, abs=0.01)
 
 
 def test_small_changes_of_a_capacity_are_no_news() -> None:
@@ -302,7 +317,7 @@ def test_replies_that_an_outage_has_delayed_do_not_take_the_share_of_a_host_that
     world, edge = come_back_with_unanswered(3)
     for _ in range(3):
         world.record(AttemptOutcome(A, OK, 10.0, 15.0), 25.0)
-    assert (edge.delay.mean, edge.latency.peak) == pytest.approx((0.01, 0.01))
+    assert (edge.delay.mean, edge.latency.typical) == pytest.approx((0.01, 0.01))
 
 
 def test_their_connections_count_against_the_limit_all_the_same() -> None:
