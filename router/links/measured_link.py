@@ -25,6 +25,7 @@ from router.limits.limiter import Limiter
 from router.links.breaker import USABLE, Breaker
 from router.links.congestion_window import CongestionWindow
 from router.links.estimators import FAILURE_S, Availability, Capacity, Delay, Latency, Reliability, Speed
+from router.links.stall import StallWatch
 from router.policy import NO_TERMS, Terms
 from router.reading import About, Reading, Stage
 from router.refusals import RUN_MAX, RUN_MIN
@@ -75,7 +76,6 @@ FULL_KEPT_S = 10.0
 """A link counts as full for this long after its slots were last all taken, so that routes do not swing."""
 ASSUMED_RATIO, MEASURED_RATIO = 1.3, 1.1
 """A link is advertised again when its assumed or its measured capacity has changed by about this factor."""
-PATIENCE_MAX = 64.0
 BURST_DELAY_S = 0.05
 """A link whose mean delay reaches this value is given one message for each routing decision, never a batch.
 
@@ -131,6 +131,7 @@ class MeasuredLink:
     settings: RouterSettings
     breaker: Breaker
     window: CongestionWindow
+    watch: StallWatch
     availability: Availability = field(default_factory=Availability)
     reliability: Reliability = field(default_factory=Reliability)
     capacity: Capacity = field(default_factory=Capacity)
@@ -163,23 +164,10 @@ class MeasuredLink:
     checked_at: float = -math.inf
     """When the last check began. A *check* is a probe of an idle peer that is up, and only looks for a failure."""
     checking: bool = False
-    inflight_bytes: int = 0
-    """The total size of the messages that are being sent over the link."""
-    progress_at: float = 0.0
-    """When the last reply arrived, or the first transaction in flight began."""
-    several_since: float = 0.0
-    """When the number of transactions in flight last rose above one."""
     headroom_permille: int = HEADROOM_FULL
     """The room for more mail that the peer advertises, in thousandths.
 
     Only this share of the link's slots may be used.
-    """
-    stalled: bool = False
-    """Whether the transactions in flight have gone without any reply for too long."""
-    patience: float = 1.0
-    """A factor on the time that the link may go without a reply before it counts as stalled.
-
-    Each successful probe doubles it, since the hop is then slow rather than dead.
     """
     defers: bool = False
     """Whether the last failed attempt was deferred by the host, which another relay's link to it would not avoid."""
@@ -216,6 +204,11 @@ class MeasuredLink:
         return self.hop.kind is not PEER
 
     @property
+    def stalled(self) -> bool:
+        """Whether the transactions in flight have gone without any reply for too long."""
+        return self.watch.stalled
+
+    @property
     def open_count(self) -> int:
         """The number of transactions that have not ended, including stranded ones."""
         return self.inflight + self.stranded
@@ -241,7 +234,7 @@ class MeasuredLink:
 
     def _is_healthy(self) -> bool:
         breaker = self.breaker
-        in_trouble = breaker.failures or self.stranded or self.stalled or self.patience > 1
+        in_trouble = breaker.failures or self.stranded or self.watch.stalled or self.watch.patience > 1
         return breaker.state is UP and breaker.ramp >= 1 and not in_trouble
 
     @property
@@ -271,7 +264,7 @@ class MeasuredLink:
 
     def speed_mps(self, now: float) -> float:
         """Return the messages a second that the hop accepts while it has work, within its limits."""
-        mps, silence_s = self.speed.mps, now - self.progress_at
+        mps, silence_s = self.speed.mps, now - self.watch.progress_at
         if self.inflight and mps * silence_s > self.inflight:
             mps = self.inflight / silence_s
         return mps if self.limiter is None else min(mps, self.limiter.rate_mps)
@@ -346,17 +339,11 @@ class MeasuredLink:
         The score is the number of recently sent messages divided by `plan_weight`, plus the configured cost. This runs
         for every exit and every message, so it must be quick.
         """
-        breaker = self.breaker
-        if self.limiter is not None and not self.limiter.free_slots(now):
-            return math.inf
-        if breaker.state is UP and not breaker.penalty and self.headroom_permille >= HEADROOM_FULL:  # nearly always
-            if self.inflight >= self.window.size + self.extra_slots or (self.stranded and self.free_slots(now) <= 0):
-                return math.inf
-        elif self.awaits_probe or self.free_slots(now) <= 0:
+        if self.free_slots(now) <= 0 or self.awaits_probe:
             return math.inf
         weight = self.planned if now < self.planned_until else self.plan_weight(now)
         score = (self.sent * exp((self.sent_at - now) / SENT_DECAY_S) + 1) / weight + self.cost
-        overdue = self.stalled or (self.patience > 1 and self.open_count > 1)
+        overdue = self.watch.stalled or (self.watch.patience > 1 and self.open_count > 1)
         return score + LAST_CHOICE if overdue or self.inflight >= self.window.size else score
 
     def weight(self, now: float) -> float:
@@ -378,7 +365,7 @@ class MeasuredLink:
         if not self.inflight or self.hop.kind is HopKind.MX or not self.usable:
             return None
         if not self.stalled:
-            return self.progress_at + self._allowed_silence_s()
+            return self.watch.find_stall_at(self.latency.typical)
         return self._suspect_at() if self.breaker.state in (UP, HopState.UNKNOWN) else None
 
     def note_stall(self, now: float) -> str | None:
@@ -388,32 +375,17 @@ class MeasuredLink:
         """
         if not self.stalled:
             self.used_at = now - self.settings.trial_interval_s  # a probe is due at once
-        self.stalled, self.extra_slots = True, 0
+        self.watch.stalled, self.extra_slots = True, 0
         if now < self._suspect_at():
             return None
         self.window.reopen(self.settings.window_first)
-        text = f"nothing came back for {now - self.progress_at:.1f} s from {self.inflight} in flight"
+        text = f"nothing came back for {now - self.watch.progress_at:.1f} s from {self.inflight} in flight"
         return self.breaker.suspect(text, now)
 
-    def _allowed_silence_s(self) -> float:
-        """Return how long the transactions in flight may go without any reply before the link counts as stalled."""
-        settings, typical_s = self.settings, self.latency.typical
-        usual_s = settings.stall_first_s if typical_s is None else settings.stall_latencies * typical_s
-        return self.patience * max(settings.stall_min_s, usual_s) + self.inflight_bytes / settings.stall_bytes_per_s
-
     def _suspect_at(self) -> float:
-        """Return when a stalled link becomes suspect.
-
-        For a peer that is at once. For an exit, a second transaction or the probe must be overdue, too.
-        """
-        allowed_s = self._allowed_silence_s()
-        stalled_at = self.progress_at + allowed_s
-        if not self.exit:
-            return stalled_at
-        probe_overdue_at = stalled_at + allowed_s
-        if self.inflight < 2:
-            return probe_overdue_at
-        return min(probe_overdue_at, max(stalled_at, self.several_since + allowed_s))
+        """Return when a stalled link becomes suspect. For a peer that is at once."""
+        watch, typical_s = self.watch, self.latency.typical
+        return watch.find_suspect_at(typical_s, self.inflight) if self.exit else watch.find_stall_at(typical_s)
 
     def note_pipelining(self, round_trip_s: float) -> None:
         """Record the round-trip time to a hop that accepts pipelining. 0 means that it does not accept it."""
@@ -425,13 +397,11 @@ class MeasuredLink:
 
     def begin(self, now: float, size_bytes: int = 0, count: int = 1) -> None:
         """Record the start of `count` transactions that have `size_bytes` of mail data together."""
+        self.watch.begin(self.inflight, size_bytes, now)
         if not self.inflight:
-            self.progress_at, self.planned_until, self.begun = now, -math.inf, 0
+            self.planned_until, self.begun = -math.inf, 0
         self.begun += count
-        if self.inflight < 2:
-            self.several_since = now
         self.inflight += count
-        self.inflight_bytes += size_bytes
         self.sent = self.faded_sent(now) + count
         self.sent_at = self.used_at = now
         self._note_full(now)
@@ -491,8 +461,8 @@ class MeasuredLink:
         """
         self._free(len(latencies_s), size_bytes)
         self.is_insecure, self.deferrals = False, None
-        self.progress_at = self.used_at = now
-        self.planned_until = -math.inf
+        self.watch.note_reply(now)
+        self.used_at, self.planned_until = now, -math.inf
         self.breaker.record(ACCEPTED, "", now)
         self._estimate_accepted(latencies_s, now)
         self._note_full(now)
@@ -504,11 +474,8 @@ class MeasuredLink:
             self._free(1, outcome.size_bytes)
 
     def _free(self, count: int, size_bytes: int) -> None:
-        if self.inflight > count:
-            self.inflight -= count
-            self.inflight_bytes = self.inflight_bytes - size_bytes if self.inflight_bytes > size_bytes else 0
-        else:
-            self.inflight = self.inflight_bytes = 0
+        self.inflight = max(0, self.inflight - count)
+        self.watch.inflight_bytes = max(0, self.watch.inflight_bytes - size_bytes)
 
     def note_state(self, now: float) -> None:
         """Update the estimators and counters after the breaker has changed its state."""
@@ -525,24 +492,18 @@ class MeasuredLink:
         self._note_full(now)
 
     def _strand(self, now: float) -> None:
-        self.stranded, self.stranded_at = self.open_count, now
-        self.inflight = self.inflight_bytes = 0
+        self.stranded, self.stranded_at, self.inflight = self.open_count, now, 0
 
     def _note_progress(self, outcome: AttemptOutcome, now: float) -> None:
-        """Update the detection of stalls after a reply from the hop.
+        """Tell the stall watch of an outcome.
 
-        A successful probe gives transactions more time before the link counts as stalled. At an exit it also frees the
-        slots of those that wait, whose messages may be the cause. A reply to a message restores the normal time.
+        If a stalled exit answers the probe, the waiting messages may be the cause, so their slots are freed.
         """
-        if outcome.probe and self.stalled and outcome.kind is OutcomeKind.ACCEPTED:
-            self.patience = min(PATIENCE_MAX, 2 * self.patience)
-            if self.exit:
+        if outcome.probe:
+            if self.watch.note_probe(now, succeeded=outcome.kind is ACCEPTED) and self.exit:
                 self._strand(now)
-        elif not outcome.probe:
-            if outcome.kind in NO_REPLY and self.inflight:
-                return
-            self.patience = 1.0
-        self.progress_at, self.stalled = now, False
+        elif outcome.kind not in NO_REPLY or not self.inflight:
+            self.watch.note_reply(now)
 
     def _note_full(self, now: float) -> None:
         """Tell the congestion window and the capacity estimator whether all slots of the link are taken.
@@ -666,6 +627,6 @@ def build_edge(
         exit=hop.kind is not HopKind.PEER,
         refused_pauses_s=refused,
     )
-    edge = MeasuredLink(hop, label, cost, settings, breaker, window, terms=terms)
+    edge = MeasuredLink(hop, label, cost, settings, breaker, window, StallWatch(settings), terms=terms)
     edge.availability.since = edge.reliability.since = edge.capacity.bin_began = edge.used_at = now
     return edge

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import asdict
+from operator import attrgetter
 
 import pytest
 from hypothesis import given
@@ -111,8 +112,8 @@ def test_a_link_is_measured_the_same_together_as_one_by_one(bursts: list[tuple[i
         for _ in range(ended):
             singly.record(outcome, CLASS, now)
         one, other = (next(edge for edge in engine.edges() if edge.hop == A) for engine in (together, singly))
-        for name in ("inflight", "inflight_bytes", "sent", "used_at", "progress_at"):
-            assert getattr(one, name) == pytest.approx(getattr(other, name)), name
+        for name in ("inflight", "sent", "used_at", "watch.inflight_bytes", "watch.progress_at"):
+            assert attrgetter(name)(one) == pytest.approx(attrgetter(name)(other)), name
         assert (asdict(one.latency), asdict(one.delay)) == tuple(
             pytest.approx(asdict(part)) for part in (other.latency, other.delay)
         )

@@ -335,7 +335,7 @@ def test_a_probe_that_finds_the_hop_well_buys_time_and_an_answer_ends_the_matter
     edge.begin(11.1)
     assert edge.stall_at() == pytest.approx(11.1 + 2.0)
     world.record(AttemptOutcome(A, OK, 11.1, 0.9), 12.0)
-    assert (edge.stall_at(), edge.patience) == (None, 1.0)
+    assert (edge.stall_at(), edge.watch.patience) == (None, 1.0)
 
 
 def test_messages_that_hang_at_a_host_which_answers_the_probe_leave_its_slots_to_other_mail() -> None:
