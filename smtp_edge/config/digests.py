@@ -21,12 +21,12 @@ LOCAL_KEYS = ("source", "helo", "own_names", "family", "given")
 
 
 def digest_sections(settings: Settings, *, direct: bool) -> tuple[str, ...]:
-    """Return `SECTION=DIGEST` for each shared section, and for the address and limits of each smart host."""
+    """Return `SECTION=DIGEST` for each shared section, and for the address, limits and share of each smart host."""
     values = {name: _describe(getattr(settings, name)) for name in SECTIONS + (DIRECT_SECTIONS if direct else ())}
     for host in settings.smart_host:
         if host.host and not host.elsewhere:
             same = host.host.lower(), host.port, host.limits, host.messages_per_minute
-            values[f"smart_host {host.name}"] = _describe(same)
+            values[f"smart_host {host.name}"] = _describe((*same, host.share) if host.share else same)
     return tuple(f"{name}={hashlib.sha256(text.encode()).hexdigest()[:8]}" for name, text in values.items())
 
 

@@ -39,6 +39,7 @@ from router.planning.graph_copy import MeshGraph, copy_read_only
 from router.policy import DIRECT_PREFIX, MX_VIA, OVERFLOW_AFTER_S, DestinationClass, RouteTable, Submission
 from router.settings import RouterSettings
 from smtp_edge.base.monitoring.findings import Finding
+from smtp_edge.config.checks import tiers as tier_checks
 from smtp_edge.config.event_route import add_event_route
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.routes import build_table
@@ -981,6 +982,8 @@ class Mesh:
         for route in routes:
             if unknown := [name for name in route.via[route.via[:1] == (MX_VIA,) :] if name not in hosts]:
                 raise MeshError(f"the route {route.name} leaves by {', '.join(unknown)}, which are no hosts")
+        for problem in tier_checks.find_problems(replace(self._shared, route=routes, smart_host=tuple(hosts.values()))):
+            raise MeshError(problem.text)
         in_files = (route for relay in topology.relays.values() for route in relay.settings.route)
         direct = any(MX_VIA in route.via for route in (*routes, *in_files))
         if direct and not any("*" in mx.domains for mx in topology.mx.values()):

@@ -17,6 +17,7 @@ from smtp_edge.config import event_route
 from smtp_edge.config.checks import listeners as listener_checks
 from smtp_edge.config.checks import oauth as oauth_checks
 from smtp_edge.config.checks import routes as route_matches
+from smtp_edge.config.checks import tiers as tier_checks
 from smtp_edge.config.checks import workers as worker_checks
 from smtp_edge.config.checks.workers import MEMORY_BYTES_MIN
 from smtp_edge.config.presets import check_region
@@ -44,6 +45,7 @@ def find_problems(settings: Settings, *, files: bool) -> Iterator[Problem]:
     yield from _check_names(settings)
     yield from _check_routes(settings)
     yield from route_matches.find_problems(settings)
+    yield from tier_checks.find_problems(settings)
     yield from _check_transports(settings)
     yield from _check_listen_addresses(settings)
     yield from _check_advertised(settings)
@@ -71,6 +73,7 @@ def find_warnings(settings: Settings) -> Iterator[str]:
         yield "there is no [[listener]]: this node accepts mail from peers only"
     yield from listener_checks.find_warnings(settings.listener, settings.auth, settings.access, settings.limits)
     yield from route_matches.find_warnings(settings)
+    yield from tier_checks.find_warnings(settings)
     yield from event_route.find_warnings(settings)
     yield from _warn_policies(settings)
     yield from _warn_sizes(settings)

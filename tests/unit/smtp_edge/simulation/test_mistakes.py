@@ -30,6 +30,8 @@ def mesh() -> Iterator[Mesh]:
 @pytest.mark.parametrize(
     ("ask", "text"),
     [
+        (lambda mesh: mesh.host("s3", share=2), "share of s3 must be at least 0 and at most 1"),
+        (lambda mesh: [mesh.host(name, share=0.6) for name in "xy"], r"route default add up to 1.2 \(x 0.6, y 0.6\)"),
         (lambda mesh: mesh.load("a", -1), "rate_mps must be above 0"),
         (lambda mesh: mesh.load("a", 0), "rate_mps must be above 0"),
         (lambda mesh: mesh.load("a", float("nan")), "rate_mps must be above 0"),
