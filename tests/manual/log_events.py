@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from smtp_edge.core.dispatch.schedule.attempts import AttemptRecord
+from smtp_edge.core.dispatch.schedule.attempts import OverflowRecord
 from smtp_edge.core.receive.session.data_commands import TransactionRecord
 from smtp_edge.core.receive.session.refusal_log import STAGES
 from tests.manual.markdown import ROOT, Undescribed, build_entry, build_page, demand_same, list_code, wrap
@@ -66,7 +66,7 @@ def describe_event(name: str, event: Event, description: str) -> str:
 def collect_events() -> dict[str, Event]:
     """Return the events that the source can log, by name."""
     events = defaultdict[str, Event](Event)
-    for record in (TransactionRecord, AttemptRecord):
+    for record in (TransactionRecord, OverflowRecord):
         events[record.event] = Event({"info"}, list(record.__struct_fields__))
     events["library"] = Event({"warning", "error"}, ["logger", "message"])
     for file in sorted((*ROOT.glob("smtp_edge/**/*.py"), *ROOT.glob("gossip/**/*.py"))):

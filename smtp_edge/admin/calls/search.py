@@ -72,7 +72,7 @@ async def get_report(node: Node, request: pb.GetReportRequest) -> pb.GetReportRe
     async for start_s, counts in node.store.finder.read_counts(starts_s.start, starts_s.stop):
         volumes[(start_s - starts_s.start) // starts_s.step].update(counts.volumes)
         delays.update(counts.delays)
-        for ranking, names in counts.rankings.items():
+        for ranking, names in (counts.rankings | {"providers": counts.providers, "overflow": counts.overflow}).items():
             rankings[ranking].update(names)
     counted_since = convert_time(await node.store.finder.find_first_count())
     response = pb.GetReportResponse(

@@ -25,6 +25,8 @@ RANKINGS = (
     "deferral_reasons",
     "refusal_reasons",
     "refused_clients",
+    "providers",
+    "overflow",
 )
 """The fields of a report that list names with counts."""
 

@@ -155,13 +155,13 @@ def round_s(seconds: float, parts: int = 10_000) -> float:
 
 
 def _compose(lines: list[str | Deferred], form: LineFormat) -> list[str]:
-    """Return all lines as text, in order. Records of the same event are formatted together."""
-    groups = defaultdict[str, list[Deferred]](list)
+    """Return all lines as text, in order. Records of the same class are formatted together."""
+    groups = defaultdict[type[Record], list[Deferred]](list)
     for line in lines:
         if isinstance(line, tuple):
-            groups[line[0].event].append(line)
-    texts = {event: iter(form.render_all(*zip(*group, strict=True))) for event, group in groups.items()}
-    return [next(texts[line[0].event]) if isinstance(line, tuple) else line for line in lines]
+            groups[type(line[0])].append(line)
+    texts = {kind: iter(form.render_all(*zip(*group, strict=True))) for kind, group in groups.items()}
+    return [next(texts[type(line[0])]) if isinstance(line, tuple) else line for line in lines]
 
 
 _STEPS: list[structlog.typing.Processor] = []

@@ -17,7 +17,7 @@ from smtp_edge.admin.wording import reword_routing
 from smtp_edge.cli.mail.finding import ChosenNodes, When, show_time
 from smtp_edge.cli.shared.all_nodes import CALL_MANY, exit_on_failure
 from smtp_edge.cli.shared.common import to_dict
-from smtp_edge.cli.shared.tables import count_of, pairs, size, table, wrap
+from smtp_edge.cli.shared.tables import count_of, pairs, percent, size, table, wrap
 
 if TYPE_CHECKING:
     from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -57,7 +57,8 @@ def report(
 ) -> None:
     """Sum up a day of mail on all nodes.
 
-    The report has volumes, delays, the top senders and recipients, and the reasons of bounces, deferrals and refusals.
+    The report has volumes, delays, the mail of each provider and how much of it was overflow, the top senders and
+    recipients, and the reasons of bounces, deferrals and refusals.
     DAY is a date such as today, yesterday, monday or 2026-12-24. Without one, the last 24 hours are covered. A message
     that crossed relays is counted once.
     """
@@ -126,10 +127,20 @@ def _show_report(merged: pb.GetReportResponse) -> Iterator[str]:
     ]
     if rows:
         yield table(("from", *columns), rows)
+    if merged.providers:
+        yield table(("provider", "delivered", "share", "overflow"), _list_providers(merged))
     for ranking, heading in RANKINGS.items():
         if items := getattr(merged, ranking):
             show = reword_routing if ranking.endswith("_reasons") else str
             yield table(heading, [(item.count, show(item.name)) for item in items])
+
+
+def _list_providers(merged: pb.GetReportResponse) -> list[tuple[object, ...]]:
+    """Return a row for each provider, and one for the rest, such as the mail that an earlier release has counted."""
+    total, overflow = merged.total.delivered, {item.name: item.count for item in merged.overflow}
+    rows = [(it.name, it.count, percent(it.count / total), str(overflow.get(it.name, 0))) for it in merged.providers]
+    rest = total - sum(item.count for item in merged.providers)
+    return [*rows, ("(not recorded)", rest, percent(rest / total), "-")] if rest else [*rows]
 
 
 def _describe_delays(merged: pb.GetReportResponse) -> str:

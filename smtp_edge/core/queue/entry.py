@@ -268,6 +268,8 @@ class Settlement:
     """What became of each recipient, if they did not all get the same reply. The store does not read this."""
     delivered: bool = False
     """True if the next hop is a mail store, such as an LMTP server. The store does not read this."""
+    overflow: bool = False
+    """True if the next hop got the message in place of a cheaper one that was busy. Only the tally reads this."""
 
 
 def plan_state(claim: Claim, state: DeliveryState, note: HistoryNote, wait: Wait | None = None) -> Settlement:

@@ -1,8 +1,8 @@
 """Counts the mail that enters and leaves the mesh at this node, for each quarter of an hour, for `smtpmesh report`.
 
 A message counts as accepted only at its first relay, and as delivered only where an exit takes it, so the counts of all
-nodes can be added. Volumes and delays are exact. Of senders, recipients and reasons only the most frequent are kept, so
-that memory and storage have a bound whatever clients send. Entries that carry delivery events are not counted.
+nodes can be added. Volumes, delays and providers are exact. Of senders, recipients and reasons only the most frequent
+are kept, so that memory and storage have a bound whatever clients send. Entries with delivery events are not counted.
 
 The counts are made from events and not from the history of messages, because a busy node prunes that within hours.
 """
@@ -18,6 +18,7 @@ from itertools import groupby, repeat
 
 import msgspec
 
+from router.policy import MX_VIA
 from smtp_edge.core.queue.cut_through import CutThroughResult
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueueEntry, RecipientFate, Settlement
 from smtp_edge.core.queue.selection import NULL_SENDER
@@ -36,7 +37,7 @@ REASON_CHARACTERS_MAX = 120
 DOMAINS_OF = {"senders": "sender_domains", "recipients": "recipient_domains"}
 """The rankings of addresses, each with the ranking of domains that is derived from it."""
 EXPIRED = "still undelivered at the end of its lifetime in the queue"
-_PEER = "peer:"
+_PEER, _HOST = "peer:", "host:"
 _VARIABLE = re.compile(r"[@\d]")
 _CODES = re.compile(r"\d{3}[ -](?:\d\.\d+\.\d+ )?")
 
@@ -48,6 +49,11 @@ class Counts(msgspec.Struct):
     delays: dict[int, int] = {}
     """The number of deliveries, by the index of the first of `DELAY_BOUNDS_S` that their delay does not exceed."""
     rankings: dict[str, dict[str, int]] = {}
+    """Earlier releases fail on a ranking or a volume that they do not know, but ignore further fields of this class."""
+    providers: dict[str, int] = {}
+    """The delivered recipients, by the name of their smart host. All MX hosts together have the name `mx`."""
+    overflow: dict[str, int] = {}
+    """The part of `providers` that cheaper hosts would have kept waiting too long."""
 
 
 class Quarter:
@@ -57,6 +63,7 @@ class Quarter:
         self.start_s, self.number = start_s, number
         self.changed = True
         self.volumes, self.delays = Counter[str](), Counter[int]()
+        self.providers, self.overflow = Counter[str](), Counter[str]()
         self._rankings: dict[str, Counter[str]] = {}
 
     def rank(self, ranking: str, names: Iterable[str]) -> None:
@@ -84,7 +91,7 @@ class Quarter:
             ranking: {name.encode(errors="replace").decode(): count for name, count in counts.most_common(NAMES_STORED)}
             for ranking, counts in rankings.items()
         }
-        return Counts(dict(self.volumes), dict(self.delays), top)
+        return Counts(dict(self.volumes), dict(self.delays), top, dict(self.providers), dict(self.overflow))
 
 
 class Tally:
@@ -114,7 +121,8 @@ class Tally:
         plain = [item for item in left if not item.settlement.fates]
         addresses = [recipient.address for item in plain for recipient in item.new.deliveries[0].recipients]
         delays = [item.at - item.new.entry.received_at for item in plain for _ in item.new.deliveries[0].recipients]
-        self._add_delivered(addresses, map(timedelta.total_seconds, delays), at)
+        ends = [item.settlement for item in plain for _ in item.new.deliveries[0].recipients]
+        self._add_delivered(addresses, map(timedelta.total_seconds, delays), ends, at)
         for item in left:
             if item.settlement.fates:
                 self.add_settled(Claim(item.new.entry, item.new.deliveries[0], 0), item.settlement, at)
@@ -134,19 +142,28 @@ class Tally:
                 self._add_failure("bounced", "bounce_reasons", EXPIRED, count, at)
             elif fate.state is DeliveryState.RELAYED and settlement.hop and not settlement.hop.startswith(_PEER):
                 delay_s = (at - claim.entry.received_at).total_seconds()
-                self._add_delivered([recipient.address for recipient in fate.recipients], [delay_s] * count, at)
+                addresses = [recipient.address for recipient in fate.recipients]
+                self._add_delivered(addresses, [delay_s] * count, [settlement] * count, at)
 
     def add_refused(self, refused: RefusedMail, at: datetime) -> None:
         """Count a negative reply to a client."""
         self._add_failure("refused", "refusal_reasons", refused.reply.line, 1, at)
         self._find(at).rank("refused_clients", [refused.client.address])
 
-    def _add_delivered(self, addresses: Sequence[str], delays_s: Iterable[float], at: datetime) -> None:
+    def _add_delivered(
+        self, addresses: Sequence[str], delays_s: Iterable[float], ends: Sequence[Settlement], at: datetime
+    ) -> None:
+        """Count delivered recipients. `delays_s` and `ends` have an item for each address."""
         if addresses:
             quarter = self._find(at)
             quarter.volumes["delivered"] += len(addresses)
             quarter.delays.update(map(bisect_left, repeat(DELAY_BOUNDS_S), delays_s))
             quarter.rank("recipients", addresses)
+            for end in ends:
+                provider = end.hop[5:] if end.hop[:5] == _HOST else MX_VIA
+                quarter.providers[provider] += 1
+                if end.overflow:
+                    quarter.overflow[provider] += 1
 
     def _add_failure(self, volume: str, ranking: str, reply: str, count: int, at: datetime) -> None:
         quarter = self._find(at)

@@ -2837,6 +2837,8 @@ class GetReportResponse(_message.Message):
     REFUSAL_REASONS_FIELD_NUMBER: _builtins.int
     REFUSED_CLIENTS_FIELD_NUMBER: _builtins.int
     COUNTED_SINCE_FIELD_NUMBER: _builtins.int
+    PROVIDERS_FIELD_NUMBER: _builtins.int
+    OVERFLOW_FIELD_NUMBER: _builtins.int
     counted_since: _builtins.str
     """RFC 3339: the first quarter of an hour of which counts are kept; empty: none"""
     @_builtins.property
@@ -2873,6 +2875,14 @@ class GetReportResponse(_message.Message):
     def refusal_reasons(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamedCount]: ...
     @_builtins.property
     def refused_clients(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamedCount]: ...
+    @_builtins.property
+    def providers(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamedCount]:
+        """delivered recipients, by smart host; "mx" stands for all MX hosts"""
+
+    @_builtins.property
+    def overflow(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamedCount]:
+        """those of them that cheaper hosts would have kept waiting too long"""
+
     def __init__(
         self,
         *,
@@ -2889,10 +2899,12 @@ class GetReportResponse(_message.Message):
         refusal_reasons: _abc.Iterable[Global___NamedCount] | None = ...,
         refused_clients: _abc.Iterable[Global___NamedCount] | None = ...,
         counted_since: _builtins.str = ...,
+        providers: _abc.Iterable[Global___NamedCount] | None = ...,
+        overflow: _abc.Iterable[Global___NamedCount] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounce_reasons", b"bounce_reasons", "counted_since", b"counted_since", "deferral_reasons", b"deferral_reasons", "delay_bounds_s", b"delay_bounds_s", "delay_counts", b"delay_counts", "periods", b"periods", "recipient_domains", b"recipient_domains", "recipients", b"recipients", "refusal_reasons", b"refusal_reasons", "refused_clients", b"refused_clients", "sender_domains", b"sender_domains", "senders", b"senders", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounce_reasons", b"bounce_reasons", "counted_since", b"counted_since", "deferral_reasons", b"deferral_reasons", "delay_bounds_s", b"delay_bounds_s", "delay_counts", b"delay_counts", "overflow", b"overflow", "periods", b"periods", "providers", b"providers", "recipient_domains", b"recipient_domains", "recipients", b"recipients", "refusal_reasons", b"refusal_reasons", "refused_clients", b"refused_clients", "sender_domains", b"sender_domains", "senders", b"senders", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,6 +16,7 @@ from itertools import compress, groupby
 from operator import attrgetter
 
 import structlog
+from msgspec.structs import astuple
 
 from router.decision import ACCEPTED, CANCELLED, MX, PEER, Hop, OutcomeKind
 from router.reading import ABOUT_A_LIMIT
@@ -199,7 +200,8 @@ class Attempts:
             try:
                 if waiting.retry or result.kind is not ACCEPTED:
                     self._note_setback(attempt)
-                self._info(describe_attempt(waiting.claim, hop, result, now - attempt.began, at))
+                record = describe_attempt(waiting.claim, hop, result, now - attempt.began, at)
+                self._info(OverflowRecord(*astuple(record)) if attempt.overflow else record)
                 if result.reading is not None and len(set(result.replies)) > 1:
                     _log_recipients(attempt)
             except Exception:
@@ -275,6 +277,12 @@ class AttemptRecord(Record, frozen=True):
     class_id: str
     about: str = ""
     """What the negative reply is about, if an exit gave one."""
+
+
+class OverflowRecord(AttemptRecord, frozen=True):
+    """The log line of an attempt at an exit that got the message because the cheaper ones were busy."""
+
+    overflow: bool = True
 
 
 def describe_attempt(claim: Claim, hop: Hop, result: AttemptResult, duration_s: float, at: datetime) -> AttemptRecord:

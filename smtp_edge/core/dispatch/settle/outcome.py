@@ -81,7 +81,7 @@ class Outcomes:
                 self._committer.fail(attempt.waiting, error, attempt)
             else:
                 if settlement is not None:
-                    settled.append((attempt, settlement))
+                    settled.append((attempt, replace(settlement, overflow=True) if attempt.overflow else settlement))
         if settled:
             self._committer.settle(settled)
 

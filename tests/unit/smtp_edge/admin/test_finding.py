@@ -19,7 +19,7 @@ from smtp_edge.admin.client.merge import find_delay_s, merge_records
 from smtp_edge.admin.client.search import find_mail, find_timeline, gather_report
 from smtp_edge.admin.client.times import parse_period
 from smtp_edge.config.own_classes import EXPANSION
-from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, NewEntry
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.sql.transfer import decode_data
 from smtp_edge.core.queue.wait import Hold, Holder, Wait
@@ -135,6 +135,7 @@ def test_a_message_that_crossed_relays_is_listed_and_counted_once(two: TwoNodes)
     report, _ = gather_report(two, now - timedelta(hours=1), now)
     assert (report.total.accepted, report.total.delivered, report.periods[0].volumes.accepted) == (5, 5, 5)
     assert (find_delay_s(report, 1.0), report.recipient_domains[0].count) == (0.1, 5)
+    assert [(item.name, item.count) for item in report.providers] == [("up", 5)]
 
 
 def test_a_timeline_leads_over_all_relays_and_names_a_dead_one_after_one_call(two: TwoNodes) -> None:
@@ -328,6 +329,21 @@ def test_a_refusal_is_found_and_reported_as_plain_text(served: Served) -> None:
     assert "refused      1 time\n" in text
     assert "\n1        550 5.1.1 Unknown\n" in text
     assert "The mail of relay-b, relay-c is missing from all figures." in text
+
+
+def test_the_report_has_the_mail_and_the_overflow_of_each_provider(served: Served) -> None:
+    tally, new, now = served.view.store.tally, build_new(addresses=("ann@example.net",)), datetime.now(UTC)
+    claim = Claim(new.entry, new.deliveries[0], 1)
+    for hop, overflow in (("host:cheap", False), ("host:dear", False), ("host:dear", True)):
+        tally.add_settled(claim, build_end(claim, hop=hop, overflow=overflow), now)
+    tally.quarters[max(tally.quarters)].volumes["delivered"] += 1  # as an earlier release counts
+    assert (
+        "provider        delivered  share  overflow\n"
+        "dear            2          50.0%  1\n"
+        "cheap           1          25.0%  0\n"
+        "(not recorded)  1          25.0%  -\n"
+    ) in show(served, "report", "--top", "1")
+    assert json.loads(show(served, "report", "--json"))["overflow"] == [{"name": "dear", "count": "1"}]
 
 
 def test_an_operators_bounce_is_reported_and_a_removal_is_not(served: Served) -> None:

@@ -264,6 +264,22 @@ async def test_a_line_that_is_composed_later_keeps_its_time_and_place(monkeypatc
     assert lines[0] == {"reply": "a\\x1b", "count": 0, "to": [], "event": "said", "level": "info", "node": "mx1"}
 
 
+class SaidAloud(Said, frozen=True):
+    aloud: bool = True
+
+
+@pytest.mark.usefixtures("as_before")
+async def test_records_of_one_event_may_differ_in_their_fields(monkeypatch: pytest.MonkeyPatch) -> None:
+    stream = io.StringIO()
+    monkeypatch.setattr(sys, "stderr", stream)
+    configure_logs("console", "info", "mx1")
+    log = structlog.get_logger()
+    for record in (Said("a"), SaidAloud("b"), Said("c")):
+        record_writer(log)(record)
+    log.warning("last")
+    assert ["aloud=true" in line for line in stream.getvalue().splitlines()] == [False, True, False, False]
+
+
 TEXTS = st.text("a% ='\"\n\x1b\x7fé\u202e", max_size=3)
 
 

@@ -115,6 +115,19 @@ def test_a_message_that_crosses_relays_is_accepted_once_and_delivered_once() -> 
     )
 
 
+def test_providers_and_overflow_are_counted_in_fields_that_earlier_releases_ignore() -> None:
+    counted, new = Tally(), build_new(addresses=("a@example.net", "b@example.net"))
+    claim = Claim(new.entry, new.deliveries[0], 1)
+    for hop in ("peer:b", "host:cheap", "host:dear", "mx:a.example", "mx:b.example"):
+        counted.add_cut_through([CutThroughResult(new, build_end(claim, hop=hop), AT)])
+    for state in (DeliveryState.RELAYED, DeliveryState.DEFERRED):
+        counted.add_settled(claim, build_end(claim, state, hop="host:dear", overflow=True), AT)
+    counted.add_cut_through([CutThroughResult(new, build_end(claim, hop="host:dear", overflow=True), AT)])
+    counts = summarise(counted)
+    assert (counts.providers, counts.overflow) == ({"cheap": 2, "dear": 6, "mx": 4}, {"dear": 4})
+    assert {"providers", "overflow"}.isdisjoint([*counts.rankings, *counts.volumes])
+
+
 def test_each_recipient_counts_with_its_own_reason() -> None:
     counted, new = Tally(), build_new()
     claim = Claim(new.entry, new.deliveries[0], 1)
