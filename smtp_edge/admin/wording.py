@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any
 
-from smtp_edge.base.monitoring.amounts import count_of
+from router.decision import BACKUP_COST
+from smtp_edge.base.monitoring.amounts import count_of, duration
 from smtp_edge.base.monitoring.findings import Finding, Level
 from smtp_edge.config.own_classes import EVENTS_CLASS
 
@@ -24,6 +25,8 @@ RULES = {
     "second opinion": "all exits here have refused the message, and it has another exit",
     "pinned": "an operator has pinned the class to it",
     "shortest path with room": "it is on the shortest path to an exit that has room",
+    "overflow": "the cheaper hosts are busy, and the mail may not wait for them any longer",
+    "promised share": "it is, or leads to, a host that has had less than its promised share of the mail",
     "hold: no room": "the relays on its paths have as much mail as they can soon pass on",
     "hold: no path": "no next hop can take it now",
     "hold: no slot": "all its next hops are busy",
@@ -37,6 +40,7 @@ RULES = {
     "hold: pinned to an exit, not due": "it is pinned to an exit, and its next attempt is not due",
 }
 """Sentences for the router's short names of why it chooses a next hop, or lets mail wait. Programs get the names."""
+TIER_STATES = {"first": "in use", "overflow": "takes overflow", "standby": "stands by", "out": "takes no mail now"}
 _RULE = re.compile(rf"(?:^|(?<=^no next hop has accepted it: ))(?:(?:{'|'.join(RULES)})(?=$|[,;]| \()|hold: )")
 _HOP_ID = re.compile(r"(?<![\w.-])(?:host|peer):\w+")
 _REPLY = re.compile(r"(?:^|(?<=: ))[245]\d\d[ -].*", re.DOTALL)
@@ -113,6 +117,33 @@ def describe_backlog(route: Any) -> str:
     if exits:
         return f"mail waits for room at {exits}; {when}"
     return when if count >= BACKLOG_MIN_S * mps and any(hop.verdict == "chosen" for hop in route.next_hops) else ""
+
+
+def describe_tiers(route: Any) -> str:
+    """List the tiers of a class and the shares that its hosts are promised. One tier without shares gives no text."""
+    parts = []
+    for number, tier in enumerate(route.tiers if len(route.tiers) > 1 else (), 1):
+        cost = "backup" if tier.cost >= BACKUP_COST else f"cost {tier.cost}"
+        state = TIER_STATES.get(tier.state, tier.state)
+        parts.append(f"tier {number} ({', '.join(map(name_hop, tier.exits))}; {cost}) {state}")
+    parts += [f"{hop.label} gets at least {hop.share_min * 100:g}%" for hop in route.next_hops if hop.share_min]
+    return "; ".join(parts)
+
+
+def describe_overflow(route: Any) -> str:
+    """Say why the mail of a class overflows to a further tier, or when it will. The text is empty if it cannot."""
+    usable = [(number, it) for number, it in enumerate(route.tiers, 1) if it.state != "out" and it.cost < BACKUP_COST]
+    if len(usable) < 2 or route.pinned_to:
+        return ""
+    after_s, wait_s = route.overflow_after_s, usable[0][1].wait_s
+    limit = f"{after_s:g} s" if after_s < 90 else duration(after_s)
+    if taking := [str(number) for number, tier in usable if tier.state == "overflow"]:
+        why = f"it would wait {duration(wait_s)} for tier {usable[0][0]}, and may wait {limit}"
+        why = why if after_s else f"tier {usable[0][0]} is busy, and this mail does not wait for it"
+        return f"mail overflows to tier {' and '.join(taking)} now: {why}"
+    when = f"it would wait longer than {limit}" if after_s else f"tier {usable[0][0]} is busy"
+    present = f"; now it would wait {duration(wait_s)}" if wait_s >= 1 else ""
+    return f"mail overflows to tier {usable[1][0]} when {when}{present}"
 
 
 def round_duration(seconds: float) -> str:

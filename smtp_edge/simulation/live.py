@@ -1,7 +1,7 @@
 """Builds the description of a simulated mesh from the status that a node of a running cluster reports.
 
     relays     all members that are not lost
-    hosts      every smart host to which one of the relays has a link
+    hosts      every smart host to which one of the relays has a link, with its cost and share
     capacity   for a host, the sum of all relays' measurements, as in `smtpmesh what-if`; a host that was never seen
                at its limit may carry more
     links      latency and losses as measured; a link that is down is blocked from the beginning
@@ -103,7 +103,7 @@ def read_live(nodes: pb.ListNodesResponse, links: pb.ListLinksResponse, load_mps
     return LiveMesh(
         MeshFile(
             duration_s=DURATION_S,
-            host=tuple(HostSection(name=name, capacity_mps=mps) for name, mps in sorted(hosts.items())),
+            host=tuple(host for _, host in sorted(hosts.items())),
             relay=tuple(_relay(node_id, name, exits) for node_id, name in sorted(names.items(), key=lambda it: it[1])),
             route=tuple(
                 RouteSection(name=name, domains=(_domain(name),), via=via) for name, via in sorted(classes.items())
@@ -128,12 +128,19 @@ def _name_relays(nodes: Iterable[pb.Node]) -> dict[str, str]:
     return found
 
 
-def _hosts(exits: Iterable[pb.Link]) -> dict[str, float]:
-    found: dict[str, float] = {}
+def _hosts(exits: Iterable[pb.Link]) -> dict[str, HostSection]:
+    found: dict[str, list[pb.Link]] = {}
     for link in exits:
-        name = link.hop.partition(":")[2]
-        found[name] = found.get(name, 0.0) + link.capacity_mps
-    return {name: max(CAPACITY_MIN_MPS, round(mps, 1)) for name, mps in found.items()}
+        found.setdefault(link.hop.partition(":")[2], []).append(link)
+    return {
+        name: HostSection(
+            name=name,
+            capacity_mps=max(CAPACITY_MIN_MPS, round(sum(link.capacity_mps for link in links), 1)),
+            cost=min(link.cost for link in links),
+            share=min(link.share_min for link in links),
+        )
+        for name, links in found.items()
+    }
 
 
 def _classes(exits: Iterable[pb.Link]) -> dict[str, tuple[str, ...]]:

@@ -58,6 +58,8 @@ def convert_candidate(candidate: Candidate) -> pb.NextHop:
         inflight=candidate.inflight,
         state=candidate.state.value,
         cost=candidate.cost,
+        tier=candidate.tier,
+        share_min=candidate.share_min,
         site=candidate.site,
         backlog_age_s=candidate.backlog_age_s,
         rank_here=candidate.rank_here,
@@ -93,6 +95,11 @@ def convert_row(row: RouteRow) -> pb.RouteEntry:
         awaited=[hop.id for hop in row.decision.awaited],
         cluster_backlog=row.decision.cluster_backlog,
         cluster_mps=row.decision.cluster_mps,
+        tiers=[
+            pb.Tier(cost=tier.cost, exits=[hop.id for hop in tier.exits], state=tier.state.value, wait_s=tier.wait_s)
+            for tier in row.decision.tiers
+        ],
+        overflow_after_s=row.decision.overflow_after_s,
     )
 
 
@@ -274,6 +281,7 @@ def convert_link(node: NodeRecord, link: LinkState, names: Mapping[str, str]) ->
         latency_s=link.latency_us / 1e6,
         samples=link.samples,
         cost=link.cost,
+        share_min=link.share_ppm / 1e6,
         classes=list(link.classes),
         age_s=node.age_s,
         tags=list(link.tags),

@@ -13,7 +13,7 @@ from datetime import datetime
 from router.decision import Candidate, CandidateVerdict, Decision, HopKind, HopState, RouteRow
 from router.waiting import WaitReason
 from smtp_edge.admin.responses import convert
-from smtp_edge.admin.wording import describe_backlog, reword_hold
+from smtp_edge.admin.wording import describe_backlog, describe_overflow, reword_hold
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.class_queues import QueuePosition
@@ -82,8 +82,9 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
         reason.route.CopyFrom(convert.convert_row(row))
         reason.needs.extend(describe_need(candidate) for candidate in context.decision.candidates)
         in_line = delivery.state is DeliveryState.QUEUED or (context.position and context.position.stage == "waiting")
-        if in_line and (backlog := describe_backlog(reason.route)):
-            reason.next += f"; {backlog}"
+        if in_line:
+            outlook = describe_backlog(reason.route), describe_overflow(reason.route)
+            reason.next = "; ".join([reason.next, *filter(None, outlook)])
     return reason
 
 

@@ -9,7 +9,14 @@ from typing import Any
 
 import click
 
-from smtp_edge.admin.wording import describe_backlog, find_share, name_hop, reword_routing
+from smtp_edge.admin.wording import (
+    describe_backlog,
+    describe_overflow,
+    describe_tiers,
+    find_share,
+    name_hop,
+    reword_routing,
+)
 from smtp_edge.cli.shared.all_nodes import CALL_ONE, show_one
 from smtp_edge.cli.shared.tables import duration, latency, percent, table, wrap
 from smtp_edge.cli.watch.what_if import Rate, Slow, show_what_if
@@ -156,12 +163,17 @@ def show_routes(answer: Any, *, wide: bool = False) -> str:
         is_open = any(hop.verdict == "chosen" for hop in route.next_hops)
         cause = "" if is_open or route.awaited else f"; new mail would wait: {reword_routing(route.rule)}"
         head = f"\nclass {route.class_id}: {route.backlog} waiting{cause}{_pinned(route)}"
-        parts.append(wrap(f"{head}\n{describe_backlog(route)}".rstrip()))
-        parts.append(_hop_table(route.next_hops, wide=wide))
+        parts.append(wrap("\n".join([head, *_describe_route(route)])))
+        parts.append(_hop_table(route, wide=wide))
     if not answer.routes:
         parts.append("\nno class yet: a domain that is delivered directly appears with its first mail")
     parts += _footnote([hop for route in answer.routes for hop in route.next_hops])
     return "\n".join(parts)
+
+
+def _describe_route(route: Any) -> Iterable[str]:
+    """Return the lines above the table of a class."""
+    return filter(None, [describe_tiers(route), describe_overflow(route), describe_backlog(route)])
 
 
 def _pinned(route: Any) -> str:
@@ -184,9 +196,9 @@ def show_explanation(answer: Any) -> str:
         f"{answer.address} belongs to class {answer.class_id} (route {answer.matched_rule})",
         *([f"its MX hosts belong to the site {answer.site}"] if answer.site else []),
         f"next hop: {where}, because {reword_routing(answer.route.rule)}{_pinned(answer.route)}",
-        *filter(None, [describe_backlog(answer.route)]),
+        *_describe_route(answer.route),
         "",
-        _hop_table(answer.route.next_hops),
+        _hop_table(answer.route),
         *_footnote(answer.route.next_hops),
         "",
         f"at most {answer.bound_mps:.1f} messages/s from here to all exits"
@@ -235,11 +247,13 @@ def _mark(measured: bool) -> str:
     return "" if measured else "?"
 
 
-def _hop_table(hops: Iterable[Any], *, wide: bool = False) -> str:
+def _hop_table(route: Any, *, wide: bool = False) -> str:
+    tier = ("tier",) if len(route.tiers) > 1 else ()
     rows = [
         (
             hop.label,
             hop.hop.partition(":")[0],
+            *((hop.tier or "-",) if tier else ()),
             hop.verdict,
             hop.state,
             percent(find_share(hop)) if find_share(hop) else "-",
@@ -249,10 +263,10 @@ def _hop_table(hops: Iterable[Any], *, wide: bool = False) -> str:
             *(_list_terms(hop) if wide else ()),
             reword_routing(hop.reason),
         )
-        for hop in hops
+        for hop in route.next_hops
     ]
     more = ("available", "reliable", "backlog", "room") if wide else ()
-    head = ("next hop", "kind", "verdict", "state", "share", "capacity", "latency", "in use", *more, "reason")
+    head = ("next hop", "kind", *tier, "verdict", "state", "share", "capacity", "latency", "in use", *more, "reason")
     return table(head, rows, fit=not wide)
 
 

@@ -19,7 +19,16 @@ from smtp_edge.admin.client.merge import find_delay_s
 from smtp_edge.admin.client.queue_pages import list_queue
 from smtp_edge.admin.client.search import Findings, find_mail, find_timeline, gather_report
 from smtp_edge.admin.client.times import parse_period
-from smtp_edge.admin.wording import describe_backlog, describe_need, find_share, name_hop, reword_found, reword_routing
+from smtp_edge.admin.wording import (
+    describe_backlog,
+    describe_need,
+    describe_overflow,
+    describe_tiers,
+    find_share,
+    name_hop,
+    reword_found,
+    reword_routing,
+)
 from smtp_edge.core.queue.query import split_words
 from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Json, RequestError, check_answers, convert_message, parse_missing
@@ -253,6 +262,7 @@ def _convert_route(route: Any, names: Mapping[str, str]) -> Json:
         "next_hops": hops,
         "pinned_to": name_hop(route.pinned_to, names),
         "outlook": describe_backlog(route),
+        "tier_lines": list(filter(None, [describe_tiers(route), describe_overflow(route)])),
     }
 
 

@@ -569,6 +569,8 @@ class NextHop(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     COST_FIELD_NUMBER: _builtins.int
     PLAN_SHARE_FIELD_NUMBER: _builtins.int
+    TIER_FIELD_NUMBER: _builtins.int
+    SHARE_MIN_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     """peer:NODE_ID, host:NAME, mx:DOMAIN"""
@@ -599,6 +601,10 @@ class NextHop(_message.Message):
     cost: _builtins.int
     plan_share: _builtins.float
     """share of the recent mail for this relay, or for all exits together, 0..1"""
+    tier: _builtins.int
+    """of an exit, or the cheapest to which a relay leads; counts from 1; 0: none, or not told"""
+    share_min: _builtins.float
+    """smart_host.share: the part of the mail that the host gets at least, 0..1"""
     site: _builtins.str
     """of a domain: the MX hosts that it may share with others; empty: not looked up"""
     def __init__(
@@ -626,11 +632,13 @@ class NextHop(_message.Message):
         state: _builtins.str = ...,
         cost: _builtins.int = ...,
         plan_share: _builtins.float | None = ...,
+        tier: _builtins.int = ...,
+        share_min: _builtins.float = ...,
         site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "backlog_age_s", b"backlog_age_s", "latency_s", b"latency_s", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "availability", b"availability", "backlog_age_s", b"backlog_age_s", "backlog_here", b"backlog_here", "backlog_source", b"backlog_source", "backlog_there", b"backlog_there", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "cost", b"cost", "gain", b"gain", "hop", b"hop", "inflight", b"inflight", "label", b"label", "latency_s", b"latency_s", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there", "reason", b"reason", "reliability", b"reliability", "share", b"share", "site", b"site", "state", b"state", "verdict", b"verdict", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "availability", b"availability", "backlog_age_s", b"backlog_age_s", "backlog_here", b"backlog_here", "backlog_source", b"backlog_source", "backlog_there", b"backlog_there", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "cost", b"cost", "gain", b"gain", "hop", b"hop", "inflight", b"inflight", "label", b"label", "latency_s", b"latency_s", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there", "reason", b"reason", "reliability", b"reliability", "share", b"share", "share_min", b"share_min", "site", b"site", "state", b"state", "tier", b"tier", "verdict", b"verdict", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backlog_age_s: _TypeAlias = _typing.Literal["backlog_age_s"]  # noqa: Y015
     _WhichOneofArgType__backlog_age_s: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s"]  # noqa: Y015
@@ -656,6 +664,42 @@ class NextHop(_message.Message):
 Global___NextHop: _TypeAlias = NextHop  # noqa: Y015
 
 @_typing.final
+class Tier(_message.Message):
+    """The exits of a class that have the same cost, at this relay and at others."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COST_FIELD_NUMBER: _builtins.int
+    EXITS_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    WAIT_S_FIELD_NUMBER: _builtins.int
+    cost: _builtins.int
+    """from 100 on, the tier is a backup"""
+    state: _builtins.str
+    """first (the cheapest that works), overflow, standby, out (takes no mail)"""
+    wait_s: _builtins.float
+    """how long mail at this relay would wait if only this tier and the cheaper ones took it"""
+    @_builtins.property
+    def exits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """hop ids"""
+
+    def __init__(
+        self,
+        *,
+        cost: _builtins.int = ...,
+        exits: _abc.Iterable[_builtins.str] | None = ...,
+        state: _builtins.str = ...,
+        wait_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "exits", b"exits", "state", b"state", "wait_s", b"wait_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Tier: _TypeAlias = Tier  # noqa: Y015
+
+@_typing.final
 class RouteEntry(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -669,6 +713,8 @@ class RouteEntry(_message.Message):
     AWAITED_FIELD_NUMBER: _builtins.int
     CLUSTER_BACKLOG_FIELD_NUMBER: _builtins.int
     CLUSTER_MPS_FIELD_NUMBER: _builtins.int
+    TIERS_FIELD_NUMBER: _builtins.int
+    OVERFLOW_AFTER_S_FIELD_NUMBER: _builtins.int
     class_id: _builtins.str
     rule: _builtins.str
     """the rule that decided"""
@@ -681,6 +727,8 @@ class RouteEntry(_message.Message):
     """messages of the class that all relays have ready to send"""
     cluster_mps: _builtins.float
     """how many of them the exits accept in a second"""
+    overflow_after_s: _builtins.float
+    """how long mail may wait for a tier before it uses the next; 0 with high priority"""
     @_builtins.property
     def exits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -690,6 +738,10 @@ class RouteEntry(_message.Message):
     @_builtins.property
     def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """hop ids of the exits, here or at other relays, for whose room new mail would wait"""
+
+    @_builtins.property
+    def tiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tier]:
+        """the cheapest first; none from earlier releases"""
 
     def __init__(
         self,
@@ -704,10 +756,12 @@ class RouteEntry(_message.Message):
         awaited: _abc.Iterable[_builtins.str] | None = ...,
         cluster_backlog: _builtins.int = ...,
         cluster_mps: _builtins.float = ...,
+        tiers: _abc.Iterable[Global___Tier] | None = ...,
+        overflow_after_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "backlog", b"backlog", "class_id", b"class_id", "cluster_backlog", b"cluster_backlog", "cluster_mps", b"cluster_mps", "exits", b"exits", "next_hops", b"next_hops", "pinned_s", b"pinned_s", "pinned_to", b"pinned_to", "rule", b"rule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "backlog", b"backlog", "class_id", b"class_id", "cluster_backlog", b"cluster_backlog", "cluster_mps", b"cluster_mps", "exits", b"exits", "next_hops", b"next_hops", "overflow_after_s", b"overflow_after_s", "pinned_s", b"pinned_s", "pinned_to", b"pinned_to", "rule", b"rule", "tiers", b"tiers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1552,6 +1606,7 @@ class Link(_message.Message):
     TLS_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_MAX_FIELD_NUMBER: _builtins.int
     LEARNED_LIMITS_FIELD_NUMBER: _builtins.int
+    SHARE_MIN_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     origin: _builtins.str
     origin_name: _builtins.str
@@ -1571,6 +1626,8 @@ class Link(_message.Message):
     """0: any"""
     learned_limits: _builtins.str
     """that the hop revealed by its replies; for people"""
+    share_min: _builtins.float
+    """as in NextHop"""
     site: _builtins.str
     """as in NextHop; only for the links of the node that answers"""
     @_builtins.property
@@ -1597,11 +1654,12 @@ class Link(_message.Message):
         tls: _builtins.str = ...,
         size_bytes_max: _builtins.int = ...,
         learned_limits: _builtins.str = ...,
+        share_min: _builtins.float = ...,
         site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "availability", b"availability", "capacity_mps", b"capacity_mps", "classes", b"classes", "cost", b"cost", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "origin", b"origin", "origin_name", b"origin_name", "reliability", b"reliability", "samples", b"samples", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "availability", b"availability", "capacity_mps", b"capacity_mps", "classes", b"classes", "cost", b"cost", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "origin", b"origin", "origin_name", b"origin_name", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,7 +6,14 @@ import pytest
 
 from router.choice import forwarding
 from router.waiting import Obstacle
-from smtp_edge.admin.wording import RULES, describe_backlog, reword_routing, round_duration
+from smtp_edge.admin.wording import (
+    RULES,
+    describe_backlog,
+    describe_overflow,
+    describe_tiers,
+    reword_routing,
+    round_duration,
+)
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
@@ -31,7 +38,11 @@ def test_routing_terms_become_plain_words_and_other_text_stays(text: str, shown:
 def test_the_sentences_belong_to_rules_that_the_router_has_and_cover_them() -> None:
     rules = {value for name, value in vars(forwarding).items() if name.isupper() and type(value) in (str, Obstacle)}
     assert rules - RULES.keys() == {forwarding.OVER_RATE, forwarding.TOO_MANY_HOPS}  # these are plain already
-    assert RULES.keys() - rules == {"planned share of a relay", "largest gain", "hold: no gain"}  # of earlier releases
+    assert RULES.keys() - rules - {"overflow", "promised share"} == {
+        "planned share of a relay",
+        "largest gain",
+        "hold: no gain",
+    }
 
 
 @pytest.mark.parametrize(
@@ -79,3 +90,51 @@ def test_a_backlog_has_an_estimate_only_while_it_moves(verdict: str, count: int,
 def test_a_relay_without_mail_of_a_class_does_not_say_that_mail_waits() -> None:
     route = pb.RouteEntry(awaited=["host:a"], cluster_backlog=1)
     assert describe_backlog(route) == "new mail would wait for room at a"
+
+
+def build_tiered(states: str, after_s: float = 3, wait_s: float = 0) -> pb.RouteEntry:
+    """Return a route whose hosts a, b, c and d have the costs 0, 5, 10 and 100, as far as `states` names them."""
+    route = pb.RouteEntry(overflow_after_s=after_s)
+    for state, name, cost in zip(states.split(), "abcd", (0, 5, 10, 100), strict=False):
+        route.tiers.add(cost=cost, exits=[f"host:{name}"], state=state, wait_s=wait_s if state == "first" else 0)
+    return route
+
+
+def test_tiers_are_listed_with_their_hosts_and_states() -> None:
+    assert describe_tiers(build_tiered("out first overflow standby")) == (
+        "tier 1 (a; cost 0) takes no mail now; tier 2 (b; cost 5) in use; tier 3 (c; cost 10) takes overflow; "
+        "tier 4 (d; backup) stands by"
+    )
+
+
+def test_a_single_tier_is_not_mentioned_but_a_share_is() -> None:
+    route = build_tiered("first")
+    route.next_hops.add(label="b")
+    assert describe_tiers(route) == ""
+    route.next_hops.add(label="a", share_min=0.07)
+    assert describe_tiers(route) == "a gets at least 7%"
+
+
+@pytest.mark.parametrize(
+    ("states", "after_s", "wait_s", "shown"),
+    [
+        ("", 0, 0, ""),
+        ("first", 3, 9, ""),
+        ("first out out standby", 3, 9, ""),
+        ("first standby", 0.5, 0.2, "2 when it would wait longer than 0.5 s"),
+        ("first out standby", 3600, 600, "3 when it would wait longer than 60 min; now it would wait 10 min"),
+        ("first standby", 0, 0, "2 when tier 1 is busy"),
+        ("out first overflow", 3, 12, "3 now: it would wait 12 s for tier 2, and may wait 3 s"),
+        ("first overflow overflow", 0, 12, "2 and 3 now: tier 1 is busy, and this mail does not wait for it"),
+    ],
+)
+def test_the_operator_is_told_when_and_why_mail_overflows(
+    states: str, after_s: float, wait_s: float, shown: str
+) -> None:
+    assert describe_overflow(build_tiered(states, after_s, wait_s)) == (shown and f"mail overflows to tier {shown}")
+
+
+def test_pinned_mail_does_not_overflow() -> None:
+    route = build_tiered("first standby")
+    route.pinned_to = "host:a"
+    assert describe_overflow(route) == ""

@@ -24,3 +24,16 @@ def test_the_wide_table_has_the_room_and_names_a_plan_only_if_the_node_sends_one
     assert (title, head.split()[-2], row.split()[-1]) == ("routing table of mx1, database 12ab", "room", "7")
     answer.plan.digest, answer.plan.age_s = "34cd", 2
     assert show_routes(answer, wide=True).startswith("routing table of mx1, database 12ab, plan 34cd of 2 s ago\n")
+
+
+def test_the_table_has_a_column_for_the_tier_only_if_there_are_several() -> None:
+    answer = pb.GetRoutesResponse()
+    route = answer.routes.add(class_id="default")
+    route.next_hops.add(hop="host:a", label="a", verdict="chosen")
+    of_an_earlier_release = show_routes(answer)
+    route.next_hops[0].tier, route.overflow_after_s = 1, 3
+    route.tiers.add(exits=["host:a"], state="first")
+    assert show_routes(answer) == of_an_earlier_release
+    route.tiers.add(cost=10, exits=["host:b"], state="standby")
+    tiers, overflow, head, row = show_routes(answer).splitlines()[3:7]
+    assert (tiers[:6], overflow[:14], head.split()[3], row.split()[2]) == ("tier 1", "mail overflows", "tier", "1")

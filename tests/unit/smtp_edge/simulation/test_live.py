@@ -67,6 +67,13 @@ def test_members_hosts_and_classes_are_taken_with_what_all_relays_measured() -> 
     ]
 
 
+def test_hosts_keep_their_cost_and_share() -> None:
+    dear = link(1, "host:a", 20.0)
+    dear.cost, dear.share_min = 10, 0.05
+    (host,) = read_live(NODES, pb.ListLinksResponse(links=[dear])).mesh.host
+    assert (host.cost, host.share) == (10, 0.05)
+
+
 def test_ways_have_latency_and_losses_as_measured() -> None:
     ways = {(way.from_, way.to): way for way in read_live(NODES, LINKS).mesh.way}
     assert set(ways) == {("mx1", "a"), ("mx2", "a"), ("mx1", "mx2"), ("mx3", "mx1")}

@@ -34,10 +34,12 @@ function showRoute(node, route) {
   const pin = route.pinned_to && badge(`pinned to ${route.pinned_to} for ${duration(route.pinned_s)}`, "warn");
   const capacity = hop => [`${number(hop.capacity_mps)}/s`, detail(!hop.capacity_proven && "assumed")];
   const chosen = route.next_hops.find(hop => hop.verdict === "chosen");
+  const lines = [...route.tier_lines, route.outlook].filter(Boolean);
   return card(`Route ${route.class_id}`, [pin, waiting],
-    route.outlook && h("p.padded", `${sentence(route.outlook)}.`),
+    lines.length > 0 && h("p.padded", lines.map(line => [`${sentence(line)}.`, h("br")])),
     table(route.next_hops, hop => hop.hop, [
       ["Next hop", hop => [hop.label, detail(KINDS[hop.hop.split(":")[0]])], "name"],
+      route.tiers.length > 1 && ["Tier", hop => (hop.tier ? `${hop.tier}` : ""), "number"],
       ["State", hop => badge(hop.state === "unknown" ? "not tried yet" : hop.state)],
       ["Share of mail", hop => meter(hop.share)],
       ["Reason", hop => hop.reason, "text"],
