@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from typing import assert_never
@@ -197,6 +198,8 @@ class FaultPlayer:
                     await asyncio.sleep(fault.for_s)
             case FaultKind.RELOAD:
                 await self._rename_routes(relay, fault.number % 2, fault.for_s)
+            case FaultKind.TIERS:
+                _draw_tiers(relay, random.Random(f"tiers {fault}"))
             case FaultKind.HOLD:
                 await self._operator.hold(relay, fault.for_s)
             case FaultKind.REMOVE:
@@ -434,6 +437,15 @@ class FaultPlayer:
 
 
 DISK_FAULTS = {FaultKind.FULL_DISK: DiskFault.FULL, FaultKind.FAILING_DISK: DiskFault.FAILING}
+
+
+def _draw_tiers(relay: SimulatedRelay, rng: random.Random) -> None:
+    """Reload a relay with random costs, shares and waits before an overflow, so that the relays disagree on them."""
+    settings = relay.settings
+    share = 1 / max(1, len(settings.smart_host))
+    hosts = [replace(it, cost=rng.choice((0, 5, 10)), share=rng.choice((0, 0, share))) for it in settings.smart_host]
+    routes = [replace(it, overflow_after_s=rng.choice((0.0, 3.0, 10.0))) for it in settings.route]
+    relay.reload(replace(settings, smart_host=tuple(hosts), route=tuple(routes)))
 
 
 def _has_keepers(relay: SimulatedRelay) -> bool:

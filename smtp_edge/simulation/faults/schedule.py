@@ -65,14 +65,15 @@ class FaultKind(enum.StrEnum):
     FORGET = "forget"
     WORKERS = "workers"
     COPIES = "copies"
+    TIERS = "tiers"
 
 
 BETWEEN_RELAYS = frozenset({FaultKind.CUT, FaultKind.ONE_WAY_CUT, FaultKind.FIREWALL, FaultKind.MOVE, FaultKind.FORGET})
 """The kinds of faults that involve two relays."""
-USUAL = tuple(kind for kind in FaultKind if kind not in (FaultKind.FIREWALL, FaultKind.COPIES))
+USUAL = tuple(kind for kind in FaultKind if kind not in (FaultKind.FIREWALL, FaultKind.COPIES, FaultKind.TIERS))
 """The kinds of faults from which a random schedule is drawn by default.
 
-A firewall matters only when relays also die repeatedly, and `copies` would change what the cluster promises.
+A firewall matters only when relays also die repeatedly. `copies` and `tiers` would change what the cluster promises.
 """
 ONE_WORKER = frozenset({FaultKind.KILL, FaultKind.FREEZE})
 """The kinds of faults that may hit a single worker. All others hit all workers of a machine."""

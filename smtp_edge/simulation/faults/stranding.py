@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from router.decision import BACKUP_COST
+from router.policy import split_class_id
 from router.waiting import WaitReason
 from smtp_edge.config.routes import build_terms
 from smtp_edge.core.queue.entry import Claim, DeliveryState
@@ -36,15 +37,26 @@ class StrandWatch:
             for claim in relay.unfinished():
                 entry, delivery = claim.entry, claim.delivery
                 limit_s = STRANDED_S + (relay.settings.queue.in_doubt_hold_s if delivery.in_doubt_hop else 0)
-                for name in self._find_exits(relay, claim) if self._is_due(relay, claim) else ():
+                exits = self._find_exits(relay, claim) if self._is_due(relay, claim) else []
+                for name in exits:
                     key = entry.origin or entry.queue_id, delivery.recipients[0].address, name
                     period_s = max((limit.period_s for limit in self._topology.hosts[name].limits), default=0)
                     busy_until = self._arrivals[name][-1] + period_s if name in self._arrivals else 0
                     since = self._since[key] = max(before.get(key, now), busy_until)
-                    if now - since > limit_s:
+                    if now - since > limit_s + self._find_overflow_s(delivery.class_id, name, exits):
                         mail = f"{entry.envelope.envid or 'a bounce'} for {key[1]} is {delivery.state} at {relay.name}"
                         text = f"{mail}, and has had a path to the idle host {name} since {since:.3f} s"
                         raise InvariantError("stranded", f"stranded at {now:.3f} s: {text}")
+
+    def _find_overflow_s(self, class_id: str, name: str, exits: list[str]) -> float:
+        """Return for how long mail may wait for other `exits` because they are cheaper than the host `name`."""
+        relays = self._relays.values()
+        hosts = [it for relay in relays for it in relay.settings.smart_host if it.name in exits and not it.elsewhere]
+        if all(host.cost <= other.cost for host in hosts if host.name == name for other in hosts):
+            return 0.0
+        route_name = split_class_id(class_id)[0]
+        waits_s = (it.overflow_after_s for relay in relays for it in relay.settings.route if it.name == route_name)
+        return max(waits_s, default=0.0)
 
     def _is_due(self, relay: SimulatedRelay, claim: Claim) -> bool:
         """Return False if a delivery is held, or waits for its retry, a host's reply, or a keeper out of reach."""

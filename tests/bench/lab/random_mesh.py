@@ -10,6 +10,7 @@ import itertools
 import random
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
@@ -42,6 +43,8 @@ FEATURES = {
     "burst": 0.1,
 }
 """The share of the seeds that have each feature."""
+TIERS_FROM = 100_000
+"""The seeds from this one on also have tiers and shares. Tests rely on what some lower seeds draw."""
 LEAVING = ("kill", "kill", "kill", "leave", "leave", "forget"), {"copies"}
 LOST_DISKS = ("kill", "kill", "empty_disk"), {"copies"}
 ORDERS = (
@@ -88,6 +91,8 @@ def draw_plan(seed: int) -> Plan:
     count = min(count, 3) if "workers" in features else count  # the time of a run grows with its processes
     duration_s = 2 * DURATION_S if theme is ONE_WAY else DURATION_S  # two takeovers in a row need more time
     faults = rng.randint(FAULTS_MIN, THEME_FAULTS_MAX if theme else FAULTS_MAX)
+    if seed >= TIERS_FROM:
+        features, kinds = features | {"tiers"}, kinds and (*kinds, "tiers")
     return Plan("abcde"[:count], frozenset(features), kinds, faults, duration_s)
 
 
@@ -136,7 +141,8 @@ def _declare_cluster(mesh: Mesh, plan: Plan, rng: random.Random) -> list[str]:
     edge = rng.choice([name for name in names if name not in (rare, common[0])] or [""]) if has("transit") else ""
     large = rng.choice(names) if has("workers") else ""
     for host, tags, tls in (("common", (), "opportunistic"), ("rare", ("eu",), "encrypted")):
-        mesh.host(host, reply_delay_s=rng.choice((0.0, 0.0, 0.3)), tags=tags, tls=tls)  # type: ignore[arg-type]
+        keys = _draw_tier(rng) if has("tiers") else {}
+        mesh.host(host, reply_delay_s=rng.choice((0.0, 0.0, 0.3)), tags=tags, tls=tls, **keys)  # type: ignore[arg-type]
         for part in (0, *DEFERRED.values()):
             later = [HostReply(450, recipient=f"{box}*", status="4.2.1") for box in DEFERRED if DEFERRED[box] > part]
             mesh.answer(host, GONE, *later, at=part * plan.duration_s)
@@ -154,10 +160,17 @@ def _declare_cluster(mesh: Mesh, plan: Plan, rng: random.Random) -> list[str]:
         mesh.route("tags", ["tags.test"], require_tags=["eu"])
     if has("tls"):  # the other relays would send such mail by the default route
         mesh.route("tls", ["tls.test"], tls_min="encrypted", relays=sorted({rare, rng.choice(names)}))
-    mesh.route("default", via=["common"], priority="low" if has("priorities") else None)
+    via, after_s = (["common", "rare"], rng.choice((0, 3, 30))) if has("tiers") else (["common"], 3)
+    mesh.route("default", via=via, priority="low" if has("priorities") else None, overflow_after_s=after_s)
     for here, there in itertools.permutations(names, 2) if has("lossy") else ():
         mesh.way(here, there, lost_replies=0.3)
     return ["rare", "common", *filter(has, ("tags", "tls"))]
+
+
+def _draw_tier(rng: random.Random) -> dict[str, Any]:
+    """Return keys of a host. With one connection, the host is soon busy enough for mail to overflow."""
+    cost, share = rng.choice((0, 0, 5, 10, 100)), rng.choice((0, 0, 0.05, 0.5))
+    return {"cost": cost, "share": share, "connections_max": rng.choice((1, None))}
 
 
 def _plan_mail(mesh: Mesh, plan: Plan, domains: list[str], rng: random.Random, *, late: bool) -> None:

@@ -16,10 +16,10 @@ from smtp_edge.simulation.faults.schedule import FaultKind
 from smtp_edge.simulation.search import Experiment, describe_failure
 from tests.bench.custody import COMMAND
 from tests.bench.lab.planted import BUGS, plant
-from tests.bench.lab.random_mesh import plan_experiment
+from tests.bench.lab.random_mesh import TIERS_FROM, plan_experiment
 from tests.long_form import FULL
 
-SEEDS = list(range(1, 49 if FULL else 13))
+SEEDS = [*range(1, 49 if FULL else 13), *range(TIERS_FROM, TIERS_FROM + (16 if FULL else 4))]
 """The first twelve seeds have every theme of `random_mesh`."""
 FOUND_BY = {
     "copying_off": (1, "uncopied"),
@@ -151,6 +151,14 @@ def test_a_move_leaves_mail_whose_tags_exclude_the_target() -> None:
         mesh.send("a", "ann@example.org", at=0)
         mesh.run(1)
         assert mesh.play_faults(6, 2, kinds=["move"]).taken("a", "b") == 0
+
+
+def test_a_fault_can_give_the_relays_different_tiers_and_shares() -> None:
+    with build_pair() as mesh:
+        mesh.host("s2")
+        mesh.play_faults(6, 2, kinds=["tiers"])
+        one, other = ([(it.cost, it.share) for it in relay.node.settings.smart_host] for relay in mesh.relays.values())
+        assert one != other
 
 
 def test_the_workers_of_a_machine_lose_their_disk_together() -> None:
