@@ -1,9 +1,10 @@
 """Measures how much of the possible mail random clusters deliver, in virtual time.
 
     python3 deploy/run.py bench optimum [--seeds 1-12] [--only burst] [--routes 3] [--scale 25 --short] [--late-gossip]
+                                        [--no-tiers]
 
-Each seed is a cluster of `lab/layouts.py`, which runs twice. In the first run, clients submit a tenth more than the
-cluster can deliver. A phase scores the delivered mail, divided by the most that any routing could have delivered:
+Each seed is a cluster of `lab/layouts.py`, which runs three times. In the first run, clients submit a tenth more than
+the cluster can deliver. A phase scores the delivered mail, divided by the most that any routing could have delivered:
 
     calm     nothing has failed yet
     fault    a host is dead, silent or slow, a relay without clients is dead, or a site is cut off
@@ -12,6 +13,15 @@ cluster can deliver. A phase scores the delivered mail, divided by the most that
 In the second run the cluster is idle, and up to three relays get a minute's work at once:
 
     burst    the shortest possible time for all the mail, divided by the time taken; 0 if some mail never arrives
+
+Hosts have random costs and shares. In the third run, clients submit 30 to 70 % of what the cluster can deliver, so
+that there is a choice of hosts. `--no-tiers` leaves out the costs, the shares, and this run.
+
+    light    the delivered mail, divided by the submitted mail
+    shares   the mail of the host that is furthest behind its share, divided by what it is promised and can take
+
+Each phase then also has a score `cost`: the cost of a message in the cheapest of the maximum flows that keep the
+shares, divided by the cost that was paid. It exceeds 1 if the dear hosts got less than that flow gives them.
 
 The worst tenth is the mean of the lowest tenth of the seeds. Reply times vary, so a score can exceed 1 slightly. Rate
 limits count in full, although relays keep a margin of 6 %. Mail is stranded if it is still queued after 45 s in which
@@ -29,7 +39,7 @@ import random
 import statistics
 import sys
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
 
@@ -40,7 +50,7 @@ from tests.bench.lab.meshes import domain_of
 from tests.bench.lab.runs import hush
 from tests.bench.routing_evidence import ACCURATE_S, STALE_NOISE, STALE_S
 
-OVERLOAD = 1.1
+OVERLOAD, LIGHT_LOADS = 1.1, (0.3, 0.7)
 SUBMISSION_S = 0.5
 """The time in which clients submit a whole burst."""
 STRANDED_S = 45.0
@@ -70,6 +80,11 @@ class Trial:
     scale: int = 1
     timing: Timing = LONG
     late_gossip: bool = False
+    tiers: bool = False
+
+    def draw_layout(self) -> Layout:
+        """Return the cluster."""
+        return draw_layout(self.seed, self.route_count, self.scale, tiers=self.tiers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,9 +103,8 @@ Result = tuple[list[Score], Counter[str]]
 
 def play_overload(trial: Trial) -> Result:
     """Overload a cluster while a fault begins and ends."""
-    layout, rng = draw_layout(trial.seed, trial.route_count, trial.scale), random.Random(f"overload {trial.seed}")
-    entries = rng.sample(list(layout.sites), rng.randint(1, min(4, len(layout.sites))))
-    full_load = layout.compute_full_load({key: rng.uniform(1, 4) for key in itertools.product(entries, layout.routes)})
+    layout = trial.draw_layout()
+    entries, full_load = _draw_load(layout, random.Random(f"overload {trial.seed}"))
     rates_mps, timing, scores = {key: OVERLOAD * mps for key, mps in full_load.items()}, trial.timing, []
     with _open_mesh(trial, layout) as mesh:
         for (relay, route), rate_mps in rates_mps.items():
@@ -105,12 +119,37 @@ def play_overload(trial: Trial) -> Result:
             delivered_mps = mesh.run(span_s).throughput_mps(since, until)
             remark = f"{layout}; {delivered_mps:.1f} of {best_mps:.1f} a second{f'; {fault}' * is_faulty}"
             scores.append(Score(trial.seed, phase, delivered_mps / best_mps if best_mps else 1.0, remark))
+            if trial.tiers and delivered_mps and best_mps:
+                cheapest, _ = layout.compute_cheapest(supply, span_s, in_effect)
+                scores.append(_score_cost(trial, phase, layout, cheapest, mesh.rates(since, until)))
+        return scores, _finish(mesh)
+
+
+def play_light(trial: Trial) -> Result:
+    """Give a cluster so little mail that its cheaper hosts can take most of it."""
+    layout, rng = trial.draw_layout(), random.Random(f"light {trial.seed}")
+    part, (entries, full_load) = rng.uniform(*LIGHT_LOADS), _draw_load(layout, rng)
+    since, until = trial.timing.calm[0], trial.timing.healed[1]
+    span_s, offered_mps = until - since, part * sum(full_load.values())
+    with _open_mesh(trial, layout) as mesh:
+        for (relay, route), mps in full_load.items():
+            mesh.load(relay, part * mps, domain=domain_of(route), until=until, even=True)
+        rates_mps = mesh.run(until).rates(since, until)
+        cheapest, promised = layout.compute_cheapest({key: span_s * part * it for key, it in full_load.items()}, span_s)
+        remark = f"{layout}; {offered_mps:.1f} a second at {' '.join(entries)}, {part:.0%} of the capacity"
+        scores = [
+            Score(trial.seed, "light", sum(rates_mps.values()) / offered_mps, remark),
+            _score_cost(trial, "light", layout, cheapest, rates_mps),
+        ]
+        if kept := [(span_s * rates_mps[name] / count, name) for name, count in promised.items() if count >= 1]:
+            share, name = min(kept)
+            scores.append(Score(trial.seed, "shares", min(1.0, share), f"{name} is promised {promised[name]:.0f}"))
         return scores, _finish(mesh)
 
 
 def play_burst(trial: Trial) -> Result:
     """Give an idle cluster a burst, which has equal parts for each route at each of its relays."""
-    layout, rng = draw_layout(trial.seed, trial.route_count, trial.scale), random.Random(f"burst {trial.seed}")
+    layout, rng = trial.draw_layout(), random.Random(f"burst {trial.seed}")
     entries = rng.sample(list(layout.sites), min(len(layout.sites) - 1, rng.choices((1, 2, 3), (3, 1, 1))[0]))
     full_load = layout.compute_full_load(dict.fromkeys(itertools.product(entries, layout.routes), 1.0))
     burst = {key: math.ceil(trial.timing.burst_s * mps) for key, mps in full_load.items()}
@@ -122,7 +161,11 @@ def play_burst(trial: Trial) -> Result:
         total, best_s = sum(burst.values()), layout.compute_shortest_s(burst)
         taken_s = max(mesh.ledger.arrived.values(), default=math.inf)
         remark = f"{layout}; {total} messages at {' '.join(entries)} in {taken_s:.1f} s, at best {best_s:.1f} s"
-        return [Score(trial.seed, "burst", best_s / taken_s if mesh.delivered == total else 0.0, remark)], counts
+        scores = [Score(trial.seed, "burst", best_s / taken_s if mesh.delivered == total else 0.0, remark)]
+        if trial.tiers and mesh.delivered:
+            cheapest, _ = layout.compute_cheapest(burst, best_s)
+            scores.append(_score_cost(trial, "burst", layout, cheapest, mesh.rates(0, mesh.now)))
+        return scores, counts
 
 
 def summarize(scores: Sequence[Score], counts: Counter[str]) -> str:
@@ -147,28 +190,32 @@ def parse_seeds(text: str) -> range:
 
 def main() -> int:
     """Play the seeds, print each score and a summary, and return the exit code."""
-    plays = {"overload": play_overload, "burst": play_burst}
+    plays = {"overload": play_overload, "burst": play_burst, "light": play_light}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=parse_seeds, default="1-12", help="one seed, or FIRST-LAST")
-    parser.add_argument("--only", choices=list(plays), help="leave the other run out")
+    parser.add_argument("--only", choices=list(plays), help="leave the other runs out")
     parser.add_argument("--routes", type=int, default=1, choices=range(1, 21), metavar="N", help="they share the hosts")
     parser.add_argument(
         "--scale", type=int, default=1, choices=range(1, 51), metavar="N", help="hosts are N times as fast"
     )
     parser.add_argument("--short", action="store_true", help="phases of 5 to 8 s, and a burst of 20 s")
     parser.add_argument("--late-gossip", action="store_true", help="gossip takes 1 to 5 s and misstates capacities")
+    parser.add_argument("--no-tiers", action="store_true", help="all hosts have the same cost, and no share")
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     arguments = parser.parse_args()
-    options = arguments.routes, arguments.scale, SHORT if arguments.short else LONG, arguments.late_gossip
-    chosen = [plays[arguments.only]] if arguments.only else list(plays.values())
+    timing, tiers = SHORT if arguments.short else LONG, not arguments.no_tiers
+    options = arguments.routes, arguments.scale, timing, arguments.late_gossip, tiers
+    chosen = [play for name, play in plays.items() if arguments.only in (None, name) and (tiers or name != "light")]
+    if not chosen:
+        parser.error("the run `light` needs tiers")
     scores: list[Score] = []
     totals: Counter[str] = Counter()
     with ProcessPoolExecutor(arguments.processes, initializer=hush) as pool:
         for future in [pool.submit(play, Trial(seed, *options)) for seed in arguments.seeds for play in chosen]:
             found, counts = future.result()
             for score in found:
-                print(f"seed {score.seed:<4} {score.phase:6} {score.share:.2f}  {score.remark}")
-            print(f"{'':22} {_describe(counts)}", flush=True)
+                print(f"seed {score.seed:<4} {score.phase:11} {score.share:.2f}  {score.remark}")
+            print(f"{'':27} {_describe(counts)}", flush=True)
             scores += found
             totals.update(counts)
     print(summarize(scores, totals))
@@ -181,6 +228,21 @@ def _open_mesh(trial: Trial, layout: Layout) -> Iterator[Mesh]:
     with Mesh(seed=trial.seed, gossip_delay_s=delay_s, capacity_noise=noise, sample_s=0) as mesh:
         layout.declare(mesh)
         yield mesh
+
+
+def _draw_load(layout: Layout, rng: random.Random) -> tuple[list[str], Supply]:
+    """Return the relays that have clients, and rates for them at which the cluster is just full."""
+    entries = rng.sample(list(layout.sites), rng.randint(1, min(4, len(layout.sites))))
+    weights = {key: rng.uniform(1, 4) for key in itertools.product(entries, layout.routes)}
+    return entries, layout.compute_full_load(weights)
+
+
+def _score_cost(trial: Trial, phase: str, layout: Layout, cheapest: float, rates_mps: Mapping[str, float]) -> Score:
+    """Compare the mean cost of the messages that the hosts got with the `cheapest` one."""
+    hosts = layout.hosts.items()
+    paid = sum(host.cost * rates_mps[name] for name, host in hosts) / sum(rates_mps.values())
+    uses = ", ".join(f"{name} at {it.cost}: {rates_mps[name]:.1f} of {it.most_mps:.1f}" for name, it in hosts)
+    return Score(trial.seed, f"{phase} cost", cheapest / paid, f"{paid:.2f} a message, at best {cheapest:.2f}; {uses}")
 
 
 def _schedule_fault(mesh: Mesh, trial: Trial, layout: Layout, entries: Sequence[str]) -> tuple[str, Damage]:

@@ -11,12 +11,12 @@ import itertools
 import math
 import random
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import networkx as nx
 
 from smtp_edge.simulation import Mesh
-from tests.bench.lab.meshes import Plan, Way, domain_of
+from tests.bench.lab.meshes import Flows, Plan, Way, domain_of
 
 RELAY_COUNTS, SITE_COUNTS = (2, 3, 3, 4, 4, 5, 6, 6, 8, 9, 12), (1, 2, 2, 3, 3)
 HOSTS_MAX = 6
@@ -36,6 +36,8 @@ HOST_WINDOW, PEER_WINDOW = 50, 100
 TRANSACTION_LATENCIES, FIRST_DOT_LATENCIES = 4, 11
 """In the simulator, a transaction takes two round trips, and the first final dot of a session arrives after 5.5."""
 PRECISION_S = 0.01
+COSTS, SHARES = (1, 1, 2, 5, 10), (0, 0, 0, 0.05, 0.15)
+"""No cost is 0, so that costs can be divided by each other. The shares of `HOSTS_MAX` hosts add up to less than 1."""
 
 Supply = Mapping[tuple[str, str], float]
 """An amount of mail for each pair of relay and route."""
@@ -51,6 +53,8 @@ class Host:
     reply_s: float
     limit_mps: int | None = None
     connections_max: int | None = None
+    cost: int = 0
+    share: float = 0.0
 
     @property
     def window(self) -> int:
@@ -109,6 +113,8 @@ class Layout:
                 reply_spread=REPLY_SPREAD,
                 limits=[f"{host.limit_mps}/second"] if host.limit_mps else [],
                 connections_max=host.connections_max,
+                cost=host.cost,
+                share=host.share,
             )
         for route, hosts in self.routes.items():
             mesh.route(route, [domain_of(route)], hosts)
@@ -130,6 +136,13 @@ class Layout:
     def compute_most_mail(self, supply: Supply, span_s: float, damage: Damage = INTACT) -> float:
         """Return how many messages of `supply` a cluster with open sessions can deliver within `span_s`."""
         return self._build_plan(supply, span_s, damage).carries(1.0)
+
+    def compute_cheapest(
+        self, supply: Supply, span_s: float, damage: Damage = INTACT
+    ) -> tuple[float, dict[str, float]]:
+        """Return the lowest mean cost at which the most mail can be delivered, and the messages that shares promise."""
+        costs, shares = ({name: getattr(host, key) for name, host in self.hosts.items()} for key in ("cost", "share"))
+        return Flows(self._build_plan(supply, span_s, damage), {}).find_cheapest(costs, shares)
 
     def compute_shortest_s(self, burst: Supply) -> float:
         """Return the shortest time in which an idle cluster can deliver a burst, including the opening of sessions."""
@@ -171,8 +184,8 @@ class Layout:
         return plan
 
 
-def draw_layout(seed: int, route_count: int = 1, scale: int = 1) -> Layout:
-    """Return the layout of a seed. `scale` only multiplies the capacities and limits of its hosts."""
+def draw_layout(seed: int, route_count: int = 1, scale: int = 1, *, tiers: bool = False) -> Layout:
+    """Return the layout of a seed. `scale` only multiplies its capacities, and `tiers` only adds costs and shares."""
     rng = random.Random(f"layout {seed}")
     relays = [f"r{number}" for number in range(rng.choice(RELAY_COUNTS))]
     site_count = min(len(relays), rng.choice(SITE_COUNTS))
@@ -189,6 +202,9 @@ def draw_layout(seed: int, route_count: int = 1, scale: int = 1) -> Layout:
         if sites[way[0]] == sites[way[1]] or gateways.issuperset(way)
     }
     hosts = {name: _scale_host(host, scale) for name, host in _draw_hosts(rng, sites, latencies_s).items()}
+    if tiers:
+        own = random.Random(f"tiers {seed}")
+        hosts = {name: replace(host, cost=own.choice(COSTS), share=own.choice(SHARES)) for name, host in hosts.items()}
     return Layout(sites, links_s, hosts, _draw_routes(rng, list(hosts), route_count))
 
 

@@ -26,6 +26,8 @@ LATENCY_S = 0.01
 LOSSES = (0.0, 0.0, 0.02, 0.05, 0.15)
 """Of ways, one as likely as another."""
 SINK = "*"
+TOLERANCE = 1e-7
+"""The part of one aim of a linear program that the next aim may give up, so that rounding leaves it a solution."""
 
 Way = tuple[str, str]
 
@@ -109,6 +111,25 @@ class Flows:
             self._model.addConstr(self._taken[key] <= share * load_mps)
         self._model.maximize(sum(self._taken.values()))
         return sum(float(self._model.val(taken)) for taken in self._taken.values())
+
+    def find_cheapest(self, costs: Mapping[str, float], shares: Mapping[str, float]) -> tuple[float, dict[str, float]]:
+        """Return the mean cost of a message in the cheapest of the maximum flows, and what the shares give each host.
+
+        `shares` are lower bounds for each class of a host, as far as a maximum flow can keep them.
+        """
+        model, classes = self._model, self._plan.classes
+        most = self.carried(1.0)
+        model.addConstr(sum(self._taken.values()) >= most * (1 - TOLERANCE))
+        kept = {(name, host): model.addVariable(lb=0) for name, hosts in classes.items() for host in hosts}
+        for (name, host), part in kept.items():
+            got = sum(flow for (of, way), flow in self._flows.items() if (of, way[1]) == (name, host))
+            model.addConstr(part - got <= 0)
+            model.addConstr(part - shares[host] * sum(it for key, it in self._taken.items() if key[1] == name) <= 0)
+        model.maximize(sum(kept.values()))
+        promised = {host: sum(float(model.val(it)) for key, it in kept.items() if key[1] == host) for host in costs}
+        model.addConstr(sum(kept.values()) >= sum(promised.values()) * (1 - TOLERANCE))
+        model.minimize(sum(costs[way[1]] * flow for (_, way), flow in self._flows.items() if way[1] in costs))
+        return float(model.getObjectiveValue()) / most, promised
 
     def largest_load(self) -> float:
         """That is delivered whole."""
