@@ -11,7 +11,7 @@ from router.limits.limit import UNITS_S, Limit
 from router.policy import NO_TERMS, Terms
 from router.reading import About, Reading
 from router.value import value
-from router.waiting import Obstacle, WaitReason
+from router.waiting import Obstacle
 
 
 class HopKind(enum.StrEnum):
@@ -99,16 +99,6 @@ CANCELLED: Final = OutcomeKind.CANCELLED
 
 Python 3.11 looks up a constant faster than an enum member.
 """
-
-
-OVER_QUOTA = Obstacle("hold: the quota of its hosts is used up", WaitReason.OVER_QUOTA)
-"""The reason why a message waits if no exit has room for it in its quota."""
-NO_PATH = Obstacle("hold: no path", WaitReason.NO_PATH)
-EVERY_WAY_BACK = Obstacle("hold: every way leads back", WaitReason.EVERY_WAY_BACK)
-TOO_MANY_HOPS = Obstacle("hold: too many transfers", WaitReason.TOO_MANY_HOPS)
-ADDRESS_BLOCKED = Obstacle("hold: its MX hosts refuse this relay's address", WaitReason.ADDRESS_BLOCKED)
-EXITS_REFUSE: Final = "hold: refused"
-"""The beginning of the router's reason for letting a message wait because its exits refuse such mail."""
 
 
 @value
@@ -272,7 +262,7 @@ class Ban:
     """The next hops that a message may not use, because it carries a stricter policy than its class has here."""
 
     hops: tuple[str, ...]
-    words: Obstacle
+    obstacle: Obstacle
     total: bool
     """True if no exit of the class is left, at any relay."""
 
@@ -315,7 +305,7 @@ class RouteQuery:
     refused_by: tuple[Hop, ...] = ()
     """The exits that have refused the message for a reason that may not apply at other exits.
 
-    They are also in `avoid`.
+    They are also in `avoid`, until the back-off from them ends.
     """
     overdue: bool = False
     """Whether the message has waited here for several seconds, so that it may leave the path on which it has come."""

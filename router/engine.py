@@ -9,8 +9,9 @@
     choice.backlog         undelivered mail here and at the other relays
     choice.room            how much mail a relay takes from each neighbour
     choice.class_views     the links and ways of each class, rebuilt when the graph changes
-    choice.forwarding      the rule that is applied to each message
-    choice.held_exits      the exits that refuse mail; `refused_mail` keeps messages away from them
+    choice.held_exits      the exits that refuse mail
+    choice.eligible        the hops that one message may not use, each with its reason
+    choice.forwarding      the rule that chooses among the remaining hops
     explain                explanations, forecasts and the graph for users
 
 Callers ask only when a slot may be free, so that mail is not assigned early. Paths are computed again only when
@@ -27,17 +28,16 @@ from gossip.linkstate import LinkState, Load, NodeId, Snapshot
 from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
-from router.choice.direct import DirectRule
+from router.choice.direct import DirectRule, find_mx_link
+from router.choice.eligible import Eligible, find_eligible
 from router.choice.flow import Neighbour
 from router.choice.forwarding import PLANNED, SHORTEST, Choice, ForwardingRule
 from router.choice.held_exits import HeldExits
-from router.choice.refused_mail import choose_with_holds
+from router.choice.refused_mail import blame_holds, choose_same_exit
 from router.choice.room import Rooms
-from router.choice.within_limits import choose_within_limits
 from router.decision import (
     ACCEPTED,
     MX,
-    OVER_QUOTA,
     AttemptOutcome,
     Decision,
     ExitHop,
@@ -65,7 +65,7 @@ from router.refusals import Refusal, is_firm
 from router.settings import RouterSettings
 from router.sites.naming import SitePolicy
 from router.sites.sites import Sites
-from router.waiting import WaitReason, find_reason
+from router.waiting import Obstacle, WaitReason
 
 
 class RoutingEngine:
@@ -260,19 +260,22 @@ class RoutingEngine:
 
     # -- deciding ------------------------------------------------------------------------------------------------------
 
-    def pick(self, query: RouteQuery, now: float) -> tuple[Hop | None, str]:
-        """Return the next hop of a message, or None if it must wait, and the rule that decided."""
+    def pick(self, query: RouteQuery, now: float) -> tuple[Hop, str] | tuple[None, Obstacle]:
+        """Return the next hop of a message and the rule that decided, or None and the reason why it must wait."""
         view = self.views.of(query.class_id, now)
-        edge, rule = self._choose(query, view, now, waits=True)
-        if edge is None and self.limits:
+        _, choice = self._choose(query, view, now, waits=True)
+        if choice[0] is not None:
+            return choice[0].hop, choice[1]
+        reason = choice[1].reason
+        if self.limits:
             exits = view.find_exits(query.trace) if query.trace else view.exits
             if (excess := self._backlogs.count_excess(query.class_id, now)) > 0:
                 self.limits.note_waiting(exits, query.recipients, excess, now)
-            if rule is OVER_QUOTA:
+            if reason is WaitReason.OVER_QUOTA:
                 self.limits.note_over_quota(view.exits, query.recipients, urgent=query.urgent)
-        if edge is None and find_reason(rule) in (WaitReason.NO_PATH, WaitReason.EXITS_REFUSE):
+        if reason in (WaitReason.NO_PATH, WaitReason.EXITS_REFUSE):
             self.views.note_stranded(query.class_id)
-        return (edge.hop if edge is not None else None), rule
+        return choice
 
     def free_slots(self, hop: Hop, now: float) -> int:
         """Return how many more transactions may begin with a hop now."""
@@ -307,24 +310,21 @@ class RoutingEngine:
             return True
         return any(self._forwarding.find_other_exits(view, () if any_relay else tried, trace))
 
-    def _choose(self, query: RouteQuery, view: ClassView, now: float, *, waits: bool = False) -> Choice:
-        if view.exits and view.exits[0].hop.kind is MX:
-            return self._direct.choose(lambda rest: self._choose_any(rest, view, now), query, view, now, waits=waits)
-        return self._choose_any(query, view, now)
-
-    def _choose_any(self, query: RouteQuery, view: ClassView, now: float) -> Choice:
-        if query.stay_at is None and not self.refusals.restricts(query.class_id, now):
-            return self._choose_allowed(query, view, now)
-        return choose_with_holds(query, view, self.refusals, lambda left: self._choose_allowed(left, view, now), now)
-
-    def _choose_allowed(self, query: RouteQuery, view: ClassView, now: float) -> Choice:
-        if self.limits:
-            return choose_within_limits(lambda allowed: self._forward(allowed, view, now), query, view, now)
-        return self._forward(query, view, now)
-
-    def _forward(self, query: RouteQuery, view: ClassView, now: float) -> Choice:
-        preferred = self._adjacency.get(query.prefer) if query.prefer is not None else None
-        return self._forwarding.choose(query, view, preferred, now)
+    def _choose(self, query: RouteQuery, view: ClassView, now: float, *, waits: bool) -> tuple[Eligible, Choice]:
+        """Filter the hops of a message, and choose among the rest. With `waits`, the message is a real one."""
+        mx = None if query.peers_only else find_mx_link(view)
+        further = self._direct.exclude(query, view, mx, now, waits=waits) if mx is not None else {}
+        case = find_eligible(query, view, self.refusals, further, now)
+        if mx is not None and (choice := self._direct.choose_way_around(query, view, mx, now)):
+            return case, choice
+        if query.stay_at is not None and (choice := choose_same_exit(case, query.stay_at, self.refusals)):
+            return case, choice
+        choice = self._forwarding.choose(case, self._adjacency.get(query.prefer) if query.prefer else None)
+        if choice[0] is not None:
+            return case, choice
+        if mx is not None and mx.hop in further:
+            return case, (None, self._direct.blame_site(case, mx, choice[1], waits=waits))
+        return case, (None, blame_holds(case, choice[1], self.refusals))
 
     def view(self, class_id: str, now: float) -> ClassView:
         """Return the next hops that can take the mail of a class, with their distances from an exit.
@@ -340,9 +340,7 @@ class RoutingEngine:
 
     def decide(self, query: RouteQuery, now: float) -> Decision:
         """Choose a next hop, and give the verdict on every link of this node. This is too slow for every message."""
-        view = self.view(query.class_id, now)
-        chosen, rule = self._choose(query, view, now)
-        decision = self._explanations.describe(query, chosen, rule, now)
+        decision = self._explanations.describe(*self._choose(query, self.view(query.class_id, now), now, waits=False))
         shown = (item for item in decision.candidates if item.usable or item.hop not in self.departed)
         return replace(decision, candidates=tuple(self._direct.describe(item, now) for item in shown))
 

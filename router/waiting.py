@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import enum
-from typing import Self
+from typing import Final
+
+from router.value import value
 
 
 class WaitReason(enum.StrEnum):
@@ -55,21 +57,31 @@ class WaitReason(enum.StrEnum):
     TAKEN_OVER = "taken over"
     EXPORTED = "exported"
 
-
-class Obstacle(str):
-    """The words in which the router says why a message must wait, with the `reason` that they stand for.
-
-    It is a string because it takes the place of a rule's name in a decision, and of a `route` sink's own words.
-    """
-
-    reason: WaitReason
-
-    def __new__(cls, words: str, reason: WaitReason = WaitReason.NO_HOP) -> Self:
-        obstacle = super().__new__(cls, words)
-        obstacle.reason = reason
-        return obstacle
+    @property
+    def is_in_line(self) -> bool:
+        """Whether the mail waits only for its turn at next hops that work."""
+        return self in (WaitReason.NO_SLOT, WaitReason.NO_ROOM, WaitReason.OVER_RATE)
 
 
-def find_reason(words: str) -> WaitReason:
-    """Return the reason of an `Obstacle`, or NO_HOP for other words, such as those of a `route` sink."""
-    return words.reason if isinstance(words, Obstacle) else WaitReason.NO_HOP
+@value
+class Obstacle:
+    """Why the router lets a message wait: the words for operators, and the reason for decisions."""
+
+    words: str
+    reason: WaitReason = WaitReason.NO_HOP
+
+    def __str__(self) -> str:
+        return self.words
+
+
+NO_PATH = Obstacle("hold: no path", WaitReason.NO_PATH)
+NO_SLOT = Obstacle("hold: no slot", WaitReason.NO_SLOT)
+NO_ROOM = Obstacle("hold: no room", WaitReason.NO_ROOM)
+BACKING_OFF = Obstacle("hold: backing off", WaitReason.BACKING_OFF)
+OVER_RATE = Obstacle("hold: its hosts take no more at this moment", WaitReason.OVER_RATE)
+OVER_QUOTA = Obstacle("hold: the quota of its hosts is used up", WaitReason.OVER_QUOTA)
+EVERY_WAY_BACK = Obstacle("hold: every way leads back", WaitReason.EVERY_WAY_BACK)
+TOO_MANY_HOPS = Obstacle("hold: too many transfers", WaitReason.TOO_MANY_HOPS)
+ADDRESS_BLOCKED = Obstacle("hold: its MX hosts refuse this relay's address", WaitReason.ADDRESS_BLOCKED)
+EXITS_REFUSE: Final = "hold: refused"
+"""The beginning of the router's words for letting a message wait because its exits refuse such mail."""

@@ -16,33 +16,27 @@ This module does no I/O.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 
 from gossip.linkstate import NodeInfo, NodeRecord
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
-from router.choice.forwarding import BACKING_OFF, NO_SLOT, PIN_BACKING_OFF, Choice, ForwardingRule
-from router.decision import (
-    ADDRESS_BLOCKED,
-    MX,
-    Candidate,
-    CandidateVerdict,
-    Hop,
-    RouteQuery,
-)
+from router.choice.eligible import Eligible, Exclusion, is_ordered
+from router.choice.forwarding import Choice, ForwardingRule
+from router.decision import MX, Candidate, CandidateVerdict, Hop, RouteQuery
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import refuses_transit
 from router.policy import RoutePolicy
 from router.sites.sites import Domain, Sites
-from router.waiting import Obstacle, WaitReason
+from router.waiting import ADDRESS_BLOCKED, NO_SLOT, Obstacle, WaitReason
 
 TO_FALLBACK, TO_PARTNER = "fallback host", "relay with another address"
 LOOKING_UP = Obstacle("hold: its MX hosts are being looked up", WaitReason.LOOKING_UP)
 SITE_BUSY = Obstacle("hold: its turn for a connection to the MX hosts has not come", WaitReason.SITE_BUSY)
 SITE_THROTTLED = Obstacle("hold: its MX hosts throttle this relay", WaitReason.SITE_THROTTLED)
-SITE_CLOSED = "hold: its MX hosts have throttled this relay for more than an hour"
+SITE_CLOSED = Obstacle("hold: its MX hosts have throttled this relay for more than an hour")
 
 
 class DirectRule:
@@ -51,52 +45,48 @@ class DirectRule:
     def __init__(self, node_id: str, sites: Sites, views: ClassViews, forwarding: ForwardingRule) -> None:
         self._node_id, self._sites, self._views, self._forwarding = node_id, sites, views, forwarding
 
-    def choose(
-        self, choose: Callable[[RouteQuery], Choice], query: RouteQuery, view: ClassView, now: float, *, waits: bool
-    ) -> Choice:
-        """Return the next hop of a message. `choose` is the forwarding rule.
+    def exclude(
+        self, query: RouteQuery, view: ClassView, link: MeasuredLink, now: float, *, waits: bool
+    ) -> dict[Hop, Exclusion]:
+        """Return the hops that a message may not use because of the site of its MX hosts, to which `link` leads.
 
-        With `waits`, there is a real message, so its domain is looked up, or put in line if it cannot be sent.
+        With `waits`, there is a real message, so its domain is looked up.
         """
-        link = find_mx_link(view)
-        if link is None or query.peers_only:
-            return choose(query)
         domain = self._sites.find(link.hop, now) if waits else self._sites.get(link.hop)
-        ordered = query.prefer is not None or (view.pin is not None and now < view.pin.until)
-        if not ordered and (found := self._avoid_mx_hosts(query, view, link, domain, now)) is not None:
-            return found
         if not link.usable or link.hop in query.avoid or (domain is None and not waits):
-            return choose(query)
-        throttled = domain is not None and _is_throttled(link, domain)
-        avoid = query.avoid
-        if (throttled or domain is None) and not (ordered or self._forwarding.draining):
-            avoid = (*avoid, *(edge.hop for edge in view.neighbours))
-        if domain is not None and self._sites.has_slot(domain.site, now):
-            return choose(query if avoid is query.avoid else replace(query, avoid=avoid))
-        edge, rule = choose(replace(query, avoid=(*avoid, link.hop)))
-        if edge is not None or (ordered and rule not in (BACKING_OFF, PIN_BACKING_OFF)):
-            return edge, rule
+            return {}
+        excluded: dict[Hop, Exclusion] = {}
+        may_move = is_ordered(query, view, now) or self._forwarding.draining
+        if (domain is None or _is_throttled(link, domain)) and not may_move:
+            excluded = {edge.hop: Exclusion.STAYS_HERE for edge in view.neighbours}
+        if domain is None or not self._sites.has_slot(domain.site, now):
+            excluded[link.hop] = Exclusion.SITE
+        return excluded
+
+    def blame_site(self, case: Eligible, link: MeasuredLink, obstacle: Obstacle, *, waits: bool) -> Obstacle:
+        """Return why a message waits that its site has no connection for. With `waits`, its domain is put in line."""
+        if is_ordered(case.query, case.view, case.now) and obstacle.reason is not WaitReason.BACKING_OFF:
+            return obstacle
+        domain = self._sites.get(link.hop)
         if domain is None:
-            return None, LOOKING_UP
+            return LOOKING_UP
         if waits:
-            self._sites.line_up(link.hop, domain.site, urgent=query.urgent)
-        if not domain.site.limiter.is_worth_waiting(1, now):
-            return None, SITE_CLOSED
-        return None, SITE_THROTTLED if throttled else SITE_BUSY
+            self._sites.line_up(link.hop, domain.site, urgent=case.query.urgent)
+        if not domain.site.limiter.is_worth_waiting(1, case.now):
+            return SITE_CLOSED
+        return SITE_THROTTLED if _is_throttled(link, domain) else SITE_BUSY
 
     def has_way_around(self, query: RouteQuery, view: ClassView, now: float) -> bool:
         """Return True if a fallback host or the partner relay can take a message that the MX hosts have refused."""
         return bool(_find_fallbacks(query, view, now)) or self._find_partner_link(query, view) is not None
 
-    def _avoid_mx_hosts(
-        self, query: RouteQuery, view: ClassView, link: MeasuredLink, domain: Domain | None, now: float
-    ) -> Choice | None:
+    def choose_way_around(self, query: RouteQuery, view: ClassView, link: MeasuredLink, now: float) -> Choice | None:
         """Return the choice for a message whose MX hosts block this relay or cannot be reached; otherwise None."""
         blocked = link.hop in query.refused_by or self._sites.is_blocked(link.hop, now)
-        if not (blocked or view.fallbacks):
+        if not (blocked or view.fallbacks) or is_ordered(query, view, now):
             return None
         fallbacks = _find_fallbacks(query, view, now)
-        if fallbacks and (blocked or _is_unreachable(query, link, domain, now)):
+        if fallbacks and (blocked or _is_unreachable(query, link, self._sites.get(link.hop), now)):
             free = [edge for edge in fallbacks if _has_room(edge, query, now)]
             return (min(free, key=lambda edge: edge.offer(now)), TO_FALLBACK) if free else (None, NO_SLOT)
         if not blocked or self._forwarding.draining:

@@ -18,43 +18,42 @@ does not wait for the room of its neighbours.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import pairwise
 from operator import attrgetter
 
 from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView, Way
+from router.choice.eligible import OF_QUOTAS, Eligible, Exclusion
 from router.choice.flow import NO_FLOW, NO_OFFER
 from router.choice.room import Rooms
-from router.decision import (
-    BACKUP_COST,
-    EVERY_WAY_BACK,
-    MX,
-    NO_PATH,
-    TOO_MANY_HOPS,
-    Hop,
-    HopState,
-    RouteQuery,
-)
+from router.decision import BACKUP_COST, MX, Hop, HopState, RouteQuery
 from router.links.measured_link import DISTANCE_UNIT_S, WEIGHT_STEP, MeasuredLink
 from router.reading import About
 from router.settings import RouterSettings
-from router.waiting import Obstacle, WaitReason
+from router.waiting import (
+    BACKING_OFF,
+    EVERY_WAY_BACK,
+    NO_PATH,
+    NO_ROOM,
+    NO_SLOT,
+    OVER_QUOTA,
+    OVER_RATE,
+    TOO_MANY_HOPS,
+    Obstacle,
+    WaitReason,
+)
 
-IN_DOUBT = "in doubt: the same hop first"
+IN_DOUBT, PINNED = "in doubt: the same hop first", "pinned"
 PLANNED, SHORTEST, TRIAL = "planned share", "shortest path with room", "trial"
 DETOUR, STEP_BACK, OVERDUE, SECOND_OPINION = "detour", "step back", "overdue", "second opinion"
 OPINIONS_MAX = 3
 """Most relays whose exits are tried for one refused message. If so many refuse it, the message itself is the cause."""
-NO_SLOT = Obstacle("hold: no slot", WaitReason.NO_SLOT)
-NO_ROOM = Obstacle("hold: no room", WaitReason.NO_ROOM)
-BACKING_OFF = Obstacle("hold: backing off", WaitReason.BACKING_OFF)
-OVER_RATE = Obstacle("hold: its hosts take no more at this moment", WaitReason.OVER_RATE)
 PIN_NO_SLOT = Obstacle("hold: pinned, no slot", WaitReason.NO_SLOT)
 PIN_BACKING_OFF = Obstacle("hold: pinned, backing off", WaitReason.BACKING_OFF)
 PIN_DOWN = Obstacle("hold: pinned, its hop takes nothing", WaitReason.PIN_DOWN)
 PIN_LEADS_BACK = Obstacle("hold: pinned, it leads back", WaitReason.PIN_DOWN)
-PINNED, PIN_NOT_DUE = "pinned", "hold: pinned to an exit, not due"
+PIN_NOT_DUE = Obstacle("hold: pinned to an exit, not due")
 TRUSTED = frozenset({HopState.UP, HopState.UNKNOWN})
 PANIC_SHARE = 0.5
 """If more than this share of a class's exits is suspect or down, suspect and flapping exits are not throttled.
@@ -70,7 +69,7 @@ STAY_MAX_S = 0.5
 DIRECT_STAYS_MAX = 16
 """This many messages may wait for a connection to a domain's MX hosts before other relays get any."""
 
-Choice = tuple[MeasuredLink | None, str]
+Choice = tuple[MeasuredLink, str] | tuple[None, Obstacle]
 """The link for a message and the rule that chose it, or None and the reason why the message waits."""
 
 
@@ -89,31 +88,33 @@ class ForwardingRule:
         """
         self.hops_max = min(self._settings.hops_max, 2 * max(2, node_count))
 
-    def choose(self, query: RouteQuery, view: ClassView, preferred: MeasuredLink | None, now: float) -> Choice:
+    def choose(self, case: Eligible, preferred: MeasuredLink | None) -> Choice:
         """Return the link to use and the rule that chose it, or None and the reason why the message must wait."""
-        if preferred is not None and preferred.free_slots(now, repeat=True) > 0:
+        query, view, now = case.query, case.view, case.now
+        over_quota = preferred is not None and case.excluded.get(preferred.hop) in OF_QUOTAS
+        if preferred is not None and not over_quota and preferred.free_slots(now, repeat=True) > 0:
             return preferred, IN_DOUBT
         if view.pin is not None and now < view.pin.until:
-            return self._choose_pinned(query, view, now)
-        own = None if query.peers_only else self._choose_exit(query, view, now)
+            return self._choose_pinned(case)
+        own = None if query.peers_only else self._choose_exit(case)
         bound = math.inf if own is None or own.stalled else own.weight_level + own.cost
-        if bound <= WAY_LENGTH_MIN:
+        if own is not None and bound <= WAY_LENGTH_MIN:
             return own, PLANNED
-        ways, rule = self.find_ways(query, view)
+        ways, rule = self.find_ways(case)
         if own is not None and own.defers and not own.stalled:
             ways = [way for way in ways if way.exits != {own.hop}]
-        found = self._choose_way(query, view, ways, bound, now) if ways else None
+        found = self._choose_way(case, ways, bound) if ways else None
         if found is not None:
             return found, rule
         if own is not None:
             return own, PLANNED
-        found = None if query.peers_only else self._choose_trial(query, view, now)
+        found = None if query.peers_only else self._choose_trial(case)
         if found is not None:
             return found, TRIAL
-        found = self._choose_second_opinion(query, view, now) if query.refused_by else None
+        found = self._choose_second_opinion(case) if case.futile else None
         if found is not None:
             return found, SECOND_OPINION
-        return None, self._explain_hold(query, view, ways, now)
+        return None, _blame_limits(case, self._explain_hold(case, ways))
 
     def count_room(self, edge: MeasuredLink, query: RouteQuery, view: ClassView, now: float) -> float:
         """Return how many more messages a hop has room for, whatever its free slots. The result may be infinite."""
@@ -128,91 +129,98 @@ class ForwardingRule:
 
     # -- exits ---------------------------------------------------------------------------------------------------------
 
-    def _choose_exit(self, query: RouteQuery, view: ClassView, now: float) -> MeasuredLink | None:
+    def _choose_exit(self, case: Eligible) -> MeasuredLink | None:
+        query, view, now, excluded = case.query, case.view, case.now, case.excluded
         best: MeasuredLink | None = None
-        best_stride, avoid, backups = math.inf, query.avoid, False
-        for edge in view.find_exits(query.trace) if query.trace and not (avoid or query.overdue) else view.exits:
+        best_stride, backups = math.inf, False
+        for edge in view.find_exits(query.trace) if query.trace and not (excluded or query.overdue) else view.exits:
             if edge.cost >= BACKUP_COST:
                 backups = True
                 continue
             stride = edge.offer(now)
-            if stride >= best_stride or (avoid and edge.hop in avoid):
+            if stride >= best_stride or (excluded and edge.hop in excluded):
                 continue
             if not (view.neighbours and edge.inflight) or self._rooms.count_at_exit(edge, view, now) > 0:
                 best, best_stride = edge, stride
-        if best is None and backups and view.needs_backup(avoid, self._find_dead_ends(query)):
-            free = [edge for edge in view.exits if edge.offer(now) < math.inf and edge.hop not in avoid]
-            best = min(free, key=lambda edge: edge.offer(now), default=None)
+        if best is None and backups:
+            free = [it for it in self._find_carrying(case) if it.cost >= BACKUP_COST and it.hop not in excluded]
+            best = min((it for it in free if it.offer(now) < math.inf), key=lambda it: it.offer(now), default=None)
         if best is None and view.exits and self.in_panic(view):
-            return self._choose_in_panic(query, view, now)
+            return self._choose_in_panic(case)
         return best
 
-    def _find_carrying(self, query: RouteQuery, view: ClassView) -> tuple[MeasuredLink, ...]:
-        return view.carrying(query.avoid, self._find_dead_ends(query))
+    def _find_carrying(self, case: Eligible) -> tuple[MeasuredLink, ...]:
+        given_up = [hop for hop, exclusion in case.excluded.items() if not exclusion.is_brief]
+        return case.view.carrying(given_up, self._find_dead_ends(case.query))
 
     def _find_dead_ends(self, query: RouteQuery) -> tuple[str, ...]:
         """Return the relays that a message has visited since it first left this one."""
         trace = query.trace
         return trace[trace.index(self._node_id) + 1 :] if self._node_id in trace else ()
 
-    def _choose_in_panic(self, query: RouteQuery, view: ClassView, now: float) -> MeasuredLink | None:
-        for edge in self._find_carrying(query, view):
-            if edge.free_slots(now, panic=True) > 0 and edge.hop not in query.avoid and not edge.awaits_probe:
+    def _choose_in_panic(self, case: Eligible) -> MeasuredLink | None:
+        for edge in self._find_carrying(case):
+            if edge.free_slots(case.now, panic=True) > 0 and edge.hop not in case.excluded and not edge.awaits_probe:
                 return edge
         return None
 
-    def _choose_trial(self, query: RouteQuery, view: ClassView, now: float) -> MeasuredLink | None:
-        for edge in view.exits:
-            if edge.awaits_probe and edge.free_slots(now) > 0 and edge.hop not in query.avoid:
+    def _choose_trial(self, case: Eligible) -> MeasuredLink | None:
+        for edge in case.view.exits:
+            if edge.awaits_probe and edge.free_slots(case.now) > 0 and edge.hop not in case.excluded:
                 return edge
         return None
 
-    def _choose_pinned(self, query: RouteQuery, view: ClassView, now: float) -> Choice:
+    def _choose_pinned(self, case: Eligible) -> Choice:
         """Choose the pinned hop if it can take the message, but never a relay that the message has visited."""
-        edge = view.pinned
+        edge, query = case.view.pinned, case.query
         if edge is None or not edge.open:
             return None, PIN_DOWN
         if not edge.exit and (edge.hop.name in query.trace or len(query.trace) >= self.hops_max):
             return None, PIN_LEADS_BACK if edge.hop.name in query.trace else PIN_DOWN
         if edge.exit and query.peers_only:
             return None, PIN_NOT_DUE
-        if edge.hop in query.avoid:
-            return None, PIN_BACKING_OFF
-        return (edge, PINNED) if edge.free_slots(now) > 0 else (None, PIN_NO_SLOT)
+        if edge.hop in case.excluded:
+            return None, _blame_limits(case, PIN_BACKING_OFF)
+        return (edge, PINNED) if edge.free_slots(case.now) > 0 else (None, _blame_limits(case, PIN_NO_SLOT))
 
     # -- ways ----------------------------------------------------------------------------------------------------------
 
-    def find_ways(self, query: RouteQuery, view: ClassView) -> tuple[Sequence[Way], str]:
+    def find_ways(self, case: Eligible) -> tuple[Sequence[Way], str]:
         """Return the ways that a message may take when they have room, and the name of the rule that allows them."""
-        trace = query.trace
+        query, view, trace = case.query, case.view, case.query.trace
         if not view.neighbours or len(trace) >= self.hops_max:
             return (), SHORTEST
-        has_exit = not (query.peers_only or self.draining) and any(
-            edge.usable for edge in self._find_carrying(query, view)
-        )
-        if query.about is not None and query.refused_by and has_exit and len(trace) + 1 >= OPINIONS_MAX:
+        has_exit = not (query.peers_only or self.draining) and any(edge.usable for edge in self._find_carrying(case))
+        if query.about is not None and case.futile and has_exit and len(trace) + 1 >= OPINIONS_MAX:
             return (), SHORTEST
         returned = self._node_id in trace
-        made = {to for origin, to in pairwise(trace) if origin == self._node_id}
-        if query.overdue and trace and not (has_exit and (returned or len(set(trace)) < len(trace))):
-            # While it has an exit here, it goes back once at most. Otherwise two slow relays could pass it to and fro.
-            ways = _find_open(view.find_detours(trace), query)
-            back = [way for way in _find_open(view.find_ways(()), query) if way.edge.hop.name in trace]
-            return sorted([*ways, *back], key=attrgetter("length")), OVERDUE
-        ways = [] if returned else _find_open(view.find_ways(trace), query)
-        if ways or not trace or (has_exit and not returned):
-            return ways, SHORTEST
-        ways = _find_open(view.find_detours(trace), query)
-        if ways or has_exit:
-            return ways, DETOUR
-        return [way for way in _find_open(view.find_ways(()), query) if way.edge.hop.name not in made], STEP_BACK
+        # With an exit here, an overdue message goes back only once. Otherwise two slow relays could pass it to and fro.
+        stays = has_exit and (returned or len(set(trace)) < len(trace))
 
-    def _choose_way(
-        self, query: RouteQuery, view: ClassView, ways: Sequence[Way], bound: float, now: float
-    ) -> MeasuredLink | None:
+        def find_any() -> list[Way]:
+            back = [way for way in view.find_ways(()) if way.edge.hop.name in trace]
+            return sorted([*view.find_detours(trace), *back], key=attrgetter("length"))
+
+        def find_untried() -> list[Way]:
+            made = {to for origin, to in pairwise(trace) if origin == self._node_id}
+            return [way for way in view.find_ways(()) if way.edge.hop.name not in made]
+
+        rules: tuple[tuple[str, object, Callable[[], Sequence[Way]]], ...] = (
+            (OVERDUE, trace and query.overdue and not stays, find_any),
+            (SHORTEST, not returned, lambda: view.find_ways(trace)),
+            (DETOUR, trace and (returned or not has_exit), lambda: view.find_detours(trace)),
+            (STEP_BACK, trace and not has_exit, find_untried),
+        )
+        for rule, applies, find in rules:
+            if applies and (ways := [it for it in find() if it.edge.usable and not it.exits.issubset(case.futile)]):
+                return ways, rule
+        return (), SHORTEST
+
+    def _choose_way(self, case: Eligible, ways: Sequence[Way], bound: float) -> MeasuredLink | None:
         """Choose the way with room that is shortest, counting the wait there. It must be shorter than `bound`."""
+        query, now = case.query, case.now
         if bound == math.inf and not (query.peers_only or self.draining):
-            bound = self._find_length_worth_going(query, view, now)
+            bound = self._find_length_worth_going(case)
         offers = self._backlogs.flows.get(query.class_id, NO_FLOW).offers
         best: MeasuredLink | None = None
         best_score = math.inf, 0.0
@@ -220,22 +228,21 @@ class ForwardingRule:
             edge = way.edge
             if way.length >= bound or way.length > best_score[0]:
                 break
-            if edge.free_slots(now) <= 0 or edge.hop in query.avoid or edge.awaits_probe:
+            if edge.free_slots(now) <= 0 or edge.hop in case.excluded or edge.awaits_probe:
                 continue
             wait_s = offers.get((edge.hop.name, query.urgent), NO_OFFER).find_wait_s(now)
             score = way.length + wait_s / WAIT_UNIT_S // WEIGHT_STEP * WEIGHT_STEP, edge.faded_sent(now)
-            if score < best_score and self.count_room(edge, query, view, now) > 0:
+            if score < best_score and self.count_room(edge, query, case.view, now) > 0:
                 best, best_score = edge, score
         return best
 
-    def _find_length_worth_going(self, query: RouteQuery, view: ClassView, now: float) -> float:
+    def _find_length_worth_going(self, case: Eligible) -> float:
         """Return the length below which a way is better than waiting for this relay's own exits, which are busy."""
-        waiting = 1 if query.urgent else self._backlogs.count_waiting(query.class_id)
+        view, now = case.view, case.now
+        waiting = 1 if case.query.urgent else self._backlogs.count_waiting(case.query.class_id)
         if view.exits and view.exits[0].hop.kind is MX and view.exits[0].open:
             return math.inf if waiting > DIRECT_STAYS_MAX else 0.0
-        mps = sum(
-            edge.speed_mps(now) for edge in view.carrying() if edge.is_moving(now) and edge.hop not in query.avoid
-        )
+        mps = sum(it.speed_mps(now) for it in view.carrying() if it.is_moving(now) and it.hop not in case.excluded)
         return waiting / mps / DISTANCE_UNIT_S if waiting < mps * STAY_MAX_S else math.inf
 
     # -- second opinions -----------------------------------------------------------------------------------------------
@@ -251,40 +258,52 @@ class ForwardingRule:
             if edge.usable and edge.hop.name not in trace and exits.difference(refused_by):
                 yield edge
 
-    def _find_second_opinions(self, query: RouteQuery, view: ClassView) -> list[MeasuredLink]:
-        if query.peers_only or any(edge.usable and edge.hop not in query.avoid for edge in view.exits):
+    def _find_second_opinions(self, case: Eligible) -> list[MeasuredLink]:
+        query = case.query
+        if query.peers_only or any(map(case.may_wait_for, case.view.exits)):
             return []
-        refused_by = () if query.about is About.ADDRESS else query.refused_by  # another relay has another address
-        return [edge for edge in self.find_other_exits(view, refused_by, query.trace) if edge.hop not in query.avoid]
+        futile = () if query.about is About.ADDRESS else case.futile  # another relay has another address
+        return [it for it in self.find_other_exits(case.view, futile, query.trace) if it.hop not in case.excluded]
 
-    def _choose_second_opinion(self, query: RouteQuery, view: ClassView, now: float) -> MeasuredLink | None:
+    def _choose_second_opinion(self, case: Eligible) -> MeasuredLink | None:
+        now = case.now
         free = [
             edge
-            for edge in self._find_second_opinions(query, view)
-            if not edge.awaits_probe and edge.free_slots(now) > 0 and self.count_room(edge, query, view, now) > 0
+            for edge in self._find_second_opinions(case)
+            if edge.open and edge.free_slots(now) > 0 and self.count_room(edge, case.query, case.view, now) > 0
         ]
         return min(free, key=lambda edge: edge.weight(now), default=None)
 
-    # -- holds ---------------------------------------------------------------------------------------------------------
+    # -- waiting -------------------------------------------------------------------------------------------------------
 
-    def _explain_hold(self, query: RouteQuery, view: ClassView, ways: Sequence[Way], now: float) -> str:
-        exits = [edge for edge in self._find_carrying(query, view) if edge.usable and not query.peers_only]
-        if any(edge.hop not in query.avoid for edge in exits):
+    def _explain_hold(self, case: Eligible, ways: Sequence[Way]) -> Obstacle:
+        query, view = case.query, case.view
+        exits = [edge for edge in self._find_carrying(case) if edge.usable and not query.peers_only]
+        if any(edge.hop not in case.excluded for edge in exits):
             return NO_SLOT
-        peers = [way.edge for way in ways if way.edge.hop not in query.avoid]
-        peers += self._find_second_opinions(query, view) if query.refused_by else ()
+        peers = [way.edge for way in ways if way.edge.hop not in case.excluded]
+        peers += self._find_second_opinions(case) if case.futile else ()
         if peers and not (exits and exits[0].hop.kind is MX):
-            return NO_ROOM if any(edge.free_slots(now) > 0 for edge in peers) else NO_SLOT
+            return NO_ROOM if any(edge.free_slots(case.now) > 0 for edge in peers) else NO_SLOT
         if exits or ways:
             return BACKING_OFF
         if not any(way.edge.usable for way in view.find_ways(())):
-            return view.blocked or NO_PATH
+            return Obstacle(view.blocked) if view.blocked else NO_PATH
         if len(query.trace) >= self.hops_max:
             return TOO_MANY_HOPS
-        return BACKING_OFF if query.refused_by else EVERY_WAY_BACK
+        return BACKING_OFF if case.futile else EVERY_WAY_BACK
 
 
-def _find_open(ways: Sequence[Way], query: RouteQuery) -> list[Way]:
-    """Return the ways whose links are usable, and that lead to an exit which has not refused a message."""
-    refused = query.refused_by
-    return [way for way in ways if way.edge.usable and not (refused and way.exits.issubset(refused))]
+def _blame_limits(case: Eligible, obstacle: Obstacle) -> Obstacle:
+    """Return the rate or the quota if that is why no exit is free for a message; otherwise `obstacle`."""
+    query, now = case.query, case.now
+    if query.peers_only or obstacle.reason not in (WaitReason.NO_SLOT, WaitReason.BACKING_OFF):
+        return obstacle
+    for edge in case.view.exits:
+        limiter, exclusion = edge.limiter, case.excluded.get(edge.hop)
+        if limiter is not None and edge.usable and (exclusion is None or exclusion in OF_QUOTAS):
+            is_held_back = now < limiter.next_at or exclusion is Exclusion.UNCONFIRMED
+            if is_held_back and limiter.is_worth_waiting(query.recipients, now, urgent=query.urgent):
+                return OVER_RATE
+    is_used_up = obstacle.reason is WaitReason.BACKING_OFF and Exclusion.QUOTA in case.excluded.values()
+    return OVER_QUOTA if is_used_up else obstacle

@@ -9,7 +9,7 @@ accepts a message:
 
 Neither a stranger's message nor a retry of one that the exit has refused before closes it. Otherwise bad messages could
 use up all trials, while good mail waits. A hold for one sender is never advertised, and is applied to each message by
-`choice.refused_mail`.
+`choice.eligible`.
 """
 
 from __future__ import annotations

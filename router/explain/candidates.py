@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView, Way
+from router.choice.eligible import Exclusion
 from router.choice.flow import NO_FLOW
 from router.choice.forwarding import ForwardingRule
 from router.decision import BACKUP_COST, Candidate, CandidateVerdict, Hop, HopKind, HopState, Pin, RouteQuery
@@ -23,6 +24,7 @@ class Case:
 
     query: RouteQuery
     view: ClassView
+    excluded: Mapping[Hop, Exclusion]
     no_transit: frozenset[str]
     chosen: MeasuredLink | None
     rule: str
@@ -163,12 +165,17 @@ def _judge_moment(case: Case, edge: MeasuredLink, room: float) -> tuple[Candidat
     """
     if edge.exit and case.query.peers_only:
         return CandidateVerdict.NOT_DUE, "the next attempt is not due, and no other relay can take it now"
-    if edge.hop in case.query.avoid:
-        return CandidateVerdict.BACKING_OFF, "this message failed there a moment ago"
+    exclusion = case.excluded.get(edge.hop)
+    if exclusion is Exclusion.FAILED:
+        return CandidateVerdict.BACKING_OFF, exclusion.value
+    if exclusion in (Exclusion.SENDER_HELD, Exclusion.MAY_BE_SPAM):
+        return CandidateVerdict.REFUSING, exclusion.value
     if edge.awaits_probe:
         return CandidateVerdict.NO_SLOT, f"on trial, a probe goes first ({edge.breaker.reason})"
     if edge.limiter is not None and (reason := edge.limiter.explain(case.now)):
         return CandidateVerdict.NO_SLOT, reason
+    if exclusion is not None:
+        return CandidateVerdict.NO_SLOT if edge.exit else CandidateVerdict.NO_GAIN, exclusion.value
     if edge.free_slots(case.now) <= 0:
         return CandidateVerdict.NO_SLOT, f"it is busy with {edge.open_count} messages, the most that it gets at once"
     if edge.exit and room <= 0:

@@ -14,8 +14,9 @@ from gossip.linkstate import NodeId
 from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
-from router.choice.forwarding import ForwardingRule
-from router.decision import Candidate, Decision, Explanation, Hop, HopState, RouteQuery
+from router.choice.eligible import Eligible
+from router.choice.forwarding import Choice, ForwardingRule
+from router.decision import Candidate, Decision, Explanation, Hop, HopState
 from router.explain.candidates import Case, explain_candidates
 from router.explain.whatif import Hypothesis, WhatIfAnswer, exit_capacities, forecast
 from router.links.adjacency import Adjacency
@@ -24,14 +25,12 @@ from router.links.measured_link import MeasuredLink
 from router.planning.flow import compute_bound, find_paths
 from router.planning.topology import Arc, without_backups
 from router.policy import DIRECT_PREFIX
-from router.waiting import WaitReason, find_reason
 
 EDGES_SHOWN_MAX = 100
 """If a node has more links than this, an explained decision lists only the peers and the exits of its own class.
 
 Otherwise the routing table would list every link for every class.
 """
-IN_LINE = frozenset({WaitReason.NO_SLOT, WaitReason.NO_ROOM, WaitReason.OVER_RATE})
 OPEN_STATES = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT})
 
 
@@ -47,24 +46,25 @@ class Explanations:
     forwarding: ForwardingRule
     limits: ClusterLimits
 
-    def describe(self, query: RouteQuery, chosen: MeasuredLink | None, rule: str, now: float) -> Decision:
-        """Build the `Decision` for a choice of next hop, with the reason why each link of this node was or was not
-        chosen.
-        """
-        view, forwarding = self.views.of(query.class_id, now), self.forwarding
+    def describe(self, eligible: Eligible, choice: Choice) -> Decision:
+        """Build the `Decision` for a choice, with the reason why each link of this node was or was not chosen."""
+        query, view, now, forwarding = eligible.query, eligible.view, eligible.now, self.forwarding
+        chosen, rule = choice[0], str(choice[1])
         no_transit = self.views.closed_to()
         pin = view.pin if view.pin is not None and now < view.pin.until else None
         tags: dict[str, tuple[str, ...]] = {node.node_id: node.info.tags for node in self.views.snapshot.nodes}
         ages_s: dict[str, float] = {node.node_id: node.load_age_s for node in self.views.snapshot.nodes}
-        ways = {way.edge.hop: way for way in forwarding.find_ways(query, view)[0]}
-        case = Case(query, view, no_transit, chosen, rule, forwarding.hops_max, now, ways, pin, tags, ages_s)
+        ways = {way.edge.hop: way for way in forwarding.find_ways(eligible)[0]}
+        case = Case(
+            query, view, eligible.excluded, no_transit, chosen, rule, forwarding.hops_max, now, ways, pin, tags, ages_s
+        )
         exits = {edge.hop for edge in view.carrying() if edge.usable and edge.capacity_mps(now)}
         exits = exits.union(*(way.exits for way in ways.values()))
         candidates = explain_candidates(case, self._edges_for(view, now), forwarding, self.backlogs)
         if query.class_id in self.views.refusals.held_classes:
             candidates = tuple(self._name_refusal(candidate, query.class_id, now) for candidate in candidates)
         is_short = 0 < sum(it.room for it in candidates) < self.backlogs.count_waiting(query.class_id)
-        waits = pin is None and (is_short if chosen is not None else find_reason(rule) in IN_LINE)
+        waits = pin is None and (is_short if choice[0] is not None else choice[1].reason.is_in_line)
         return Decision(
             query.class_id,
             chosen.hop if chosen is not None else None,

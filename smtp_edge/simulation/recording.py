@@ -30,6 +30,7 @@ from router.explain import whatif
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
 from router.sites import naming
+from router.waiting import Obstacle
 
 TOLD = (
     "apply", "peer_session", "set_backlog", "note_arrivals", "ensure_class", "pick", "decide", "begin",
@@ -173,7 +174,7 @@ def describe(answer: object) -> str:
     """Return a short text for a result of the routing engine. A replay compares these texts to find differences."""
     if isinstance(answer, Decision):
         return f"{answer.chosen.id if answer.chosen is not None else '-'} {answer.rule}"
-    if isinstance(answer, tuple) and len(answer) == 2 and isinstance(answer[1], str):  # of `pick`
+    if isinstance(answer, tuple) and len(answer) == 2 and isinstance(answer[1], str | Obstacle):  # of `pick`
         return f"{answer[0].id if answer[0] is not None else '-'} {answer[1]}"
     if isinstance(answer, RoutingChanges):
         moves = ", ".join(f"{move.hop.id} {move.before} {move.after}" for move in answer.transitions)

@@ -82,4 +82,4 @@ def _explain(engine: RoutingEngine, query: RouteQuery, names: dict[str, str], no
     hop, rule = engine.pick(query, now)
     if hop is not None:
         return f"goes to {names.get(hop.id, hop.id)}"
-    return rule + (", and its next attempt is not due" if query.peers_only else "")
+    return str(rule) + (", and its next attempt is not due" if query.peers_only else "")

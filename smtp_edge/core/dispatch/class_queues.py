@@ -23,9 +23,8 @@ import msgspec
 from router.decision import CANCELLED, Hop
 from router.priority import NORMAL, Priority
 from router.refusals import Refusal
-from router.value import value
-from router.waiting import WaitReason
 from smtp_edge.config.own_classes import OWN_CLASSES
+from smtp_edge.core.dispatch.blocked import NOT_BLOCKED, Blocked
 from smtp_edge.core.queue.entry import Claim, HistoryNote, Key
 from smtp_edge.core.queue.fair_share import FairShare, GroupKey, LaneKey
 from smtp_edge.core.queue.wait import PUT_OFF
@@ -62,38 +61,6 @@ AVOID_FIRST_S = 1.0
 AVOID_MAX_S = 60.0
 _ROUND = attrgetter("round")
 ABANDONED = AttemptResult(CANCELLED, reason="abandoned")
-
-
-class Patience(enum.Enum):
-    """For how long blocked mail stays in memory while its queue makes no progress."""
-
-    SHORT = enum.auto()
-    """It is soon moved to disk, so that one dead destination cannot fill the memory that others need."""
-    WHILE_ROOM = enum.auto()
-    """It stays while waiting mail fills less than half of the memory."""
-    UNLIMITED = enum.auto()
-
-
-@value
-class Blocked:
-    """A chooser's answer that a delivery cannot be sent now, which says how it waits in its line."""
-
-    words: str = ""
-    """Why it waits. They are shown to operators, and stored if the delivery is moved to disk."""
-    whole_class: bool = False
-    """True if the answer applies to all mail of the queue that has the same constraints."""
-    patience: Patience = Patience.SHORT
-    ends_cut_through: bool = False
-    """True if the wait will outlast cut-through, so that a new message is stored without delaying its client."""
-    in_line: bool = False
-    """True if the mail waits only for its turn at a next hop that is taking other mail."""
-    is_woken: bool = False
-    """True if the queue is served when its turn comes, so that a pass over all queues may leave it out."""
-    stays_on_disk: WaitReason | None = None
-    """A delivery that was moved to disk for this reason goes back there at once."""
-
-
-NOT_BLOCKED = Blocked()
 
 
 @dataclass(slots=True, eq=False)

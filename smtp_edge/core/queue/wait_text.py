@@ -14,9 +14,8 @@ import re
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from router.decision import ADDRESS_BLOCKED, EVERY_WAY_BACK, EXITS_REFUSE, NO_PATH, OVER_QUOTA, TOO_MANY_HOPS
 from router.reading import About, Reading, Stage
-from router.waiting import WaitReason
+from router.waiting import ADDRESS_BLOCKED, EVERY_WAY_BACK, EXITS_REFUSE, NO_PATH, OVER_QUOTA, TOO_MANY_HOPS, WaitReason
 from smtp_edge.config.own_classes import REFUSED
 from smtp_edge.core.queue.wait import (
     AFTER_RESTORE,
@@ -56,7 +55,7 @@ _PARTS = re.compile(
 )
 _STATUS = re.compile(r"([245]\.\d{1,3}\.\d{1,3}) (.*)", re.DOTALL)
 _REASONS = [
-    *((re.escape(it), it.reason) for it in (NO_PATH, OVER_QUOTA, EVERY_WAY_BACK, TOO_MANY_HOPS, ADDRESS_BLOCKED)),
+    *((re.escape(it.words), it.reason) for it in (NO_PATH, OVER_QUOTA, EVERY_WAY_BACK, TOO_MANY_HOPS, ADDRESS_BLOCKED)),
     (EXITS_REFUSE, WaitReason.EXITS_REFUSE),
     (r"451 4\.2\.0 the endpoint answered ", WaitReason.ENDPOINT_REFUSED),
     (r"451 .*, the host replied: 5", WaitReason.TLS_REFUSED),

@@ -7,13 +7,13 @@ It has no privileges over a user's sink, which can see the same measurements thr
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from router.decision import OVER_QUOTA, Candidate, CandidateVerdict, Hop, RouteQuery
+from router.decision import Candidate, CandidateVerdict, Hop, RouteQuery
 from router.reading import About
-from router.refusals import TRIAL_FIRST_S
-from router.waiting import WaitReason, find_reason
+from router.waiting import Obstacle, WaitReason
 from smtp_edge.sinks.api import NextHop, RankedHop, Route, RouteRequest, Sink, Unreachable
 
 if TYPE_CHECKING:  # `check-config` and `sinks` import this module, and start faster without networkx
@@ -22,6 +22,19 @@ if TYPE_CHECKING:  # `check-config` and `sinks` import this module, and start fa
 
 TOO_LARGE, TOO_LARGE_STATUS = "no exit takes a message of this size", "5.3.4"
 """The text and status code (RFC 3463) of the bounce for a message that exceeds the size limit of every host."""
+
+
+@dataclass(frozen=True, slots=True)
+class Obstructed(Unreachable):
+    """The router's answer that there is no next hop. Its `cause` decides how the delivery waits."""
+
+    cause: WaitReason = WaitReason.NO_HOP
+
+    @staticmethod
+    @lru_cache(maxsize=64)
+    def by(obstacle: Obstacle, *, whole_class: bool = False) -> Obstructed:
+        """Build the answer for one of the router's obstacles."""
+        return Obstructed(obstacle.words, whole_class=whole_class, cause=obstacle.reason)
 
 
 def build_query(delivery: RouteRequest) -> RouteQuery:
@@ -62,16 +75,14 @@ class MeshRouter(Sink):
         """
         engine, now = self._engine, self._now()
         by_sender = bool(delivery.stay_at) or engine.refusals.restricts(delivery.class_id, now)
-        hop, rule = engine.pick(query := build_query(delivery), now)
-        if hop is not None:
-            return _route_to(hop.id), min(
-                count, engine.burst(hop, rule, query, now)
-            ) if count > 1 and not by_sender else 1
+        choice = engine.pick(query := build_query(delivery), now)
+        if choice[0] is not None:
+            count = min(count, engine.burst(choice[0], choice[1], query, now)) if count > 1 and not by_sender else 1
+            return _route_to(choice[0].id), count
         if engine.is_too_large(delivery.class_id):
             return Unreachable(TOO_LARGE, for_good=True, status=TOO_LARGE_STATUS), 1
-        if find_reason(rule) is WaitReason.EXITS_REFUSE:  # it waits on disk, where it blocks no other mail
-            return Unreachable(rule, retry_in_s=TRIAL_FIRST_S), 1
-        return _hold(rule, whole_class=not by_sender and (rule is not OVER_QUOTA or len(delivery.recipients) == 1)), 1
+        by_size = choice[1].reason is WaitReason.OVER_QUOTA and len(delivery.recipients) > 1
+        return Obstructed.by(choice[1], whole_class=not (by_sender or by_size)), 1
 
     def graph(self, delivery: RouteRequest) -> MeshGraph:
         """Return the read-only graph of the links that can carry mail to a delivery's destination."""
@@ -86,11 +97,6 @@ class MeshRouter(Sink):
 def _route_to(hop: str) -> Route:
     """Return a `Route` whose only next hop is `hop`."""
     return Route((NextHop(hop),))
-
-
-@lru_cache(maxsize=64)
-def _hold(rule: str, *, whole_class: bool) -> Unreachable:
-    return Unreachable(rule, whole_class=whole_class)
 
 
 def _describe(candidate: Candidate) -> RankedHop:

@@ -7,11 +7,11 @@ import random
 import pytest
 
 from gossip.linkstate import Snapshot
-from router.choice.forwarding import NO_SLOT, OVER_RATE
 from router.decision import BACKUP_COST, ExitHop, Hop, RouteQuery
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
+from router.waiting import NO_SLOT, OVER_RATE
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, record
 from tests.unit.router.test_engine import fail, succeed
 

@@ -9,9 +9,10 @@ import pytest
 from gossip.linkstate import ClassRefusal, Snapshot
 from gossip.wire.payloads import check_link
 from router.choice.held_exits import HeldExits
-from router.decision import EXITS_REFUSE, RouteQuery
+from router.decision import RouteQuery
 from router.reading import About, Reading, Stage
 from router.refusals import DOUBT_S, SENDERS_MAX, Evidence, ExitRecord, Refusal, Step, decide, decide_at_mx
+from router.waiting import EXITS_REFUSE
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, record, refuse
 
 A = host("a")
@@ -168,7 +169,7 @@ def test_trials_are_single_messages_at_pauses_that_double_and_only_an_acceptance
             engine.begin_trial(A, CLASS, "bob", now)
             trials.append(now)
     assert trials == [1, 3, 7, 15, 31, 63, 103, 143]
-    assert engine.pick(RouteQuery(CLASS), 150)[1] == f"{EXITS_REFUSE}: host:a said: 550 no (about account)"
+    assert str(engine.pick(RouteQuery(CLASS), 150)[1]) == f"{EXITS_REFUSE}: host:a said: 550 no (about account)"
     changes = engine.note_accepted(A, CLASS, "bob", 150, 150)
     assert (changes.woken, changes.refusals[0].refusing) == ((CLASS,), False)
     assert engine.pick(RouteQuery(CLASS), 150)[0] == A

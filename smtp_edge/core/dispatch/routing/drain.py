@@ -17,9 +17,9 @@ from collections.abc import Callable
 
 import structlog
 
-from router.choice.forwarding import NO_SLOT
 from router.decision import RouteQuery
 from router.engine import RoutingEngine
+from router.waiting import NO_SLOT
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher

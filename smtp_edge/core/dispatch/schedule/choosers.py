@@ -12,9 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from router.decision import NO_PATH
+from router.waiting import NO_PATH
 from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION, REFUSED
-from smtp_edge.core.dispatch.class_queues import Blocked, ClassQueue, ClassQueues, Constraints, WaitingDelivery
+from smtp_edge.core.dispatch.blocked import Blocked
+from smtp_edge.core.dispatch.class_queues import ClassQueue, ClassQueues, Constraints, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.expand.running_expansions import RunningExpansions
 from smtp_edge.core.dispatch.schedule.choice import TAKEN, Choice, Send, read_unreachable
@@ -22,6 +23,7 @@ from smtp_edge.core.dispatch.schedule.next_hop import make_request
 from smtp_edge.core.dispatch.schedule.sink_chooser import SinkChooser
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.sinks.api import NextHop, Route, Unreachable
+from smtp_edge.sinks.engine.mesh_router import Obstructed
 
 EXPANDING = Blocked("other messages are being expanded")
 
@@ -54,7 +56,7 @@ class Choosers:
         if class_id == REFUSED:
             return _bounce_refused(waiting)
         if class_id == EVENTS_CLASS and context.configuration.classifier.table.find_class(class_id) is None:
-            return read_unreachable(Unreachable(NO_PATH, whole_class=True))  # a peer would take the events for mail
+            return read_unreachable(Obstructed.by(NO_PATH, whole_class=True))  # a peer would take the events for mail
         if waiting.only:
             return _follow_order(waiting, context.now())
         context.observer.note_backlog(class_id)

@@ -15,7 +15,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from router.decision import OutcomeKind
-from smtp_edge.core.dispatch.class_queues import Blocked, ClassQueue, Patience
+from smtp_edge.core.dispatch.blocked import Blocked, Patience
+from smtp_edge.core.dispatch.class_queues import ClassQueue
 from smtp_edge.core.dispatch.tasks import Tasks
 from smtp_edge.core.send.attempt import AttemptResult
 

@@ -10,6 +10,7 @@ Queues that wait for the same next hop take turns at it (`turns.py`), and so do 
 from __future__ import annotations
 
 import asyncio
+import enum
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import islice
@@ -19,15 +20,8 @@ import structlog
 from router.decision import MX, PEER, Hop
 from router.policy import ANY_WAY
 from smtp_edge.config.routes import find_classes
-from smtp_edge.core.dispatch.class_queues import (
-    Attempt,
-    Blocked,
-    ClassQueue,
-    ClassQueues,
-    Patience,
-    Turn,
-    WaitingDelivery,
-)
+from smtp_edge.core.dispatch.blocked import Blocked, Patience, describe_wait
+from smtp_edge.core.dispatch.class_queues import Attempt, ClassQueue, ClassQueues, Turn, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.schedule.attempts import Attempts
 from smtp_edge.core.dispatch.schedule.blocked_queues import FEW_QUEUES, BlockedQueues, thin_out
@@ -41,6 +35,7 @@ from smtp_edge.core.dispatch.settle.outcome import Outcomes
 from smtp_edge.core.dispatch.settle.settlement import note_of_attempt
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.sinks.api import Unreachable
+from smtp_edge.sinks.engine.mesh_router import Obstructed
 
 log = structlog.get_logger()
 
@@ -57,6 +52,17 @@ SWEEP_S = 1.0
 NOT_SURE = Blocked(
     "the queue's database does not confirm that the mail is still this relay's", patience=Patience.UNLIMITED
 )
+
+
+class Offered(enum.Enum):
+    """What has become of a delivery that was offered to the chooser."""
+
+    STAYS = enum.auto()
+    """It keeps its place, and the search goes on with the delivery behind it."""
+    GONE = enum.auto()
+    """It has left its place, or the turn of its queue has ended."""
+    ASKING = enum.auto()
+    """The search pauses until the chooser answers."""
 
 
 class Scheduler:
@@ -123,7 +129,7 @@ class Scheduler:
                     self._promote_first(queue)
                 elif queue.blocked.patience not in patient:
                     for waiting in queue.take_since(now - PARK_AFTER_S):
-                        self._committer.park(waiting, Unreachable(queue.blocked.words))
+                        self._committer.park(waiting, queue.blocked.give_up())
             self.serve(*thin_out(self._queues.all(), self._context.rng))
 
     def _has_room(self) -> bool:
@@ -182,14 +188,15 @@ class Scheduler:
             waiting, choice = answered or (queue.waiting[queue.position], None)
             answered = None
             try:
-                stays = self._offer(queue, waiting, choice)
+                offered = self._offer(queue, waiting, choice)
             except Exception as error:
-                stays = False
+                offered = Offered.GONE
                 if waiting in queue.waiting:
                     queue.waiting.remove(waiting)
                     self._committer.fail(waiting, error)
-            if stays is None:
+            if offered is Offered.ASKING:
                 return
+            stays = offered is Offered.STAYS
             queue.position += stays
             at_end = queue.position >= min(HEADS_SCANNED_MAX, len(queue.waiting))
             if queue.changed and (at_end or not stays):
@@ -201,11 +208,8 @@ class Scheduler:
         if queue.turn_over and queue.waiting:
             self.serve(queue)
 
-    def _offer(self, queue: ClassQueue, waiting: WaitingDelivery, choice: Choice | None) -> bool | None:
-        """Ask the chooser about a delivery unless its `choice` is known, and act on the answer.
-
-        Returns whether the delivery keeps its place in the queue, or None if the chooser is still asking.
-        """
+    def _offer(self, queue: ClassQueue, waiting: WaitingDelivery, choice: Choice | None) -> Offered:
+        """Ask the chooser about a delivery unless its `choice` is known, and act on the answer."""
         context = self._context
         now = context.now()
         ban = None if waiting.claim.delivery.policy is ANY_WAY else context.observer.find_ban(waiting)
@@ -213,17 +217,17 @@ class Scheduler:
         if choice is None:
             choice = None if waiting.only else queue.answers.get(constraints)
             if waiting.fresh and isinstance(choice, Blocked):
-                return True
+                return Offered.STAYS
             if not context.store.may_attempt(waiting.key[0]):
                 queue.blocked = NOT_SURE
                 queue.set_aside(waiting)
-                return False
+                return Offered.GONE
             if ban and ban.total:
-                choice = Unreachable(ban.words)
+                choice = Obstructed.by(ban.obstacle)
             choice = choice or self._chooser.choose(queue, waiting, constraints)
         if ban and isinstance(choice, Send):  # pins, orders and route sinks do not heed the hops to avoid
             hops = tuple(hop for hop in choice.route.hops if hop.hop not in ban.hops)
-            choice = Send(replace(choice.route, hops=hops)) if hops else Unreachable(ban.words)
+            choice = Send(replace(choice.route, hops=hops)) if hops else Obstructed.by(ban.obstacle)
         if isinstance(choice, Send):
             target = choose_free(waiting, choice.route, context.target_of, self.attempts.count_room, now)
             if isinstance(target, str):
@@ -234,34 +238,34 @@ class Scheduler:
                 self._start(queue, waiting, target, choice.count)
             else:
                 self._take_turn(queue, waiting, target, choice.count)
-            return False
+            return Offered.GONE
         if isinstance(choice, Step):
-            return None if choice is ASKING else False
+            return Offered.ASKING if choice is ASKING else Offered.GONE
         if choice.whole_class:
             queue.answers[constraints] = choice
         if isinstance(choice, Unreachable):
-            queue.blocked = Blocked(choice.reason)
-        elif waiting.claim.delivery.wait.reason is choice.stays_on_disk:
-            queue.blocked, choice = choice, Unreachable(choice.words)
+            queue.blocked = Blocked(choice.reason, describe_wait(choice).reason)
+        elif choice.stays_on_disk and waiting.claim.delivery.wait.reason is choice.reason:
+            queue.blocked, choice = choice, choice.give_up()
         else:
             return self._wait(queue, waiting, choice, now)
         queue.waiting.remove(waiting)
         self._committer.park(waiting, choice)
-        return False
+        return Offered.GONE
 
-    def _wait(self, queue: ClassQueue, waiting: WaitingDelivery, blocked: Blocked, now: float) -> bool:
-        """Let a delivery wait for which there is no hop now. Return True if it keeps its place in the queue."""
+    def _wait(self, queue: ClassQueue, waiting: WaitingDelivery, blocked: Blocked, now: float) -> Offered:
+        """Let a delivery wait for which there is no hop now."""
         queue.blocked = blocked
         if waiting.failed is not None:
             queue.waiting.remove(waiting)
             self._outcomes.settle([waiting.failed], last=True)
-            return False
+            return Offered.GONE
         backs_off = waiting.is_backing_off(now)
         if backs_off:
             queue.set_aside(waiting)
         if backs_off or blocked.ends_cut_through:
             self._context.store.end_cut_through(waiting.key[0])
-        return not backs_off
+        return Offered.GONE if backs_off else Offered.STAYS
 
     def _take_turn(self, queue: ClassQueue, waiting: WaitingDelivery, target: DeliveryTarget, count: int) -> None:
         """Attempt a delivery while other queues wait, and end the turn of its queue.

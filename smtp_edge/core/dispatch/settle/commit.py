@@ -18,11 +18,12 @@ import structlog
 
 from router.decision import PEER, OutcomeKind
 from router.priority import NORMAL
-from router.waiting import WaitReason, find_reason
+from router.waiting import WaitReason
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.core.dispatch.blocked import Pause, describe_wait
 from smtp_edge.core.dispatch.class_queues import ActiveSet, Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.fetch import ClaimFetcher
@@ -253,8 +254,8 @@ class ClaimCommitter:
         context, claim = self._context, waiting.claim
         classifier, reporting, at = context.configuration.classifier, context.configuration.reporting, context.clock()
         pause_s = context.configuration.queue.retry_first_s if answer.retry_in_s is None else answer.retry_in_s
-        reason, may_return = find_reason(answer.reason), False
-        if reason in (WaitReason.NO_PATH, WaitReason.OVER_QUOTA):  # its class is woken when a hop is up, or has room
+        blocked, may_return = describe_wait(answer), False
+        if blocked.pause is Pause.BY_AGE:
             if classifier.table.find_class(claim.delivery.class_id) is None and (plan := classifier.plan(claim)):
                 return replace(plan, notes=tuple(waiting.notes))  # it was classified by another relay's routes
             age_s = (at - claim.entry.received_at).total_seconds()
@@ -262,10 +263,10 @@ class ClaimCommitter:
         elif isinstance(answer, AwaitsServer):
             age_s = (at - claim.entry.received_at).total_seconds()
             pause_s = reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
-        elif reason in (WaitReason.EXITS_REFUSE, WaitReason.ADDRESS_BLOCKED):  # spread out: one is soon due as a test
+        elif blocked.pause is Pause.SPREAD:
             age_s, transfers = (at - claim.entry.received_at).total_seconds(), len(claim.entry.trace)
             is_old = transfers > 0 and age_s / RETURN_FIRST_S >= 2**transfers
-            may_return = is_old and reason is WaitReason.EXITS_REFUSE  # mail of a blocked address must not go round
+            may_return = is_old and blocked.reason is WaitReason.EXITS_REFUSE  # a blocked address must not go round
             spread_s = max(2 * age_s, context.store.entries_count / LOOKS_PER_S)
             pause_s += context.rng.random() * min(spread_s, reporting.policy.max_s)
         if self._woken_at.get(claim.delivery.class_id, -math.inf) >= asked_at:
@@ -273,6 +274,7 @@ class ClaimCommitter:
         parking = plan_parking(
             claim,
             answer.reason or "no next hop",
+            cause=blocked.reason,
             for_good=answer.status if answer.for_good else "",
             notes=waiting.notes,
             next_attempt_at=at + timedelta(seconds=pause_s),

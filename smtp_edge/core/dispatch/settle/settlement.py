@@ -20,7 +20,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
-from router.waiting import WaitReason, find_reason
+from router.waiting import WaitReason
 from smtp_edge.base.smtp.peer_extension import EXIT_REFUSED
 from smtp_edge.core.dispatch.dsn import Reporting, build_dsn, is_report
 from smtp_edge.core.queue.entry import (
@@ -252,6 +252,7 @@ def plan_parking(
     claim: Claim,
     reason: str,
     *,
+    cause: WaitReason = WaitReason.NO_HOP,
     for_good: str,
     notes: Sequence[HistoryNote],
     next_attempt_at: datetime,
@@ -261,9 +262,9 @@ def plan_parking(
     """Plan to defer a delivery that has no next hop, or to expire it if its lifetime is over.
 
     If `for_good` is not empty, the delivery bounces with that enhanced status code instead. If that is a code of
-    success, the delivery ends without a bounce. `reason` is the router's `Obstacle`, or other words.
+    success, the delivery ends without a bounce. `reason` says in words what `cause` stands for.
     """
-    before, cause, reason = claim.delivery.wait, find_reason(reason), str(reason)
+    before = claim.delivery.wait
     claim = replace(claim, entry=claim.entry.with_lifetime(reporting.policy.lifetime_s))
     state, action, delayed = DeliveryState.DEFERRED, RecipientAction.FAILED, False
     if for_good.startswith("2"):

@@ -36,13 +36,16 @@ def test_routing_terms_become_plain_words_and_other_text_stays(text: str, shown:
 
 
 def test_the_sentences_belong_to_rules_that_the_router_has_and_cover_them() -> None:
-    rules = {value for name, value in vars(forwarding).items() if name.isupper() and type(value) in (str, Obstacle)}
-    assert rules - RULES.keys() == {forwarding.OVER_RATE, forwarding.TOO_MANY_HOPS}  # these are plain already
+    rules = {
+        str(value) for name, value in vars(forwarding).items() if name.isupper() and type(value) in (str, Obstacle)
+    }
+    plain = forwarding.OVER_RATE, forwarding.OVER_QUOTA, forwarding.TOO_MANY_HOPS
+    assert rules - RULES.keys() == set(map(str, plain))
     assert RULES.keys() - rules - {"overflow", "promised share"} == {
         "planned share of a relay",
         "largest gain",
         "hold: no gain",
-    }
+    }  # of earlier releases
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from router.decision import NO_PATH
 from router.policy import RoutePolicy, RouteRule, RouteTable
-from router.waiting import WaitReason
+from router.waiting import NO_PATH, WaitReason
 from smtp_edge.config.values.sender_names import SenderNames
 from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
@@ -25,7 +24,8 @@ from smtp_edge.envelope import Recipient
 from smtp_edge.features.senders.held_mail import HeldMail
 from smtp_edge.features.senders.stops import Stops
 from smtp_edge.reply import Reply
-from smtp_edge.sinks.api import Sink, Unreachable
+from smtp_edge.sinks.api import Sink
+from smtp_edge.sinks.engine.mesh_router import Obstructed
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
 from tests.unit.smtp_edge.core.queue.builders import AT, FULL_WAIT, NOTE, build_end, build_new
 
@@ -172,7 +172,7 @@ async def test_moved_mail_stays_in_its_class_with_its_policy_until_that_class_is
 async def test_refused_mail_that_still_has_no_path_goes_back_to_disk_at_once(tmp_path: Path, monkeypatch) -> None:
     class Nowhere(Sink):
         async def route(self, delivery):
-            return Unreachable(NO_PATH)
+            return Obstructed.by(NO_PATH)
 
     monkeypatch.setattr("smtp_edge.core.dispatch.schedule.scheduler.PARK_AFTER_S", 3600)
     async with Bench(tmp_path, Nowhere()) as bench:

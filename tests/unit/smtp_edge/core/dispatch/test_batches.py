@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from router.choice.forwarding import NO_SLOT
 from router.decision import Hop, OutcomeKind
+from router.waiting import NO_SLOT
 from smtp_edge.core.dispatch.settle import outcome
 from smtp_edge.core.queue import cut_through
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.core.send.readings import add_readings
 from smtp_edge.envelope import Envelope, Notify, Recipient
 from smtp_edge.reply import Reply
-from smtp_edge.sinks.api import NextHop, Route, Unreachable
-from smtp_edge.sinks.engine.mesh_router import MeshRouter
+from smtp_edge.sinks.api import NextHop, Route
+from smtp_edge.sinks.engine.mesh_router import MeshRouter, Obstructed
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, ScriptedClient, message, until
 
 SLOTS = 2
@@ -34,7 +34,7 @@ class FirstFree(MeshRouter):
         for hop in self.hops:
             if free := self.observer.free_slots(hop):
                 return Route((NextHop(hop.id),)), min(count, free)
-        return Unreachable(NO_SLOT, whole_class=True), 1
+        return Obstructed.by(NO_SLOT, whole_class=True), 1
 
 
 class QuickClient(ScriptedClient):

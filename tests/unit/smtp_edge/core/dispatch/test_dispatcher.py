@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from router.decision import EVERY_WAY_BACK, NO_PATH, TOO_MANY_HOPS, ExitHop, Hop, HopKind, OutcomeKind
+from router.decision import ExitHop, Hop, HopKind, OutcomeKind
 from router.engine import RoutingEngine
 from router.policy import RoutePolicy, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
+from router.waiting import EVERY_WAY_BACK, NO_PATH, TOO_MANY_HOPS
 from smtp_edge.core.dispatch import class_queues
 from smtp_edge.core.dispatch.schedule import scheduler
 from smtp_edge.core.queue.entry import DeliveryState
@@ -21,7 +22,7 @@ from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.envelope import Recipient, Transfer
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.engine.mesh_router import MeshRouter
+from smtp_edge.sinks.engine.mesh_router import MeshRouter, Obstructed
 from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, accepted, message, refused, until
 from tests.unit.smtp_edge.core.queue.builders import build_new, read_data
 
@@ -259,7 +260,7 @@ async def test_after_a_rest_a_message_that_saw_every_relay_begins_a_second_round
 
         async def route(self, delivery: RouteRequest) -> Route | Unreachable | None:
             self.requests.append(delivery)
-            return Unreachable(reason, retry_in_s=0.01)
+            return replace(Obstructed.by(reason), retry_in_s=0.01)
 
     sink = Exhausted()
     async with Bench(tmp_path, sink) as bench:
@@ -310,7 +311,7 @@ class NoWay(Sink):
 
     async def route(self, delivery: RouteRequest) -> Unreachable:
         self.asked += 1
-        return Unreachable(NO_PATH)
+        return Obstructed.by(NO_PATH)
 
 
 async def test_mail_that_comes_from_disk_too_early_is_looked_at_once(

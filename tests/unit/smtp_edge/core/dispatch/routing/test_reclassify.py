@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from router.decision import NO_PATH, OutcomeKind
+from router.decision import OutcomeKind
 from router.policy import RouteRule, RouteTable
+from router.waiting import NO_PATH
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.routing.reclassify import Reclassifier
 from smtp_edge.core.queue.classify import ROUTES_FILE, Classifier, split_token
@@ -23,6 +24,7 @@ from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
+from smtp_edge.sinks.engine.mesh_router import Obstructed
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, until
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new
 
@@ -270,7 +272,7 @@ async def test_mail_of_a_class_that_only_another_relay_knows_is_reclassified_wit
 ) -> None:
     class OnlyDefault(Sink):
         async def route(self, delivery: RouteRequest) -> Route | Unreachable:
-            return Route((NextHop("host:a"),)) if delivery.class_id == "default" else Unreachable(NO_PATH)
+            return Route((NextHop("host:a"),)) if delivery.class_id == "default" else Obstructed.by(NO_PATH)
 
     monkeypatch.setattr("smtp_edge.core.dispatch.schedule.scheduler.SWEEP_S", 0.01)
     monkeypatch.setattr("smtp_edge.core.dispatch.schedule.scheduler.PARK_AFTER_S", 0.01)

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from router.choice.forwarding import NO_SLOT
 from router.policy import RouteRule, RouteTable
 from router.priority import Priority
+from router.waiting import NO_SLOT
 from smtp_edge.core.dispatch.schedule import blocked_queues, scheduler
 from smtp_edge.core.dispatch.schedule.choice import read_unreachable
 from smtp_edge.core.queue.entry import NewEntry
-from smtp_edge.sinks.api import Unreachable
+from smtp_edge.sinks.engine.mesh_router import Obstructed
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, refused, until
 from tests.unit.smtp_edge.core.queue.builders import build_new
 
@@ -96,7 +96,7 @@ async def test_mail_that_waits_for_its_turn_counts_as_moving(tmp_path: Path) -> 
         gate.set()
         await until(lambda: len(bench.client.attempts) == 2)
         low = bench.dispatcher._queues.of_class("default")[-1]
-        low.blocked = read_unreachable(Unreachable(NO_SLOT))
+        low.blocked = read_unreachable(Obstructed.by(NO_SLOT))
         bench.dispatcher._scheduler._note_shared_progress(later := bench.now() + 100)
         assert (low.key[2], low.progress_at) == (LOW, later)
         bench.client.gate.set()
