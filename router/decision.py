@@ -254,7 +254,7 @@ class TierRow:
     exits: tuple[Hop, ...]
     state: TierState
     wait_s: float = 0.0
-    """The longest time for which mail at this relay would wait if only this tier and the cheaper ones took it."""
+    """The longest time for which mail at this relay will have waited, at the pace at which it leaves now."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,6 +309,21 @@ class RouteQuery:
     """
     overdue: bool = False
     """Whether the message has waited here for several seconds, so that it may leave the path on which it has come."""
+
+
+@value
+class Errand:
+    """What the router means by its choice of a hop. A transfer tells it to the next relay."""
+
+    overflow: bool = False
+    """Whether the message takes this hop because it may not wait any longer for a cheaper tier that works."""
+    cost_max: int = 0
+    """The cost of the dearest tier that the message may use at the next relay without waiting there."""
+    owed_to: str = ""
+    """The hop id of the smart host for whose share the message goes to the next relay."""
+
+
+NO_ERRAND = Errand()
 
 
 @dataclass(frozen=True, slots=True)
@@ -406,7 +421,7 @@ class RoutingChanges:
 
 NO_CHANGES = RoutingChanges()
 BACKUP_COST = 100
-"""An exit whose configured cost is at least this is a backup. It carries mail only while no regular exit is usable."""
+"""An exit whose configured cost is at least this is a backup. It takes no overflow from cheaper exits that work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,7 +434,7 @@ class ExitHop:
     window_max: int = 20
     terms: Terms = NO_TERMS
     reserve: float = 0.0
-    """The share of the exit's capacity that is not counted on."""
+    """The fraction by which the exit's weight in its tier, and its advertised capacity, are lowered."""
     messages_per_minute: int = 0
     """Most messages a minute that the exit accepts from the whole cluster; 0 for no limit."""
     shared_window: bool = False

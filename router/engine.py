@@ -10,6 +10,9 @@
     choice.room            how much mail a relay takes from each neighbour
     choice.class_views     the links and ways of each class, rebuilt when the graph changes
     choice.held_exits      the exits that refuse mail
+    choice.lines           how long the mail of a class waits, and when it overflows to a dearer `choice.tier`
+    choice.shares          the mail that is owed to smart hosts with a promised share
+    choice.rivals          the exits that a class leaves to other classes
     choice.eligible        the hops that one message may not use, each with its reason
     choice.forwarding      the rule that chooses among the remaining hops
     explain                explanations, forecasts and the graph for users
@@ -29,17 +32,20 @@ from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.choice.direct import DirectRule, find_mx_link
-from router.choice.eligible import Eligible, find_eligible
+from router.choice.eligible import Eligible, find_eligible, is_ordered
 from router.choice.flow import Neighbour
-from router.choice.forwarding import PLANNED, SHORTEST, Choice, ForwardingRule
+from router.choice.forwarding import OVERFLOW, PLANNED, PROMISED, SHORTEST, Choice, ForwardingRule
 from router.choice.held_exits import HeldExits
 from router.choice.refused_mail import blame_holds, choose_same_exit
+from router.choice.rivals import Rivals
 from router.choice.room import Rooms
 from router.decision import (
     ACCEPTED,
     MX,
+    NO_ERRAND,
     AttemptOutcome,
     Decision,
+    Errand,
     ExitHop,
     Explanation,
     Hop,
@@ -104,6 +110,9 @@ class RoutingEngine:
         self.views = ClassViews(
             self._node_id, table, topology, self._adjacency, self._backlogs, self.refusals, self._forwarding
         )
+        self._rivals = Rivals(self.views, self._backlogs, self._forwarding.lines)
+        self._errands: dict[str, tuple[Hop, Errand]] = {}
+        """For each class with tiers or shares, the hop that was last picked and why, until its attempt begins."""
         self.sites = Sites(settings)
         """The groups of MX hosts that domains share. Callers may only read them."""
         self._direct = DirectRule(node_id, self.sites, self.views, self._forwarding)
@@ -213,6 +222,15 @@ class RoutingEngine:
         """Return what to tell the relay that has sent a message, of whose mail of that kind `waiting` messages wait."""
         return self._rooms.tell(self.views.of(query.class_id, now), query.trace, waiting, now, urgent=query.urgent)
 
+    def note_errand(self, class_id: str, source: Neighbour, errand: Errand, now: float) -> None:
+        """Record what a neighbour has meant by sending a message, before that message is routed."""
+        view = self.views.of(class_id, now)
+        if errand.cost_max > 0:
+            self._forwarding.lines.note_overflowed(class_id, source, errand.cost_max)
+        for hop in view.shares:
+            if hop.id == errand.owed_to:
+                self._forwarding.shares.add(view, hop, 1)
+
     def ensure_class(self, class_id: str) -> None:
         """Register the destination class with this id, unless it is known already or belongs to no route."""
         self.views.ensure_class(class_id)
@@ -263,12 +281,16 @@ class RoutingEngine:
     def pick(self, query: RouteQuery, now: float) -> tuple[Hop, str] | tuple[None, Obstacle]:
         """Return the next hop of a message and the rule that decided, or None and the reason why it must wait."""
         view = self.views.of(query.class_id, now)
-        _, choice = self._choose(query, view, now, waits=True)
+        case, choice = self._choose(query, view, now, waits=True)
         if choice[0] is not None:
+            if len(view.tiers) > 1 or view.shares:
+                self._errands[query.class_id] = choice[0].hop, self._find_errand(case, choice[0], choice[1])
             return choice[0].hop, choice[1]
         reason = choice[1].reason
+        if reason.is_in_line and not query.peers_only and not query.class_id.startswith(DIRECT_PREFIX):
+            self._forwarding.lines.note_waiting(view, self._backlogs.count_waiting(query.class_id), now)
         if self.limits:
-            exits = view.find_exits(query.trace) if query.trace else view.exits
+            exits = [edge for tier in view.tiers for edge in tier.find_exits(query.trace)]
             if (excess := self._backlogs.count_excess(query.class_id, now)) > 0:
                 self.limits.note_waiting(exits, query.recipients, excess, now)
             if reason is WaitReason.OVER_QUOTA:
@@ -276,6 +298,13 @@ class RoutingEngine:
         if reason in (WaitReason.NO_PATH, WaitReason.EXITS_REFUSE):
             self.views.note_stranded(query.class_id)
         return choice
+
+    def _find_errand(self, case: Eligible, edge: MeasuredLink, rule: str) -> Errand:
+        if edge.exit:
+            return Errand(overflow=rule == OVERFLOW)
+        if rule == PROMISED and (owed := self._forwarding.choose_owed(case)) is not None:
+            return Errand(owed_to=owed[1].id)
+        return Errand(cost_max=self._forwarding.lines.find_cost_max(case.query, case.view, case.now))
 
     def free_slots(self, hop: Hop, now: float) -> int:
         """Return how many more transactions may begin with a hop now."""
@@ -319,6 +348,8 @@ class RoutingEngine:
             return case, choice
         if query.stay_at is not None and (choice := choose_same_exit(case, query.stay_at, self.refusals)):
             return case, choice
+        if len(view.wanted.exits) > 1 and len(self.views.classes) > 1 and not is_ordered(query, view, now):
+            case = self._rivals.give_way(case)
         choice = self._forwarding.choose(case, self._adjacency.get(query.prefer) if query.prefer else None)
         if choice[0] is not None:
             return case, choice
@@ -353,9 +384,10 @@ class RoutingEngine:
         if edge is None or hop.kind is MX or rule not in (PLANNED, SHORTEST) or (count := edge.burst(now)) == 1:
             return 1
         view = self.views.of(query.class_id, now)
-        return (
-            max(1, int(min(count, self._forwarding.count_room(edge, query, view, now)))) if view.neighbours else count
-        )
+        if view.shares:
+            return 1
+        room = self._forwarding.count_room(edge, query, view, now) if view.neighbours else count
+        return max(1, int(min(count, room)))
 
     def begin(
         self,
@@ -367,8 +399,8 @@ class RoutingEngine:
         count: int = 1,
         recipients: int = 1,
         source: Neighbour = ("", False),
-    ) -> None:
-        """Record that `count` transactions are starting on a hop.
+    ) -> Errand:
+        """Record that `count` transactions are starting on a hop, and return what `pick` has meant by that hop.
 
         They count against its limit until `record` is called. `recipients` is the number that each message has.
         `source` is the relay from which the messages have come, if any, and whether they are urgent.
@@ -385,6 +417,14 @@ class RoutingEngine:
             self.sites.begin(hop, recipients, now)
         self._adjacency.use(edge)
         self._rooms.begin(edge, class_id, source, count, now)
+        self._forwarding.lines.note_begin(class_id, source, count)
+        if class_id not in self._errands:
+            return NO_ERRAND
+        picked, errand = self._errands.pop(class_id)
+        errand = errand if picked == hop else NO_ERRAND  # a user's sink may have chosen another hop
+        view = self.views.of(class_id, now)
+        self._forwarding.shares.note_begin(view, errand.owed_to or hop.id, count, from_clients=not source[0])
+        return errand
 
     def record(self, outcome: AttemptOutcome, class_id: str, now: float) -> RoutingChanges:
         """Record the outcome of an attempt or a probe."""

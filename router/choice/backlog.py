@@ -121,6 +121,10 @@ class Backlogs:
         """Return what another relay has last advertised about a class."""
         return self._loads[node_id][1].get(class_id, NO_LOAD) if node_id in self._loads else NO_LOAD
 
+    def list_active(self) -> set[str]:
+        """Return the ids of the classes that have had mail lately, here or at another relay."""
+        return {*self._own, *self.flows}.union(*(classes for _, classes in self._loads.values()))
+
     def hear_gossip(self, others: Iterable[NodeRecord]) -> None:
         """Replace the loads of all other relays."""
         before, self._loads, self._totals = self._loads, {}, {}

@@ -5,19 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from router.decision import BACKUP_COST, Hop, Pin
+from router.choice.tier import Tier, Trace, Way
+from router.decision import Hop, Pin
 from router.links.measured_link import MeasuredLink
 from router.policy import DestinationClass, PolicyRefusal
-
-
-@dataclass(frozen=True, slots=True)
-class Way:
-    """A neighbour that brings mail nearer to some exits."""
-
-    edge: MeasuredLink
-    length: float
-    """The length of the shortest path to one of those exits, from this node."""
-    exits: frozenset[Hop]
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,12 +20,10 @@ class ClassView:
     """This node's links to the exits of the class, sorted by hop id."""
     neighbours: tuple[MeasuredLink, ...]
     """The links to the relays that accept mail of the class, sorted by hop id. Some may lead to no exit."""
-    find_ways: Callable[[tuple[str, ...]], Sequence[Way]]
-    """Returns the ways of a message that has visited the given relays, the shortest first."""
-    find_detours: Callable[[tuple[str, ...]], Sequence[Way]]
-    """Returns the ways that avoid the given relays, including those that these could have taken themselves."""
-    find_exits: Callable[[tuple[str, ...]], tuple[MeasuredLink, ...]]
-    """Returns the exits for which a message has come here through the given relays. Other relays feed the rest."""
+    tiers: tuple[Tier, ...]
+    """The exits of the class, here and at other relays, grouped by their cost. The cheapest come first."""
+    shares: Mapping[Hop, float]
+    """The fraction of the mail that is promised to each smart host to which some relay has an open link."""
     find_ranks: Callable[[], Mapping[str, float]]
     """Returns the distance of each neighbour from an exit without this node, by node id. It can take milliseconds."""
     refused: Mapping[Hop, PolicyRefusal] = field(default_factory=dict)
@@ -50,20 +39,17 @@ class ClassView:
     fallbacks: tuple[MeasuredLink, ...] = ()
     """The smart hosts that take mail for direct delivery when its MX hosts cannot (`router.choice.direct`)."""
 
-    def carrying(self, avoid: Sequence[Hop] = (), dead_ends: tuple[str, ...] = ()) -> tuple[MeasuredLink, ...]:
-        """Return the exits of this node that may carry the class's mail now: the backups only if they are needed."""
-        regular = tuple([edge for edge in self.exits if edge.cost < BACKUP_COST])
-        return self.exits if len(regular) == len(self.exits) or self.needs_backup(avoid, dead_ends) else regular
+    def find_ways(self, trace: Trace) -> Sequence[Way]:
+        """Return the ways to all tiers for a message that has visited the given relays."""
+        return [way for tier in self.tiers for way in tier.find_ways(trace)]
 
-    def needs_backup(self, avoid: Sequence[Hop], dead_ends: tuple[str, ...] = ()) -> bool:
-        """Return True if no relay has a usable regular exit, or if the usable ones of this node are all in `avoid`.
+    def list_working(self) -> list[Tier]:
+        """Return the tiers that take mail now, the cheapest first."""
+        return [tier for tier in self.tiers if tier.works()]
 
-        `dead_ends` are the relays from which the message has come back. Gossip may not tell yet that they have none.
-        """
-        regular = [edge for edge in self.exits if edge.cost < BACKUP_COST and edge.open]
-        if regular:
-            return all(edge.hop in avoid for edge in regular)
-        return not any(way.length < BACKUP_COST for way in self.find_detours(dead_ends))
+    def list_in_use(self, cost_max: int) -> list[Tier]:
+        """Return the cheapest tier that works, and the further ones up to the cost to which mail overflows."""
+        return [tier for at, tier in enumerate(self.list_working()) if not at or tier.cost <= cost_max]
 
     @property
     def pinned(self) -> MeasuredLink | None:

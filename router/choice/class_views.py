@@ -14,10 +14,10 @@ from functools import cache, partial
 
 from gossip.linkstate import NodeId, Snapshot
 from router.choice.backlog import Backlogs
-from router.choice.class_paths import ClassPaths
 from router.choice.class_view import ClassView
 from router.choice.forwarding import ForwardingRule
 from router.choice.held_exits import HeldExits
+from router.choice.tier import Tier
 from router.decision import Ban, Hop, HopKind, Pin
 from router.links.adjacency import PER_LINK_S, Adjacency
 from router.links.measured_link import MeasuredLink
@@ -317,7 +317,10 @@ class ClassViews:
         if class_id in self.refusals.held_classes and not self._forwarding.draining:
             futile = {(a.origin, a.hop.id) for a in elsewhere if self.refusals.is_futile(a.origin, a.hop, class_id)}
             elsewhere = [arc for arc in elsewhere if (arc.origin, arc.hop.id) not in futile]
+        if any(edge.open for edge in exits) or any(arc.capacity_mmps for arc in elsewhere):
+            elsewhere = [arc for arc in elsewhere if arc.capacity_mmps]  # the others have used up their quotas
         search = partial(self._search, peer_arcs)
+        known: list[MeasuredLink | Arc] = [*exits, *elsewhere]
 
         def reaches_exit() -> bool:
             return any(search(closed).reaches(arc.origin) for arc in elsewhere)
@@ -339,15 +342,27 @@ class ClassViews:
             ranks = topology.compute_ranks(wanted, without=self._node_id, closed=closed, ignored=futile)
             return {node: rank for node, rank in ranks.items() if node not in closed}
 
-        by_id, draining = self._peers_by_id, self._forwarding.draining
-        paths = ClassPaths(self._node_id, topology, search, by_id, tuple(exits), own, elsewhere, closed, draining)
+        def build_tier(cost: int) -> Tier:
+            return Tier(
+                cost,
+                frozenset(link.hop for link in known if link.cost == cost),
+                self._node_id,
+                topology,
+                search,
+                self._peers_by_id,
+                tuple(edge for edge in exits if edge.cost == cost),
+                [arc for arc in own if arc.cost == cost],
+                [arc for arc in elsewhere if arc.cost == cost],
+                closed,
+                self._forwarding.draining,
+            )
+
         view = ClassView(
             wanted,
-            paths.exits,
+            tuple(exits),
             tuple([edge for edge in peers if edge.hop.name not in closed] if closed else peers),
-            paths.find_ways,
-            partial(paths.find_ways, detour=True),
-            paths.find_exits,
+            tuple(map(build_tier, sorted({link.cost for link in known}))),
+            {arc.hop: arc.share for arc in (*elsewhere, *own) if arc.share},
             find_ranks,
             refused,
             blocked,

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 from router.choice.class_view import ClassView
 from router.choice.held_exits import HeldExits
-from router.decision import BACKUP_COST, Hop, RouteQuery
+from router.decision import Hop, RouteQuery
 from router.links.measured_link import MeasuredLink
 from router.refusals import Run
 from router.value import value
@@ -29,16 +29,17 @@ class Exclusion(enum.Enum):
     UNCONFIRMED = "the other relays must first confirm their use of its quota"
     SITE = "its MX hosts take no more connections from this relay now"
     STAYS_HERE = "mail for MX hosts that throttle this relay, or are not known yet, goes to no other relay"
+    LEFT_TO_RIVAL = "it is left to another route, which would otherwise finish last"
 
     @property
     def is_everywhere(self) -> bool:
         """Whether the exit would not take the message from another relay either."""
-        return self in (Exclusion.SENDER_HELD, Exclusion.QUOTA)
+        return self in (Exclusion.SENDER_HELD, Exclusion.MAY_BE_SPAM, Exclusion.QUOTA)
 
     @property
     def is_brief(self) -> bool:
-        """Whether the exit counts as merely busy, so that mail waits for it instead of using a backup."""
-        return self is Exclusion.UNCONFIRMED
+        """Whether the exit counts as merely busy, so that mail waits for it instead of using a dearer tier."""
+        return self in (Exclusion.UNCONFIRMED, Exclusion.LEFT_TO_RIVAL)
 
 
 OF_QUOTAS = frozenset({Exclusion.QUOTA, Exclusion.UNCONFIRMED})
@@ -67,7 +68,7 @@ def find_eligible(
     excluded = dict.fromkeys(query.avoid, Exclusion.FAILED) | dict(further)
     if held := find_sender_holds(query, view, holds, now):
         if any(run.may_be_spam for run in held.values()):  # a backup must not be spoilt by the same mail
-            backups = [edge.hop for edge in view.exits if edge.cost >= BACKUP_COST]
+            backups = [hop for tier in view.tiers if tier.is_backup for hop in sorted(tier.hops)]
             excluded |= dict.fromkeys((*held, *backups), Exclusion.MAY_BE_SPAM)
         else:
             excluded |= dict.fromkeys(held, Exclusion.SENDER_HELD)

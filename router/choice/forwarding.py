@@ -4,10 +4,12 @@ It does no I/O and is cheap enough to run for every message. The first of these 
 
     1  a transfer in doubt goes back to the hop that may have it
     -  a class that the operator pinned to a hop: that one, or hold
-    2  an exit with a free slot and room (`room`), the one furthest behind its share, unless a way is shorter
-    3  a way (`router.planning.ways`) with a free slot and room, the shortest first
+    2  a smart host that has had less than its promised share (`shares`), or a way to it, if that has room
+    3  in each tier, from the cheapest to the first that works, and further while the mail overflows (`lines`):
+       a  an exit with a free slot and room (`room`), the one with the lowest score, unless a way is shorter
+       b  a way (`router.planning.ways`) with a free slot and room, the shortest first
     4  an exit whose trial has not succeeded once: a probe risks less than a message, so it comes this late
-    5  if all exits here have refused the message: the nearest relay with another exit of its own
+    5  if all exits have refused the message: the nearest relay with another exit of its own
     6  hold
 
 A message at a dead end takes a detour around the relays that it has visited. If there is none it goes back, but it
@@ -23,10 +25,13 @@ from itertools import pairwise
 from operator import attrgetter
 
 from router.choice.backlog import Backlogs
-from router.choice.class_view import ClassView, Way
+from router.choice.class_view import ClassView
 from router.choice.eligible import OF_QUOTAS, Eligible, Exclusion
 from router.choice.flow import NO_FLOW, NO_OFFER
+from router.choice.lines import Lines
 from router.choice.room import Rooms
+from router.choice.shares import Shares
+from router.choice.tier import Tier, Way
 from router.decision import BACKUP_COST, MX, Hop, HopState, RouteQuery
 from router.links.measured_link import DISTANCE_UNIT_S, WEIGHT_STEP, MeasuredLink
 from router.reading import About
@@ -46,6 +51,7 @@ from router.waiting import (
 
 IN_DOUBT, PINNED = "in doubt: the same hop first", "pinned"
 PLANNED, SHORTEST, TRIAL = "planned share", "shortest path with room", "trial"
+PROMISED, OVERFLOW = "promised share", "overflow"
 DETOUR, STEP_BACK, OVERDUE, SECOND_OPINION = "detour", "step back", "overdue", "second opinion"
 OPINIONS_MAX = 3
 """Most relays whose exits are tried for one refused message. If so many refuse it, the message itself is the cause."""
@@ -78,6 +84,7 @@ class ForwardingRule:
 
     def __init__(self, node_id: str, settings: RouterSettings, backlogs: Backlogs, rooms: Rooms) -> None:
         self._node_id, self._settings, self._backlogs, self._rooms = node_id, settings, backlogs, rooms
+        self.lines, self.shares = Lines(), Shares()
         self.count_nodes(1)
         self.draining = False
 
@@ -90,31 +97,15 @@ class ForwardingRule:
 
     def choose(self, case: Eligible, preferred: MeasuredLink | None) -> Choice:
         """Return the link to use and the rule that chose it, or None and the reason why the message must wait."""
-        query, view, now = case.query, case.view, case.now
+        view, now = case.view, case.now
         over_quota = preferred is not None and case.excluded.get(preferred.hop) in OF_QUOTAS
         if preferred is not None and not over_quota and preferred.free_slots(now, repeat=True) > 0:
             return preferred, IN_DOUBT
         if view.pin is not None and now < view.pin.until:
             return self._choose_pinned(case)
-        own = None if query.peers_only else self._choose_exit(case)
-        bound = math.inf if own is None or own.stalled else own.weight_level + own.cost
-        if own is not None and bound <= WAY_LENGTH_MIN:
-            return own, PLANNED
-        ways, rule = self.find_ways(case)
-        if own is not None and own.defers and not own.stalled:
-            ways = [way for way in ways if way.exits != {own.hop}]
-        found = self._choose_way(case, ways, bound) if ways else None
-        if found is not None:
-            return found, rule
-        if own is not None:
-            return own, PLANNED
-        found = None if query.peers_only else self._choose_trial(case)
-        if found is not None:
-            return found, TRIAL
-        found = self._choose_second_opinion(case) if case.futile else None
-        if found is not None:
-            return found, SECOND_OPINION
-        return None, _blame_limits(case, self._explain_hold(case, ways))
+        if view.shares and (found := self.choose_owed(case)) is not None:
+            return found[0], PROMISED
+        return self._choose_by_tiers(case)
 
     def count_room(self, edge: MeasuredLink, query: RouteQuery, view: ClassView, now: float) -> float:
         """Return how many more messages a hop has room for, whatever its free slots. The result may be infinite."""
@@ -127,48 +118,79 @@ class ForwardingRule:
         states = [edge.breaker.state for edge in view.exits if edge.breaker.state is not HopState.DRAINING]
         return sum(state in TRUSTED for state in states) < len(states) * (1 - PANIC_SHARE)
 
+    # -- tiers ---------------------------------------------------------------------------------------------------------
+
+    def _choose_by_tiers(self, case: Eligible) -> Choice:
+        query, view, now = case.query, case.view, case.now
+        exits, all_ways, cheaper_works = list[MeasuredLink](), list[Way](), False
+        for tier in view.tiers:
+            in_use = not cheaper_works or tier.cost <= self.lines.find_cost_max(query, view, now)
+            # A relay that has to get rid of its mail hands it over for a dearer tier if no other relay has a cheap one.
+            if not in_use and (tier.is_backup or all_ways or not (query.peers_only or self.draining)):
+                break
+            own = self._choose_exit(case, tier) if in_use and not query.peers_only else None
+            bound = math.inf if own is None or own.stalled else own.weight_level
+            ways, rule = self.find_ways(case, tier) if bound > WAY_LENGTH_MIN else ((), PLANNED)
+            if own is not None and own.defers and not own.stalled:
+                ways = [way for way in ways if way.exits != {own.hop}]
+            if ways and bound == math.inf and not (query.peers_only or self.draining):
+                bound = self._find_length_worth_going(case, tier)
+            peer = self._choose_way(case, ways, bound) if ways else None
+            if (found := peer or own) is not None:
+                overflows = in_use and tier.cost and (cheaper_works or self._has_overflowed(case, tier))
+                return found, OVERFLOW if overflows else rule if peer else PLANNED
+            exits += tier.exits if in_use else ()
+            all_ways += ways
+            cheaper_works |= any(it.open and case.may_wait_for(it) for it in (*tier.exits, *(w.edge for w in ways)))
+        exits = [] if query.peers_only else [edge for edge in exits if edge.usable]
+        for edge in exits:
+            if edge.awaits_probe and edge.free_slots(now) > 0 and edge.hop not in case.excluded:
+                return edge, TRIAL
+        others = self._find_second_opinions(case) if case.futile and not cheaper_works else []
+        free = [it for it in others if it.open and it.free_slots(now) > 0 and self.count_room(it, query, view, now) > 0]
+        if free:
+            return min(free, key=lambda edge: edge.weight(now)), SECOND_OPINION
+        return None, _blame_limits(case, self._explain_hold(case, exits, [*(way.edge for way in all_ways), *others]))
+
+    def _has_overflowed(self, case: Eligible, tier: Tier) -> bool:
+        """Return True if the previous relay has sent a message for a tier that is not the cheapest one that works."""
+        return tier.cost <= self.lines.find_told_cost(case.query) and tier not in case.view.list_working()[:1]
+
+    def choose_owed(self, case: Eligible) -> tuple[MeasuredLink, Hop] | None:
+        """Return a link with room that leads to a smart host which is owed its share, together with that host."""
+        query, view, now = case.query, case.view, case.now
+        for hop in () if query.peers_only else self.shares.list_due(view):
+            if hop in case.excluded or hop in case.futile:
+                continue
+            edge = next((edge for edge in view.exits if edge.hop == hop and edge.open), None)
+            if edge is None and len(query.trace) < self.hops_max and self._node_id not in query.trace:
+                ways = [way for tier in view.tiers for way in tier.find_ways(query.trace, True) if hop in way.exits]
+                edge = self._choose_way(case, ways, math.inf)
+            if edge and edge.offer(now) < math.inf and not edge.stalled and self.count_room(edge, query, view, now) > 0:
+                return edge, hop
+        return None
+
     # -- exits ---------------------------------------------------------------------------------------------------------
 
-    def _choose_exit(self, case: Eligible) -> MeasuredLink | None:
+    def _choose_exit(self, case: Eligible, tier: Tier) -> MeasuredLink | None:
         query, view, now, excluded = case.query, case.view, case.now, case.excluded
         best: MeasuredLink | None = None
-        best_stride, backups = math.inf, False
-        for edge in view.find_exits(query.trace) if query.trace and not (excluded or query.overdue) else view.exits:
-            if edge.cost >= BACKUP_COST:
-                backups = True
-                continue
+        best_stride = math.inf
+        exits = tier.exits
+        if query.trace and not (excluded or query.overdue):
+            exits = tier.find_exits(query.trace, overflowed=tier.cost < self.lines.find_told_cost(query))
+        for edge in exits:
             stride = edge.offer(now)
             if stride >= best_stride or (excluded and edge.hop in excluded):
                 continue
             if not (view.neighbours and edge.inflight) or self._rooms.count_at_exit(edge, view, now) > 0:
                 best, best_stride = edge, stride
-        if best is None and backups:
-            free = [it for it in self._find_carrying(case) if it.cost >= BACKUP_COST and it.hop not in excluded]
-            best = min((it for it in free if it.offer(now) < math.inf), key=lambda it: it.offer(now), default=None)
-        if best is None and view.exits and self.in_panic(view):
-            return self._choose_in_panic(case)
+        if best is None and tier.exits and self.in_panic(view):
+            free = (it for it in tier.exits if it.open and it.free_slots(now, panic=True) > 0)
+            best = next((edge for edge in free if edge.hop not in excluded), None)
+        if best is not None and best.stalled and any(tier.cost < it.cost < BACKUP_COST for it in view.list_working()):
+            return None  # in the queue the message can still overflow, but not inside a host that may be dead
         return best
-
-    def _find_carrying(self, case: Eligible) -> tuple[MeasuredLink, ...]:
-        given_up = [hop for hop, exclusion in case.excluded.items() if not exclusion.is_brief]
-        return case.view.carrying(given_up, self._find_dead_ends(case.query))
-
-    def _find_dead_ends(self, query: RouteQuery) -> tuple[str, ...]:
-        """Return the relays that a message has visited since it first left this one."""
-        trace = query.trace
-        return trace[trace.index(self._node_id) + 1 :] if self._node_id in trace else ()
-
-    def _choose_in_panic(self, case: Eligible) -> MeasuredLink | None:
-        for edge in self._find_carrying(case):
-            if edge.free_slots(case.now, panic=True) > 0 and edge.hop not in case.excluded and not edge.awaits_probe:
-                return edge
-        return None
-
-    def _choose_trial(self, case: Eligible) -> MeasuredLink | None:
-        for edge in case.view.exits:
-            if edge.awaits_probe and edge.free_slots(case.now) > 0 and edge.hop not in case.excluded:
-                return edge
-        return None
 
     def _choose_pinned(self, case: Eligible) -> Choice:
         """Choose the pinned hop if it can take the message, but never a relay that the message has visited."""
@@ -185,12 +207,20 @@ class ForwardingRule:
 
     # -- ways ----------------------------------------------------------------------------------------------------------
 
-    def find_ways(self, case: Eligible) -> tuple[Sequence[Way], str]:
-        """Return the ways that a message may take when they have room, and the name of the rule that allows them."""
+    def find_ways(self, case: Eligible, tier: Tier) -> tuple[Sequence[Way], str]:
+        """Return the ways to a tier that a message may take when they have room, and the rule that allows them.
+
+        A message that has an exit here takes no detour to a cheaper tier, unless that exit is a backup.
+        """
         query, view, trace = case.query, case.view, case.query.trace
         if not view.neighbours or len(trace) >= self.hops_max:
             return (), SHORTEST
-        has_exit = not (query.peers_only or self.draining) and any(edge.usable for edge in self._find_carrying(case))
+        has_exit = not (query.peers_only or self.draining) and any(
+            edge.usable
+            and edge.cost <= max(tier.cost, BACKUP_COST - 1)
+            and case.excluded.get(edge.hop) is not Exclusion.QUOTA
+            for edge in view.exits
+        )
         if query.about is not None and case.futile and has_exit and len(trace) + 1 >= OPINIONS_MAX:
             return (), SHORTEST
         returned = self._node_id in trace
@@ -198,17 +228,17 @@ class ForwardingRule:
         stays = has_exit and (returned or len(set(trace)) < len(trace))
 
         def find_any() -> list[Way]:
-            back = [way for way in view.find_ways(()) if way.edge.hop.name in trace]
-            return sorted([*view.find_detours(trace), *back], key=attrgetter("length"))
+            back = [way for way in tier.find_ways(()) if way.edge.hop.name in trace]
+            return sorted([*tier.find_ways(trace, True), *back], key=attrgetter("length"))
 
         def find_untried() -> list[Way]:
             made = {to for origin, to in pairwise(trace) if origin == self._node_id}
-            return [way for way in view.find_ways(()) if way.edge.hop.name not in made]
+            return [way for way in tier.find_ways(()) if way.edge.hop.name not in made]
 
         rules: tuple[tuple[str, object, Callable[[], Sequence[Way]]], ...] = (
             (OVERDUE, trace and query.overdue and not stays, find_any),
-            (SHORTEST, not returned, lambda: view.find_ways(trace)),
-            (DETOUR, trace and (returned or not has_exit), lambda: view.find_detours(trace)),
+            (SHORTEST, not returned, lambda: tier.find_ways(trace)),
+            (DETOUR, trace and (returned or not has_exit), lambda: tier.find_ways(trace, True)),
             (STEP_BACK, trace and not has_exit, find_untried),
         )
         for rule, applies, find in rules:
@@ -219,8 +249,6 @@ class ForwardingRule:
     def _choose_way(self, case: Eligible, ways: Sequence[Way], bound: float) -> MeasuredLink | None:
         """Choose the way with room that is shortest, counting the wait there. It must be shorter than `bound`."""
         query, now = case.query, case.now
-        if bound == math.inf and not (query.peers_only or self.draining):
-            bound = self._find_length_worth_going(case)
         offers = self._backlogs.flows.get(query.class_id, NO_FLOW).offers
         best: MeasuredLink | None = None
         best_score = math.inf, 0.0
@@ -236,13 +264,13 @@ class ForwardingRule:
                 best, best_score = edge, score
         return best
 
-    def _find_length_worth_going(self, case: Eligible) -> float:
+    def _find_length_worth_going(self, case: Eligible, tier: Tier) -> float:
         """Return the length below which a way is better than waiting for this relay's own exits, which are busy."""
         view, now = case.view, case.now
         waiting = 1 if case.query.urgent else self._backlogs.count_waiting(case.query.class_id)
         if view.exits and view.exits[0].hop.kind is MX and view.exits[0].open:
             return math.inf if waiting > DIRECT_STAYS_MAX else 0.0
-        mps = sum(it.speed_mps(now) for it in view.carrying() if it.is_moving(now) and it.hop not in case.excluded)
+        mps = sum(it.speed_mps(now) for it in tier.exits if it.is_moving(now) and it.hop not in case.excluded)
         return waiting / mps / DISTANCE_UNIT_S if waiting < mps * STAY_MAX_S else math.inf
 
     # -- second opinions -----------------------------------------------------------------------------------------------
@@ -265,27 +293,17 @@ class ForwardingRule:
         futile = () if query.about is About.ADDRESS else case.futile  # another relay has another address
         return [it for it in self.find_other_exits(case.view, futile, query.trace) if it.hop not in case.excluded]
 
-    def _choose_second_opinion(self, case: Eligible) -> MeasuredLink | None:
-        now = case.now
-        free = [
-            edge
-            for edge in self._find_second_opinions(case)
-            if edge.open and edge.free_slots(now) > 0 and self.count_room(edge, case.query, case.view, now) > 0
-        ]
-        return min(free, key=lambda edge: edge.weight(now), default=None)
-
     # -- waiting -------------------------------------------------------------------------------------------------------
 
-    def _explain_hold(self, case: Eligible, ways: Sequence[Way]) -> Obstacle:
+    def _explain_hold(self, case: Eligible, exits: list[MeasuredLink], neighbours: list[MeasuredLink]) -> Obstacle:
+        """Return why a message waits, given the usable links to exits and to neighbours that it could have taken."""
         query, view = case.query, case.view
-        exits = [edge for edge in self._find_carrying(case) if edge.usable and not query.peers_only]
         if any(edge.hop not in case.excluded for edge in exits):
             return NO_SLOT
-        peers = [way.edge for way in ways if way.edge.hop not in case.excluded]
-        peers += self._find_second_opinions(case) if case.futile else ()
+        peers = [edge for edge in neighbours if edge.hop not in case.excluded]
         if peers and not (exits and exits[0].hop.kind is MX):
             return NO_ROOM if any(edge.free_slots(case.now) > 0 for edge in peers) else NO_SLOT
-        if exits or ways:
+        if exits or neighbours:
             return BACKING_OFF
         if not any(way.edge.usable for way in view.find_ways(())):
             return Obstacle(view.blocked) if view.blocked else NO_PATH

@@ -16,7 +16,7 @@ import math
 from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.flow import NO_FLOW, NO_OFFER, Neighbour
-from router.decision import PEER, Hop, Room, RouteQuery
+from router.decision import BACKUP_COST, PEER, Hop, Room, RouteQuery
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import Topology
 
@@ -91,8 +91,12 @@ class Rooms:
         count, pause_s = _find_room(1.5 + passed_mps * HORIZON_S - waiting, max(passed_mps, PAUSE_RATE_MIN_MPS))
         if flow.inflight and not flow.leaving_mps(now):
             pause_s = min(pause_s, FIRST_PAUSE_S)
-        if flow.inflight and len(view.wanted.exits) > 1 and not view.find_ways(trace):
-            exits = [edge for edge in view.find_exits(trace) if edge.usable and edge in view.carrying()]
+        if (
+            flow.inflight
+            and len(view.wanted.exits) > 1
+            and not any(it.find_ways(trace) for it in view.tiers if not it.is_backup)
+        ):
+            exits = [it for tier in view.list_in_use(BACKUP_COST - 1) for it in tier.find_exits(trace) if it.usable]
             if mps := sum([edge.speed_mps(now) for edge in exits]):
                 most = 0.5 + mps * self.find_time_left_s(class_id, now)
                 fewer, longer_s = _find_room(

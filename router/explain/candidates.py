@@ -5,14 +5,15 @@ Links to the MX hosts of other domains are left out: there can be thousands, and
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from router.choice.backlog import Backlogs
-from router.choice.class_view import ClassView, Way
+from router.choice.class_view import ClassView
 from router.choice.eligible import Exclusion
 from router.choice.flow import NO_FLOW
-from router.choice.forwarding import ForwardingRule
+from router.choice.forwarding import PROMISED, ForwardingRule
+from router.choice.tier import Tier, Way
 from router.decision import BACKUP_COST, Candidate, CandidateVerdict, Hop, HopKind, HopState, Pin, RouteQuery
 from router.links.breaker import CLOSED
 from router.links.measured_link import MeasuredLink
@@ -25,11 +26,13 @@ class Case:
     query: RouteQuery
     view: ClassView
     excluded: Mapping[Hop, Exclusion]
+    now: float
+    in_use: Sequence[Tier]
+    """The tiers that get mail now."""
     no_transit: frozenset[str]
     chosen: MeasuredLink | None
     rule: str
     hops_max: int
-    now: float
     ways: Mapping[Hop, Way]
     """The ways that the message may take, by their first hops."""
     pin: Pin | None = None
@@ -44,22 +47,27 @@ def explain_candidates(
     case: Case, edges: Iterable[MeasuredLink], forwarding: ForwardingRule, backlogs: Backlogs
 ) -> tuple[Candidate, ...]:
     """Describe every link as a candidate: the chosen one first, then the allowed ones, then the excluded ones."""
-    serving = {edge.hop for edge in case.view.exits}
-    carrying = {edge.hop: edge.plan_weight(case.now) for edge in case.view.carrying() if edge.open}
-    total = sum(carrying.values())
-    here = min(
-        [
-            *(edge.weight(case.now) for edge in case.view.exits if edge.open),
-            *(way.length for way in case.view.find_ways(())),
-        ],
-        default=None,
-    )
+    view, now = case.view, case.now
+    own = [edge.weight(now) + edge.cost for edge in view.exits if edge.open]
+    here = min([*own, *(way.length + it.cost for it in view.tiers for way in it.find_ways(()))], default=None)
+    shares = _plan_shares(case)
     found = [
-        _build(case, edge, forwarding, backlogs, total if edge.hop in carrying else 0.0, here)
+        _build(case, edge, forwarding, backlogs, shares.get(edge.hop, 0.0), here)
         for edge in edges
-        if edge.hop.kind is not HopKind.MX or edge.hop in serving
+        if edge.hop.kind is not HopKind.MX or edge in view.exits
     ]
     return tuple(sorted(found, key=_order))
+
+
+def _plan_shares(case: Case) -> dict[Hop, float]:
+    """Return the part of the mail that each exit is meant to get: by its weight, but at least what it is promised."""
+    view, now = case.view, case.now
+    weights = {edge.hop: edge.plan_weight(now) for tier in case.in_use for edge in tier.exits if edge.open}
+    promised = {
+        it.hop: it.share for it in view.exits if it.open and it.share * sum(weights.values()) > weights.get(it.hop, 0.0)
+    }
+    rest = {hop: weight for hop, weight in weights.items() if hop not in promised}
+    return {hop: (1 - sum(promised.values())) * weight / sum(rest.values()) for hop, weight in rest.items()} | promised
 
 
 def _build(
@@ -67,7 +75,7 @@ def _build(
     edge: MeasuredLink,
     forwarding: ForwardingRule,
     backlogs: Backlogs,
-    planned_total: float,
+    share: float,
     rank_here: float | None,
 ) -> Candidate:
     class_id, now, name = case.query.class_id, case.now, edge.hop.name
@@ -93,13 +101,19 @@ def _build(
         window=edge.breaker.slots(edge.window.size, now),
         inflight=edge.open_count,
         state=edge.breaker.state,
-        share=edge.plan_weight(now) / planned_total if planned_total else 0.0,
+        share=share,
         cost=edge.cost,
         reason=reason,
         usable=edge.usable,
         flow_share=_find_flow_share(backlogs, class_id, edge, now),
         tags=edge.terms.tags if edge.exit else case.peer_tags.get(edge.hop.name, ()),
+        tier=next((at for at, tier in enumerate(case.view.tiers, 1) if _leads_to(edge, tier)), 0),
+        share_min=edge.share if edge in case.view.exits else 0.0,
     )
+
+
+def _leads_to(edge: MeasuredLink, tier: Tier) -> bool:
+    return edge in tier.exits or any(way.edge is edge for way in tier.find_ways(()))
 
 
 def _find_flow_share(backlogs: Backlogs, class_id: str, edge: MeasuredLink, now: float) -> float | None:
@@ -174,6 +188,8 @@ def _judge_moment(case: Case, edge: MeasuredLink, room: float) -> tuple[Candidat
         return CandidateVerdict.NO_SLOT, f"on trial, a probe goes first ({edge.breaker.reason})"
     if edge.limiter is not None and (reason := edge.limiter.explain(case.now)):
         return CandidateVerdict.NO_SLOT, reason
+    if exclusion is Exclusion.LEFT_TO_RIVAL:
+        return CandidateVerdict.OUTRANKED, exclusion.value
     if exclusion is not None:
         return CandidateVerdict.NO_SLOT if edge.exit else CandidateVerdict.NO_GAIN, exclusion.value
     if edge.free_slots(case.now) <= 0:
@@ -181,6 +197,8 @@ def _judge_moment(case: Case, edge: MeasuredLink, room: float) -> tuple[Candidat
     if edge.exit and room <= 0:
         return CandidateVerdict.NO_ROOM, f"it has {edge.inflight} messages, as many as it can finish soon"
     if not edge.exit and edge.hop not in case.ways:
+        if any(_leads_to(edge, tier) for tier in case.view.tiers if tier not in case.in_use):
+            return CandidateVerdict.NO_GAIN, "it leads to a dearer tier, which is not needed now"
         return CandidateVerdict.NO_GAIN, "it brings the mail no nearer to an exit"
     if room <= 0:
         exits = ", ".join(sorted(hop.id for hop in case.ways[edge.hop].exits))
@@ -196,15 +214,20 @@ def _outranked_by(case: Case, edge: MeasuredLink) -> str:
         return "another hop may have the message already"
     if edge in case.view.fallbacks:
         return "it takes mail only if the MX hosts refuse this relay's address or cannot be reached"
-    if edge.exit and edge.cost >= BACKUP_COST:
-        return "it is a backup, and something cheaper is open"
+    if case.rule == PROMISED:
+        return "another host has had less than its promised share"
+    if edge.exit and not any(edge in tier.exits for tier in case.in_use):
+        is_backup = edge.cost >= BACKUP_COST
+        return "it is a backup, and something cheaper is open" if is_backup else "a cheaper tier takes the mail in time"
+    if edge.exit and case.chosen is not None and case.chosen.cost < edge.cost:
+        return "it takes only what the cheaper tiers have no room for"
     if case.chosen is None or case.chosen.exit:
         return "another exit is further behind its share" if edge.exit else "an exit comes first"
     return "the path through another relay is shorter, or less mail waits there"
 
 
 def _order(candidate: Candidate) -> tuple[object, ...]:
-    """Return the sort key: by verdict, then exits before peers, then larger shares first."""
+    """Return the sort key: by verdict, then exits before peers, then by cost, then larger shares first."""
     rank = {
         CandidateVerdict.CHOSEN: 0,
         CandidateVerdict.OUTRANKED: 1,
@@ -215,6 +238,7 @@ def _order(candidate: Candidate) -> tuple[object, ...]:
     return (
         rank.get(candidate.verdict, 4),
         candidate.hop.kind is HopKind.PEER,
+        candidate.cost,
         -candidate.share,
         -candidate.room,
         candidate.hop.id,

@@ -15,8 +15,9 @@ from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.choice.eligible import Eligible
-from router.choice.forwarding import Choice, ForwardingRule
-from router.decision import Candidate, Decision, Explanation, Hop, HopState
+from router.choice.forwarding import OVERFLOW, Choice, ForwardingRule
+from router.choice.lines import STALE_S
+from router.decision import Candidate, Decision, Explanation, Hop, HopState, TierRow, TierState
 from router.explain.candidates import Case, explain_candidates
 from router.explain.whatif import Hypothesis, WhatIfAnswer, exit_capacities, forecast
 from router.links.adjacency import Adjacency
@@ -31,6 +32,7 @@ EDGES_SHOWN_MAX = 100
 
 Otherwise the routing table would list every link for every class.
 """
+IN_USE = frozenset({TierState.FIRST, TierState.OVERFLOW})
 OPEN_STATES = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT})
 
 
@@ -49,16 +51,18 @@ class Explanations:
     def describe(self, eligible: Eligible, choice: Choice) -> Decision:
         """Build the `Decision` for a choice, with the reason why each link of this node was or was not chosen."""
         query, view, now, forwarding = eligible.query, eligible.view, eligible.now, self.forwarding
-        chosen, rule = choice[0], str(choice[1])
+        chosen, rule, hops_max = choice[0], str(choice[1]), forwarding.hops_max
         no_transit = self.views.closed_to()
         pin = view.pin if view.pin is not None and now < view.pin.until else None
         tags: dict[str, tuple[str, ...]] = {node.node_id: node.info.tags for node in self.views.snapshot.nodes}
         ages_s: dict[str, float] = {node.node_id: node.load_age_s for node in self.views.snapshot.nodes}
-        ways = {way.edge.hop: way for way in forwarding.find_ways(eligible)[0]}
+        tiers = self._describe_tiers(eligible, rule)
+        in_use = [it for it, row in zip(view.tiers, tiers, strict=True) if row.state in IN_USE]
+        ways = {way.edge.hop: way for tier in reversed(in_use) for way in forwarding.find_ways(eligible, tier)[0]}
         case = Case(
-            query, view, eligible.excluded, no_transit, chosen, rule, forwarding.hops_max, now, ways, pin, tags, ages_s
+            query, view, eligible.excluded, now, in_use, no_transit, chosen, rule, hops_max, ways, pin, tags, ages_s
         )
-        exits = {edge.hop for edge in view.carrying() if edge.usable and edge.capacity_mps(now)}
+        exits = {edge.hop for tier in in_use for edge in tier.exits if edge.usable and edge.capacity_mps(now)}
         exits = exits.union(*(way.exits for way in ways.values()))
         candidates = explain_candidates(case, self._edges_for(view, now), forwarding, self.backlogs)
         if query.class_id in self.views.refusals.held_classes:
@@ -75,6 +79,25 @@ class Explanations:
             pin,
             *self.backlogs.find_total(query.class_id, now, alone=not view.neighbours),
             tuple(sorted(exits, key=lambda hop: hop.id)) if waits else (),
+            tiers,
+            0.0 if query.urgent else view.wanted.overflow_after_s,
+        )
+
+    def _describe_tiers(self, case: Eligible, rule: str) -> tuple[TierRow, ...]:
+        """Say what each tier does. A line is late only on and off, so overflow shows for a moment longer."""
+        view, now, lines = case.view, case.now, self.forwarding.lines
+        working, line = view.list_working(), lines.get(case.query.class_id, now)
+        was_late = line is not None and now - line.late_at < STALE_S
+        cost_max = lines.find_cost_max(case.query, view, now) if was_late or rule == OVERFLOW else 0
+        states = dict.fromkeys(working, TierState.STANDBY)
+        for at, tier in enumerate(working):
+            if not at:
+                states[tier] = TierState.FIRST
+            elif tier.cost <= cost_max or (was_late and at == 1 and not tier.is_backup):
+                states[tier] = TierState.OVERFLOW
+        wait_s = line.find_wait_s(now) if line is not None else 0.0
+        return tuple(
+            TierRow(it.cost, tuple(sorted(it.hops)), states.get(it, TierState.OUT), wait_s) for it in view.tiers
         )
 
     def _edges_for(self, view: ClassView, now: float) -> Iterable[MeasuredLink]:

@@ -99,7 +99,7 @@ def _describe_advertised(edge: dict[str, Any]) -> dict[str, Any]:
 
 def _describe_measured(link: MeasuredLink, arc: Arc, now: float) -> dict[str, Any]:
     return {
-        "weight": arc.weight,
+        "weight": arc.weight + arc.cost,
         "availability": round(float(link.availability.at(now)), 3),
         "reliability": round(float(link.reliability.value), 3),
         "capacity_mps": arc.capacity_mmps / 1000,

@@ -4,8 +4,9 @@ Mail is modelled as a fluid that follows the forwarding rule:
 
     demand ──> local exits, by their capacities ──> full? ──> peers, by the free capacity of their exits ──> exits
 
-That is what `choice.forwarding` does with single messages: exits first, by shares; peers only when those are full. A
-joint optimum would move more mail between relays than the rule does.
+That is what `choice.forwarding` does with single messages: exits first, by their weights; peers only when those are
+full. Promised shares are served first, and then one tier after another. A joint optimum would move more mail between
+relays than the rule does.
 
 A relay measures only its own part of an exit's capacity. When other relays fail it gets theirs, so an exit's capacity
 is the sum over all relays, before any change. Peer links have no limit here: it is seldom known, as a link is measured
@@ -20,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from router.decision import Hop, HopKind
+from router.decision import BACKUP_COST, Hop, HopKind
 from router.planning.flow import compute_joint_bound
 from router.planning.topology import Arc
 
@@ -98,7 +99,12 @@ def forecast(
     alive = _move_clients(demand_mps, relays or demand_mps.keys(), hypothesis.relays_down)
     capacities = {hop: mps for hop, mps in free.items() if any(arc.hop == hop for arc in left)}
     fluid = _Fluid(left, alive, dict(capacities), no_transit)
-    fluid.settle()
+    exits = [arc for arc in left if arc.hop.kind is not HopKind.PEER]
+    for hop, share in {arc.hop: arc.share for arc in exits if arc.share}.items():
+        fluid.settle([arc for arc in exits if arc.hop == hop], {relay: share * mps for relay, mps in alive.items()})
+    costs = sorted({arc.cost for arc in exits if capacities[arc.hop]})
+    for cost in [cost for cost in costs if cost < BACKUP_COST] or costs[:1]:
+        fluid.settle([arc for arc in exits if arc.cost == cost], {})
     reaching = {arc.origin for arc in left if arc.hop.kind is not HopKind.PEER}
     through = reaching - no_transit
     near = {arc.origin for arc in left if arc.hop.kind is HopKind.PEER and arc.hop.name in through}
@@ -154,23 +160,30 @@ class _Fluid:
     def __init__(
         self, arcs: Sequence[Arc], demand: Mapping[str, float], free: dict[Hop, float], no_transit: frozenset[str]
     ) -> None:
-        self._waiting, self._free = dict(demand), free
+        self._left, self._free = dict(demand), free
+        """The mail at each relay that no exit has taken yet, and what each exit can still take."""
+        self._waiting: dict[str, float] = {}
         self._exits: dict[str, list[Arc]] = {}
         self._peers: dict[str, list[str]] = {}
         for arc in arcs:
-            if arc.hop.kind is not HopKind.PEER:
-                self._exits.setdefault(arc.origin, []).append(arc)
-            elif arc.hop.name not in no_transit:
+            if arc.hop.kind is HopKind.PEER and arc.hop.name not in no_transit:
                 self._peers.setdefault(arc.origin, []).append(arc.hop.name)
         self.delivered: dict[Hop, float] = {}
         self.moved: dict[tuple[str, str], float] = {}
 
-    def settle(self) -> None:
+    def settle(self, exits: Sequence[Arc], most: Mapping[str, float]) -> None:
+        """Let some exits take what they can of the remaining mail, but at most `most` from the relays in it."""
+        self._exits = {}
+        for arc in exits:
+            self._exits.setdefault(arc.origin, []).append(arc)
+        self._waiting = {relay: min(mps, most.get(relay, mps)) for relay, mps in self._left.items()}
+        kept = {relay: mps - self._waiting[relay] for relay, mps in self._left.items()}
         for _ in range(ROUNDS_MAX):
             while self._pour():
                 pass
             if not self._spill():
-                return
+                break
+        self._left = {relay: mps + kept.get(relay, 0.0) for relay, mps in self._waiting.items()}
 
     def _pour(self) -> bool:
         """Divide each relay's waiting mail among its free exits by their capacities. Return True if any mail moved."""

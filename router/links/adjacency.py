@@ -175,6 +175,7 @@ class Adjacency:
             window_max=exit_hop.window_max,
             terms=self._direct_terms if exit_hop.hop.kind is HopKind.MX else exit_hop.terms,
             reserve=exit_hop.reserve,
+            share=exit_hop.share,
         )
         return new
 

@@ -177,7 +177,9 @@ class MeasuredLink:
     probing: bool = False
     terms: Terms = NO_TERMS
     reserve: float = 0.0
-    """The share of the link's capacity, from 0 to 1, that the operator wants routing to leave unused."""
+    """The fraction by which the operator has lowered the link's weight in its tier, and its advertised capacity."""
+    share: float = 0.0
+    """The fraction of the mail of its routes that is promised to the exit."""
     limiter: Limiter | None = None
     """Enforces the hop's configured and learned limits; None while it has none (`router.links.cluster_limits`)."""
     revealed: RevealedLimits = NO_LIMITS
@@ -336,18 +338,18 @@ class MeasuredLink:
     def offer(self, now: float) -> float:
         """Return the link's load-balancing score (lowest wins), or infinity if the link cannot take a message now.
 
-        The score is the number of recently sent messages divided by `plan_weight`, plus the configured cost. This runs
-        for every exit and every message, so it must be quick.
+        The score is the number of recently sent messages divided by `plan_weight`. This runs for every exit and every
+        message, so it must be quick.
         """
         if self.free_slots(now) <= 0 or self.awaits_probe:
             return math.inf
         weight = self.planned if now < self.planned_until else self.plan_weight(now)
-        score = (self.sent * exp((self.sent_at - now) / SENT_DECAY_S) + 1) / weight + self.cost
+        score = (self.sent * exp((self.sent_at - now) / SENT_DECAY_S) + 1) / weight
         overdue = self.watch.stalled or (self.watch.patience > 1 and self.open_count > 1)
         return score + LAST_CHOICE if overdue or self.inflight >= self.window.size else score
 
     def weight(self, now: float) -> float:
-        """Return the link's length for shortest paths: the expected attempts per delivery, plus cost and distance.
+        """Return the link's length for shortest paths: the expected attempts per delivery, plus its distance.
 
         The attempts are rounded with hysteresis, so that routes stay stable.
         """
@@ -355,7 +357,7 @@ class MeasuredLink:
         attempts = min(ATTEMPTS_MAX, 1 / max(1 / ATTEMPTS_MAX, chance))
         if abs(attempts - self.weight_level) > WEIGHT_STEP / 2 + WEIGHT_HYSTERESIS:
             self.weight_level = max(1.0, round(attempts / WEIGHT_STEP) * WEIGHT_STEP)
-        return self.weight_level + self.cost + self.distance
+        return self.weight_level + self.distance
 
     def stall_at(self) -> float | None:
         """Return when `note_stall` must be called unless a reply arrives first.
@@ -410,9 +412,9 @@ class MeasuredLink:
         """Return the number of recently sent messages, in which older ones count less."""
         return self.sent * exp((self.sent_at - now) / SENT_DECAY_S) if now > self.sent_at else self.sent
 
-    def configure(self, *, cost: int, window_max: int, terms: Terms, reserve: float) -> None:
+    def configure(self, *, cost: int, window_max: int, terms: Terms, reserve: float, share: float = 0.0) -> None:
         """Apply the operator's settings; measurements are kept."""
-        self.cost, self.terms, self.reserve = cost, terms, reserve
+        self.cost, self.terms, self.reserve, self.share = cost, terms, reserve, share
         self.limit_window(window_max)
         self.planned_until = -math.inf
 
@@ -567,6 +569,7 @@ class MeasuredLink:
             distance=self.distance,
             samples=self.reliability.samples,
             cost=self.cost,
+            share_ppm=math.ceil(1e6 * self.share),
             classes=classes,
             tags=terms.tags,
             tls=terms.tls,

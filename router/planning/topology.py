@@ -3,9 +3,9 @@
     relay ──> relay ──> exit ──> class
 
 A relay's vertex is its node id, an exit's is its hop id. An edge from a relay is a link that the relay advertises, with
-its measurements and its `weight` as attributes. An edge to `class:NAME` says that some relay uses the exit for that
-route, so the exits of a class are found without a search. A relay that delivers to MX hosts has an edge to
-`ANY_DOMAIN`, which stands for every domain for which it advertises no link.
+its measurements as attributes. Its `weight` includes its cost, so that ranks prefer cheap exits. An edge to
+`class:NAME` says that some relay uses the exit for that route, so the exits of a class are found without a search. A
+relay that delivers to MX hosts has an edge to `ANY_DOMAIN`, which stands for every domain for which it has no link.
 
 The graph holds only the link-state database, so it is equal on all relays that have the same database. Its insertion
 order is not: it depends on the order in which news arrived, and networkx breaks ties by it. Therefore every list that
@@ -57,7 +57,7 @@ class Arc:
     """Node id of the sending relay."""
     hop: Hop
     weight: float
-    """The link's length for shortest paths: the expected attempts per delivery, plus its cost and its `distance`."""
+    """The link's length for shortest paths: the expected attempts per delivery, plus its `distance`."""
     capacity_mmps: int
     classes: tuple[str, ...]
     """The ids of the destination classes that may leave by this link if it leads to an exit. It is empty for a peer."""
@@ -67,6 +67,9 @@ class Arc:
     """The part of `weight` that is due to the round-trip time between two relays: 1 for each 100 ms."""
     full: bool = False
     """Whether the link itself limits the mail that it carries, so that another path to its end would add throughput."""
+    cost: int = 0
+    share: float = 0.0
+    """The fraction of the mail of its routes that is promised to the exit."""
 
     @property
     def needs_no_detour(self) -> bool:
@@ -172,11 +175,12 @@ class Topology:
             if old is not None and not same_use:
                 self.filled.add(relay)
             weight = weight_of(link)
-            arc = Arc(relay, hop, weight, link.capacity_mmps, link.classes, link.sustained_mmps, link.distance, is_full)
+            measured = weight, link.capacity_mmps, link.classes, link.sustained_mmps, link.distance, is_full
+            arc = Arc(relay, hop, *measured, link.cost, link.share_ppm / 1e6)
             graph.add_edge(
                 relay,
                 head,
-                weight=weight,
+                weight=weight + link.cost,
                 availability=link.availability_permille / 1000,
                 reliability=link.reliability_permille / 1000,
                 capacity_mps=link.capacity_mmps / 1000,
@@ -229,9 +233,14 @@ class Topology:
             arcs.append(replace(arc, hop=Hop.parse(wanted.class_id)) if head == ANY_DOMAIN else arc)
         return sorted(arcs, key=by_ends)
 
-    def arcs_into(self, relay: str) -> list[Arc]:
-        """Return the usable links that lead to a member of the cluster, in no particular order."""
-        return [arc for edge in self.graph.pred[relay].values() if (arc := edge["arc"]) is not None]
+    def arcs_into(self, vertex: str) -> list[Arc]:
+        """Return the usable links that lead to a vertex of the graph, in no particular order."""
+        return [arc for edge in self.graph.pred[vertex].values() if (arc := edge["arc"]) is not None]
+
+    def find_exit_mps(self, hop: Hop) -> float:
+        """Return the messages a second that a smart host takes from all relays; an estimate if it was not used yet."""
+        arcs = self.arcs_into(hop.id) if hop.id in self.graph else []
+        return max(1, sum(arc.sustained_mmps or arc.capacity_mmps for arc in arcs)) / 1000
 
     def estimate_speed(self, relay: str, class_id: str) -> tuple[float, float]:
         """Return the messages a second that a relay can pass on, and the seconds for which it has each one.
@@ -348,6 +357,8 @@ def measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) -> list
             round(1000 * edge.capacity.sustained(now)),
             edge.distance,
             edge.is_full(now),
+            edge.cost,
+            edge.share,
         )
         for edge in own
         if edge.open
@@ -356,7 +367,7 @@ def measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) -> list
 
 def without_backups(arcs: Sequence[Arc]) -> Sequence[Arc]:
     """Return `arcs` without the links to backup exits, or all of them if there is no regular exit."""
-    regular = [arc for arc in arcs if arc.weight < BACKUP_COST]
+    regular = [arc for arc in arcs if arc.cost < BACKUP_COST]
     return regular if any(arc.hop.kind is not HopKind.PEER for arc in regular) else arcs
 
 
@@ -384,9 +395,9 @@ def refuses_transit(info: NodeInfo) -> bool:
 
 
 def weight_of(link: LinkState) -> float:
-    """Return an advertised link's length for shortest paths: expected attempts per delivery, plus cost and distance."""
+    """Return an advertised link's length for shortest paths: expected attempts per delivery, plus its distance."""
     attempts = min(ATTEMPTS_MAX, 1e6 / max(1, link.availability_permille * link.reliability_permille))
-    return max(1.0, round(attempts / WEIGHT_STEP) * WEIGHT_STEP) + link.cost + link.distance
+    return max(1.0, round(attempts / WEIGHT_STEP) * WEIGHT_STEP) + link.distance
 
 
 def _has_same_links(old: NodeRecord, new: NodeRecord) -> bool:
@@ -398,4 +409,5 @@ def _rank_terms_of_relay(info: NodeInfo) -> tuple[object, ...]:
 
 
 def _rank_terms_of_link(link: LinkState) -> tuple[object, ...]:
-    return link.status in CLOSED, weight_of(link), link.classes, link.tags, link.tls, link.size_bytes_max
+    configured = link.cost, link.share_ppm, link.classes, link.tags, link.tls, link.size_bytes_max
+    return link.status in CLOSED, not link.capacity_mmps, weight_of(link), configured

@@ -138,7 +138,7 @@ def describe_overflow(route: Any) -> str:
     after_s, wait_s = route.overflow_after_s, usable[0][1].wait_s
     limit = f"{after_s:g} s" if after_s < 90 else duration(after_s)
     if taking := [str(number) for number, tier in usable if tier.state == "overflow"]:
-        why = f"it would wait {duration(wait_s)} for tier {usable[0][0]}, and may wait {limit}"
+        why = f"it would wait longer than {limit} for tier {usable[0][0]}"
         why = why if after_s else f"tier {usable[0][0]} is busy, and this mail does not wait for it"
         return f"mail overflows to tier {' and '.join(taking)} now: {why}"
     when = f"it would wait longer than {limit}" if after_s else f"tier {usable[0][0]} is busy"

@@ -162,7 +162,7 @@ def _read_route(
     if others and (pin is None or peer) and not works_here:
         view = engine.view(class_id, now)
         ways = [(way.edge, way.exits) for way in view.find_ways(())]
-        ways += [(edge, view.beyond.get(edge.hop.name, frozenset())) for edge in view.neighbours]  # with the backups
+        ways += [(edge, view.beyond.get(edge.hop.name, frozenset())) for edge in view.neighbours]
         # Gossip does not tell that a host defers all mail, and the router does not look for another way to it.
         deferring = {link.hop for link in links if link.deferrals is not None and link.deferrals.are_of_all_mail}
         failed = dict(_find_failed_elsewhere(wanted, others))

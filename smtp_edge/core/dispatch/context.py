@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Protocol
 
-from router.decision import Ban, Hop, Room, RouteQuery
+from router.choice.flow import Neighbour
+from router.decision import Ban, Errand, Hop, Room, RouteQuery
 from router.policy import RouteTable
 from router.refusals import Evidence, Refusal
 from smtp_edge.base.monitoring.counters import Counters
@@ -40,10 +41,10 @@ class Attempter(Protocol):
 class AttemptObserver(Protocol):
     """The dispatcher's interface to the router: it is told of all attempts, and answers questions about next hops."""
 
-    def began(self, deliveries: Sequence[WaitingDelivery], hop: Hop) -> int:
+    def began(self, deliveries: Sequence[WaitingDelivery], hop: Hop) -> tuple[int, Errand]:
         """Record that an attempt at `hop` has begun for each of these deliveries, which are of one class.
 
-        Return how many of the hop's attempts must now share a connection with another one.
+        Return how many of the hop's attempts must now share a connection, and why the router has chosen the hop.
         """
         ...
 
@@ -91,6 +92,10 @@ class AttemptObserver(Protocol):
 
     def arrived(self, class_id: str) -> None:
         """Count a message that a client (not a peer) has submitted."""
+        ...
+
+    def note_errand(self, class_id: str, source: Neighbour, errand: Errand) -> None:
+        """Record what a neighbour has meant by sending a message. Call it before the message is routed."""
         ...
 
     def tell_room(self, query: RouteQuery, waiting: int) -> Room:

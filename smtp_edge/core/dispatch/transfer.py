@@ -12,6 +12,7 @@ from datetime import datetime
 
 import msgspec
 
+from router.decision import NO_ERRAND, Errand
 from router.policy import ANY_WAY, RoutePolicy
 from router.waiting import WaitReason
 from smtp_edge.core.queue.classify import Classifier
@@ -37,12 +38,16 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     failures: tuple[int, int, int] = (0, 0, 0)
     """The counts of failures of the relay's own code, of `route` sinks and of `deliver` sinks."""
     generation: int = 0
+    errand: Errand = NO_ERRAND
+    """What the router has meant by the transfer. The next relay does not store it."""
 
 
 NO_RECORD = Record()
 
 
-def build_transfer(claim: Claim, node_id: str, classifier: Classifier, at: datetime, *, early: bool) -> Transfer:
+def build_transfer(
+    claim: Claim, node_id: str, classifier: Classifier, at: datetime, *, early: bool, errand: Errand = NO_ERRAND
+) -> Transfer:
     """Describe a delivery for the relay to which the relay `node_id` sends it.
 
     `early` is True if it is handed over before its retry is due. Otherwise the router has released it from the exit
@@ -63,11 +68,11 @@ def build_transfer(claim: Claim, node_id: str, classifier: Classifier, at: datet
         classifier.find_selected(claim) if entry.selected else (),
         write_note(note) if note is not None and note.stay_at and (early or note.content_mark) else "",
         entry.submitter,
-        b"" if is_plain else _encode_record(claim, early=early),
+        b"" if is_plain and errand == NO_ERRAND else _encode_record(claim, errand, early=early),
     )
 
 
-def _encode_record(claim: Claim, *, early: bool) -> bytes:
+def _encode_record(claim: Claim, errand: Errand, *, early: bool) -> bytes:
     delivery, wait, original = claim.delivery, claim.delivery.wait, claim.entry.original
     keeps_reply = early and wait.reason in PUT_OFF  # why there was no hop here says nothing about the next relay
     record = Record(
@@ -78,6 +83,7 @@ def _encode_record(claim: Claim, *, early: bool) -> bytes:
         wait.reply[:SUMMARY_CHARACTERS_MAX] if keeps_reply else "",
         (wait.own_failures, wait.route_failures, wait.sink_failures),
         claim.entry.generation,
+        errand,
     )
     encoded = _encode(record)
     if len(encoded) > RECORD_BYTES_MAX and original is not None:

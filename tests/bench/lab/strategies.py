@@ -78,7 +78,8 @@ class Nearer(Other):
     def choose(self, query: RouteQuery, now: float) -> Hop | None:
         """Return the nearer next hop that `pick` prefers."""
         view = self._engine.view(query.class_id, now)
-        lengths = [*(edge.weight(now) for edge in view.exits if edge.open), *(way.length for way in view.find_ways(()))]
+        lengths = [edge.weight(now) + edge.cost for edge in view.exits if edge.open]
+        lengths += [way.length + tier.cost for tier in view.tiers for way in tier.find_ways(())]
         here = min(lengths, default=None)
         usable = [
             option

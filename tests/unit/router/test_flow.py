@@ -171,7 +171,7 @@ def test_the_graph_depends_on_the_database_and_not_on_its_history(seed: int) -> 
 def test_a_link_that_never_works_has_a_finite_weight() -> None:
     hopeless = LinkState("host:a", LinkStatus.UP, 0, 0, 0, 0, 0, 2, (CLASS,))
     (only,) = arcs_of(graph_of(record(2, [hopeless])), A)
-    assert only.weight == 22
+    assert (only.weight, only.cost) == (20, 2)
 
 
 def test_the_joint_bound_shares_exits_among_relays() -> None:

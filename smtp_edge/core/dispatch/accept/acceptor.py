@@ -185,6 +185,10 @@ class QueueAcceptor:
         if refusal is not None:
             self._answer_later(self._give_up(message, ticket, refusal), on_reply)
             return
+        if record is not NO_RECORD and (transfer := message.transfer) is not None and transfer.trace:
+            source = transfer.trace[-1], transfer.priority is Priority.HIGH
+            for class_id in groups:
+                self._context.observer.note_errand(class_id, source, record.errand)
         verdicts = []
         for admission in self._admissions:
             if (verdict := admission.check(message, ticket)) is not None:

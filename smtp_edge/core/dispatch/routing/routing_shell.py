@@ -16,12 +16,14 @@ from typing import Protocol
 import structlog
 
 from gossip.linkstate import LinkState, Load, NodeId, Snapshot
+from router.choice.flow import Neighbour
 from router.decision import (
     ACCEPTED,
     NO_CHANGES,
     PEER,
     AttemptOutcome,
     Ban,
+    Errand,
     Hop,
     HopKind,
     HopState,
@@ -229,7 +231,6 @@ class RoutingShell:
         self._wakes: set[asyncio.Task[None]] = set()
         self._told: set[str] = set()
         """The classes whose queue length the routing engine may still have as non-zero, and which thus need updates."""
-        self._has_neighbours = False
         self._ticks_at, self._backlogs_at = 0.0, -math.inf
         self._publish_at, self._published_until = math.inf, -math.inf
         """When changed links are to be advertised, and the earliest time for the next advertisement."""
@@ -247,13 +248,13 @@ class RoutingShell:
 
     # -- AttemptObserver -----------------------------------------------------------------------------------------------
 
-    def began(self, deliveries: Sequence[WaitingDelivery], hop: Hop) -> int:
+    def began(self, deliveries: Sequence[WaitingDelivery], hop: Hop) -> tuple[int, Errand]:
         """Record that an attempt at `hop` has begun for each of these deliveries, which are of one class.
 
-        Return how many of the hop's attempts must now share a connection with another one.
+        Return how many of the hop's attempts must now share a connection, and why the router has chosen the hop.
         """
         delivery, size_bytes = deliveries[0].claim.delivery, sum(map(_SIZE_BYTES, deliveries))
-        self._engine.begin(
+        errand = self._engine.begin(
             hop,
             delivery.class_id,
             self._now(),
@@ -269,7 +270,7 @@ class RoutingShell:
             self._rearm.set()  # a timer must end the gap before the next message
             if self._engine.limits.needs_saving(hop):
                 self._on_limits()
-        return self._engine.surplus(hop)
+        return self._engine.surplus(hop), errand
 
     def extra_slots(self, hop: Hop) -> int:
         """Return how many attempts at a hop may run beyond its limit on connections, by sharing them."""
@@ -408,10 +409,13 @@ class RoutingShell:
         self._arrivals[class_id] = self._arrivals.get(class_id, 0) + 1
 
     def note_backlog(self, class_id: str) -> None:
-        """Tell the engine how much mail of a class is here, so that it can compare that with the neighbours."""
-        if self._has_neighbours:
-            self._told.add(class_id)
-            self._engine.set_backlog(class_id, self._backlogs().get(class_id, 0))
+        """Tell the engine how much mail of a class is here."""
+        self._told.add(class_id)
+        self._engine.set_backlog(class_id, self._backlogs().get(class_id, 0))
+
+    def note_errand(self, class_id: str, source: Neighbour, errand: Errand) -> None:
+        """Tell the engine what a neighbour has meant by sending a message."""
+        self._engine.note_errand(class_id, source, errand, self._now())
 
     def tell_room(self, query: RouteQuery, waiting: int) -> Room:
         """Return what to tell the relay that has sent a message, of whose mail of that kind `waiting` messages wait."""
@@ -423,7 +427,6 @@ class RoutingShell:
     def on_snapshot(self, snapshot: Snapshot) -> None:
         """Pass a new state of the gossip database to the engine."""
         self._targets.learn(snapshot)
-        self._has_neighbours = len(snapshot.nodes) > 1
         self.act(self._engine.apply(snapshot, self._now()))
         if self._engine.views.topology.behind:
             self._rearm.set()

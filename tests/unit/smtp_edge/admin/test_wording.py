@@ -41,7 +41,7 @@ def test_the_sentences_belong_to_rules_that_the_router_has_and_cover_them() -> N
     }
     plain = forwarding.OVER_RATE, forwarding.OVER_QUOTA, forwarding.TOO_MANY_HOPS
     assert rules - RULES.keys() == set(map(str, plain))
-    assert RULES.keys() - rules - {"overflow", "promised share"} == {
+    assert RULES.keys() - rules == {
         "planned share of a relay",
         "largest gain",
         "hold: no gain",

@@ -14,7 +14,7 @@ from typing import Any
 
 from gossip.linkstate import NodeId
 from gossip.pki.identity import Authority, Identity
-from router.decision import Hop, OutcomeKind, Room
+from router.decision import NO_ERRAND, Errand, Hop, OutcomeKind, Room
 from router.refusals import Evidence, Refusal
 from smtp_edge.base.monitoring.overload import Readings
 from smtp_edge.config.settings import Settings
@@ -70,9 +70,12 @@ class Observer:
 
         self.alternative = False
 
-    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> int:
+    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> tuple[int, Errand]:
         self.busy[hop.id] = self.busy.get(hop.id, 0) + len(alike)
-        return 0
+        return 0, NO_ERRAND
+
+    def note_errand(self, class_id, source, errand) -> None:
+        pass
 
     def extra_slots(self, hop: Hop) -> int:
         return 0

@@ -1,4 +1,4 @@
-"""Applies the search for paths (`router.planning.ways`) to the exits of one class. This module does no I/O.
+"""Defines a tier, which is the exits of a class that have the same cost, and finds the paths to them. It does no I/O.
 
 Each result is computed when a message first needs it. A relay whose own exit is free needs none.
 """
@@ -9,7 +9,6 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from router.choice.class_view import Way
 from router.decision import BACKUP_COST, MX, Hop
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import Arc, Topology
@@ -20,25 +19,49 @@ TRACES_MAX = 256
 """Most traces whose results are remembered for one class."""
 
 
-@dataclass(slots=True)
-class ClassPaths:
-    """The paths from one relay to the exits of a class, for as long as the graph does not change."""
+@dataclass(frozen=True, slots=True)
+class Way:
+    """A neighbour that brings mail nearer to some exits."""
 
+    edge: MeasuredLink
+    length: float
+    """The length of the shortest path to one of those exits, from this node."""
+    exits: frozenset[Hop]
+
+
+@dataclass(slots=True, eq=False)
+class Tier:
+    """The exits of a class that have one cost, and the paths to them, for as long as the graph does not change."""
+
+    cost: int
+    hops: frozenset[Hop]
+    """The exits of the tier that this relay knows of, including those that refuse the class."""
     node_id: str
     topology: Topology
     search: Callable[[frozenset[str]], Search]
     """Returns the paths to all relays that enter none of the given ones."""
     peers: Mapping[str, MeasuredLink]
     exits: tuple[MeasuredLink, ...]
+    """This relay's links to the exits of the tier, sorted by hop id."""
     own: Sequence[Arc]
     """The open links among `exits`."""
     elsewhere: Sequence[Arc]
-    """The links of other relays to the exits of the class."""
+    """The links of other relays to the exits of the tier."""
     closed: frozenset[str]
     """The relays that take no such mail."""
     draining: bool
     _ways: dict[tuple[Trace, bool], Sequence[Way]] = field(default_factory=dict)
-    _exits: dict[Trace, tuple[MeasuredLink, ...]] = field(default_factory=dict)
+    _exits: dict[str, tuple[MeasuredLink, ...]] = field(default_factory=dict)
+
+    @property
+    def is_backup(self) -> bool:
+        """Whether the tier takes no overflow."""
+        return self.cost >= BACKUP_COST
+
+    def works(self) -> bool:
+        """Return True if an exit of the tier takes ordinary mail, here or at a relay that this one reaches."""
+        has_own = any(edge.open and not (edge.limiter and edge.limiter.is_used_up) for edge in self.exits)
+        return has_own or bool(self.find_ways(()))
 
     def find_ways(self, trace: Trace, detour: bool = False) -> Sequence[Way]:
         """Return the ways of a message that has visited the relays in `trace`, the shortest first.
@@ -53,11 +76,17 @@ class ClassPaths:
             self._ways[key] = self._search_ways(behind, frozenset() if detour else behind - self.closed)
         return self._ways[key]
 
-    def find_exits(self, trace: Trace) -> tuple[MeasuredLink, ...]:
-        """Return the exits for which a message has come here. The last relay in `trace` feeds the rest another way."""
-        if trace[-1:] not in self._exits:
-            self._exits[trace[-1:]] = self._leave_out_fed(trace[-1])
-        return self._exits[trace[-1:]]
+    def find_exits(self, trace: Trace, *, overflowed: bool = False) -> tuple[MeasuredLink, ...]:
+        """Return the exits for which a message has come here. The last relay in `trace` feeds the rest another way.
+
+        If it feeds all of them, they are all returned, unless the message has `overflowed` from this tier.
+        """
+        if not trace:
+            return self.exits
+        if trace[-1] not in self._exits:
+            self._exits[trace[-1]] = self._leave_out_fed(trace[-1])
+        found = self._exits[trace[-1]]
+        return found if overflowed or any(edge.open for edge in found) else self.exits
 
     def _search_ways(self, behind: frozenset[str], feeding: frozenset[str]) -> Sequence[Way]:
         """Return the ways that avoid the relays `behind` a message, to exits that those in `feeding` do not feed."""
@@ -66,13 +95,9 @@ class ClassPaths:
         arcs = [*(arc for arc in self.own if arc.hop.kind is not MX), *self.elsewhere]
         if self.draining:  # it does not wait for room, so its mail is spread over all relays that have exits
             arcs = [replace(arc, full=True) for arc in self.elsewhere]
-        # A relay that has died still advertises its exits, which must not keep mail from the backups.
-        regular = (arc.origin for arc in (*self.own, *self.elsewhere) if arc.weight < BACKUP_COST)
-        has_backup = any(arc.weight >= BACKUP_COST for arc in arcs)
-        has_regular = has_backup and any(it == self.node_id or self.search(self.closed).reaches(it) for it in regular)
         links: dict[Hop, list[Arc]] = {}
         for arc in arcs:
-            if arc.hop not in fed and (arc.weight < BACKUP_COST or not has_regular):
+            if arc.hop not in fed:
                 links.setdefault(arc.hop, []).append(arc)
         if not (links and self.elsewhere):
             return ()
@@ -84,11 +109,10 @@ class ClassPaths:
         return sorted(ways, key=lambda way: (way.length, way.edge.hop.id))
 
     def _leave_out_fed(self, previous: str) -> tuple[MeasuredLink, ...]:
-        """Return the exits without those to which a relay has a shorter path, or all if none would be left."""
+        """Return the exits without those to which a relay has a shorter path."""
         lengths = find_next_lengths(self.topology, previous, self.closed)
         here = lengths.get(self.node_id, math.inf)
         mine = {arc.hop: (here + arc.weight, self.node_id) for arc in self.own}
         rivals = [arc for arc in self.elsewhere if arc.hop in mine and arc.origin in lengths and not arc.full]
         fed = {arc.hop for arc in rivals if (lengths[arc.origin] + arc.weight, arc.origin) < mine[arc.hop]}
-        is_needed = here < math.inf and any(arc.hop not in fed and arc.weight < BACKUP_COST for arc in self.own)
-        return tuple([edge for edge in self.exits if edge.hop not in fed]) if is_needed else self.exits
+        return tuple([edge for edge in self.exits if edge.hop not in fed]) if here < math.inf else self.exits
