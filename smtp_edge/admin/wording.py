@@ -40,7 +40,7 @@ RULES = {
     "hold: pinned to an exit, not due": "it is pinned to an exit, and its next attempt is not due",
 }
 """Sentences for the router's short names of why it chooses a next hop, or lets mail wait. Programs get the names."""
-TIER_STATES = {"first": "in use", "overflow": "takes overflow", "standby": "stands by", "out": "takes no mail now"}
+TIER_STATES = {"first": "is in use", "overflow": "takes overflow", "standby": "stands by", "out": "takes no mail now"}
 _RULE = re.compile(rf"(?:^|(?<=^no next hop has accepted it: ))(?:(?:{'|'.join(RULES)})(?=$|[,;]| \()|hold: )")
 _HOP_ID = re.compile(r"(?<![\w.-])(?:host|peer):\w+")
 _REPLY = re.compile(r"(?:^|(?<=: ))[245]\d\d[ -].*", re.DOTALL)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Locator, Page, expect, sync_playwright
 
+from smtp_edge.config.load import load_configuration
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.joined_cluster import NAMES, JoinedCluster
 from tests.e2e.scene import wait_until
@@ -198,6 +199,41 @@ def test_a_sender_is_stopped_everywhere_and_resumed(cluster: JoinedCluster, page
     expect(page.get_by_role("dialog")).to_contain_text("3 deliveries would be released")
     confirm(page, "Resume", "3 deliveries released")
     wait_until(lambda: recipients <= set(cluster.host.delivered), 30, "the released mail is delivered")
+
+
+TIERED = """
+[[smart_host]]
+name = "cheap"
+host = "127.0.0.1"
+port = {port}
+limits = ["1/second"]
+[[smart_host]]
+name = "dear"
+host = "127.0.0.1"
+port = {port}
+cost = 10
+[[route]]
+name = "tiered"
+domains = ["tiered.example"]
+via = ["cheap", "dear"]
+overflow_after_s = 0.5
+"""
+
+
+def test_tiers_and_the_overflow_of_each_provider_are_shown(cluster: JoinedCluster, page: Page) -> None:
+    for name in NAMES:
+        path = cluster.machines.folder / name / "node.toml"
+        path.write_text(path.read_text() + TIERED.format(port=load_configuration(path)[0].smart_host[0].port))
+    cluster.run("reload", "--everywhere", "--config", "mx1/node.toml")
+    show(page, "routes")
+    route = page.get_by_role("region", name="Route tiered")
+    expect(route).to_contain_text("tier 2 (dear; cost 10) stands by.Mail overflows to tier 2 when it would wait")
+    expect(page.get_by_role("columnheader", name="Tier")).to_have_count(1)
+    for _ in range(40):
+        cluster.send("mx1", "shop@example.org", "ann@tiered.example")
+    wait_until(lambda: cluster.host.delivered.count("ann@tiered.example") == 40, 60, "the mail is delivered")
+    overflow = show(page, "day").get_by_role("row").filter(has_text="dear").locator("[data-title='Of which overflow']")
+    expect(overflow).to_have_text(re.compile(r"^[1-9]"))
 
 
 def test_an_outage_shows_its_cause_first_and_draws_the_failed_links(folder: Path, page: Page) -> None:

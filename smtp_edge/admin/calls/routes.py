@@ -8,7 +8,8 @@ from dataclasses import replace
 
 from router.decision import RouteQuery
 from router.planning.graph_copy import FORMATS
-from router.policy import Submission
+from router.policy import DestinationClass, Submission
+from router.priority import Priority
 from smtp_edge.admin.calls.handler import INVALID_ARGUMENT, NOT_FOUND, reads
 from smtp_edge.admin.calls.members import node_names
 from smtp_edge.admin.client.connection import CallError
@@ -32,6 +33,8 @@ async def get_routes(node: Node, request: pb.GetRoutesRequest) -> pb.GetRoutesRe
     waiting, routes = node.store.backlog_counts(), []
     for class_id in [request.class_id] if request.class_id else node.engine.class_ids:
         row = node.engine.row(class_id, node.context.now())
+        if len(row.decision.tiers) > 1 and _is_urgent(node.table.find_class(class_id)):  # it overflows sooner
+            row = replace(row, decision=node.engine.decide(RouteQuery(class_id, urgent=True), node.context.now()))
         routes.append(convert.convert_row(replace(row, backlog=waiting.get(class_id, 0))))
         await asyncio.sleep(0)  # thousands of classes take seconds, in which mail goes on
     return pb.GetRoutesResponse(
@@ -77,9 +80,8 @@ async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
         text = f"no [[route]] accepts mail for {domain}: clients get 550 for {request.address}"
         raise CallError(text, NOT_FOUND)
     trace = [_find_node(node, step) for step in request.trace]
-    explanation = await asyncio.to_thread(
-        node.engine.explain(RouteQuery(wanted.class_id, tuple(trace)), node.context.now())
-    )
+    query = RouteQuery(wanted.class_id, tuple(trace), urgent=_is_urgent(wanted))
+    explanation = await asyncio.to_thread(node.engine.explain(query, node.context.now()))
     answer = convert.convert_explanation(request.address, rule.name, wanted.exits, explanation)
     answer.route.backlog = node.store.backlog_counts().get(wanted.class_id, 0)
     answer.expanded_by.extend(expanders)
@@ -119,6 +121,10 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
         classes=[convert_answer(answer, nodes) for answer in chosen],
         current_load=bool(offered),
     )
+
+
+def _is_urgent(wanted: DestinationClass | None) -> bool:
+    return wanted is not None and wanted.priority is Priority.HIGH
 
 
 def _check_class(node: Node, class_id: str) -> None:

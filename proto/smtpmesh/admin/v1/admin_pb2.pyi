@@ -678,7 +678,7 @@ class Tier(_message.Message):
     state: _builtins.str
     """first (the cheapest that works), overflow, standby, out (takes no mail)"""
     wait_s: _builtins.float
-    """how long mail at this relay would wait if only this tier and the cheaper ones took it"""
+    """the longest wait of the mail at this relay, at the present pace, which includes overflow"""
     @_builtins.property
     def exits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """hop ids"""

@@ -105,7 +105,7 @@ def build_tiered(states: str, after_s: float = 3, wait_s: float = 0) -> pb.Route
 
 def test_tiers_are_listed_with_their_hosts_and_states() -> None:
     assert describe_tiers(build_tiered("out first overflow standby")) == (
-        "tier 1 (a; cost 0) takes no mail now; tier 2 (b; cost 5) in use; tier 3 (c; cost 10) takes overflow; "
+        "tier 1 (a; cost 0) takes no mail now; tier 2 (b; cost 5) is in use; tier 3 (c; cost 10) takes overflow; "
         "tier 4 (d; backup) stands by"
     )
 
@@ -127,7 +127,7 @@ def test_a_single_tier_is_not_mentioned_but_a_share_is() -> None:
         ("first standby", 0.5, 0.2, "2 when it would wait longer than 0.5 s"),
         ("first out standby", 3600, 600, "3 when it would wait longer than 60 min; now it would wait 10 min"),
         ("first standby", 0, 0, "2 when tier 1 is busy"),
-        ("out first overflow", 3, 12, "3 now: it would wait 12 s for tier 2, and may wait 3 s"),
+        ("out first overflow", 3, 12, "3 now: it would wait longer than 3 s for tier 2"),
         ("first overflow overflow", 0, 12, "2 and 3 now: tier 1 is busy, and this mail does not wait for it"),
     ],
 )

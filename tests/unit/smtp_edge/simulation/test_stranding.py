@@ -87,6 +87,17 @@ def test_a_backup_or_a_pin_may_leave_a_host_idle(mesh: Mesh, backup: bool) -> No
     assert mesh.shares() == {"main": 1, "spare": 0}
 
 
+@pytest.mark.slow
+def test_mail_may_wait_for_a_cheaper_host_as_long_as_its_route_says(mesh: Mesh) -> None:
+    mesh.host("cheap", capacity_mps=1)
+    mesh.host("dear", cost=10)
+    mesh.relay("a", exits=["cheap", "dear"])
+    mesh.route("news", overflow_after_s=3600)
+    mesh.load("a", rate_mps=40, since=1, until=2, even=True)
+    watch(mesh)
+    assert mesh.shares() == {"cheap": 1, "dear": 0}
+
+
 def test_deferred_mail_is_retried_after_a_clock_was_wrong_for_a_moment(mesh: Mesh) -> None:
     mesh.host("s1", greylist_s=1)
     mesh.relay("a", exits=["s1"])
