@@ -88,7 +88,7 @@ class DirectRule:
         fallbacks = _find_fallbacks(query, view, now)
         if fallbacks and (blocked or _is_unreachable(query, link, self._sites.get(link.hop), now)):
             free = [edge for edge in fallbacks if _has_room(edge, query, now)]
-            return (min(free, key=lambda edge: edge.offer(now)), TO_FALLBACK) if free else (None, NO_SLOT)
+            return (min(free, key=lambda edge: (edge.cost, edge.offer(now))), TO_FALLBACK) if free else (None, NO_SLOT)
         if not blocked or self._forwarding.draining:
             return None
         if (partner := self._find_partner_link(query, view)) is None:

@@ -16,6 +16,7 @@ from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.choice.eligible import Eligible, Exclusion
+from router.choice.flow import NO_FLOW
 from router.choice.lines import SETTLE_S, STALE_S, Lines
 from router.decision import Hop, RouteQuery
 from router.priority import NORMAL
@@ -56,11 +57,16 @@ class Rivals:
         line = self._lines.get(query.class_id, now)
         has_waited = line is not None and line.find_age_s(now) > SETTLE_S
         kept = usable = self._find_exits(query, case.view, now).difference(case.excluded, case.futile)
+        # A link whose window has stopped growing has spare slots. The last of them stays free for a steady rival.
+        last = {it.hop for it in case.view.exits if it.window.settled and it.inflight >= max(1, it.window.size - 1)}
         for claim in found[1]:
+            if has_waited and claim.is_slight:
+                continue
             rival = self._lines.get(claim.rival, now)
-            holds = claim.waits_elsewhere or (rival is not None and bool(rival.groups))
-            if holds and not (claim.is_slight and has_waited):
+            if claim.waits_elsewhere or (rival is not None and rival.groups):
                 kept = kept - claim.exits or kept
+            elif self._backlogs.flows.get(claim.rival, NO_FLOW).delivered.read(now) * STALE_S > 1:
+                kept = kept - (claim.exits & last) or kept
         left = dict.fromkeys(sorted(usable - kept), Exclusion.LEFT_TO_RIVAL)
         return replace(case, excluded={**case.excluded, **left}, futile=(*case.futile, *left)) if left else case
 

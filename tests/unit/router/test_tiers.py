@@ -1,0 +1,253 @@
+"""Mail uses the cheapest tier that works, overflows when it would be late, and keeps promised shares."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from gossip.linkstate import Snapshot
+from router.choice.lines import Line
+from router.decision import BACKUP_COST, NO_ERRAND, Errand, ExitHop, RouteQuery, TierState
+from router.engine import RoutingEngine
+from router.explain.whatif import Hypothesis, forecast
+from router.planning.topology import Arc
+from router.policy import RouteRule, RouteTable
+from router.priority import Priority
+from router.settings import RouterSettings
+from router.waiting import NO_SLOT
+from tests.unit.router.example_meshes import CLASS, host, link, node_id, peer, record
+from tests.unit.router.test_engine import fail, succeed
+
+A, B, C = host("a"), host("b"), host("c")
+CHEAP, DEAR, DEAREST = ExitHop(A, "a", window_max=1), ExitHop(B, "b", 10, window_max=1), ExitHop(C, "c", 20)
+
+
+def build(*exits, via="abc", rules=(), **route):
+    engine = RoutingEngine(
+        node_id=node_id(1),
+        node_name="r1",
+        table=RouteTable([*rules, RouteRule(CLASS, ("*",), tuple(via), **route)]),
+        exits=exits,
+        settings=RouterSettings(),
+        rng=random.Random(1),
+        now=0.0,
+    )
+    for item in exits:
+        succeed(engine, item.hop, 0.0)
+    return engine
+
+
+def meet(engine, *links):
+    """Add a second relay with these links."""
+    engine.apply(Snapshot("s", (record(1), record(2, links))), 0.0)
+    succeed(engine, peer(2), 0.0)
+
+
+def wait(engine, count, until, class_id=CLASS):
+    """Let `count` messages ask twice a second from second 1 on. Return the time and the choice of the first hop."""
+    for step in range(2, 2 * until + 1):
+        engine.set_backlog(class_id, count + engine.backlogs.flow(class_id).inflight)
+        if (choice := engine.pick(RouteQuery(class_id), step / 2))[0] is not None:
+            return step / 2, *choice
+    return None
+
+
+def send(engine, count, per_s=10):
+    """Send messages one after another, and count them by hop."""
+    sent = Counter()
+    for number in range(count):
+        hop, _ = engine.pick(RouteQuery(CLASS), now := 1 + number / per_s)
+        succeed(engine, hop, now)
+        sent[hop.name] += 1
+    return sent
+
+
+@pytest.mark.parametrize("cost", [1, 10, 99])
+def test_any_higher_cost_keeps_light_mail_off_a_host(cost):
+    assert send(build(CHEAP, replace(DEAR, cost=cost)), 200) == {"a": 200}
+
+
+@pytest.mark.parametrize(("count", "after_s", "at"), [(1, 3, 4.5), (1, 10, 11.5), (50, 3, 2), (50, 100, 3.5)])
+def test_mail_overflows_when_it_has_waited_too_long_or_is_going_to(count, after_s, at):
+    engine = build(CHEAP, DEAR, overflow_after_s=after_s)
+    engine.begin(A, CLASS, 1.0)
+    assert wait(engine, count, 20) == (at, B, "overflow")
+    assert engine.begin(B, CLASS, at) == Errand(overflow=True)
+
+
+def test_a_third_tier_helps_only_when_the_second_has_not_been_enough_for_a_second():
+    engine = build(CHEAP, DEAR, DEAREST)
+    engine.begin(A, CLASS, 1.0)
+    engine.begin(B, CLASS, 1.0)
+    assert wait(engine, 50, 20) == (3, C, "overflow")
+
+
+@pytest.mark.parametrize("urgent", [False, True])
+def test_urgent_mail_does_not_wait_for_a_cheap_tier_but_no_mail_overflows_to_a_backup(urgent):
+    for cost, hop in (99, B if urgent else None), (BACKUP_COST, None):
+        engine = build(CHEAP, replace(DEAR, cost=cost))
+        assert engine.pick(RouteQuery(CLASS, urgent=urgent), 1.0)[0] == A
+        engine.begin(A, CLASS, 1.0)
+        assert engine.pick(RouteQuery(CLASS, urgent=urgent), 1.0)[0] == hop
+    assert wait(engine, 1000, 60) is None
+
+
+def test_a_dearer_backup_takes_no_overflow_from_a_cheaper_one():
+    engine = build(replace(CHEAP, cost=100), replace(DEAR, cost=200))
+    engine.begin(A, CLASS, 1.0)
+    assert wait(engine, 1000, 60) is None
+
+
+def test_the_next_tier_takes_over_at_once_from_one_that_is_down_or_has_failed_the_message():
+    engine = build(CHEAP, DEAR, overflow_after_s=3600)
+    assert engine.pick(RouteQuery(CLASS, avoid=(A,)), 1.0) == (B, "planned share")
+    fail(engine, A, 1.0)
+    assert engine.pick(RouteQuery(CLASS), 1.1) == (B, "planned share")
+    assert engine.begin(B, CLASS, 1.1) == NO_ERRAND
+    assert [tier.state for tier in engine.decide(RouteQuery(CLASS), 1.1).tiers] == [TierState.OUT, TierState.FIRST]
+
+
+def test_mail_waits_in_the_queue_and_not_inside_a_silent_host_if_there_is_a_further_tier():
+    engine = build(replace(CHEAP, window_max=5), DEAR)
+    engine.begin(A, CLASS, 1.0)
+    engine.on_timer(2.1)
+    assert engine.link(A).stalled
+    assert engine.pick(RouteQuery(CLASS), 2.1) == (None, NO_SLOT)
+
+
+def test_a_cheap_host_of_another_relay_comes_first_until_its_quota_is_used_up():
+    engine = build(DEAR)
+    meet(engine, link(A))
+    assert engine.pick(RouteQuery(CLASS), 1.0)[0] == peer(2)
+    meet(engine, link(A, capacity_mmps=0))
+    assert engine.pick(RouteQuery(CLASS), 1.0)[0] == B
+
+
+def test_a_transfer_says_that_it_is_overflow_and_lets_one_message_skip_the_wait_at_the_next_relay():
+    first = build(CHEAP)
+    meet(first, replace(link(B), cost=10))
+    first.begin(A, CLASS, 1.0)
+    assert wait(first, 50, 20) == (2, peer(2), "overflow")
+    errand = first.begin(peer(2), CLASS, 2.0)
+
+    second, query, source = build(CHEAP, replace(DEAR, window_max=5)), RouteQuery(CLASS, ("r",)), ("r", False)
+    second.begin(A, CLASS, 2.0)
+    second.note_errand(CLASS, source, errand, 2.0)
+    assert second.pick(RouteQuery(CLASS), 2.0)[0] is None
+    assert second.pick(query, 2.0) == (B, "overflow")
+    second.begin(B, CLASS, 2.0, source=source)
+    assert second.pick(query, 2.0)[0] is None
+
+
+def test_a_neighbour_cannot_send_overflow_to_a_backup():
+    engine = build(CHEAP, replace(DEAR, cost=BACKUP_COST))
+    engine.begin(A, CLASS, 1.0)
+    engine.note_errand(CLASS, ("r", False), Errand(cost_max=1000), 1.0)
+    assert engine.pick(RouteQuery(CLASS, ("r",)), 1.0)[0] is None
+
+
+def test_a_steady_line_is_not_late_while_its_last_message_will_leave_in_time():
+    line, waiting = Line(), 0
+    for second in range(20):  # 22 come and 15 leave in each second
+        waiting += 22
+        line.note_length(waiting, 12, second)
+        assert not line.count_further_tiers(12, second)
+        line.note_left(15)
+        waiting -= 15
+    assert line.find_wait_s(20) == pytest.approx(10, abs=1)
+
+
+def test_a_line_forgets_mail_that_was_removed():
+    line = Line()
+    line.note_length(5, 10, 0)
+    line.note_length(1000, 10, 1)
+    line.note_left(2)
+    line.note_length(3, 10, 2)
+    assert line.find_wait_s(2) == pytest.approx(3.33, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("shares", "cost", "sent"),
+    [
+        ((0, 0.05), 10, (190, 10)),
+        ((0, 0.05), BACKUP_COST, (190, 10)),
+        ((0.7, 0.3), 0, (140, 60)),
+        ((0, 1), 10, (1, 199)),
+    ],
+)
+def test_a_host_gets_its_share_whatever_its_tier(shares, cost, sent):
+    engine = build(replace(CHEAP, share=shares[0]), replace(DEAR, cost=cost, share=shares[1]))
+    counted = send(engine, 200)
+    assert (counted["a"], counted["b"]) == pytest.approx(sent, abs=1)
+    shown = {item.hop: item.share for item in engine.decide(RouteQuery(CLASS), 21.0).candidates}
+    assert shown[B] == pytest.approx(shares[1])
+
+
+def test_no_mail_waits_for_a_share_and_only_a_little_is_made_up_for():
+    engine = build(CHEAP, replace(DEAR, share=0.5))
+    engine.begin(B, CLASS, 1.0)
+    assert send(engine, 200, per_s=1000) == {"a": 200}
+    engine.link(B).inflight = 0
+    assert send(engine, 100) == {"a": 30, "b": 70}
+
+
+def test_the_graph_and_the_ranking_prefer_the_cheaper_host():
+    engine = build(CHEAP, DEAR)
+    meet(engine, replace(link(C), cost=20))
+    graph = engine.graph(CLASS, 1.0)
+    assert [graph.edges[edge]["weight"] for edge in graph.edges if edge[1].startswith("host:")] == [1, 11, 21]
+    shown = [(item.hop, item.tier, item.share) for item in engine.decide(RouteQuery(CLASS), 1.0).candidates]
+    assert shown == [(A, 1, 1), (B, 2, 0), (peer(2), 3, 0)]
+
+
+@pytest.mark.parametrize(
+    ("load", "down", "delivered"),
+    [(5, (), [4.5, 0, 0.5]), (20, (), [10, 8, 2]), (50, (), [10, 10, 5]), (50, (A, B), [10])],
+)
+def test_a_forecast_follows_shares_and_tiers(load, down, delivered):
+    arcs = [
+        Arc("r", A, 1, 10_000, ()),
+        Arc("r", B, 1, 10_000, (), cost=10),
+        Arc("r", C, 1, 10_000, (), cost=BACKUP_COST, share=0.1),
+    ]
+    exits = forecast(arcs, {"r": load}, Hypothesis(exits_down=frozenset(down))).exits
+    assert [item.delivered_mps for item in exits] == pytest.approx(delivered)
+
+
+def build_rivals(*, via="a", **route):
+    """Return a relay whose default route has `a` and `b`, and whose other route waits for `a`, which is free again."""
+    exits = [ExitHop(hop, hop.name, window_max=1) for hop in (A, B)]
+    engine = build(*exits, via="ab", rules=[RouteRule("one", ("one.test",), tuple(via), **route)])
+    for hop in A, B:
+        engine.begin(hop, "one", 1.0)
+    assert wait(engine, 100, 1, "one") is None
+    engine.link(A).inflight = 0
+    return engine
+
+
+def test_a_route_with_a_choice_leaves_an_exit_to_one_without():
+    engine = build_rivals()
+    engine.set_backlog(CLASS, 100)
+    assert engine.pick(RouteQuery(CLASS), 1.0) == (None, NO_SLOT)
+    assert "left to another route" in engine.decide(RouteQuery(CLASS), 1.0).candidates[0].reason
+    assert engine.pick(RouteQuery("one"), 1.0)[0] == A
+    assert engine.pick(RouteQuery(CLASS), 3.5)[0] == A, "the other route has stopped asking"
+
+
+@pytest.mark.parametrize("query", [RouteQuery(CLASS, urgent=True), RouteQuery(CLASS, avoid=(B,))])
+def test_urgent_mail_and_mail_without_another_exit_do_not_give_way(query):
+    assert build_rivals().pick(query, 1.0)[0] == A
+
+
+@pytest.mark.parametrize("route", [{"via": "ab"}, {"priority": Priority.LOW}])
+def test_no_route_gives_way_to_one_with_the_same_exits_or_a_lower_priority(route):
+    assert build_rivals(**route).pick(RouteQuery(CLASS), 1.0)[0] == A
+
+
+def test_a_few_messages_do_not_wait_long_for_the_sake_of_a_large_backlog():
+    assert wait(build_rivals(), 1, 2) is None
+    assert wait(build_rivals(), 1, 5) == (2.5, A, "planned share")
+    assert wait(build_rivals(), 50, 2) is None
