@@ -139,8 +139,8 @@ class MeasuredLink:
     delay: Delay = field(default_factory=Delay)
     speed: Speed = field(default_factory=Speed)
     inflight: int = 0
-    begun: int = 0
-    """How many transactions have begun since the link was last idle."""
+    is_alone: bool = False
+    """Whether the transaction that began last has had the link to itself, without even a stranded one."""
     full_until: float = -math.inf
     """The time until which the link counts as full because its slots were all taken."""
     pipelines: bool = False
@@ -156,6 +156,11 @@ class MeasuredLink:
     They do not occupy slots, because after the final dot they may wait minutes for a reply that never comes.
     """
     stranded_at: float = -math.inf
+    may_be_queued: bool = False
+    """Whether the stranded transactions may only be waiting in line at a slow host, since none has been overtaken.
+
+    The host then gets one message at a time. More would lengthen the line, which it must work off when it recovers.
+    """
     down_at: float = -math.inf
     sent: float = 0.0
     sent_at: float = 0.0
@@ -291,7 +296,7 @@ class MeasuredLink:
         if self.limiter is not None:
             size = min(size, self.inflight + self.limiter.free_slots(now))
         if self.stranded:
-            size = min(size, self.window.size_max - self.stranded)
+            size = min(size, self.window.size_max - self.stranded, 1 if self.may_be_queued else size)
         if breaker.state is UP and not breaker.penalty:  # nearly always: asked for every edge and message
             return size + self.extra_slots - self.inflight
         trial = self.probing and breaker.state is HopState.HALF_OPEN
@@ -401,8 +406,8 @@ class MeasuredLink:
         """Record the start of `count` transactions that have `size_bytes` of mail data together."""
         self.watch.begin(self.inflight, size_bytes, now)
         if not self.inflight:
-            self.planned_until, self.begun = -math.inf, 0
-        self.begun += count
+            self.planned_until = -math.inf
+        self.is_alone = self.open_count + count == 1
         self.inflight += count
         self.sent = self.faded_sent(now) + count
         self.sent_at = self.used_at = now
@@ -474,6 +479,7 @@ class MeasuredLink:
             self.stranded -= 1
         else:
             self._free(1, outcome.size_bytes)
+            self.may_be_queued = False
 
     def _free(self, count: int, size_bytes: int) -> None:
         self.inflight = max(0, self.inflight - count)
@@ -495,6 +501,7 @@ class MeasuredLink:
 
     def _strand(self, now: float) -> None:
         self.stranded, self.stranded_at, self.inflight = self.open_count, now, 0
+        self.may_be_queued = self.usable
 
     def _note_progress(self, outcome: AttemptOutcome, now: float) -> None:
         """Tell the stall watch of an outcome.
@@ -548,7 +555,7 @@ class MeasuredLink:
         self.capacity.observe_accepted(now, count)
         self.speed.observe(mean_s := sum(latencies_s) / count, count, now)
         self.delay.observe(mean_s, now)
-        if self.begun == 1:
+        if self.is_alone:
             latency.least_s = (latency.least_s + latencies_s[0]) / 2
         for latency_s in latencies_s:
             latency.observe(latency_s)

@@ -344,11 +344,29 @@ def test_messages_that_hang_at_a_host_which_answers_the_probe_leave_its_slots_to
     world.on_timer(11.0)
     world.take_probes(11.0)
     world.record(AttemptOutcome(A, OK, 11.0, 0.01, probe=True), 11.1)
-    assert (edge.free_slots(11.1), edge.open_count) == (2, 6)
+    assert (edge.free_slots(11.1), edge.open_count) == (1, 6)
+    edge.begin(11.1)
+    world.record(AttemptOutcome(A, OK, 11.1, 0.01), 11.2)
+    assert edge.free_slots(11.2) >= 2, "a message has overtaken them"
     for _ in range(6):
         world.record(AttemptOutcome(A, OK, 10.0, 25.0), 35.0)
     assert edge.open_count == 0
     assert edge.delay.mean > 1, "the host may have become slow for all mail"
+
+
+def test_a_host_that_answers_probes_but_works_off_a_line_gets_one_message_at_a_time() -> None:
+    world, edge = stall_world()
+    edge.begin(10.0, count=4)
+    world.on_timer(11.0)
+    world.take_probes(11.0)
+    world.record(AttemptOutcome(A, OK, 11.0, 0.01, probe=True), 11.1)
+    edge.begin(11.1)
+    for second in (12, 13, 14):
+        world.record(AttemptOutcome(A, OK, 10.0, second - 10.0), second)
+        assert edge.free_slots(second) == 0
+    world.record(AttemptOutcome(A, OK, 10.0, 5.0), 15.0)
+    world.record(AttemptOutcome(A, OK, 11.1, 4.9), 16.0)
+    assert edge.latency.least_s == pytest.approx(0.01), "the last message has waited behind the others"
 
 
 def test_large_mail_and_slow_hops_have_their_time() -> None:
