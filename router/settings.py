@@ -61,11 +61,6 @@ class RouterSettings:
     """The share by which a pause varies at random, so that relays do not retry in step."""
     trial_successes: int = 3
     """How many probes or deliveries must succeed before a link that was down counts as up again."""
-    ramp_first: float = 0.1
-    """The share of its capacity that a link may use just after it has recovered.
-
-    The share doubles in each second in which a delivery succeeds.
-    """
     probe_interval_s: float = 60
     """An exit without traffic is probed this often."""
     stall_min_s: float = 1
@@ -78,19 +73,6 @@ class RouterSettings:
     """The slowest expected transfer of mail data (1 Mbit/s). The time until a stall grows accordingly."""
     trial_interval_s: float = 0.3
     """The time between probes of a HALF_OPEN or SUSPECT link."""
-    flap_penalty: float = 1000
-    """The points that a link gets each time it goes down.
-
-    They decay with time, and a link with too many is throttled.
-    """
-    flap_half_life_s: float = 60
-    flap_suppress: float = 2000
-    """A link with more penalty points than this, from going down repeatedly, gets only one transaction at a time.
-
-    That lasts until the points have decayed below `flap_reuse`, or the link has been up for `flap_healthy_s`.
-    """
-    flap_reuse: float = 750
-    flap_healthy_s: float = 20
     advertise_level: float = 0.1
     """A link is advertised again when its availability or reliability (each from 0 to 1) changes by about this much."""
     report_fresh_s: float = 5

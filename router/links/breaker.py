@@ -6,11 +6,11 @@
     SUSPECT     one transaction at a time      success: UP; more failures in a row: DOWN
     DOWN        not used                       after a pause that doubles, or peers report it up: HALF_OPEN
     REFUSING    not used: it refuses sessions  as DOWN, with longer pauses, the longest after a refused login
-    HALF_OPEN   one transaction or probe       `trial_successes`: UP with a ramp; a failure: DOWN, twice as long
+    HALF_OPEN   one transaction or probe       `trial_successes`: UP; a failure: DOWN, twice as long
     DRAINING    takes nothing new              the operator
 
-A refused connection is DOWN at once. A flapping link is never excluded, only limited to one transaction until its
-penalty has faded. The number of suspicious failures in a row depends on the usual loss: otherwise a link that loses
+A refused connection is DOWN at once. A flapping link is never excluded, only limited to one transaction until it has
+stayed up for a while. The number of suspicious failures in a row depends on the usual loss: otherwise a link that loses
 every sixth connection would be SUSPECT every few seconds, and DOWN every few minutes. The failure of an attempt that
 began before a trial is ignored (an attempt may hang for minutes); a success always counts.
 """
@@ -21,7 +21,7 @@ import math
 import random
 from dataclasses import dataclass, field
 
-from router.decision import ACCEPTED, UP, HopState, OutcomeKind
+from router.decision import ACCEPTED, HALF_OPEN, UP, HopState, OutcomeKind
 from router.pause import Pause
 from router.settings import RouterSettings
 
@@ -35,7 +35,6 @@ Fewer refusals may only mean that this node has too many connections there.
 """
 TAKING_S = 1.0
 USABLE = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT, HopState.HALF_OPEN})
-ONE_MESSAGE = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT})
 ITS_OWN_FAULT = frozenset(
     {OutcomeKind.HOP_TEMPFAIL, OutcomeKind.DISCONNECTED, OutcomeKind.IN_DOUBT, OutcomeKind.TIMEOUT}
 )
@@ -52,9 +51,11 @@ PATIENCE_MAX = 3
 
 This is the largest factor by which the configured number is raised.
 """
-LOSS_MAX = 0.9
-TRIFLE = 1.0
-"""A link's penalty for flapping (going down repeatedly) is reset to 0 when it has decayed below this value."""
+FLAP_OUTAGES, FLAP_STABLE_S = 3, 20.0
+"""A link flaps after this many outages, until it has stayed up for this long.
+
+It gets one transaction at a time, because each outage can duplicate all messages that are in flight.
+"""
 
 
 @dataclass(slots=True)
@@ -90,8 +91,6 @@ class Breaker:
     succeeded_at: float = -math.inf
     trial_at: float = -math.inf
     """When the link was last retried after being out of use."""
-    ramp: float = 1.0
-    ramp_at: float = 0.0
     pause_max_s: float = math.inf
     """The longest pause before this link is retried after a failure.
 
@@ -103,9 +102,10 @@ class Breaker:
     It is raised when many links are down, to limit the total rate of retries, but does not apply to a link that worked
     a moment ago.
     """
-    penalty: float = 0.0
-    penalty_at: float = 0.0
-    suppressed: bool = False
+    outages: int = 0
+    """How often the link has gone out of use without staying up for `FLAP_STABLE_S` in between."""
+    stable_at: float = -math.inf
+    """When the link will have been up for `FLAP_STABLE_S` since its last outage."""
     failed_message: str = ""
     """The id of the mail message that failed last, so that its repeated failures count only once."""
 
@@ -129,7 +129,7 @@ class Breaker:
             return self._succeed(now)
         if self.state in CLOSED or (began is not None and began < self.trial_at):
             return None
-        if message and message == self.failed_message and self.state in ONE_MESSAGE and kind in ITS_OWN_FAULT:
+        if message and message == self.failed_message and self.state is not HALF_OPEN and kind in ITS_OWN_FAULT:
             return None
         self.failed_message = message
         if self.exit and kind in REFUSED:
@@ -177,7 +177,7 @@ class Breaker:
         """
         match self.state:
             case HopState.UP | HopState.UNKNOWN:
-                return 1 if self.penalty and not panic and self._is_suppressed(now) else window
+                return 1 if now < self.stable_at and self.outages >= FLAP_OUTAGES and not panic else window
             case HopState.SUSPECT:
                 return window if panic else 1
             case HopState.HALF_OPEN:
@@ -198,7 +198,7 @@ class Breaker:
 
     def _succeed(self, now: float) -> str | None:
         self.failures, self.failed_message, self.succeeded_at, self.fault = 0, "", now, ""
-        if self.state is UP and self.ramp >= 1.0:
+        if self.state is UP:
             return None
         match self.state:
             case HopState.UNKNOWN:
@@ -210,30 +210,22 @@ class Breaker:
             case HopState.HALF_OPEN:
                 return self._advance_trial(now)
             case _:
-                if self.ramp < 1.0:
-                    self._climb(now)
                 return None
 
     def _advance_trial(self, now: float) -> str | None:
         self.successes += 1
         if self.successes < self.settings.trial_successes:
             return None
-        self.ramp_at, self.pause = now, Pause()
+        self.pause, self.stable_at = Pause(), now + FLAP_STABLE_S
         return self._enter(HopState.UP, f"{self.successes} successes on trial", now)
-
-    def _climb(self, now: float) -> None:
-        """Double the share of its capacity that a recovered link may use, at most once a second, until it is 1."""
-        if now - self.ramp_at >= 1.0:
-            self.ramp, self.ramp_at = min(1.0, self.ramp * 2), now
 
     def _fail(self, kind: OutcomeKind, reason: str, now: float) -> str | None:
         self.failures += 1
         if self.state is HopState.HALF_OPEN or kind is OutcomeKind.CONNECT_FAILED:
             return self._go_down(reason, now)
-        if self.failures >= self._unlikely(self.settings.down_after, DOWN_CHANCE):
+        if self._is_unlikely(self.settings.down_after, DOWN_CHANCE):
             return self._go_down(f"{self.failures} failures in a row, the last: {reason}", now)
-        suspicious = self.failures >= self._unlikely(self.settings.suspect_after, SUSPECT_CHANCE)
-        if suspicious and self.state is not HopState.SUSPECT:
+        if self.state is not HopState.SUSPECT and self._is_unlikely(self.settings.suspect_after, SUSPECT_CHANCE):
             return self._enter(HopState.SUSPECT, f"{self.failures} failures in a row, the last: {reason}", now)
         return None
 
@@ -253,12 +245,10 @@ class Breaker:
         pauses = (settings.login_first_s, settings.login_max_s) if login else self.refused_pauses_s
         return self._close(HopState.REFUSING, reason, now, *pauses)
 
-    def _unlikely(self, least: int, chance: float) -> int:
-        """Return the number of failures in a row whose probability at the usual loss is at most `chance`."""
-        if self.usual_loss <= 0.0:
-            return least
-        most = PATIENCE_MAX * least
-        return min(most, max(least, math.ceil(math.log(chance) / math.log(min(self.usual_loss, LOSS_MAX)))))
+    def _is_unlikely(self, least: int, chance: float) -> bool:
+        """Return True if at least `least` attempts have failed in a row, and the usual loss does not explain that."""
+        failures = self.failures
+        return failures >= least and (self.usual_loss**failures <= chance or failures >= PATIENCE_MAX * least)
 
     def _go_down(self, reason: str, now: float) -> str:
         settings = self.settings
@@ -274,13 +264,12 @@ class Breaker:
         settings, since = self.settings, self.trial_at if self.on_first_trial else now
         if self.state is not HopState.HALF_OPEN:
             self.closed_since = now
-            self.penalty = self._penalty(now) + settings.flap_penalty
-            self.penalty_at = now
+            self.outages = self.outages + 1 if now < self.stable_at else 1
         shortest_s = min(self.pause_min_s, now - self.succeeded_at)
         self.pause.double(since, max(first_s, shortest_s), max(longest_s, shortest_s))
         jitter = 1 + settings.retry_jitter * (self.rng.random() * 2 - 1)
         self.pause.until = max(now, since + self.pause.length_s * jitter)
-        self.ramp, self.fault = settings.ramp_first, reason
+        self.fault = reason
         return self._enter(state, reason, now)
 
     def _try(self, reason: str, now: float) -> str:
@@ -291,16 +280,3 @@ class Breaker:
     def _enter(self, state: HopState, reason: str, now: float) -> str:
         self.state, self.since, self.reason = state, now, reason
         return reason
-
-    def _penalty(self, now: float) -> float:
-        return self.penalty * float(0.5 ** (max(0.0, now - self.penalty_at) / self.settings.flap_half_life_s))
-
-    def _is_suppressed(self, now: float) -> bool:
-        settings, penalty = self.settings, self._penalty(now)
-        if penalty < TRIFLE:
-            self.penalty, self.suppressed = 0.0, False
-            return False
-        if self.state is UP and not self.failures and now - self.since >= settings.flap_healthy_s:
-            return False  # the penalty remains, so that one more outage throttles the link again
-        self.suppressed = penalty >= settings.flap_reuse if self.suppressed else penalty > settings.flap_suppress
-        return self.suppressed

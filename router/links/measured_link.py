@@ -242,7 +242,7 @@ class MeasuredLink:
     def _is_healthy(self) -> bool:
         breaker = self.breaker
         in_trouble = breaker.failures or self.stranded or self.watch.stalled or self.watch.patience > 1
-        return breaker.state is UP and breaker.ramp >= 1 and not in_trouble
+        return breaker.state is UP and not in_trouble
 
     @property
     def distance(self) -> float:
@@ -297,7 +297,7 @@ class MeasuredLink:
             size = min(size, self.inflight + self.limiter.free_slots(now))
         if self.stranded:
             size = min(size, self.window.size_max - self.stranded, 1 if self.may_be_queued else size)
-        if breaker.state is UP and not breaker.penalty:  # nearly always: asked for every edge and message
+        if breaker.state is UP and now >= breaker.stable_at:  # nearly always: asked for every edge and message
             return size + self.extra_slots - self.inflight
         trial = self.probing and breaker.state is HopState.HALF_OPEN
         return min(size, breaker.slots(size, now, panic=panic)) - self.inflight - trial
@@ -320,10 +320,9 @@ class MeasuredLink:
     def effective_capacity(self, now: float) -> float:
         """Return how many messages a second the link can be relied on to deliver.
 
-        This is the estimated capacity, reduced for failed attempts, for the slow start after an outage, and by the
-        operator's reserve.
+        This is the estimated capacity, reduced for failed attempts and by the operator's reserve.
         """
-        return self.capacity_mps(now) * self.reliability.value * self.breaker.ramp * (1 - self.reserve)
+        return self.capacity_mps(now) * self.reliability.value * (1 - self.reserve)
 
     def plan_weight(self, now: float) -> float:
         """Return the link's weight for load balancing: exits get mail in proportion to their weights.
@@ -334,9 +333,7 @@ class MeasuredLink:
         """
         if now >= self.planned_until:
             unused_s = 0.0 if self.inflight else max(0.0, now - self.used_at)
-            ramp = min(1.0, self.breaker.ramp * (1 + unused_s))  # only deliveries raise it, so allow a first one
-            self.planned = self.delay.ease(unused_s) * ramp * (1 - self.reserve)
-            self.planned = max(WEIGHT_MIN, self.planned * WEIGHT_MPS)
+            self.planned = max(WEIGHT_MIN, self.delay.ease(unused_s) * (1 - self.reserve) * WEIGHT_MPS)
             self.planned_until = now + WEIGHT_KEPT_S
         return self.planned
 

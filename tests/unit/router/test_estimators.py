@@ -229,19 +229,7 @@ def test_a_trial_that_began_well_and_failed_then_is_followed_by_a_pause() -> Non
     assert breaker.retry_at == pytest.approx(9, abs=0.41)
 
 
-def test_a_recovered_edge_is_trusted_step_by_step() -> None:
-    breaker = build_breaker()
-    breaker.record(REFUSED, "refused", 0)
-    breaker.on_timer(2)
-    for _ in range(3):
-        breaker.record(OK, "", 2)
-    assert (breaker.state, breaker.ramp) == (HopState.UP, 0.1)
-    for second in range(3, 8):
-        breaker.record(OK, "", second)
-    assert breaker.ramp == 1.0
-
-
-def test_a_flapping_edge_is_kept_to_one_transaction_until_its_penalty_fades() -> None:
+def test_a_flapping_edge_is_kept_to_one_transaction_until_it_has_stayed_up() -> None:
     breaker = build_breaker()
     now = 0.0
     for _ in range(3):
@@ -254,6 +242,16 @@ def test_a_flapping_edge_is_kept_to_one_transaction_until_its_penalty_fades() ->
     assert breaker.slots(10, now + 300) == 10
 
 
+def test_outages_that_are_a_minute_apart_are_no_flapping() -> None:
+    breaker = build_breaker()
+    for now in range(0, 300, 60):
+        breaker.record(REFUSED, "refused", now)
+        breaker.on_timer(now + 2)
+        for _ in range(3):
+            breaker.record(OK, "", now + 2)
+        assert breaker.slots(10, now + 3) == 10
+
+
 def test_a_cancelled_attempt_says_nothing() -> None:
     breaker = build_breaker()
     assert breaker.record(OutcomeKind.CANCELLED, "", 0) is None
@@ -261,12 +259,11 @@ def test_a_cancelled_attempt_says_nothing() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(list(OutcomeKind)), st.floats(0.01, 30)), max_size=100))
-def test_slots_and_ramp_stay_within_bounds_whatever_happens(story: list[tuple[OutcomeKind, float]]) -> None:
+def test_slots_stay_within_bounds_whatever_happens(story: list[tuple[OutcomeKind, float]]) -> None:
     breaker, now = build_breaker(), 0.0
     for kind, pause in story:
         now += pause
         breaker.on_timer(now)
         breaker.record(kind, "x", now)
         assert 0 <= breaker.slots(10, now) <= 10
-        assert 0 < breaker.ramp <= 1
         assert (breaker.state is HopState.DOWN) == (breaker.retry_at is not None)

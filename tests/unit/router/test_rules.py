@@ -80,7 +80,7 @@ def test_after_one_good_probe_the_exit_takes_one_message_at_a_time() -> None:
     assert engine.decide(RouteQuery(CLASS), 2.2).chosen is None
 
 
-def test_a_recovered_exit_is_trusted_with_a_tenth_at_first() -> None:
+def test_a_recovered_exit_is_trusted_with_two_messages_at_first() -> None:
     engine = build_engine(1, ("a", "b"))
     succeed(engine, host("b"))
     back_on_trial(engine, host("a"), 2)
@@ -88,7 +88,7 @@ def test_a_recovered_exit_is_trusted_with_a_tenth_at_first() -> None:
         probe(engine, host("a"), now)
     found = candidate(engine.decide(RouteQuery(CLASS), 3), host("a"))
     assert found.state is HopState.UP
-    assert found.share == pytest.approx(1 / 11, abs=0.02)
+    assert engine.free_slots(host("a"), 3) == 2
 
 
 def test_a_peer_on_trial_gets_no_mail_before_its_probe() -> None:
