@@ -8,62 +8,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 
 from gossip.linkstate import ClassLoad, Load, NodeRecord
-from router.choice.flow import NO_FLOW, Flow
+from router.choice.flow import IDLE_MPS, NO_FLOW, Flow
 
-FAST_TAU_S, SLOW_TAU_S = 5.0, 20.0
-"""The time constants, in seconds, of a fast and a slow moving average of the rate at which clients submit mail.
-
-The slow average is advertised to other relays. The fast one serves to notice a sudden change of the load.
-"""
-JUMP_RATIO, JUMP_MESSAGES = 1.5, 10.0
-"""The thresholds for a sudden change in the rate at which clients submit mail.
-
-If the fast and the slow average of the rate differ by more than the factor `JUMP_RATIO`, and by more than
-`JUMP_MESSAGES` messages in `FAST_TAU_S` seconds, the slow average jumps to the fast one. A smaller difference may be
-chance (3 sigma at 4 messages a second).
-"""
-TOLD_RATIO = 1.2
-"""The advertised rate of submitted mail is updated only when the measured rate differs from it by this factor.
-
-A steady load then causes no advertisements.
-"""
+INGRESS_TAU_S = 8.0
+"""The time constant of the moving average of the rate at which clients submit mail."""
 INGRESS_MIN_MPS = 0.4
 """If clients submit fewer messages a second than this, the node advertises a rate of 0.
 
 Otherwise every single message would cause a new advertisement.
 """
-INGRESS_KEPT_MPS = 0.05
 NO_LOAD = ClassLoad("", 0, 0)
-
-
-@dataclass(slots=True)
-class Arrivals:
-    """The rate at which clients submit messages of one class, per second."""
-
-    told: float = 0.0
-    """The arrival rate that is advertised to other relays, in messages a second; 0 if the rate is negligible."""
-    slow: float = 0.0
-    fast: float = 0.0
-
-    def note(self, count: int, passed_s: float, watched_s: float) -> None:
-        """Record that `count` messages arrived in the last `passed_s` seconds.
-
-        `watched_s` is the total time since this relay began to count. At first the average is a plain mean, so that it
-        does not have to rise from 0.
-        """
-        rate, youth = count / passed_s, passed_s / watched_s
-        self.fast += (rate - self.fast) * max(youth, 1 - math.exp(-passed_s / FAST_TAU_S))
-        self.slow += (rate - self.slow) * max(youth, 1 - math.exp(-passed_s / SLOW_TAU_S))
-        low, high = sorted((self.fast, self.slow))
-        if high > JUMP_RATIO * low and (high - low) * FAST_TAU_S > JUMP_MESSAGES:
-            self.slow = self.fast
-        if self.slow < INGRESS_MIN_MPS:
-            self.told = 0.0
-        elif not self.told / TOLD_RATIO < self.slow < self.told * TOLD_RATIO:
-            self.told = self.slow
 
 
 class Backlogs:
@@ -73,7 +29,8 @@ class Backlogs:
         self.flows: dict[str, Flow] = {}
         """The movement of each class that has had mail lately."""
         self._own: dict[str, int] = {}
-        self._ingress: dict[str, Arrivals] = {}
+        self._ingress: dict[str, float] = {}
+        """The messages a second that clients submit, by class id."""
         self._ingress_at: float | None = None
         self._watched_s = 0.0
         self._loads: dict[str, tuple[Load, dict[str, ClassLoad]]] = {}
@@ -99,11 +56,12 @@ class Backlogs:
         if passed_s <= 0:
             return
         self._watched_s += passed_s
+        # At first the average is a plain mean, so that it does not have to rise from 0.
+        weight = max(passed_s / self._watched_s, 1 - math.exp(-passed_s / INGRESS_TAU_S))
         for class_id in {*counts, *self._ingress}:
-            arrivals = self._ingress.setdefault(class_id, Arrivals())
-            arrivals.note(counts.get(class_id, 0), passed_s, self._watched_s)
-            if arrivals.fast < INGRESS_KEPT_MPS and arrivals.slow < INGRESS_KEPT_MPS:
-                del self._ingress[class_id]
+            mps = self._ingress.pop(class_id, 0.0) * (1 - weight) + counts.get(class_id, 0) / passed_s * weight
+            if mps > IDLE_MPS:
+                self._ingress[class_id] = mps
 
     def here(self, class_id: str) -> int:
         """Return how many messages of a class this node stores."""
@@ -148,7 +106,7 @@ class Backlogs:
     def load(self, now: float) -> tuple[ClassLoad, ...]:
         """Return this node's backlogs and rates for an advertisement, sorted by class, and forget idle classes."""
         self.flows = {class_id: flow for class_id, flow in self.flows.items() if not flow.is_idle(now)}
-        told = {class_id: arrivals.told for class_id, arrivals in self._ingress.items() if arrivals.told}
+        told = {class_id: mps for class_id, mps in self._ingress.items() if mps >= INGRESS_MIN_MPS}
         found = []
         for class_id in sorted({*self._own, *told}):
             flow = self.flows.get(class_id, NO_FLOW)

@@ -48,13 +48,12 @@ def arrive(backlogs: Backlogs, since: int, until: int, rate_mps: float, rng: ran
 
 
 @pytest.mark.parametrize("rate_mps", [2, 10, 40])
-def test_a_constant_load_is_told_as_constant(rate_mps: float) -> None:
+def test_a_constant_load_is_told_as_it_is(rate_mps: float) -> None:
     for seed in range(10):
         backlogs = Backlogs()
         backlogs.note_arrivals({}, 0)
         seen = arrive(backlogs, 0, 120, rate_mps, random.Random(seed))
-        assert sum(one != other for one, other in itertools.pairwise(seen[20:])) <= 6
-        assert statistics.fmean(seen[20:]) == pytest.approx(rate_mps, rel=0.4)
+        assert statistics.fmean(seen[20:]) == pytest.approx(rate_mps, rel=0.2)
 
 
 @pytest.mark.parametrize(("before", "after"), [(10, 30), (30, 10), (5, 0.001)])
