@@ -75,7 +75,10 @@ HEADROOM_FULL = 1000
 FULL_KEPT_S = 10.0
 """A link counts as full for this long after its slots were last all taken, so that routes do not swing."""
 ASSUMED_RATIO, MEASURED_RATIO = 1.3, 1.1
-"""A link is advertised again when its assumed or its measured capacity has changed by about this factor."""
+"""A link is advertised again when its assumed or its measured capacity has changed by about this factor.
+
+The first factor also applies to its typical latency.
+"""
 BURST_DELAY_S = 0.05
 """A link whose mean delay reaches this value is given one message for each routing decision, never a batch.
 
@@ -194,6 +197,7 @@ class MeasuredLink:
     planned_until: float = -math.inf
     weight_level: float = 1.0
     advertised_mps: float = 0.0
+    advertised_latency_s: float = 0.0
     began_at: float = -math.inf
     """When a reload made this link's name refer to a different server.
 
@@ -587,18 +591,24 @@ class MeasuredLink:
         if STATUS[self.breaker.state] is LinkStatus.DOWN:
             return self.hop.id, LinkStatus.DOWN  # changes in a dead link's measurements need no advertisement
         level = self.settings.advertise_level
-        capacity = self.effective_capacity(now)
-        ratio = MEASURED_RATIO if self.capacity.known else ASSUMED_RATIO
-        if max(capacity, self.advertised_mps) > ratio * min(capacity, self.advertised_mps):
-            self.advertised_mps = capacity
+        ratio = MEASURED_RATIO if self.capacity.proven(now) else ASSUMED_RATIO
+        self.advertised_mps = _follow(self.advertised_mps, self.effective_capacity(now), ratio)
+        latency_s = max(self.latency.typical, self.settings.latency_floor_s) if self.latency.typical else 0.0
+        self.advertised_latency_s = _follow(self.advertised_latency_s, latency_s, ASSUMED_RATIO)
         return (
             self.hop.id,
             STATUS[self.breaker.state],
             round(self.availability.at(now) / level),
             round(self.reliability.value / level),
             self.advertised_mps,
+            self.advertised_latency_s,
             self.distance,
         )
+
+
+def _follow(old: float, new: float, ratio: float) -> float:
+    """Return `new` if it differs from `old` by more than the factor `ratio`, and otherwise `old`."""
+    return new if max(old, new) > ratio * min(old, new) else old
 
 
 def _is_own_deferral(reading: Reading | None) -> bool:

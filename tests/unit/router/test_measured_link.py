@@ -178,6 +178,13 @@ def test_small_changes_of_a_capacity_are_no_news() -> None:
     assert keys[0] == keys[1] == keys[2] != keys[3] == keys[4]
 
 
+def test_a_link_is_advertised_again_when_its_typical_latency_has_changed() -> None:
+    edge, keys = build(), []
+    for edge.latency.typical in (0.002, 0.01, 1.0, 1.1, 0.5):
+        keys.append(edge.advert_key(1))
+    assert keys[0] == keys[1] != keys[2] == keys[3] != keys[4]
+
+
 def test_draining_takes_nothing_new_and_ends_with_a_trial() -> None:
     edge = build()
     breaker = edge.breaker
