@@ -77,5 +77,3 @@ class RouterSettings:
     """A link is advertised again when its availability or reliability (each from 0 to 1) changes by about this much."""
     report_fresh_s: float = 5
     """Another node's report on the state of an exit is ignored when it is older than this."""
-    report_majority: float = 0.5
-    """An exit is probed at once if more than this share of the other nodes' reports say that it is down."""

@@ -12,7 +12,6 @@ import math
 import random
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import islice
 
 from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeRecord, Snapshot
@@ -60,22 +59,8 @@ REPORTED_DOWN = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN})
 UNUSED = frozenset({HopState.UNKNOWN, HopState.HALF_OPEN, *CLOSED})
 ON_TRIAL = frozenset({HopState.HALF_OPEN, HopState.SUSPECT})
 
-
-@dataclass(frozen=True, slots=True)
-class Reported:
-    """A summary of what the other relays report about the state of one smart host or domain."""
-
-    down: bool
-    """Most of the reporting relays say that the exit is down."""
-    up: frozenset[NodeId]
-    """The relays that report the exit as up.
-
-    Some of the reports may be older than a failure that this node has seen.
-    """
-    statuses: Mapping[NodeId, LinkStatus]
-
-
-UNHEARD = Reported(down=False, up=frozenset(), statuses={})
+Reports = Mapping[NodeId, LinkStatus]
+"""What each of the other relays reports about the state of one smart host or domain."""
 
 
 class Adjacency:
@@ -98,8 +83,8 @@ class Adjacency:
         self._settings, self._rng = settings, rng
         self._edges: dict[str, MeasuredLink] = {}
         """All links of this node, by hop id."""
-        self._reported: dict[Hop, Reported] = {}
-        """What other relays last reported about each exit.
+        self._reported: dict[str, Reports] = {}
+        """What other relays last reported about each exit, by hop id.
 
         It is kept because this node reacts only when the reports change.
         """
@@ -152,7 +137,7 @@ class Adjacency:
             leaves = not direct if self._is_on_demand(hop) else hop not in wanted or hop in anew
             if leaves and hop.kind is not HopKind.PEER:
                 del self._edges[hop.id]
-                self._reported.pop(hop, None)
+                self._reported.pop(hop.id, None)
         self._configured = wanted
         return tuple(exit_hop.hop for exit_hop in exits if self._configure(exit_hop, now, begins=exit_hop.hop in anew))
 
@@ -303,24 +288,20 @@ class Adjacency:
             self._reported = {}
             return ()
         exits = {edge.hop.id: edge for edge in self._edges.values() if edge.exit}
-        reports: dict[str, dict[NodeId, LinkStatus]] = {}
+        before, reports = self._reported, dict[str, dict[NodeId, LinkStatus]]()
         for node in others:
             fresh = node.age_s <= self._settings.report_fresh_s
             for link in node.links:
                 if (most := link.revealed.recipients_max) and link.hop in exits:
                     self.recipients_told[link.hop] = min(most, self.recipients_told.get(link.hop, most))
-                if link.hop in exits and link.status is not LinkStatus.UNKNOWN:
-                    known = self._reported.get(exits[link.hop].hop, UNHEARD)
-                    if fresh or known.statuses.get(node.node_id) is link.status:
-                        reports.setdefault(link.hop, {})[node.node_id] = link.status
-        before, self._reported = self._reported, {}
+                is_heeded = fresh or before.get(link.hop, {}).get(node.node_id) is link.status
+                if link.hop in exits and link.status is not LinkStatus.UNKNOWN and is_heeded:
+                    reports.setdefault(link.hop, {})[node.node_id] = link.status
+        self._reported = dict(reports)
         transitions: list[Transition] = []
-        for hop, heard in reports.items():
-            edge, told = exits[hop], self._count(heard)
-            self._reported[edge.hop] = told
-            state = edge.breaker.state
-            reason = _believe(edge, before.get(edge.hop, UNHEARD), told, now)
-            transitions += self._note(edge, state, reason, now)
+        for hop, told in reports.items():
+            edge, state = exits[hop], exits[hop].breaker.state
+            transitions += self._note(edge, state, _believe(edge, before.get(hop, {}), told, now), now)
         return tuple(transitions)
 
     def on_timer(self, now: float) -> tuple[tuple[Transition, ...], bool]:
@@ -446,10 +427,6 @@ class Adjacency:
 
     # -- private -------------------------------------------------------------------------------------------------------
 
-    def _count(self, heard: Mapping[NodeId, LinkStatus]) -> Reported:
-        down = sum(status in REPORTED_DOWN for status in heard.values()) > len(heard) * self._settings.report_majority
-        return Reported(down, frozenset(node for node, status in heard.items() if status is LinkStatus.UP), heard)
-
     def _note(
         self, edge: MeasuredLink, before: HopState, reason: str | None, now: float, *, trial: bool = False
     ) -> list[Transition]:
@@ -510,17 +487,21 @@ def _rules_by_host(table: RouteTable) -> dict[str, list[RouteRule]]:
     return found
 
 
-def _believe(edge: MeasuredLink, before: Reported, told: Reported, now: float) -> str | None:
+def _believe(edge: MeasuredLink, before: Reports, told: Reports, now: float) -> str | None:
     """Update the state of the link to an exit, because other relays' reports about it changed from `before` to `told`.
 
     The link becomes suspect if most relays now report the exit down, and is retried if one newly reports it up. Return
     the reason if the state changed, otherwise None.
     """
-    if told.down and not before.down:
+    if _is_reported_down(told) and not _is_reported_down(before):
         return edge.breaker.suspect("most other relays report it down", now)
-    if told.up - before.up:
+    if any(status is LinkStatus.UP and before.get(node) is not status for node, status in told.items()):
         return edge.breaker.regain("another relay reports it up", now)
     return None
+
+
+def _is_reported_down(reports: Reports) -> bool:
+    return 2 * sum(status in REPORTED_DOWN for status in reports.values()) > len(reports)
 
 
 def _changes(transitions: Sequence[Transition], opened: tuple[Hop, ...] = ()) -> RoutingChanges:

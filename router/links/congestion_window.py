@@ -48,7 +48,6 @@ CHECK_SLOW_S, CHECK_FILLED_S = 30.0, 300.0
 
 They begin at multiples of these times by the wall clock, so that the relays need no messages to agree on the instants.
 """
-LATENCY_MAX_S = 3600.0
 SAME_TIME_S = 1e-4
 
 
@@ -118,8 +117,6 @@ class CongestionWindow:
 
     def observe(self, latency_s: float, wall_s: float) -> None:
         """Record a successful transaction. `wall_s` is the time on a clock on which all relays roughly agree."""
-        if latency_s > LATENCY_MAX_S:
-            latency_s = LATENCY_MAX_S
         value = math.log(latency_s if latency_s > self.latency_floor_s else self.latency_floor_s)
         if seen := self._seen:
             weight = 1 / (seen if seen < VARIANCE_REPLIES else VARIANCE_REPLIES)
