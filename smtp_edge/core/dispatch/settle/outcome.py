@@ -99,7 +99,8 @@ class Outcomes:
         if awaits_exit and waiting.tries < MEMORY_ATTEMPTS_MAX and context.observer.has_alternative(waiting, hop):
             self._try_elsewhere(attempt)  # the other exit may only have been busy
             return None
-        may_move = not last and result.kind in REFUSING and waiting.tries < MEMORY_ATTEMPTS_MAX
+        may_go_on = not last and waiting.tries < MEMORY_ATTEMPTS_MAX
+        may_move = may_go_on and result.kind in REFUSING
         steps = self._judge(attempt, may_move=may_move, observed=observed) if result.reading is not None else {}
         if steps and may_move and self._keep_in_memory(attempt, steps):
             return None
@@ -112,7 +113,7 @@ class Outcomes:
             waiting.claim,
             hop,
             result,
-            tries=MEMORY_ATTEMPTS_MAX if last or steps else waiting.tries,
+            may_go_on=may_go_on and not steps,  # the steps have decided against another hop
             notes=waiting.notes,
             reporting=context.configuration.reporting,
             at=context.clock(),

@@ -80,7 +80,7 @@ def plan_settlement(
     hop: Hop,
     result: AttemptResult,
     *,
-    tries: int,
+    may_go_on: bool,
     notes: Sequence[HistoryNote],
     reporting: Reporting,
     at: datetime,
@@ -90,8 +90,8 @@ def plan_settlement(
     """Build the queue update that follows an attempt, with any bounces. Returns None if another hop is to be tried at
     once.
 
-    `tries` counts the unsuccessful attempts of this claim, including this one. `notes` are the history lines of the
-    earlier attempts, oldest first. `spared` has the indexes of the recipients that are deferred even after 5yz.
+    `may_go_on` allows that result. `notes` are the history lines of the earlier attempts of this claim, oldest first.
+    `spared` has the indexes of the recipients that are deferred even after 5yz.
     """
     if result.kind is ACCEPTED and _all_is_said(claim, hop, result):  # nearly always
         delivery, note = claim.delivery, note_of_attempt(hop, result, at)
@@ -107,7 +107,7 @@ def plan_settlement(
             delivered=result.delivered,
         )
     claim = replace(claim, entry=claim.entry.with_lifetime(reporting.policy.lifetime_s))
-    if _goes_on_at_once(claim, hop, result, tries, notes, at):
+    if may_go_on and _goes_on_at_once(claim, hop, result, notes, at):
         return None
     relayed, refused, remaining = _sort_recipients(claim, hop, result, spared=spared)
     wanted = _successes(hop, result, [done.recipient for done in relayed])
@@ -356,11 +356,9 @@ def _exceptions(recipients: Sequence[Recipient], result: AttemptResult) -> list[
     return [*named, f"; {rest} more"] if rest > 0 else named
 
 
-def _goes_on_at_once(
-    claim: Claim, hop: Hop, result: AttemptResult, tries: int, notes: Sequence[HistoryNote], at: datetime
-) -> bool:
+def _goes_on_at_once(claim: Claim, hop: Hop, result: AttemptResult, notes: Sequence[HistoryNote], at: datetime) -> bool:
     """Return True if another hop may be tried now, because the hop failed or cannot take such a message."""
-    if tries >= MEMORY_ATTEMPTS_MAX or at >= claim.entry.expires_at:
+    if at >= claim.entry.expires_at:
         return False
     if result.unable and hop.kind is not HopKind.MX:  # all MX hosts were tried already
         return all(note.hop != hop.id for note in notes)

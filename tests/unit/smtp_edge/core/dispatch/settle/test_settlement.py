@@ -12,7 +12,7 @@ from router.decision import Hop, OutcomeKind
 from router.waiting import WaitReason
 from smtp_edge.base.smtp.peer_extension import parse_transfer
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
-from smtp_edge.core.dispatch.settle.settlement import MEMORY_ATTEMPTS_MAX, plan_parking, plan_settlement
+from smtp_edge.core.dispatch.settle.settlement import plan_parking, plan_settlement
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, QueuedDelivery, QueueEntry, Settlement
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.wait import Wait
@@ -47,9 +47,11 @@ def claim(*recipients: Recipient, sender: str = "sue@example.net", received_at: 
 
 
 def settle(
-    what: Claim, result: AttemptResult, *, hop: Hop = HOST, tries: int = 1, at: datetime = AT
+    what: Claim, result: AttemptResult, *, hop: Hop = HOST, may_go_on: bool = True, at: datetime = AT
 ) -> Settlement | None:
-    return plan_settlement(what, hop, result, tries=tries, notes=(), reporting=REPORTING, at=at, rng=random.Random(1))
+    return plan_settlement(
+        what, hop, result, may_go_on=may_go_on, notes=(), reporting=REPORTING, at=at, rng=random.Random(1)
+    )
 
 
 def test_accepted_for_all_is_relayed_without_a_report() -> None:
@@ -119,7 +121,7 @@ def test_fault_of_the_hop_alone_is_tried_elsewhere_at_once(kind: OutcomeKind) ->
 
 
 def test_too_many_tries_in_memory_wait_on_disk() -> None:
-    done = settle(claim(), AttemptResult(OutcomeKind.CONNECT_FAILED, reason="refused"), tries=MEMORY_ATTEMPTS_MAX)
+    done = settle(claim(), AttemptResult(OutcomeKind.CONNECT_FAILED, reason="refused"), may_go_on=False)
     assert done is not None
     assert (done.state, done.reply) == (DeliveryState.DEFERRED, "refused")
 
@@ -157,7 +159,7 @@ def test_a_doubt_stands_until_the_hop_itself_answers_for_the_message(hop: Hop, k
     doubtful = claim(ANN, BOB)
     doubtful = replace(doubtful, delivery=replace(doubtful.delivery, in_doubt_hop="peer:00ff"))
     replies = (OK, LATER) if kind is OutcomeKind.ACCEPTED else (LATER, LATER)
-    done = settle(doubtful, AttemptResult(kind, replies, replies[0]), hop=hop, tries=MEMORY_ATTEMPTS_MAX)
+    done = settle(doubtful, AttemptResult(kind, replies, replies[0]), hop=hop, may_go_on=False)
     assert done is not None
     assert (done.state, done.in_doubt_hop) == (DeliveryState.DEFERRED, doubted)
 
@@ -280,7 +282,7 @@ def test_what_one_hop_cannot_take_is_offered_to_another_before_it_bounces() -> N
     same = HistoryNote(AT, "attempt", HOST.id)
     for notes, bounced in (((other,), False), ((same,), True)):
         done = plan_settlement(
-            claim(), HOST, UNABLE, tries=2, notes=notes, reporting=REPORTING, at=AT, rng=random.Random(1)
+            claim(), HOST, UNABLE, may_go_on=True, notes=notes, reporting=REPORTING, at=AT, rng=random.Random(1)
         )
         assert (done is not None and done.state is DeliveryState.FAILED and len(done.reports) == 1) is bounced
     exchangers = settle(claim(), UNABLE, hop=Hop.parse("mx:example.org"))
@@ -291,7 +293,7 @@ def test_what_one_hop_cannot_take_is_offered_to_another_before_it_bounces() -> N
 def test_what_a_peer_cannot_take_waits() -> None:
     notes = (HistoryNote(AT, "attempt", PEER.id),)
     done = plan_settlement(
-        claim(), PEER, UNABLE, tries=2, notes=notes, reporting=REPORTING, at=AT, rng=random.Random(1)
+        claim(), PEER, UNABLE, may_go_on=True, notes=notes, reporting=REPORTING, at=AT, rng=random.Random(1)
     )
     assert done is not None
     assert (done.state, done.reports) == (DeliveryState.DEFERRED, ())
@@ -337,7 +339,7 @@ def test_a_permanent_refusal_by_a_host_that_refuses_all_mail_defers_and_bounces_
     blocked, what = Reply(554, "client host blocked", "5.7.1"), claim()
     result = AttemptResult(OutcomeKind.MESSAGE_REFUSED, (blocked,) * len(what.delivery.recipients), blocked)
     done = plan_settlement(
-        what, HOST, result, tries=1, notes=(), reporting=REPORTING, at=AT, rng=random.Random(1), spared=range(9)
+        what, HOST, result, may_go_on=True, notes=(), reporting=REPORTING, at=AT, rng=random.Random(1), spared=range(9)
     )
     assert done is not None
     assert (done.state, done.recipients, done.reports) == (DeliveryState.DEFERRED, None, ())
