@@ -204,6 +204,7 @@ class Mesh:
         messages_per_minute: int = 0,
         limits: Sequence[str] = (),
         hidden_limits: Sequence[str] = (),
+        hidden_address_limits: Sequence[str] = (),
         hidden_connections_max: int = 0,
         replies: Sequence[HostReply] = (),
         reply_delay_s: float = 0.0,
@@ -227,7 +228,7 @@ class Mesh:
 
         The host defers mail beyond its `limits`, such as `["14/second", "2000/day"]`, which the relays have in their
         configuration. They have to learn `hidden_limits`, and that the host works on only `hidden_connections_max`
-        messages at a time.
+        messages at a time. `hidden_address_limits` are learned too, but count the mail of each relay separately.
         """
         self._check_not_built()
         check_number(hidden_connections_max, f"hidden_connections_max of {name}")
@@ -254,6 +255,7 @@ class Mesh:
             size_bytes_max=size_bytes_max,
             greylist_s=greylist_s,
             limits=(*known, *hidden),
+            address_limits=_parse_limits(hidden_address_limits, name),
             transactions_max=hidden_connections_max,
         )
         section = SmartHostSettings(

@@ -69,6 +69,8 @@ class HostSection(Section):
     """Rates and quotas that the host enforces and the relays know, such as `14/second`."""
     hidden_limits: tuple[str, ...] = ()
     """Rates and quotas that the host enforces and the relays have to learn."""
+    hidden_address_limits: tuple[str, ...] = ()
+    """Like `hidden_limits`, but the host counts the mail of each relay separately."""
     hidden_connections_max: Annotated[int, Meta(ge=0)] = 0
     """The host works on only this many messages at a time, which the relays have to learn; 0 means no limit."""
     replies: tuple[ReplySection, ...] = ()

@@ -98,12 +98,14 @@ class ModelledHost(ModelledServer):
     """The host greylists each pair of sender and recipient for this many seconds after its first attempt."""
     limits: Sequence[Limit] = ()
     """MAIL is deferred if the message would exceed one of these. Calendar periods begin at the start of the mesh."""
+    address_limits: Sequence[Limit] = ()
+    """Further limits, for which the messages of each relay are counted separately."""
     transactions_max: int = 0
     """MAIL is deferred while the host works on this many messages from all relays; 0 means no limit."""
     throttled: int = 0
-    """How many messages the host has deferred because of `limits` or `transactions_max`."""
-    _counted: dict[Limit, deque[float]] = field(default_factory=lambda: defaultdict(deque))
-    """For each limit, the times of the messages or recipients that count in its current period."""
+    """How many messages the host has deferred because of one of these limits."""
+    _counted: dict[tuple[Limit, str], deque[float]] = field(default_factory=lambda: defaultdict(deque))
+    """The times of the messages or recipients that count now, by limit and by the relay that it is for, if any."""
     _first_seen: dict[tuple[str, str], float] = field(default_factory=dict)
     _recent: dict[HostReply, deque[float]] = field(default_factory=lambda: defaultdict(deque))
     """For each reply with `beyond_per_minute`, the times of the recent commands that were within that limit."""
@@ -117,7 +119,8 @@ class ModelledHost(ModelledServer):
 
     def answer_envelope(self, job: DeliveryJob, client: str) -> EnvelopeReplies | None:
         """Return the refusals of the sender and the recipients, or None."""
-        if (self.limits or self.transactions_max) and (refusal := self._throttle(len(job.envelope.recipients))):
+        is_limited = self.limits or self.address_limits or self.transactions_max
+        if is_limited and (refusal := self._throttle(len(job.envelope.recipients), client)):
             self.throttled += 1
             return EnvelopeReplies(mail=refusal)
         if not (self.replies or self.greylist_s or self.size_bytes_max):
@@ -141,19 +144,21 @@ class ModelledHost(ModelledServer):
         self.deliver(job)
         return Reply(250, "Ok", "2.0.0")
 
-    def _throttle(self, recipients: int) -> Reply | None:
+    def _throttle(self, recipients: int, client: str) -> Reply | None:
         """Return the refusal of a message that exceeds a limit, or count the message and return None."""
         if 0 < self.transactions_max <= len(self.transactions):
             return TOO_CROWDED
         now = self.now()
-        for limit in self.limits:
-            counted, since = self._counted[limit], now - (now % limit.period_s if limit.calendar else limit.period_s)
+        counters = {(limit, "") for limit in self.limits} | {(limit, client) for limit in self.address_limits}
+        for limit, relay in counters:
+            counted = self._counted[limit, relay]
+            since = now - (now % limit.period_s if limit.calendar else limit.period_s)
             while counted and counted[0] < since:
                 counted.popleft()
             if len(counted) + limit.cost(recipients) > limit.count:
                 return TOO_FAST
-        for limit in set(self.limits):
-            self._counted[limit].extend([now] * limit.cost(recipients))
+        for limit, relay in counters:
+            self._counted[limit, relay].extend([now] * limit.cost(recipients))
         return None
 
     def _answer_rcpt(self, sender: str, recipient: str) -> Reply | None:
