@@ -137,6 +137,8 @@ class RevealedLimits:
     """Most simultaneous connections that the host accepts from the advertising node."""
     recipients_max: int = 0
     """Most recipients of one message."""
+    is_of_account: bool = False
+    """Whether the host was found to limit the rate of all relays together, instead of each relay's address."""
 
 
 NO_LIMITS = RevealedLimits()
@@ -273,6 +275,10 @@ class LimitUse:
     """The rate that the relay has learned from the host, in millionths of a message a second; 0 if it has none."""
     paused: bool = False
     """Whether the host currently refuses the relay's mail because of its rate."""
+    refused_after: tuple[int, ...] = ()
+    """For each span of `router.limits.scope`, the fewest messages after which the host has refused the relay."""
+    accepted_most: tuple[int, ...] = ()
+    """For each of these spans, the most messages that the host has accepted from the relay."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,7 +76,7 @@ def _compare(was: LinkState, link: LinkState) -> Urgency | None:
 
 
 def _configured(link: LinkState) -> tuple[object, ...]:
-    """Return the fields of a link that are not measurements: its configuration and the host's limit on recipients."""
+    """Return the fields of a link that are not measurements: its configuration and findings about its limits."""
     return (
         link.cost,
         link.share_ppm,
@@ -85,6 +85,7 @@ def _configured(link: LinkState) -> tuple[object, ...]:
         link.tls,
         link.size_bytes_max,
         link.revealed.recipients_max,
+        link.revealed.is_of_account,
         link.refusals,
     )
 

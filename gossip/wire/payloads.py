@@ -189,7 +189,8 @@ def _encode_link(link: LinkState) -> pb.LinkPayload:
 
 
 def _decode_revealed(message: pb.RevealedLimitsPayload) -> RevealedLimits:
-    return RevealedLimits(min(CAPACITY_MAX_MMPS, message.rate_milli), message.connections_max, message.recipients_max)
+    rate_milli = min(CAPACITY_MAX_MMPS, message.rate_milli)
+    return RevealedLimits(rate_milli, message.connections_max, message.recipients_max, message.is_of_account)
 
 
 def _decode_link(message: pb.LinkPayload) -> LinkState:
@@ -311,6 +312,8 @@ def _encode_limit_use(use: LimitUse) -> pb.LimitUsePayload:
         counts=counts,
         rate_micro=use.rate_micro,
         paused=use.paused,
+        refused_after=use.refused_after,
+        accepted_most=use.accepted_most,
     )
 
 
@@ -327,6 +330,8 @@ def _decode_limit_use(message: pb.LimitUsePayload) -> LimitUse:
         tuple(RelayCounts(row.node.hex(), tuple(zip(row.slots, row.counts, strict=True))) for row in message.counts),
         min(COUNT_MAX, message.rate_micro),
         message.paused,
+        tuple(message.refused_after),
+        tuple(message.accepted_most),
     )
 
 

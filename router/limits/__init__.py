@@ -4,6 +4,7 @@
     pace       enforces a limit of a minute or less by even gaps between messages
     quota      enforces a longer limit by counting what all relays have sent
     learned    finds a host's rate and connection limits from its refusals
+    scope      finds whether a learned rate is for the whole account or for each relay's address
     limiter    combines these for one next hop
 
 `router.links.cluster_limits` connects the limiters with the links of a relay and with gossip. Nothing in this package

@@ -1,7 +1,7 @@
 """Learns from a host's refusals how fast, and on how many connections, it accepts mail.
 
 A refusal about the rate begins a *pause*, in which single messages test the host at growing intervals. The pause ends
-when one is accepted. One pause teaches nothing, because a passing fault looks the same. If another follows while mail
+when one is accepted. One pause teaches nothing, because a passing fault looks the same. If others follow while mail
 keeps waiting, the relay sends at the rate that the host was seen to accept, pause included. That needs no guess of the
 period over which the host counts.
 
@@ -26,8 +26,13 @@ The interval is a quarter of the pause so far, up to `TRIAL_SOON_S`. Beyond that
 """
 LONG_PAUSE_S = 90.0
 """A host that refuses mail for longer has no rate to be learned: its quota is used up, or it is out of order."""
-DECREASE, DECREASE_MAX = 0.95, 0.85
-"""A pause lowers the rate to at most `DECREASE` of its value, but not below `DECREASE_MAX` of the last learned one."""
+DECREASE = 0.93
+"""Each pause multiplies a learned rate by this factor.
+
+The mean since the last pause would be too low, because the relay has been below the limit for most of that time.
+"""
+MEASURE_S = 2.0
+"""A rate is measured over at least this time. In a shorter one, chance decides which replies are counted."""
 FAR_BELOW = 0.5
 """If the host accepts less than this share of the learned rate twice in a row, the rate falls to what it accepted.
 
@@ -39,16 +44,12 @@ DOUBLING_STEPS, STEPS_PER_S = 96.0, 10.0
 A step is one second or one message accepted from any relay, whichever are more. At most `STEPS_PER_S`
 steps count in a second.
 """
-CARE_MAX = 4.0
-"""Each pause that confirms a learned rate halves the speed of its growth, down to this fraction."""
 DOUBLINGS_MAX = 6.0
 """A learned rate is dropped when it has doubled this often without a pause."""
 IDLE_S = 0.3
 """If nothing was under way for this long, the time says nothing about the host's rate."""
 GROW_FIRST_S, GROW_MAX_S = 1.0, 300.0
 """The shortest and the longest wait before more connections are tried. Each failed test doubles the wait."""
-CONNECTIONS_MAX = 64
-"""A learned limit on connections is dropped when this many more than the refused number are allowed again."""
 
 
 class LearnedRate:
@@ -58,7 +59,7 @@ class LearnedRate:
         self.rate = math.inf
         """The messages a second that this relay sends at most."""
         self.settled = 0.0
-        """The rate that the last pause left, before it grew again; 0 if there is no learned rate."""
+        """The messages a second that the host was last seen to accept; 0 if there is no learned rate."""
         self.paused_at: float | None = None
         self.next_at = -math.inf
         """When the next message may begin."""
@@ -70,12 +71,12 @@ class LearnedRate:
         self._only_sender: str | None = None
         """The sender of all messages that were refused in this pause; None if they had several."""
         self._measuring = self._was_far_below = False
-        self._taken = self._span_s = self._doublings = 0.0
-        self._streak = 0
-        self._care = 1.0
-        """By what factor the growth of the rate is slowed, because pauses have confirmed it."""
+        self._measured_at = self._disturbed_until = -math.inf
+        self._taken = self._streak = 0
+        """The accepted messages since `_measured_at`, and those of all relays since the last pause."""
+        self._doublings = 0.0
         self._relays = 1
-        """How many relays, with this one, have mail that waits for the host's rate."""
+        """How many relays, with this one, have a backlog for the host."""
 
     @property
     def active(self) -> bool:
@@ -87,20 +88,16 @@ class LearnedRate:
         """Whether the host has refused mail for so long, or named so long a period, that backups should be used."""
         return self.paused_at is not None and self._refusing_s >= LONG_PAUSE_S
 
-    def remembers(self, now: float) -> bool:
-        """Return True if anything is known that would matter for the next refusal."""
-        return self.active or now < self._not_before or (self._measuring and now - self._resumed_at < LONG_PAUSE_S)
-
     def begin(self, now: float, idle_s: float) -> None:
         """Count a message that begins after nothing was under way for `idle_s` seconds."""
         self._began_at = now
         if self.paused_at is not None:
             self._measuring &= now < self.next_at + max(IDLE_S, self._find_trial_gap())  # or no mail was waiting
             self.next_at = now + max(self._find_trial_gap(), 1 / self.rate)
-        elif self.rate < math.inf:
-            self.next_at = max(self.next_at, now - SLACK_S) + 1 / self.rate
-        elif idle_s > IDLE_S:
-            self._measuring = False
+        else:
+            self._measuring &= min(idle_s, now - self.next_at) <= IDLE_S
+            if self.rate < math.inf:
+                self.next_at = max(self.next_at, now - SLACK_S) + 1 / self.rate
 
     def refuse(self, began: float, now: float, sender: str, *, long: bool) -> None:
         """Record a refusal about the rate. `long` says that the reply names a period of an hour or more."""
@@ -142,26 +139,30 @@ class LearnedRate:
                 self.forget()
         elif self.rate < math.inf:
             elapsed_s = now - self._resumed_at
-            doublings = (
-                max(elapsed_s, min(self._streak, STEPS_PER_S * elapsed_s)) / (DOUBLING_STEPS * self._care)
-            ) ** 3
+            doublings = (max(elapsed_s, min(self._streak, STEPS_PER_S * elapsed_s)) / DOUBLING_STEPS) ** 3
             if doublings < DOUBLINGS_MAX:
                 self.rate, self._doublings = self.rate * 2 ** (doublings - self._doublings), doublings
             else:
-                self.rate, self.settled, self._care = math.inf, 0.0, 1.0
+                self.rate, self.settled = math.inf, 0.0
 
     def forget(self) -> None:
         """End the pause and drop the learned rate."""
-        self.rate, self.settled, self.paused_at, self.next_at = math.inf, 0.0, None, -math.inf
-        self._measuring, self._care, self._not_before = False, 1.0, -math.inf
+        self.paused_at, self.next_at, self._not_before = None, -math.inf, -math.inf
+        self.measure_anew(-math.inf)
 
-    def hear(self, others: Sequence[LimitUse], now: float) -> None:
-        """Agree on one rate with the other relays whose mail waits for the host, and share the tests of a pause.
+    def measure_anew(self, after: float) -> None:
+        """Drop the learned rate, and learn the next one from the pauses that end `after` a time. A pause goes on."""
+        self.rate, self.settled, self._measuring, self._disturbed_until = math.inf, 0.0, False, after
+
+    def hear(self, others: Sequence[LimitUse], now: float, *, is_of_account: bool = False) -> None:
+        """Agree on one rate with the other relays that have a backlog for the host, and share the tests of a pause.
 
         Relays that send at different rates keep colliding at a host with a low limit. At equal rates they fall into
         step, because a refused relay tries again until it finds a gap.
         """
-        self._relays = 1 + len(others)
+        before, self._relays = self._relays, 1 + len(others)
+        if is_of_account and self._relays < before:  # take over the parts of those that have finished
+            self.rate *= before / self._relays
         rates = [use.rate_micro / MICRO for use in others if use.rate_micro and not use.paused]
         if rates and self.rate < math.inf and self.paused_at is None:  # the rate of a paused relay is about to fall
             self.rate = (self.rate + sum(rates)) / (1 + len(rates))
@@ -176,20 +177,17 @@ class LearnedRate:
         return LimitUse(key, rate_micro=rate_micro, paused=self.paused_at is not None)
 
     def _learn(self, resumed_at: float) -> None:
-        """Set the rate from what the host accepted since the previous pause ended. Earlier pauses count half."""
-        if self._measuring:
-            self._span_s += max(TRIAL_MIN_S, resumed_at - self._resumed_at)
-            measured = self._taken / self._span_s
-            far_below = measured < FAR_BELOW * self.settled
-            lowest = 0.0 if far_below and self._was_far_below else DECREASE_MAX * self.settled
-            rate = max(1 / LONG_PAUSE_S, min(DECREASE * self.rate, max(lowest, measured)))
-            confirmed = self.settled and DECREASE_MAX * self.rate <= measured
-            self._care = min(CARE_MAX, 2 * self._care) if confirmed else max(1.0, self._care / 2)
-            self.rate = self.settled = rate
-            kept, self._was_far_below = 0.0 if far_below else 0.5, far_below
-            self._taken, self._span_s = kept * self._taken, kept * self._span_s
+        """Lower the rate at the end of a pause, or set it to what the host has accepted since an earlier one ended."""
+        if not self._measuring or self._measured_at < self._disturbed_until:
+            self._taken, self._measured_at, self._measuring = 0, resumed_at, True
         else:
-            self._taken, self._span_s, self._measuring = 0.0, 0.0, True
+            self.rate = max(1 / LONG_PAUSE_S, DECREASE * self.rate)
+        if (span_s := resumed_at - self._measured_at) >= MEASURE_S:
+            self.settled = max(1 / LONG_PAUSE_S, self._taken / span_s)
+            far_below = self.settled < FAR_BELOW * self.rate
+            if self.rate == math.inf or (far_below and self._was_far_below):
+                self.rate, far_below = self.settled, False
+            self._taken, self._measured_at, self._was_far_below = 0, resumed_at, far_below
         self._resumed_at, self._streak, self._doublings = resumed_at, 0, 0.0
 
     def _find_trial_gap(self) -> float:
@@ -221,19 +219,18 @@ class LearnedConnections:
             self._cut_at, self._step = now, 0
         self.most = max(1, self._proven, min(others, self.most or others))
 
-    def grow(self, now: float, *, full: bool) -> None:
-        """Allow more connections if a test is due and all are in use. Drop a limit that has long been out of reach."""
+    def grow(self, now: float, configured: int, *, full: bool) -> None:
+        """Allow more connections if a test is due and all are in use.
+
+        Drop a limit that has long been out of reach, or has grown to the `configured` number of connections.
+        """
         if not self.most or not self._pause.is_over(now):
             return
-        if self._step >= CONNECTIONS_MAX or now > self._pause.until + GROW_MAX_S:
+        if self.most >= configured or now > self._pause.until + GROW_MAX_S:
             self.forget()
         elif full:
             self._proven, self._step = self.most, max(1, 2 * self._step)
             self.most, self._pause.until = self.most + self._step, now + GROW_FIRST_S
-
-    def has_outgrown(self, configured: int) -> bool:
-        """Return True if tests have raised the limit above the `configured` number of connections."""
-        return self._step > 0 and self.most > configured
 
     def forget(self) -> None:
         """Drop the limit."""

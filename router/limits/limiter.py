@@ -14,11 +14,13 @@ from __future__ import annotations
 import enum
 import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
+from gossip.linkstate import LimitUse
 from router.limits.learned import LONG_PAUSE_S, LearnedConnections, LearnedRate
 from router.limits.pace import Pace
 from router.limits.quota import Quota
+from router.limits.scope import RateScope
 
 UNEXPLAINED_MIN = 5
 """This many deferrals in a row that name no reason are treated as a refusal about the rate.
@@ -27,6 +29,11 @@ Once a rate is being learned, a single one is enough.
 """
 IN_MEMORY_MAX_S = 3600.0
 """After a host has refused mail for this long, its mail is deferred, so that delay notices and expiry take place."""
+DRAIN_S = 4.0
+"""When a limit is found to be the account's, other relays need this long for the mail that they have got meanwhile.
+
+A rate that is measured before then is only a part of the limit.
+"""
 WAITING_S = 1.5
 """For how long a report of mail that a limiter holds back is valid. Waiting mail asks again every second."""
 
@@ -61,6 +68,8 @@ class Limiter:
         self.name, self.paces, self.open_count = name, paces, open_count
         self.quotas: Sequence[Quota] = ()
         self.rate, self.connections = LearnedRate(), LearnedConnections()
+        self.scope: RateScope | None = None
+        """The evidence on whom a learned rate applies to. Only smart hosts have accounts."""
         self.recipients_max = 0
         """The most recipients of one transaction, or 0. A message with more counts as several messages."""
         self.wall_offset_s = 0.0
@@ -68,7 +77,7 @@ class Limiter:
         self.reply = ""
         """The host's last refusal about a limit."""
         self._unexplained = 0
-        self._ended_at = self._waiting_at = self._unexplained_at = -math.inf
+        self._ended_at = self._waiting_at = self._refused_at = -math.inf
         self._waiting = 0
 
     # -- asking --------------------------------------------------------------------------------------------------------
@@ -85,6 +94,16 @@ class Limiter:
     def rate_mps(self) -> float:
         """The most messages a second that the configured and learned rates allow, which may be infinite."""
         return min([self.rate.rate, *(pace.limit.count / pace.limit.period_s for pace in self.paces)])
+
+    @property
+    def is_of_account(self) -> bool:
+        """Whether the host was found to limit the rate of all relays together."""
+        return self.scope is not None and self.scope.is_account
+
+    @property
+    def limits_this_relay(self) -> bool:
+        """Whether a learned limit applies that may be for this relay's address, so that others could send more."""
+        return bool(self.connections.most) or (self.rate.active and not (self.paces or self.is_of_account))
 
     def free_slots(self, now: float) -> int:
         """Return 0 while a rate holds messages back, and otherwise how many more connections may be used.
@@ -118,10 +137,10 @@ class Limiter:
         most = self.recipients_max
         return any(quota.is_used_up(quota.limit.cost(recipients, most), urgent=urgent) for quota in self.quotas)
 
-    def is_idle(self, now: float) -> bool:
-        """Return True if no limit is configured and nothing is learned, so that the limiter may be discarded."""
-        suspects = self._unexplained and now - self._unexplained_at < LONG_PAUSE_S
-        return not (self.paces or self.quotas or self.connections.most or self.rate.remembers(now) or suspects)
+    def remembers(self, now: float) -> bool:
+        """Return True if a learned limit applies, or if a recent refusal would matter for the next one."""
+        waits_until = max(self.next_at, self._refused_at + LONG_PAUSE_S)
+        return bool(self.connections.most) or self.rate.active or now < waits_until
 
     # -- telling -------------------------------------------------------------------------------------------------------
 
@@ -154,13 +173,19 @@ class Limiter:
         if ending is Ending.ACCEPTED:
             self._unexplained = 0
             self.rate.accept(began, now, sender)
+            if self.scope is not None:
+                self.scope.accept(now)
         elif ending is Ending.UNEXPLAINED:
-            self._unexplained, self._unexplained_at = self._unexplained + 1, now
+            self._unexplained, self._refused_at = self._unexplained + 1, now
             ending = Ending.RATE if self._unexplained >= UNEXPLAINED_MIN or self.rate.active else ending
         if ending is Ending.CONNECTIONS and self.open_count:
             self.connections.refuse(self.open_count, began, now)
         elif ending in THROTTLED:  # if no other connection is open, only waiting can help
+            self._refused_at = now
             self.rate.refuse(began, now, sender, long=ending is Ending.QUOTA)
+            # A test during a pause is no evidence, because a host may lock out an address that has passed its limit.
+            if self.scope is not None and self.rate.paused_at is not None and began <= self.rate.paused_at:
+                self.scope.refuse(began, self.open_count, now)
         return ending in THROTTLED
 
     def note_waiting(self, count: int, now: float) -> None:
@@ -171,16 +196,21 @@ class Limiter:
         """Return how many messages this limiter is known to hold back."""
         return self._waiting if now - self._waiting_at < WAITING_S else 0
 
-    def on_timer(self, now: float) -> None:
-        """Let the learned limits grow. Call this about once a second."""
+    def hear_scope(self, others: Iterable[LimitUse], now: float) -> None:
+        """Judge whom the host's rate applies to, from this relay's counts and those of the `others`."""
+        if self.scope is not None and self.scope.judge(others, now):
+            self.rate.measure_anew(now + DRAIN_S)
+
+    def on_timer(self, now: float, connections_max: int) -> None:
+        """Let the learned limits grow, the connections up to the configured number. Call this about once a second."""
         self.rate.grow(now)
-        self.connections.grow(now, full=self.open_count >= self.connections.most)
+        self.connections.grow(now, connections_max, full=self.open_count >= self.connections.most)
 
     def forget(self) -> None:
         """Drop everything that was learned, because the operator may have had the limits raised."""
         self.rate.forget()
         self.connections.forget()
-        self._unexplained = 0
+        self._unexplained, self._refused_at = 0, -math.inf
 
     # -- showing -------------------------------------------------------------------------------------------------------
 

@@ -12,12 +12,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossip.linkstate import NO_LIMITS, LimitUse, RevealedLimits, Snapshot
-from router.decision import ACCEPTED, AttemptOutcome, ExitHop, Hop, OutcomeKind, RoutingChanges
+from router.decision import ACCEPTED, AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, RoutingChanges
 from router.limits.learned import LONG_PAUSE_S
 from router.limits.limit import UNITS_S, Limit
 from router.limits.limiter import THROTTLED, Ending, Limiter, describe_rate
-from router.limits.pace import Pace, divide
+from router.limits.pace import BUSY_MESSAGES, Pace, divide
 from router.limits.quota import Quota
+from router.limits.scope import RateScope
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
 from router.reading import ABOUT_A_LIMIT, About, Stage
@@ -88,7 +89,7 @@ class ClusterLimits:
         for link in self._adjacency.all():
             link.limiter, link.revealed = None, NO_LIMITS
         for item in exits:
-            self._apply_limits(item, before.get(item.hop))
+            self._apply_limits(item, before.get(item.hop), now)
         in_use = {quota.key for limiter in self.limiters.values() for quota in limiter.quotas}
         for key, quota in self.quotas.items():
             if quota.pending and key not in in_use:  # a removed quota is not told how its attempts end
@@ -102,16 +103,16 @@ class ClusterLimits:
             return False
         self._reported[hop] = limits
         if hop in self._exits:
-            self._apply_limits(self._exits[hop], self.limiters.get(hop))
+            self._apply_limits(self._exits[hop], self.limiters.get(hop), now)
             self._share(now)
         return True
 
-    def _apply_limits(self, item: ExitHop, before: Limiter | None) -> None:
+    def _apply_limits(self, item: ExitHop, before: Limiter | None, now: float) -> None:
         """Give an exit its configured and reported limits. Rates that `before` has too keep their state."""
         edge, limits = self._adjacency.get(item.hop), (*item.all_limits, *self._reported.get(item.hop, ()))
         if edge is not None and (limits or edge.limiter is not None):
             paces = {pace.key: pace for pace in before.paces} if before is not None else {}
-            limiter = edge.limiter or self._attach(edge)
+            limiter = edge.limiter or self._attach(edge, now)
             rates = {f"{item.hop.id} {limit}": limit for limit in limits if not limit.is_quota}
             limiter.paces = [paces.get(key) or Pace(key, limit) for key, limit in rates.items()]
             limiter.quotas = self._find_quotas(item, [limit for limit in limits if limit.is_quota])
@@ -124,9 +125,11 @@ class ClusterLimits:
             quota.limit, quota.reserve = limit, item.urgent_reserve
         return list(found.values())
 
-    def _attach(self, edge: MeasuredLink) -> Limiter:
+    def _attach(self, edge: MeasuredLink, now: float) -> Limiter:
         limiter = edge.limiter = self.limiters[edge.hop] = Limiter(edge.hop.id, open_count=edge.open_count)
         limiter.wall_offset_s, limiter.recipients_max = self._wall_offset_s, self._find_recipients_max(edge.hop)
+        if edge.hop.kind is HopKind.SMART_HOST:
+            limiter.scope = RateScope(f"{edge.hop.id} scope", edge.capacity.estimate_times(now))
         return limiter
 
     def set_wall_clock(self, wall: float, now: float) -> None:
@@ -152,7 +155,7 @@ class ClusterLimits:
         ending, limiter = _read_ending(outcome, edge, now), edge.limiter
         wait_s = outcome.retry_after_s if outcome.reading is not None else 0.0  # a refused login is for the breaker
         if limiter is None and (ending in THROTTLED or ending is Ending.UNEXPLAINED or wait_s):
-            limiter, news = self._attach(edge), True
+            limiter, news = self._attach(edge, now), True
         if limiter is None:
             return outcome, news
         if limiter.end(ending, outcome.began, now, outcome.recipients, outcome.sender, outcome.recipients_refused):
@@ -230,8 +233,10 @@ class ClusterLimits:
         uses: list[LimitUse] = []
         for limiter in self.limiters.values():
             uses += [quota.advertise() for quota in limiter.quotas] + [pace.advertise() for pace in limiter.paces]
-            if _waits_for_learned_rate(limiter, now):
+            # The low rate of a relay with only single messages must not lower those of the others.
+            if limiter.count_waiting(now) >= BUSY_MESSAGES:
                 uses.append(limiter.rate.advertise(limiter.name))
+            uses += limiter.scope.advertise() if limiter.scope is not None else ()
         return tuple(uses), int(now // BEAT_S) if uses and len(self._snapshot.nodes) > 1 else 0
 
     def _share(self, now: float) -> None:
@@ -257,6 +262,10 @@ class ClusterLimits:
             for node, report in self._read_reports().items()
             if (hop_id in report.hops or key in report.uses) and node not in self.forgotten
         }
+
+    def _find_uses(self, key: str, now: float) -> list[LimitUse]:
+        """Return the other relays' recent reports on the limit `key`."""
+        return [use for use in self._find_users("", key, now).values() if use is not None]
 
     def _read_reports(self) -> dict[str, Report]:
         if self._reports is None:
@@ -310,17 +319,17 @@ class ClusterLimits:
         if edge is None or edge.limiter is not limiter:
             del self.limiters[hop]
             return False
-        limiter.on_timer(now)
-        if limiter.connections.has_outgrown(edge.window.size_max):
-            limiter.connections.forget()
-        if limiter.rate.active:
-            reports = self._find_users(hop.id, hop.id, now).values() if _waits_for_learned_rate(limiter, now) else ()
-            limiter.rate.hear([use for use in reports if use is not None], now)
-        if limiter.is_idle(now):
+        limiter.on_timer(now, edge.window.size_max)
+        if limiter.rate.active and limiter.count_waiting(now):
+            limiter.rate.hear(self._find_uses(hop.id, now), now, is_of_account=limiter.is_of_account)
+        if limiter.scope is not None:
+            limiter.hear_scope(self._find_uses(limiter.scope.key, now), now)
+        if not (limiter.paces or limiter.quotas or limiter.remembers(now)):
             edge.limiter = None
             del self.limiters[hop]
         before, rate_milli = edge.revealed, round(limiter.rate.settled * MILLI)
-        edge.revealed = RevealedLimits(rate_milli, limiter.connections.most, before.recipients_max)
+        is_of_account = limiter.is_of_account and rate_milli > 0
+        edge.revealed = RevealedLimits(rate_milli, limiter.connections.most, before.recipients_max, is_of_account)
         return edge.revealed != before
 
     # -- showing -------------------------------------------------------------------------------------------------------
@@ -340,16 +349,13 @@ class ClusterLimits:
 
 def describe_limits(limits: RevealedLimits) -> str:
     """Describe learned limits for an operator; an empty string if there are none."""
+    whose = " (the limit is the account's)" if limits.is_of_account else ""
     found = (
-        limits.rate_milli and describe_rate(limits.rate_milli / MILLI),
+        limits.rate_milli and describe_rate(limits.rate_milli / MILLI) + whose,
         limits.connections_max and f"{limits.connections_max} connections",
         limits.recipients_max and f"{limits.recipients_max} recipients",
     )
     return ", ".join(text for text in found if text)
-
-
-def _waits_for_learned_rate(limiter: Limiter, now: float) -> bool:
-    return limiter.rate.active and limiter.count_waiting(now) > 0
 
 
 def _read_ending(outcome: AttemptOutcome, edge: MeasuredLink, now: float) -> Ending:

@@ -188,6 +188,12 @@ class Capacity:
         """Count the messages that were accepted in the last `BEST_KEPT_S`."""
         return self.accepted + sum(count for when, _, count in self.best if now - when < BEST_KEPT_S)
 
+    def estimate_times(self, now: float) -> list[float]:
+        """Return about when the latest messages were accepted, in order. Those of one interval are spaced evenly."""
+        bins = [(when - count / rate, when, count) for when, rate, count in self.best]
+        bins.append((self.bin_began, min(now, self.bin_began + BIN_S), self.accepted))
+        return sorted(end - (end - began) * at / count for began, end, count in bins for at in range(count))
+
     def _best(self, now: float) -> float:
         return max((rate for when, rate, _ in self.best if now - when <= BEST_KEPT_S), default=0.0)
 

@@ -262,10 +262,7 @@ class MeasuredLink:
         Another relay's link to the same hop could then carry more. That is not so if a host keeps messages waiting
         inside, or if its limit is one for the whole cluster.
         """
-        limiter = self.limiter
-        throttled = limiter is not None and bool(
-            (limiter.rate.active and not limiter.paces) or limiter.connections.most
-        )
+        throttled = self.limiter is not None and self.limiter.limits_this_relay
         return now < self.full_until or throttled or self.breaker.is_restricted(now)
 
     def is_moving(self, now: float) -> bool:

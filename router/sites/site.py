@@ -86,9 +86,7 @@ class Site:
 
     def is_idle(self, now: float) -> bool:
         """Return True if the site is unused, and nothing about it needs to be remembered."""
-        limiter = self.limiter
-        learned = limiter.connections.most or limiter.rate.remembers(now) or now < limiter.next_at
-        return not (self.domain_count or learned or self.refusal)
+        return not (self.domain_count or self.limiter.remembers(now) or self.refusal)
 
     def line_up(self, hop: Hop, *, urgent: bool) -> None:
         """Put a domain at the end of the line for a connection, unless it is in the line already."""
@@ -128,7 +126,7 @@ class Site:
 
     def on_timer(self, now: float) -> None:
         """Let learned limits grow, and forget an old refusal. Call this about once a second."""
-        self.limiter.on_timer(now)
+        self.limiter.on_timer(now, self._connections_set)
         kept_s = max(REFUSAL_KEPT_S, 2 * self.block.length_s if self.block else 0.0)
         if self.refusal is not None and now - self.refusal.at > kept_s:
             self.refusal = self.block = None

@@ -917,6 +917,7 @@ class RevealedLimitsPayload(_message.Message):
     RECIPIENTS_MAX_FIELD_NUMBER: _builtins.int
     TRIED_FIELD_NUMBER: _builtins.int
     RATE_MILLI_FIELD_NUMBER: _builtins.int
+    IS_OF_ACCOUNT_FIELD_NUMBER: _builtins.int
     per_minute: _builtins.int
     """messages, from all nodes"""
     finding: _builtins.int
@@ -933,6 +934,8 @@ class RevealedLimitsPayload(_message.Message):
     """messages beyond `per_minute` that the origin tries"""
     rate_milli: _builtins.int
     """messages in 1000 s, from the origin"""
+    is_of_account: _builtins.bool
+    """the rate is limited for all nodes together, and not for each address"""
     def __init__(
         self,
         *,
@@ -944,10 +947,11 @@ class RevealedLimitsPayload(_message.Message):
         recipients_max: _builtins.int = ...,
         tried: _builtins.int = ...,
         rate_milli: _builtins.int = ...,
+        is_of_account: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_placed", b"_placed", "placed", b"placed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_placed", b"_placed", "confirmed", b"confirmed", "connections_max", b"connections_max", "finding", b"finding", "per_minute", b"per_minute", "placed", b"placed", "rate_milli", b"rate_milli", "recipients_max", b"recipients_max", "tried", b"tried"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_placed", b"_placed", "confirmed", b"confirmed", "connections_max", b"connections_max", "finding", b"finding", "is_of_account", b"is_of_account", "per_minute", b"per_minute", "placed", b"placed", "rate_milli", b"rate_milli", "recipients_max", b"recipients_max", "tried", b"tried"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__placed: _TypeAlias = _typing.Literal["placed"]  # noqa: Y015
     _WhichOneofArgType__placed: _TypeAlias = _typing.Literal["_placed", b"_placed"]  # noqa: Y015
@@ -1102,6 +1106,8 @@ class LimitUsePayload(_message.Message):
     COUNTS_FIELD_NUMBER: _builtins.int
     RATE_MICRO_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
+    REFUSED_AFTER_FIELD_NUMBER: _builtins.int
+    ACCEPTED_MOST_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     demand: _builtins.int
     """a configured rate: how much the origin would like in each period"""
@@ -1117,6 +1123,16 @@ class LimitUsePayload(_message.Message):
     def counts(self) -> _containers.RepeatedCompositeFieldContainer[Global___RelayCountsPayload]:
         """a quota: what each relay has used, as far as the origin knows"""
 
+    @_builtins.property
+    def refused_after(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Whom a learned rate applies to. Each field has a count for the spans of 1/8, 1/4 and so on up to 64 seconds.
+        the fewest messages after which the host has refused the origin
+        """
+
+    @_builtins.property
+    def accepted_most(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the most messages that the host has accepted from the origin"""
+
     def __init__(
         self,
         *,
@@ -1127,10 +1143,12 @@ class LimitUsePayload(_message.Message):
         counts: _abc.Iterable[Global___RelayCountsPayload] | None = ...,
         rate_micro: _builtins.int = ...,
         paused: _builtins.bool = ...,
+        refused_after: _abc.Iterable[_builtins.int] | None = ...,
+        accepted_most: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "demand", b"demand", "key", b"key", "part", b"part", "paused", b"paused", "pending", b"pending", "rate_micro", b"rate_micro"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_most", b"accepted_most", "counts", b"counts", "demand", b"demand", "key", b"key", "part", b"part", "paused", b"paused", "pending", b"pending", "rate_micro", b"rate_micro", "refused_after", b"refused_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -59,7 +59,7 @@ class Relays:
 
     def share(self, name: str, limiter: Limiter) -> None:
         others = {other: report for other, report in self.reports.items() if other != name}
-        limiter.on_timer(self.now)
+        limiter.on_timer(self.now, 50)
         if limiter.paces:
             limiter.paces[0].share(name, others, limiter.count_waiting(self.now), self.now, self.now)
             self.reports[name] = limiter.paces[0].advertise()
@@ -177,7 +177,7 @@ def test_connections_are_as_many_as_the_host_keeps_and_one_more_ever_more_rarely
         limiter.end(Ending.CONNECTIONS, 0.0, 0.1)
     assert limiter.connections.most == 5
     for second in range(1, 70):
-        limiter.on_timer(second)
+        limiter.on_timer(second, 50)
         if limiter.free_slots(second):
             tests.append(second)
             limiter.begin(second)
@@ -189,7 +189,7 @@ def test_one_refused_connection_costs_seconds() -> None:
     limiter = Limiter("host", open_count=2)
     limiter.end(Ending.CONNECTIONS, 0.0, 0.0)
     for second in range(1, 8):
-        limiter.on_timer(second)
+        limiter.on_timer(second, 50)
         for _ in range(min(limiter.free_slots(second), 50 - limiter.open_count)):
             limiter.begin(second)
     assert limiter.open_count == 50

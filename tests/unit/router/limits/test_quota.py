@@ -165,7 +165,8 @@ def test_a_relay_that_lost_its_disk_gets_its_counts_from_the_others() -> None:
 
 def test_reports_survive_the_wire() -> None:
     counts = (RelayCounts("ab" * 16, ((1_200_000, 7), (1_200_003, 1))),)
-    uses = (LimitUse("host:a messages/day", pending=2, counts=counts), LimitUse("b", 9, 4, rate_micro=5, paused=True))
+    rate = LimitUse("b", 9, 4, rate_micro=5, paused=True, refused_after=(0, 1), accepted_most=(7, 8))
+    uses = (LimitUse("host:a messages/day", pending=2, counts=counts), rate)
     load, body = Load(limits=uses, beat=3), gossip_pb2.Body()
     assert fit(replace(load, limits=(*uses, LimitUse("line\nbreak"))))[0] == load
     encode_payload(body, load, b"")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from router.decision import Hop
 from smtp_edge.simulation import HostReply, Mesh, MeshError
 
 pytestmark = pytest.mark.slow
@@ -90,3 +91,27 @@ def test_recipients_that_the_host_has_refused_do_not_use_up_a_quota() -> None:
         mesh.send("a", ["ann@example.org", "later1@example.org", "later2@example.org"])
         mesh.run(1)
         assert mesh.relays["a"].node.engine.limits.quotas["host:s recipients/day"].used == 1
+
+
+def send_burst_to_one_of_three(mesh: Mesh, count: int) -> None:
+    for name in "abc":
+        mesh.relay(name, ["s"])
+    mesh.load("a", count / 2, until=2, even=True)
+
+
+def test_a_burst_stays_at_its_relay_if_the_hidden_rate_is_the_accounts() -> None:
+    with Mesh(seed=1, sample_s=0) as mesh:
+        mesh.host("s", hidden_limits=["20/second"], reply_delay_s=0.25)
+        send_burst_to_one_of_three(mesh, 400)
+        mesh.load("b", 1, since=2, until=15)
+        assert mesh.run_until(lambda: mesh.delivered == mesh.accepted >= 400, 26)
+        assert mesh.ledger.transfers < 60
+        assert "(the limit is the account's)" in mesh.relays["a"].node.engine.limits.describe(Hop.parse("host:s"))
+
+
+@pytest.mark.parametrize(("limit", "count", "within_s"), [("10/second", 400, 19), ("100/30 seconds", 290, 25)])
+def test_a_burst_uses_all_relays_if_the_hidden_rate_is_for_each_address(limit: str, count: int, within_s: int) -> None:
+    with Mesh(seed=1, sample_s=0) as mesh:
+        mesh.host("s", hidden_address_limits=[limit], reply_delay_s=0.25)
+        send_burst_to_one_of_three(mesh, count)
+        assert mesh.run_until(lambda: mesh.delivered >= 0.95 * count, within_s)

@@ -1,0 +1,75 @@
+"""Finds out whether a rate limit that a host has not told is for the whole account, or for each relay's address.
+
+Only with a limit for each address is mail sent sooner by other relays. The host then refuses a relay only when that
+relay has itself sent the whole limit within a period. So if it refuses one that has sent far less than another was
+allowed to, the limit is the account's. The period is unknown, so this must be true for each of many spans of time.
+
+In doubt a limit counts as one for each address, because needless transfers cost less than unused limits.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Iterable
+
+from gossip.linkstate import LimitUse
+
+SPANS = 7
+"""Messages are counted in this many spans, of 1, 2, 4 and so on up to 64 seconds."""
+PERIODS_MAX = 3
+"""The shortest span that holds a host's period is less than twice as long, and so touches at most this many periods."""
+EVIDENCE_KEPT_S = 600.0
+"""The counts and the finding are dropped after this time, because the host may have refused for another reason."""
+
+
+class RateScope:
+    """Counts what one host accepts from one relay. `accepted_at` are the times of earlier messages, in order."""
+
+    def __init__(self, key: str, accepted_at: Iterable[float]) -> None:
+        self.key, self._accepted_at = key, list(accepted_at)
+        self.is_account = False
+        """Whether the limit was found to be the account's."""
+        self._fewest: tuple[int, ...] = ()
+        """For each span, the fewest messages after which the host has refused this relay; empty before a refusal."""
+        self._most = (0,) * SPANS
+        """For each span, the most messages that the host has accepted from this relay."""
+        self._kept_until = math.inf
+
+    def accept(self, now: float) -> None:
+        """Record that the host accepted a message."""
+        self._accepted_at.append(now)
+
+    def refuse(self, began: float, others: int, now: float) -> None:
+        """Record that the host refused a message because of its rate. It may have counted `others` that are open."""
+        counts = [count + others for count in self._count_since(began)]
+        self._fewest = tuple(map(min, counts, self._fewest or counts))
+        self._kept_until = min(self._kept_until, now + EVIDENCE_KEPT_S)
+        self._most = tuple(map(max, self._count_since(now), self._most))
+
+    def advertise(self) -> list[LimitUse]:
+        """Return the counts for the other relays, or nothing if the host has not refused this one."""
+        return [LimitUse(self.key, refused_after=self._fewest, accepted_most=self._most)] if self._fewest else []
+
+    def judge(self, others: Iterable[LimitUse], now: float) -> bool:
+        """Compare the counts of all relays, and return True if that has just shown the limit to be the account's.
+
+        Call this about once a second. The finding outlasts the counts of the `others`, which get no more mail then.
+        """
+        counts = self._count_since(now)
+        del self._accepted_at[: len(self._accepted_at) - counts[-1]]
+        self._most = tuple(map(max, counts, self._most))
+        if now > self._kept_until:
+            self._fewest, self._most, self._kept_until, self.is_account = (), counts, math.inf, False
+        if self.is_account or not self._fewest:
+            return False
+        uses = [*self.advertise(), *(it for it in others if len(it.refused_after) == len(it.accepted_most) == SPANS)]
+        self.is_account = all(
+            PERIODS_MAX * min(use.refused_after[span] for use in uses) < max(use.accepted_most[span] for use in uses)
+            for span in range(SPANS)
+        )
+        return self.is_account
+
+    def _count_since(self, end: float) -> tuple[int, ...]:
+        """Count the messages that were accepted in each span before `end`, or later."""
+        return tuple(len(self._accepted_at) - bisect_left(self._accepted_at, end - 2**span) for span in range(SPANS))
