@@ -24,8 +24,6 @@ HORIZON_S = 1.0
 """Waiting mail for this long keeps a relay busy while its reply travels to the sender and more mail comes back."""
 PAUSE_MAX_S, PAUSE_RATE_MIN_MPS = 10.0, 0.5
 """The longest pause of a sender that has no room, and the lowest rate from which the pause is computed."""
-FIRST_PAUSE_S = 1.5
-"""The longest pause until the first reply, which may show that the waiting mail leaves all at once."""
 LEFT_SHARE, LEFT_MIN_S, LEFT_MAX_S = 0.8, 1.5, 3600.0
 """The share of the cluster's time for a class within which an exit must finish its mail, and its bounds."""
 INSIDE_MIN_S, INSIDE_MAX_S, INSIDE_BASELINES = 1.0, 3.0, 2.0
@@ -89,15 +87,12 @@ class Rooms:
         flow = self._backlogs.flow(class_id)
         passed_mps = flow.passed[trace[-1], urgent].read(now)
         count, pause_s = _find_room(1.5 + passed_mps * HORIZON_S - waiting, max(passed_mps, PAUSE_RATE_MIN_MPS))
-        if flow.inflight and not flow.leaving_mps(now):
-            pause_s = min(pause_s, FIRST_PAUSE_S)
-        if (
-            flow.inflight
-            and len(view.wanted.exits) > 1
-            and not any(it.find_ways(trace) for it in view.tiers if not it.is_backup)
-        ):
-            exits = [it for tier in view.list_in_use(BACKUP_COST - 1) for it in tier.find_exits(trace) if it.usable]
-            if mps := sum([edge.speed_mps(now) for edge in exits]):
+        exits = [it for tier in view.list_in_use(BACKUP_COST - 1) for it in tier.find_exits(trace) if it.usable]
+        if mps := sum([edge.speed_mps(now) for edge in exits]):
+            # The rate of a neighbour's mail is also low if little has come, and a long pause would keep it so.
+            pause_s = min(pause_s, max(waiting, self._backlogs.count_waiting(class_id)) / mps)
+            has_choice = flow.inflight and len(view.wanted.exits) > 1
+            if has_choice and not any(it.find_ways(trace) for it in view.tiers if not it.is_backup):
                 most = 0.5 + mps * self.find_time_left_s(class_id, now)
                 fewer, longer_s = _find_room(
                     most - min(flow.inflight, sum([it.inflight for it in exits])) - waiting, mps

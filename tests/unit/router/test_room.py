@@ -100,6 +100,15 @@ def test_a_relay_takes_what_it_passes_on_in_a_second_from_each_neighbour() -> No
     assert engine.tell_room(RouteQuery(CLASS, (node_id(3),)), 0, 10).count == 1
 
 
+def test_a_neighbour_that_has_sent_little_pauses_only_until_the_exit_is_through_with_its_mail() -> None:
+    engine = with_peers(record(2))
+    deliver(engine, "a", 0.25, 10)
+    engine.set_backlog(CLASS, 3)
+    assert engine.tell_room(FROM_2, 3, 30).pause_s == pytest.approx(0.6, abs=0.05)
+    engine.set_backlog(CLASS, 900)
+    assert engine.tell_room(FROM_2, 3, 30).pause_s == 5
+
+
 @pytest.mark.parametrize(("backlog", "most"), [(5000, 2), (30, 1)])
 def test_a_slow_exit_gets_what_it_can_finish_while_the_cluster_has_mail(backlog: int, most: int) -> None:
     engine = build_sender(("a",))
