@@ -104,7 +104,7 @@ class RoutingEngine:
         """
         self.departed: Collection[Hop] = ()
         """The peers that have left or were forgotten. Explanations leave them out while their links are down."""
-        self._forwarding = ForwardingRule(node_id, settings, self._backlogs, self._rooms)
+        self._forwarding = ForwardingRule(node_id, settings, self._backlogs, self._rooms, now)
         self.refusals = HeldExits()
         """The record of which exits refuse which mail. Callers must not change it."""
         self.views = ClassViews(

@@ -43,6 +43,11 @@ class ClassView:
         """Return the ways to all tiers for a message that has visited the given relays."""
         return [way for tier in self.tiers for way in tier.find_ways(trace)]
 
+    def has_unknown_exit(self) -> bool:
+        """Return True if some exits have a cost, and the route names one that no relay is known to reach."""
+        known = {hop.id for hop in self.refused}.union(hop.id for tier in self.tiers for hop in tier.hops)
+        return any(tier.cost for tier in self.tiers) and not known.issuperset(self.wanted.exits)
+
     def list_working(self) -> list[Tier]:
         """Return the tiers that take mail now, the cheapest first."""
         return [tier for tier in self.tiers if tier.works()]

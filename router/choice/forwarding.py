@@ -29,7 +29,7 @@ from router.choice.class_view import ClassView
 from router.choice.eligible import OF_QUOTAS, Eligible, Exclusion
 from router.choice.flow import NO_FLOW, NO_OFFER
 from router.choice.lines import Lines
-from router.choice.room import Rooms
+from router.choice.room import Rooms, count_within, find_inside_s
 from router.choice.shares import Shares
 from router.choice.tier import Tier, Way
 from router.decision import BACKUP_COST, MX, Hop, HopState, RouteQuery
@@ -72,6 +72,8 @@ WAIT_UNIT_S = 0.25
 """Mail that waits for this long at a neighbour makes a path through it as much longer as one more transfer does."""
 STAY_MAX_S = 0.5
 """Mail waits for this relay's busy exits as long as a transfer would cost, but at most for this time."""
+LISTEN_S = 5.0
+"""For this long after its start, a relay assumes that the exits of which it has not heard yet are cheap and work."""
 DIRECT_STAYS_MAX = 16
 """This many messages may wait for a connection to a domain's MX hosts before other relays get any."""
 
@@ -82,9 +84,10 @@ Choice = tuple[MeasuredLink, str] | tuple[None, Obstacle]
 class ForwardingRule:
     """Chooses the next hop of a message at one node."""
 
-    def __init__(self, node_id: str, settings: RouterSettings, backlogs: Backlogs, rooms: Rooms) -> None:
+    def __init__(self, node_id: str, settings: RouterSettings, backlogs: Backlogs, rooms: Rooms, now: float) -> None:
         self._node_id, self._settings, self._backlogs, self._rooms = node_id, settings, backlogs, rooms
         self.lines, self.shares = Lines(), Shares()
+        self._listens_until = now + LISTEN_S
         self.count_nodes(1)
         self.draining = False
 
@@ -122,27 +125,21 @@ class ForwardingRule:
 
     def _choose_by_tiers(self, case: Eligible) -> Choice:
         query, view, now = case.query, case.view, case.now
-        exits, all_ways, cheaper_works = list[MeasuredLink](), list[Way](), False
+        exits, peers = list[MeasuredLink](), list[MeasuredLink]()  # the links that only lack room
+        cheaper_works = now < self._listens_until and view.has_unknown_exit()
         for tier in view.tiers:
             in_use = not cheaper_works or tier.cost <= self.lines.find_cost_max(query, view, now)
             # A relay that has to get rid of its mail hands it over for a dearer tier if no other relay has a cheap one.
-            if not in_use and (tier.is_backup or all_ways or not (query.peers_only or self.draining)):
+            if not in_use and (tier.is_backup or peers or not (query.peers_only or self.draining)):
                 break
             own = self._choose_exit(case, tier) if in_use and not query.peers_only else None
-            bound = math.inf if own is None or own.stalled else own.weight_level
-            ways, rule = self.find_ways(case, tier) if bound > WAY_LENGTH_MIN else ((), PLANNED)
-            if own is not None and own.defers and not own.stalled:
-                ways = [way for way in ways if way.exits != {own.hop}]
-            if ways and bound == math.inf and not (query.peers_only or self.draining):
-                bound = self._find_length_worth_going(case, tier)
-            peer = self._choose_way(case, ways, bound) if ways else None
-            if (found := peer or own) is not None:
+            found, rule, ways = self._prefer_way(case, tier, own)
+            if found is not None:
                 overflows = in_use and tier.cost and (cheaper_works or self._has_overflowed(case, tier))
-                return found, OVERFLOW if overflows else rule if peer else PLANNED
-            exits += tier.exits if in_use else ()
-            all_ways += ways
-            cheaper_works |= any(it.open and case.may_wait_for(it) for it in (*tier.exits, *(w.edge for w in ways)))
-        exits = [] if query.peers_only else [edge for edge in exits if edge.usable]
+                return found, OVERFLOW if overflows else rule
+            exits += [edge for edge in tier.exits if edge.usable and in_use and not query.peers_only]
+            peers += [way.edge for way in ways]
+            cheaper_works |= any(edge.open and case.may_wait_for(edge) for edge in (*tier.exits, *peers))
         for edge in exits:
             if edge.awaits_probe and edge.free_slots(now) > 0 and edge.hop not in case.excluded:
                 return edge, TRIAL
@@ -150,7 +147,24 @@ class ForwardingRule:
         free = [it for it in others if it.open and it.free_slots(now) > 0 and self.count_room(it, query, view, now) > 0]
         if free:
             return min(free, key=lambda edge: edge.weight(now)), SECOND_OPINION
-        return None, _blame_limits(case, self._explain_hold(case, exits, [*(way.edge for way in all_ways), *others]))
+        if cheaper_works and not (exits or peers or query.peers_only):  # gossip may be about to tell of an exit
+            return None, NO_SLOT
+        return None, _blame_limits(case, self._explain_hold(case, exits, [*peers, *others]))
+
+    def _prefer_way(
+        self, case: Eligible, tier: Tier, own: MeasuredLink | None
+    ) -> tuple[MeasuredLink | None, str, Sequence[Way]]:
+        """Return a way to a tier that is better than the free exit `own`, or else `own`; its rule; and all ways."""
+        bound = math.inf if own is None or own.stalled else own.weight_level
+        if bound <= WAY_LENGTH_MIN:
+            return own, PLANNED, ()
+        ways, rule = self.find_ways(case, tier)
+        if own is not None and own.defers and not own.stalled:
+            ways = [way for way in ways if way.exits != {own.hop}]
+        if ways and bound == math.inf and not (case.query.peers_only or self.draining):
+            bound = self._find_length_worth_going(case, tier)
+        peer = self._choose_way(case, ways, bound) if ways else None
+        return (peer, rule, ways) if peer is not None else (own, PLANNED, ways)
 
     def _has_overflowed(self, case: Eligible, tier: Tier) -> bool:
         """Return True if the previous relay has sent a message for a tier that is not the cheapest one that works."""
@@ -162,12 +176,13 @@ class ForwardingRule:
         for hop in () if query.peers_only else self.shares.list_due(view):
             if hop in case.excluded or hop in case.futile:
                 continue
-            edge = next((edge for edge in view.exits if edge.hop == hop and edge.open), None)
-            if edge is None and len(query.trace) < self.hops_max and self._node_id not in query.trace:
+            if own := next((edge for edge in view.exits if edge.hop == hop and edge.open), None):
+                if own.offer(now) < math.inf and not own.stalled and count_within(own, find_inside_s(own), now) > 0:
+                    return own, hop
+            elif len(query.trace) < self.hops_max and self._node_id not in query.trace:
                 ways = [way for tier in view.tiers for way in tier.find_ways(query.trace, True) if hop in way.exits]
-                edge = self._choose_way(case, ways, math.inf)
-            if edge and edge.offer(now) < math.inf and not edge.stalled and self.count_room(edge, query, view, now) > 0:
-                return edge, hop
+                if peer := self._choose_way(case, ways, math.inf):
+                    return peer, hop
         return None
 
     # -- exits ---------------------------------------------------------------------------------------------------------

@@ -71,16 +71,19 @@ class Line:
         """Return for how long the oldest message has waited."""
         return now - self.groups[0].joined_at if self.groups else 0.0
 
-    def find_wait_s(self, now: float) -> float:
-        """Return the longest time that a message will have waited when it leaves."""
-        if (age_s := self.find_age_s(now)) < SETTLE_S:
+    def find_wait_s(self, allowed_s: float, now: float) -> float:
+        """Return the longest time that a message will have waited when it leaves.
+
+        The longer mail may wait, the further ahead this looks, and the longer it first watches the pace.
+        """
+        if (age_s := self.find_age_s(now)) < max(SETTLE_S, math.sqrt(allowed_s) / 2):
             return age_s
         mps = (self.left - self.groups[0].left_before + 1) / age_s  # the next message may be about to leave
         return max(now - group.joined_at + (group.last - self.left - 1) / mps for group in self.groups)
 
     def count_further_tiers(self, allowed_s: float, now: float) -> int:
         """Return how many tiers beyond the cheapest one the mail needs: more the longer the line stays late."""
-        if self.find_wait_s(now) <= allowed_s:
+        if self.find_wait_s(allowed_s, now) <= allowed_s:
             self.late_since = math.inf
             return 0
         self.late_since, self.late_at = min(self.late_since, now), now

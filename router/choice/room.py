@@ -54,10 +54,8 @@ class Rooms:
         """Return how many more messages an exit may get, whatever its free slots. The result may be infinite."""
         if not view.neighbours or len(view.wanted.exits) < 2:
             return math.inf
-        usual_s = min(INSIDE_MAX_S, INSIDE_BASELINES * edge.window.baseline_s)
-        inside_s = max(INSIDE_MIN_S, usual_s, INSIDE_LATENCIES * edge.latency.least_s)
-        within_s = min(inside_s, self.find_time_left_s(view.wanted.class_id, now))
-        return max(1, round(edge.speed_mps(now) * within_s)) - edge.inflight
+        within_s = min(find_inside_s(edge), self.find_time_left_s(view.wanted.class_id, now))
+        return count_within(edge, max(within_s, _find_needed_s(view, edge.cost)), now)
 
     def count_at_peer(self, edge: MeasuredLink, query: RouteQuery, now: float) -> int:
         """Return how many more messages a neighbour may get, whatever the free slots of its link.
@@ -93,7 +91,7 @@ class Rooms:
             pause_s = min(pause_s, max(waiting, self._backlogs.count_waiting(class_id)) / mps)
             has_choice = flow.inflight and len(view.wanted.exits) > 1
             if has_choice and not any(it.find_ways(trace) for it in view.tiers if not it.is_backup):
-                most = 0.5 + mps * self.find_time_left_s(class_id, now)
+                most = 0.5 + mps * max(self.find_time_left_s(class_id, now), _find_needed_s(view, exits[0].cost))
                 fewer, longer_s = _find_room(
                     most - min(flow.inflight, sum([it.inflight for it in exits])) - waiting, mps
                 )
@@ -159,6 +157,26 @@ class Rooms:
         while self._opens_at and self._opens_at[0] <= now:
             heapq.heappop(self._opens_at)
         return len(self._opens_at) < before
+
+
+def find_inside_s(edge: MeasuredLink) -> float:
+    """Return the longest time that a host should need for all the mail that it has."""
+    usual_s = min(INSIDE_MAX_S, INSIDE_BASELINES * edge.window.baseline_s)
+    return min(LEFT_MAX_S, max(INSIDE_MIN_S, usual_s, INSIDE_LATENCIES * edge.latency.least_s))
+
+
+def count_within(edge: MeasuredLink, within_s: float, now: float) -> int:
+    """Return how many more messages a host can finish in this time. It may always have one."""
+    return max(1, round(edge.speed_mps(now) * within_s)) - edge.inflight
+
+
+def _find_needed_s(view: ClassView, cost: int) -> float:
+    """Return the time that the exits of a slow tier get in any case, so that a dearer one gets no mail for its speed.
+
+    It is generous, because a host that is given few messages at a time also shows a low speed.
+    """
+    latency_s = next((tier.find_latency_s() for tier in view.tiers[:-1] if tier.cost == cost), 0.0)
+    return INSIDE_LATENCIES**2 * latency_s if latency_s > INSIDE_MIN_S else 0.0
 
 
 def _find_room(free: float, mps: float) -> tuple[int, float]:

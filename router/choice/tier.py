@@ -63,6 +63,14 @@ class Tier:
         has_own = any(edge.open and not (edge.limiter and edge.limiter.is_used_up) for edge in self.exits)
         return has_own or bool(self.find_ways(()))
 
+    def find_latency_s(self) -> float:
+        """Return the typical latency of the quickest exit that is open; 0 if there is none, or it is not measured."""
+        own = {edge.hop: edge.latency.typical or 0.0 for edge in self.exits if edge.open}
+        links = [
+            self.topology.graph.get_edge_data(it.origin, it.head, {}) for it in self.elsewhere if it.hop not in own
+        ]
+        return float(min([*own.values(), *(link.get("latency_s", 0.0) for link in links)], default=0.0))
+
     def find_ways(self, trace: Trace, detour: bool = False) -> Sequence[Way]:
         """Return the ways of a message that has visited the relays in `trace`, the shortest first.
 

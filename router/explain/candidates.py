@@ -12,7 +12,7 @@ from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.eligible import Exclusion
 from router.choice.flow import NO_FLOW
-from router.choice.forwarding import PROMISED, ForwardingRule
+from router.choice.forwarding import OVERFLOW, PROMISED, ForwardingRule
 from router.choice.tier import Tier, Way
 from router.decision import BACKUP_COST, Candidate, CandidateVerdict, Hop, HopKind, HopState, Pin, RouteQuery
 from router.links.breaker import CLOSED
@@ -62,7 +62,9 @@ def explain_candidates(
 def _plan_shares(case: Case) -> dict[Hop, float]:
     """Return the part of the mail that each exit is meant to get: by its weight, but at least what it is promised."""
     view, now = case.view, case.now
-    weights = {edge.hop: edge.plan_weight(now) for tier in case.in_use for edge in tier.exits if edge.open}
+    links = [edge for tier in case.in_use for edge in tier.exits if edge.open]
+    overflows = len(case.in_use) > 1  # the weights divide mail only within a tier
+    weights = {it.hop: it.faded_sent(now) + 1 if overflows else it.plan_weight(now) for it in links}
     promised = {
         it.hop: it.share for it in view.exits if it.open and it.share * sum(weights.values()) > weights.get(it.hop, 0.0)
     }
@@ -219,10 +221,10 @@ def _outranked_by(case: Case, edge: MeasuredLink) -> str:
     if edge.exit and not any(edge in tier.exits for tier in case.in_use):
         is_backup = edge.cost >= BACKUP_COST
         return "it is a backup, and something cheaper is open" if is_backup else "a cheaper tier takes the mail in time"
-    if edge.exit and case.chosen is not None and case.chosen.cost < edge.cost:
-        return "it takes only what the cheaper tiers have no room for"
+    if edge.exit and edge not in case.in_use[0].exits and case.rule != OVERFLOW:
+        return "it takes only what the cheaper tiers cannot send in time"
     if case.chosen is None or case.chosen.exit:
-        return "another exit is further behind its share" if edge.exit else "an exit comes first"
+        return "another exit is next in turn" if edge.exit else "an exit comes first"
     return "the path through another relay is shorter, or less mail waits there"
 
 

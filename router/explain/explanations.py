@@ -95,7 +95,7 @@ class Explanations:
                 states[tier] = TierState.FIRST
             elif tier.cost <= cost_max or (was_late and at == 1 and not tier.is_backup):
                 states[tier] = TierState.OVERFLOW
-        wait_s = line.find_wait_s(now) if line is not None else 0.0
+        wait_s = line.find_wait_s(view.wanted.overflow_after_s, now) if line is not None else 0.0
         return tuple(
             TierRow(it.cost, tuple(sorted(it.hops)), states.get(it, TierState.OUT), wait_s) for it in view.tiers
         )

@@ -20,8 +20,11 @@ MARGIN_S, MARGIN_SHARE = 0.045, 0.015
 """The period is lengthened by this time and this share, because the host counts some messages later than others."""
 SLACK_S = 0.025
 """A message that begins up to this late does not delay the next one. It is more than a timer's usual lateness."""
-USE_DECAY_S = 1.0
-"""The time constant of the average with which a relay measures its use of the limit."""
+USE_DECAY_S, USE_DECAY_GAPS = 1.0, 4
+"""The time constant of the average with which a relay measures its use of the limit.
+
+It spans at least this many gaps between messages, or a single message would claim all of a low limit.
+"""
 BUSY_MESSAGES = 5
 """Relays at which at least this many messages wait, and more than the limit allows, report the same demand."""
 TURN_PERIODS = 20
@@ -40,12 +43,13 @@ class Pace:
         self._demand = 0
         self._use = self._used_at = 0.0
         self._span_s = limit.period_s * (1 + MARGIN_SHARE) + MARGIN_S
+        self._decay_s = max(USE_DECAY_S, USE_DECAY_GAPS * limit.period_s / limit.count)
 
     def spend(self, cost: int, now: float) -> None:
         """Count a message that begins now, and delay the next one in proportion to `cost`."""
         if self.part:
             self.next_at = max(self.next_at, now - SLACK_S) + cost * self._span_s / self.part
-        self._use, self._used_at = self._find_use(now) + cost / USE_DECAY_S, now
+        self._use, self._used_at = self._find_use(now) + cost / self._decay_s, now
 
     def share(self, node_id: str, others: Mapping[str, LimitUse | None], waiting: int, now: float, wall: float) -> None:
         """Update this relay's demand and its part of the limit. `waiting` messages are held back here.
@@ -53,9 +57,9 @@ class Pace:
         `others` has the latest report of each other relay that uses the limit, or None if there is no recent one.
         """
         count, period_s, users = self.limit.count, self.limit.period_s, [node_id, *others]
-        demand = round((self._find_use(now) + waiting) * period_s)
+        demand = round((self._find_use(now) + waiting / self._decay_s) * period_s)
         if self.next_at > now:  # the gap after the last message is still to be paid from this relay's part
-            demand = max(demand, self.part)
+            demand = max(demand, min(self.part, divide(count, node_id, users)))
         self._demand = min(demand, max(count, BUSY_MESSAGES * period_s))
         heard = {node: use for node, use in others.items() if use is not None}
         free = max(1, count - sum(divide(count, node, users) for node in others if node not in heard))
@@ -68,7 +72,7 @@ class Pace:
         return LimitUse(self.key, demand=self._demand, part=self.part)
 
     def _find_use(self, now: float) -> float:
-        return self._use * math.exp(min(0.0, self._used_at - now) / USE_DECAY_S)
+        return self._use * math.exp(min(0.0, self._used_at - now) / self._decay_s)
 
     def _set_part(self, part: int, now: float) -> None:
         if not part:

@@ -14,8 +14,8 @@ from smtp_edge.config.own_classes import EVENTS_CLASS
 
 _SENDER_KIND = re.compile(r"\bthe sender (sender|user|domain|client):")
 RULES = {
-    "planned share": "it is next in turn for its share of the mail",
-    "planned share of a relay": "it is next in turn for its share of the mail",
+    "planned share": "it is next in turn",
+    "planned share of a relay": "it is next in turn",
     "largest gain": "mail leaves the cluster soonest through it",
     "in doubt: the same hop first": "it may have the message already, and is asked first",
     "trial": "it has failed before, and is being tried again",
@@ -121,6 +121,8 @@ def describe_backlog(route: Any) -> str:
 
 def describe_tiers(route: Any) -> str:
     """List the tiers of a class and the shares that its hosts are promised. One tier without shares gives no text."""
+    if route.pinned_to:
+        return ""
     parts = []
     for number, tier in enumerate(route.tiers if len(route.tiers) > 1 else (), 1):
         cost = "backup" if tier.cost >= BACKUP_COST else f"cost {tier.cost}"

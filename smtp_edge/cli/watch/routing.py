@@ -23,7 +23,7 @@ from smtp_edge.cli.watch.what_if import Rate, Slow, show_what_if
 
 ASSUMED = "? assumed, not measured yet"
 VERDICTS = {
-    "outranked": "could take the next message, but another hop is nearer to an exit or behind its share",
+    "outranked": "could take the next message, but another hop is cheaper, nearer to an exit or next in turn",
     "no-gain": "mail would not leave the cluster sooner through this node",
     "no-slot": "has no free connection, or has reached a rate or quota",
     "no-room": "has as much mail as it can finish soon",

@@ -305,7 +305,7 @@ def test_the_winner_is_named_to_the_losers() -> None:
     engine.set_backlog(CLASS, 100)
     decision = engine.decide(RouteQuery(CLASS), 0)
     assert decision.chosen == host("a")
-    assert candidate(decision, host("b")).reason == "another exit is further behind its share"
+    assert candidate(decision, host("b")).reason == "another exit is next in turn"
     assert candidate(decision, peer(2)).reason == "an exit comes first"
     doubt = engine.decide(RouteQuery(CLASS, prefer=host("b")), 0)
     assert candidate(doubt, host("a")).reason == "another hop may have the message already"

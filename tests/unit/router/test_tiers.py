@@ -25,11 +25,11 @@ A, B, C = host("a"), host("b"), host("c")
 CHEAP, DEAR, DEAREST = ExitHop(A, "a", window_max=1), ExitHop(B, "b", 10, window_max=1), ExitHop(C, "c", 20)
 
 
-def build(*exits, via="abc", rules=(), **route):
+def build(*exits, via="", rules=(), **route):
     engine = RoutingEngine(
         node_id=node_id(1),
         node_name="r1",
-        table=RouteTable([*rules, RouteRule(CLASS, ("*",), tuple(via), **route)]),
+        table=RouteTable([*rules, RouteRule(CLASS, ("*",), tuple(via or (it.hop.name for it in exits)), **route)]),
         exits=exits,
         settings=RouterSettings(),
         rng=random.Random(1),
@@ -70,7 +70,7 @@ def test_any_higher_cost_keeps_light_mail_off_a_host(cost):
     assert send(build(CHEAP, replace(DEAR, cost=cost)), 200) == {"a": 200}
 
 
-@pytest.mark.parametrize(("count", "after_s", "at"), [(1, 3, 4.5), (1, 10, 11.5), (50, 3, 2), (50, 100, 3.5)])
+@pytest.mark.parametrize(("count", "after_s", "at"), [(1, 3, 4.5), (1, 10, 11.5), (50, 3, 2), (50, 100, 6)])
 def test_mail_overflows_when_it_has_waited_too_long_or_is_going_to(count, after_s, at):
     engine = build(CHEAP, DEAR, overflow_after_s=after_s)
     engine.begin(A, CLASS, 1.0)
@@ -119,15 +119,15 @@ def test_mail_waits_in_the_queue_and_not_inside_a_silent_host_if_there_is_a_furt
 
 
 def test_a_cheap_host_of_another_relay_comes_first_until_its_quota_is_used_up():
-    engine = build(DEAR)
+    engine = build(DEAR, via="ab")
     meet(engine, link(A))
     assert engine.pick(RouteQuery(CLASS), 1.0)[0] == peer(2)
     meet(engine, link(A, capacity_mmps=0))
-    assert engine.pick(RouteQuery(CLASS), 1.0)[0] == B
+    assert engine.pick(RouteQuery(CLASS), 6.0)[0] == B
 
 
 def test_a_transfer_says_that_it_is_overflow_and_lets_one_message_skip_the_wait_at_the_next_relay():
-    first = build(CHEAP)
+    first = build(CHEAP, via="ab")
     meet(first, replace(link(B), cost=10))
     first.begin(A, CLASS, 1.0)
     assert wait(first, 50, 20) == (2, peer(2), "overflow")
@@ -157,7 +157,7 @@ def test_a_steady_line_is_not_late_while_its_last_message_will_leave_in_time():
         assert not line.count_further_tiers(12, second)
         line.note_left(15)
         waiting -= 15
-    assert line.find_wait_s(20) == pytest.approx(10, abs=1)
+    assert line.find_wait_s(12, 20) == pytest.approx(10, abs=1)
 
 
 def test_a_line_forgets_mail_that_was_removed():
@@ -166,7 +166,7 @@ def test_a_line_forgets_mail_that_was_removed():
     line.note_length(1000, 10, 1)
     line.note_left(2)
     line.note_length(3, 10, 2)
-    assert line.find_wait_s(2) == pytest.approx(3.33, abs=0.01)
+    assert line.find_wait_s(10, 2) == pytest.approx(3.33, abs=0.01)
 
 
 @pytest.mark.parametrize(
@@ -195,7 +195,7 @@ def test_no_mail_waits_for_a_share_and_only_a_little_is_made_up_for():
 
 
 def test_the_graph_and_the_ranking_prefer_the_cheaper_host():
-    engine = build(CHEAP, DEAR)
+    engine = build(CHEAP, DEAR, via="abc")
     meet(engine, replace(link(C), cost=20))
     graph = engine.graph(CLASS, 1.0)
     assert [graph.edges[edge]["weight"] for edge in graph.edges if edge[1].startswith("host:")] == [1, 11, 21]

@@ -21,7 +21,7 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
     ("text", "shown"),
     [
         ("largest gain", "mail leaves the cluster soonest through it"),
-        ("planned share of a relay; 14/second", "it is next in turn for its share of the mail; 14/second"),
+        ("planned share of a relay; 14/second", "it is next in turn; 14/second"),
         ("hold: no slot, 3 before it", "all its next hops are busy, 3 before it"),
         ("hold: its MX hosts throttle this relay", "its MX hosts throttle this relay"),
         ("backs off from host:a.example for 3 s, peer:12ab for 1 s", "backs off from a.example for 3 s, mx2 for 1 s"),

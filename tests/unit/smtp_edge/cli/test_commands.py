@@ -78,7 +78,7 @@ def test_routes_of_an_unknown_class_names_the_known_ones(served: Served) -> None
 def test_explain_names_every_candidate_and_why_it_lost(served: Served) -> None:
     text = show(served, "explain", "Reader@Sub.Partner.example")
     assert "Reader@Sub.Partner.example belongs to class partners (route partners)" in text
-    assert "next hop: a, because it is next in turn for its share of the mail" in text
+    assert "next hop: a, because it is next in turn" in text
     assert cells(text, "a")[2] == "chosen"
     for loser in ("relay-b", "relay-c"):
         row = cells(text, loser)

@@ -88,3 +88,47 @@ def test_routes_that_share_exits_finish_together(mesh, routes):
     for name, (relay, count) in routes.items():
         burst(mesh, relay, count, f"{name}.test")
     finish(mesh, 12)
+
+
+@pytest.mark.parametrize("layout", ["everywhere", "cheap at one relay", "each at another relay"])
+def test_a_cheap_provider_that_is_slow_but_takes_any_number_of_messages_keeps_its_mail(mesh, layout):
+    mesh.host("cheap", reply_delay_s=4)
+    mesh.host("dear", reply_delay_s=0.1, cost=10)
+    for name, exits in LAYOUTS[layout].items():
+        mesh.relay(name, exits)
+    mesh.load("a", 3, until=40, even=True)
+    assert mesh.run(40).rates(20, 40)["dear"] == 0
+
+
+def test_one_message_does_not_take_all_of_a_low_rate_limit_from_the_other_relays(mesh):
+    mesh.host("cheap", limits=["30/minute"])
+    mesh.host("dear", cost=10)
+    for name in "abc":
+        mesh.relay(name, ["cheap", "dear"])
+    for number in range(15):
+        mesh.send("abc"[number % 3], ["ann@example.org"], at=10 + 3 * number)
+    assert mesh.run(56).delivered == 15
+    assert mesh.ledger.count_of("dear", 0) <= 2
+
+
+def test_a_relay_that_starts_uses_no_backup_before_it_has_heard_of_the_other_exits(mesh):
+    mesh.host("main", 2)
+    mesh.host("spare", backup=True)
+    mesh.relay("a", ["spare"])
+    mesh.relay("b", ["main"])
+    burst(mesh, "a", 30)
+    mesh.kill("a", at=2)
+    mesh.restart("a", at=3)
+    assert mesh.run(10).shares()["spare"] == 0
+    mesh.kill("a")
+    mesh.kill("b")
+    mesh.restart("a", at=11)
+    assert mesh.run(10).relays["a"].unfinished() == []
+
+
+def test_a_share_does_not_pile_up_inside_a_host_that_is_too_slow_for_it(mesh):
+    mesh.host("main")
+    mesh.host("spare", 1 / 3, cost=10, share=0.2)
+    mesh.relay("a", ["main", "spare"])
+    mesh.load("a", 5, until=30, even=True)
+    assert mesh.run(45).delay_s(100) < 12
