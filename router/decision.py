@@ -254,7 +254,7 @@ class TierRow:
     exits: tuple[Hop, ...]
     state: TierState
     wait_s: float = 0.0
-    """The longest time for which mail at this relay will have waited, at the pace at which it leaves now."""
+    """The longest time that the class's mail at this relay will have waited, at its present pace. It is not by tier."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -220,6 +220,7 @@ class RoutingEngine:
 
     def tell_room(self, query: RouteQuery, waiting: int, now: float) -> Room:
         """Return what to tell the relay that has sent a message, of whose mail of that kind `waiting` messages wait."""
+        self._forwarding.lines.note_behind(query, waiting)
         return self._rooms.tell(self.views.of(query.class_id, now), query.trace, waiting, now, urgent=query.urgent)
 
     def note_errand(self, class_id: str, source: Neighbour, errand: Errand, now: float) -> None:
@@ -290,8 +291,9 @@ class RoutingEngine:
         if reason.is_in_line and not query.peers_only and not query.class_id.startswith(DIRECT_PREFIX):
             self._forwarding.lines.note_waiting(view, self._backlogs.count_waiting(query.class_id), now)
         if self.limits:
-            exits = [edge for tier in view.tiers for edge in tier.find_exits(query.trace)]
             if (excess := self._backlogs.count_excess(query.class_id, now)) > 0:
+                tiers = view.list_in_use(self._forwarding.lines.find_cost_max(query, view, now))
+                exits = [edge for tier in tiers for edge in self._forwarding.find_exits(case, tier)]
                 self.limits.note_waiting(exits, query.recipients, excess, now)
             if reason is WaitReason.OVER_QUOTA:
                 self.limits.note_over_quota(view.exits, query.recipients, urgent=query.urgent)
@@ -302,9 +304,9 @@ class RoutingEngine:
     def _find_errand(self, case: Eligible, edge: MeasuredLink, rule: str) -> Errand:
         if edge.exit:
             return Errand(overflow=rule == OVERFLOW)
-        if rule == PROMISED and (owed := self._forwarding.choose_owed(case)) is not None:
-            return Errand(owed_to=owed[1].id)
-        return Errand(cost_max=self._forwarding.lines.find_cost_max(case.query, case.view, case.now))
+        owed = self._forwarding.choose_owed(case) if rule == PROMISED else None
+        cost_max = self._forwarding.lines.find_cost_max(case.query, case.view, case.now)
+        return Errand(cost_max=cost_max, owed_to=owed[1].id if owed is not None else "")
 
     def free_slots(self, hop: Hop, now: float) -> int:
         """Return how many more transactions may begin with a hop now."""

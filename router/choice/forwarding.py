@@ -187,14 +187,17 @@ class ForwardingRule:
 
     # -- exits ---------------------------------------------------------------------------------------------------------
 
+    def find_exits(self, case: Eligible, tier: Tier) -> Sequence[MeasuredLink]:
+        """Return the exits of a tier for which a message has come here, or all if it is in trouble or overdue."""
+        if case.excluded or case.query.overdue:
+            return tier.exits
+        return tier.find_exits(case.query.trace, overflowed=tier.cost < self.lines.find_told_cost(case.query))
+
     def _choose_exit(self, case: Eligible, tier: Tier) -> MeasuredLink | None:
         query, view, now, excluded = case.query, case.view, case.now, case.excluded
         best: MeasuredLink | None = None
         best_stride = math.inf
-        exits = tier.exits
-        if query.trace and not (excluded or query.overdue):
-            exits = tier.find_exits(query.trace, overflowed=tier.cost < self.lines.find_told_cost(query))
-        for edge in exits:
+        for edge in self.find_exits(case, tier) if query.trace else tier.exits:
             stride = edge.offer(now)
             if stride >= best_stride or (excluded and edge.hop in excluded):
                 continue

@@ -20,6 +20,8 @@ from router.decision import BACKUP_COST, RouteQuery
 
 SETTLE_S = 1.0
 """A tier gets this long to open its connections, before the pace of the line counts and before a further tier helps."""
+OVERDUE_STEP_S = 0.25
+"""One more tier helps for each such time by which the oldest message has already waited too long."""
 STALE_S = 2.0
 """Waiting mail asks for a hop every second. A line that has not asked for this long has gone."""
 GROUPS = 16
@@ -87,7 +89,8 @@ class Line:
             self.late_since = math.inf
             return 0
         self.late_since, self.late_at = min(self.late_since, now), now
-        return 1 + int((now - self.late_since) / SETTLE_S)
+        # A quick tier ends the lateness again and again, so mail that has in fact waited too long needs no such proof.
+        return 1 + int(max((now - self.late_since) / SETTLE_S, (self.find_age_s(now) - allowed_s) / OVERDUE_STEP_S))
 
 
 class Lines:
@@ -113,6 +116,12 @@ class Lines:
         """Record that a neighbour sends a message which may use the tiers up to this cost at once."""
         count, _ = self._overflowed.get((class_id, source), (0, 0))
         self._overflowed[class_id, source] = count + 1, cost_max
+
+    def note_behind(self, query: RouteQuery, waiting: int) -> None:
+        """Let all `waiting` messages of a neighbour overflow if one of them may, because the others are older."""
+        key = query.class_id, (query.trace[-1], query.urgent)
+        if (found := self._overflowed.get(key)) is not None:
+            self._overflowed[key] = max(found[0], waiting), found[1]
 
     def note_begin(self, class_id: str, source: Neighbour, count: int) -> None:
         """Record that attempts begin for `count` messages from a neighbour, or from this relay's clients."""

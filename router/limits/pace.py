@@ -65,7 +65,9 @@ class Pace:
         free = max(1, count - sum(divide(count, node, users) for node in others if node not in heard))
         demands = {node: use.demand for node, use in heard.items()} | {node_id: self._demand}
         fair = _divide_fairly(free, demands, turn=int(wall // (TURN_PERIODS * period_s)))[node_id]
-        self._set_part(max(0, min(fair, free - sum(use.part for use in heard.values()))), now)
+        # If several relays have taken the same room, only those above their fair part give way. If all did, they
+        # would take it again together, and none would ever send.
+        self._set_part(min(fair, max(self.part, free - sum(use.part for use in heard.values()))), now)
 
     def advertise(self) -> LimitUse:
         """Return this relay's demand and part, for the other relays."""

@@ -251,3 +251,30 @@ def test_a_few_messages_do_not_wait_long_for_the_sake_of_a_large_backlog():
     assert wait(build_rivals(), 1, 2) is None
     assert wait(build_rivals(), 1, 5) == (2.5, A, "planned share")
     assert wait(build_rivals(), 50, 2) is None
+
+
+def test_a_transfer_for_a_share_also_says_that_the_line_is_late():
+    engine = build(CHEAP, via="ab")
+    meet(engine, replace(link(B), cost=10, share_ppm=500_000))
+    engine.pick(RouteQuery(CLASS), 1.0)
+    engine.begin(A, CLASS, 1.0)
+    assert engine.pick(RouteQuery(CLASS, urgent=True), 1.0) == (peer(2), "promised share")
+    assert engine.begin(peer(2), CLASS, 1.0) == Errand(cost_max=99, owed_to=B.id)
+
+
+def test_the_older_mail_of_a_neighbour_overflows_with_its_latest_message():
+    engine, query, source = build(CHEAP, replace(DEAR, window_max=5)), RouteQuery(CLASS, ("r",)), ("r", False)
+    engine.begin(A, CLASS, 1.0)
+    engine.note_errand(CLASS, source, Errand(cost_max=10), 1.0)
+    engine.tell_room(query, 3, 1.0)
+    while engine.pick(query, 1.0)[0] == B:
+        engine.begin(B, CLASS, 1.0, source=source)
+    assert engine.link(B).inflight == 3
+
+
+@pytest.mark.parametrize(("urgent", "count"), [(False, 0), (True, 1)])
+def test_mail_claims_no_part_of_the_limit_of_a_host_that_it_may_not_use(urgent, count):
+    engine = build(CHEAP, replace(DEAR, messages_per_minute=1))
+    engine.begin(A, CLASS, 1.0)
+    assert engine.pick(RouteQuery(CLASS, urgent=urgent), 1.0)[0] is None
+    assert engine.link(B).limiter.count_waiting(1.0) == count

@@ -193,3 +193,12 @@ def test_one_refused_connection_costs_seconds() -> None:
         for _ in range(min(limiter.free_slots(second), 50 - limiter.open_count)):
             limiter.begin(second)
     assert limiter.open_count == 50
+
+
+def test_relays_that_divide_a_limit_at_the_same_instants_do_not_all_give_up_their_parts() -> None:
+    paces = {name: Pace("key", parse_limit("3/second")) for name in "abcd"}
+    for second in range(4):
+        told = {name: pace.advertise() for name, pace in paces.items()}
+        for name, pace in paces.items():
+            pace.share(name, {other: use for other, use in told.items() if other != name}, 0, second, second)
+        assert sum(pace.part for pace in paces.values()) == 3

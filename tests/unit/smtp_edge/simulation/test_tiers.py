@@ -108,7 +108,7 @@ def test_one_message_does_not_take_all_of_a_low_rate_limit_from_the_other_relays
     for number in range(15):
         mesh.send("abc"[number % 3], ["ann@example.org"], at=10 + 3 * number)
     assert mesh.run(56).delivered == 15
-    assert mesh.ledger.count_of("dear", 0) <= 2
+    assert mesh.ledger.count_of("dear", 0) == 0
 
 
 def test_a_relay_that_starts_uses_no_backup_before_it_has_heard_of_the_other_exits(mesh):
