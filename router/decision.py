@@ -311,6 +311,25 @@ class RouteQuery:
     """Whether the message has waited here for several seconds, so that it may leave the path on which it has come."""
 
 
+class Rule(enum.StrEnum):
+    """Why the router has chosen a hop. Programs read the values in the admin API, so they must not change."""
+
+    IN_DOUBT = "in doubt: the same hop first"
+    PINNED = "pinned"
+    PROMISED = "promised share"
+    NEXT_IN_TURN = "planned share"
+    OVERFLOW = "overflow"
+    SHORTEST = "shortest path with room"
+    DETOUR = "detour"
+    STEP_BACK = "step back"
+    OVERDUE = "overdue"
+    TRIAL = "trial"
+    SECOND_OPINION = "second opinion"
+    STAYS = "it stays with the exit that refused it"
+    TO_FALLBACK = "fallback host"
+    TO_PARTNER = "relay with another address"
+
+
 @value
 class Errand:
     """What the router means by its choice of a hop. A transfer tells it to the next relay."""

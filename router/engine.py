@@ -34,7 +34,7 @@ from router.choice.class_views import ClassViews
 from router.choice.direct import DirectRule, find_mx_link
 from router.choice.eligible import Eligible, find_eligible, is_ordered
 from router.choice.flow import Neighbour
-from router.choice.forwarding import OVERFLOW, PLANNED, PROMISED, SHORTEST, Choice, ForwardingRule
+from router.choice.forwarding import Choice, ForwardingRule
 from router.choice.held_exits import HeldExits
 from router.choice.refused_mail import blame_holds, choose_same_exit
 from router.choice.rivals import Rivals
@@ -56,6 +56,7 @@ from router.decision import (
     RouteQuery,
     RouteRow,
     RoutingChanges,
+    Rule,
 )
 from router.explain.explanations import Explanations
 from router.explain.user_graph import UserGraphs
@@ -279,7 +280,7 @@ class RoutingEngine:
 
     # -- deciding ------------------------------------------------------------------------------------------------------
 
-    def pick(self, query: RouteQuery, now: float) -> tuple[Hop, str] | tuple[None, Obstacle]:
+    def pick(self, query: RouteQuery, now: float) -> tuple[Hop, Rule] | tuple[None, Obstacle]:
         """Return the next hop of a message and the rule that decided, or None and the reason why it must wait."""
         view = self.views.of(query.class_id, now)
         case, choice = self._choose(query, view, now, waits=True)
@@ -301,10 +302,10 @@ class RoutingEngine:
             self.views.note_stranded(query.class_id)
         return choice
 
-    def _find_errand(self, case: Eligible, edge: MeasuredLink, rule: str) -> Errand:
+    def _find_errand(self, case: Eligible, edge: MeasuredLink, rule: Rule) -> Errand:
         if edge.exit:
-            return Errand(overflow=rule == OVERFLOW)
-        owed = self._forwarding.choose_owed(case) if rule == PROMISED else None
+            return Errand(overflow=rule == Rule.OVERFLOW)
+        owed = self._forwarding.choose_owed(case) if rule == Rule.PROMISED else None
         cost_max = self._forwarding.lines.find_cost_max(case.query, case.view, case.now)
         return Errand(cost_max=cost_max, owed_to=owed[1].id if owed is not None else "")
 
@@ -377,13 +378,18 @@ class RoutingEngine:
         shown = (item for item in decision.candidates if item.usable or item.hop not in self.departed)
         return replace(decision, candidates=tuple(self._direct.describe(item, now) for item in shown))
 
-    def burst(self, hop: Hop, rule: str, query: RouteQuery, now: float) -> int:
+    def burst(self, hop: Hop, rule: Rule, query: RouteQuery, now: float) -> int:
         """Return how many messages with equal queries may be sent to `hop` at once without calling `pick` for each.
 
         `hop` and `rule` are what `pick` returned for the first of them.
         """
         edge = self._adjacency.get(hop)
-        if edge is None or hop.kind is MX or rule not in (PLANNED, SHORTEST) or (count := edge.burst(now)) == 1:
+        if (
+            edge is None
+            or hop.kind is MX
+            or rule not in (Rule.NEXT_IN_TURN, Rule.SHORTEST)
+            or (count := edge.burst(now)) == 1
+        ):
             return 1
         view = self.views.of(query.class_id, now)
         if view.shares:

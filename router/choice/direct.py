@@ -25,14 +25,13 @@ from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.choice.eligible import Eligible, Exclusion, is_ordered
 from router.choice.forwarding import Choice, ForwardingRule
-from router.decision import MX, Candidate, CandidateVerdict, Hop, RouteQuery
+from router.decision import MX, Candidate, CandidateVerdict, Hop, RouteQuery, Rule
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import refuses_transit
 from router.policy import RoutePolicy
 from router.sites.sites import Domain, Sites
 from router.waiting import ADDRESS_BLOCKED, NO_SLOT, Obstacle, WaitReason
 
-TO_FALLBACK, TO_PARTNER = "fallback host", "relay with another address"
 LOOKING_UP = Obstacle("hold: its MX hosts are being looked up", WaitReason.LOOKING_UP)
 SITE_BUSY = Obstacle("hold: its turn for a connection to the MX hosts has not come", WaitReason.SITE_BUSY)
 SITE_THROTTLED = Obstacle("hold: its MX hosts throttle this relay", WaitReason.SITE_THROTTLED)
@@ -88,12 +87,16 @@ class DirectRule:
         fallbacks = _find_fallbacks(query, view, now)
         if fallbacks and (blocked or _is_unreachable(query, link, self._sites.get(link.hop), now)):
             free = [edge for edge in fallbacks if _has_room(edge, query, now)]
-            return (min(free, key=lambda edge: (edge.cost, edge.offer(now))), TO_FALLBACK) if free else (None, NO_SLOT)
+            return (
+                (min(free, key=lambda edge: (edge.cost, edge.offer(now))), Rule.TO_FALLBACK)
+                if free
+                else (None, NO_SLOT)
+            )
         if not blocked or self._forwarding.draining:
             return None
         if (partner := self._find_partner_link(query, view)) is None:
             return None, ADDRESS_BLOCKED
-        return (partner, TO_PARTNER) if partner.free_slots(now) > 0 else (None, NO_SLOT)
+        return (partner, Rule.TO_PARTNER) if partner.free_slots(now) > 0 else (None, NO_SLOT)
 
     def _find_partner_link(self, query: RouteQuery, view: ClassView) -> MeasuredLink | None:
         """Return the link to this relay's partner, or None if it is of no use or the message was moved before."""

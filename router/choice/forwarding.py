@@ -32,7 +32,7 @@ from router.choice.lines import Lines
 from router.choice.room import Rooms, count_within, find_inside_s
 from router.choice.shares import Shares
 from router.choice.tier import Tier, Way
-from router.decision import BACKUP_COST, MX, Hop, HopState, RouteQuery
+from router.decision import BACKUP_COST, MX, Hop, HopState, RouteQuery, Rule
 from router.links.measured_link import DISTANCE_UNIT_S, WEIGHT_STEP, MeasuredLink
 from router.reading import About
 from router.settings import RouterSettings
@@ -49,10 +49,6 @@ from router.waiting import (
     WaitReason,
 )
 
-IN_DOUBT, PINNED = "in doubt: the same hop first", "pinned"
-PLANNED, SHORTEST, TRIAL = "planned share", "shortest path with room", "trial"
-PROMISED, OVERFLOW = "promised share", "overflow"
-DETOUR, STEP_BACK, OVERDUE, SECOND_OPINION = "detour", "step back", "overdue", "second opinion"
 OPINIONS_MAX = 3
 """Most relays whose exits are tried for one refused message. If so many refuse it, the message itself is the cause."""
 PIN_NO_SLOT = Obstacle("hold: pinned, no slot", WaitReason.NO_SLOT)
@@ -77,7 +73,7 @@ LISTEN_S = 5.0
 DIRECT_STAYS_MAX = 16
 """This many messages may wait for a connection to a domain's MX hosts before other relays get any."""
 
-Choice = tuple[MeasuredLink, str] | tuple[None, Obstacle]
+Choice = tuple[MeasuredLink, Rule] | tuple[None, Obstacle]
 """The link for a message and the rule that chose it, or None and the reason why the message waits."""
 
 
@@ -103,11 +99,11 @@ class ForwardingRule:
         view, now = case.view, case.now
         over_quota = preferred is not None and case.excluded.get(preferred.hop) in OF_QUOTAS
         if preferred is not None and not over_quota and preferred.free_slots(now, repeat=True) > 0:
-            return preferred, IN_DOUBT
+            return preferred, Rule.IN_DOUBT
         if view.pin is not None and now < view.pin.until:
             return self._choose_pinned(case)
         if view.shares and (found := self.choose_owed(case)) is not None:
-            return found[0], PROMISED
+            return found[0], Rule.PROMISED
         return self._choose_by_tiers(case)
 
     def count_room(self, edge: MeasuredLink, query: RouteQuery, view: ClassView, now: float) -> float:
@@ -136,35 +132,35 @@ class ForwardingRule:
             found, rule, ways = self._prefer_way(case, tier, own)
             if found is not None:
                 overflows = in_use and tier.cost and (cheaper_works or self._has_overflowed(case, tier))
-                return found, OVERFLOW if overflows else rule
+                return found, Rule.OVERFLOW if overflows else rule
             exits += [edge for edge in tier.exits if edge.usable and in_use and not query.peers_only]
             peers += [way.edge for way in ways]
             cheaper_works |= any(edge.open and case.may_wait_for(edge) for edge in (*tier.exits, *peers))
         for edge in exits:
             if edge.awaits_probe and edge.free_slots(now) > 0 and edge.hop not in case.excluded:
-                return edge, TRIAL
+                return edge, Rule.TRIAL
         others = self._find_second_opinions(case) if case.futile and not cheaper_works else []
         free = [it for it in others if it.open and it.free_slots(now) > 0 and self.count_room(it, query, view, now) > 0]
         if free:
-            return min(free, key=lambda edge: edge.weight(now)), SECOND_OPINION
+            return min(free, key=lambda edge: edge.weight(now)), Rule.SECOND_OPINION
         if cheaper_works and not (exits or peers or query.peers_only):  # gossip may be about to tell of an exit
             return None, NO_SLOT
         return None, _blame_limits(case, self._explain_hold(case, exits, [*peers, *others]))
 
     def _prefer_way(
         self, case: Eligible, tier: Tier, own: MeasuredLink | None
-    ) -> tuple[MeasuredLink | None, str, Sequence[Way]]:
+    ) -> tuple[MeasuredLink | None, Rule, Sequence[Way]]:
         """Return a way to a tier that is better than the free exit `own`, or else `own`; its rule; and all ways."""
         bound = math.inf if own is None or own.stalled else own.weight_level
         if bound <= WAY_LENGTH_MIN:
-            return own, PLANNED, ()
+            return own, Rule.NEXT_IN_TURN, ()
         ways, rule = self.find_ways(case, tier)
         if own is not None and own.defers and not own.stalled:
             ways = [way for way in ways if way.exits != {own.hop}]
         if ways and bound == math.inf and not (case.query.peers_only or self.draining):
             bound = self._find_length_worth_going(case, tier)
         peer = self._choose_way(case, ways, bound) if ways else None
-        return (peer, rule, ways) if peer is not None else (own, PLANNED, ways)
+        return (peer, rule, ways) if peer is not None else (own, Rule.NEXT_IN_TURN, ways)
 
     def _has_overflowed(self, case: Eligible, tier: Tier) -> bool:
         """Return True if the previous relay has sent a message for a tier that is not the cheapest one that works."""
@@ -221,18 +217,18 @@ class ForwardingRule:
             return None, PIN_NOT_DUE
         if edge.hop in case.excluded:
             return None, _blame_limits(case, PIN_BACKING_OFF)
-        return (edge, PINNED) if edge.free_slots(case.now) > 0 else (None, _blame_limits(case, PIN_NO_SLOT))
+        return (edge, Rule.PINNED) if edge.free_slots(case.now) > 0 else (None, _blame_limits(case, PIN_NO_SLOT))
 
     # -- ways ----------------------------------------------------------------------------------------------------------
 
-    def find_ways(self, case: Eligible, tier: Tier) -> tuple[Sequence[Way], str]:
+    def find_ways(self, case: Eligible, tier: Tier) -> tuple[Sequence[Way], Rule]:
         """Return the ways to a tier that a message may take when they have room, and the rule that allows them.
 
         A message that has an exit here takes no detour to a cheaper tier, unless that exit is a backup.
         """
         query, view, trace = case.query, case.view, case.query.trace
         if not view.neighbours or len(trace) >= self.hops_max:
-            return (), SHORTEST
+            return (), Rule.SHORTEST
         has_exit = not (query.peers_only or self.draining) and any(
             edge.usable
             and edge.cost <= max(tier.cost, BACKUP_COST - 1)
@@ -240,7 +236,7 @@ class ForwardingRule:
             for edge in view.exits
         )
         if query.about is not None and case.futile and has_exit and len(trace) + 1 >= OPINIONS_MAX:
-            return (), SHORTEST
+            return (), Rule.SHORTEST
         returned = self._node_id in trace
         # With an exit here, an overdue message goes back only once. Otherwise two slow relays could pass it to and fro.
         stays = has_exit and (returned or len(set(trace)) < len(trace))
@@ -253,16 +249,16 @@ class ForwardingRule:
             made = {to for origin, to in pairwise(trace) if origin == self._node_id}
             return [way for way in tier.find_ways(()) if way.edge.hop.name not in made]
 
-        rules: tuple[tuple[str, object, Callable[[], Sequence[Way]]], ...] = (
-            (OVERDUE, trace and query.overdue and not stays, find_any),
-            (SHORTEST, not returned, lambda: tier.find_ways(trace)),
-            (DETOUR, trace and (returned or not has_exit), lambda: tier.find_ways(trace, True)),
-            (STEP_BACK, trace and not has_exit, find_untried),
+        rules: tuple[tuple[Rule, object, Callable[[], Sequence[Way]]], ...] = (
+            (Rule.OVERDUE, trace and query.overdue and not stays, find_any),
+            (Rule.SHORTEST, not returned, lambda: tier.find_ways(trace)),
+            (Rule.DETOUR, trace and (returned or not has_exit), lambda: tier.find_ways(trace, True)),
+            (Rule.STEP_BACK, trace and not has_exit, find_untried),
         )
         for rule, applies, find in rules:
             if applies and (ways := [it for it in find() if it.edge.usable and not it.exits.issubset(case.futile)]):
                 return ways, rule
-        return (), SHORTEST
+        return (), Rule.SHORTEST
 
     def _choose_way(self, case: Eligible, ways: Sequence[Way], bound: float) -> MeasuredLink | None:
         """Choose the way with room that is shortest, counting the wait there. It must be shorter than `bound`."""

@@ -5,13 +5,10 @@ from __future__ import annotations
 from router.choice.eligible import Eligible, Exclusion, find_sender_holds, is_ordered
 from router.choice.forwarding import Choice
 from router.choice.held_exits import HeldExits
-from router.decision import Hop, HopState
+from router.decision import Hop, HopState, Rule
 from router.reading import About
 from router.refusals import Run
 from router.waiting import BACKING_OFF, EXITS_REFUSE, NO_SLOT, OVER_QUOTA, Obstacle, WaitReason
-
-STAYS = "it stays with the exit that refused it"
-"""The name of the rule that retries a message at the exit which has objected to the message itself."""
 
 
 def choose_same_exit(case: Eligible, hop: Hop, holds: HeldExits) -> Choice | None:
@@ -42,7 +39,7 @@ def choose_same_exit(case: Eligible, hop: Hop, holds: HeldExits) -> Choice | Non
     if case.excluded.get(hop) is Exclusion.QUOTA:
         return None, OVER_QUOTA
     is_free = edge.free_slots(case.now) > 0 and case.excluded.get(hop) is not Exclusion.UNCONFIRMED
-    return (edge, STAYS) if is_free else (None, NO_SLOT)
+    return (edge, Rule.STAYS) if is_free else (None, NO_SLOT)
 
 
 def blame_holds(case: Eligible, obstacle: Obstacle, holds: HeldExits) -> Obstacle:

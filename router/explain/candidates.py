@@ -12,9 +12,9 @@ from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.eligible import Exclusion
 from router.choice.flow import NO_FLOW
-from router.choice.forwarding import OVERFLOW, PROMISED, ForwardingRule
+from router.choice.forwarding import ForwardingRule
 from router.choice.tier import Tier, Way
-from router.decision import BACKUP_COST, Candidate, CandidateVerdict, Hop, HopKind, HopState, Pin, RouteQuery
+from router.decision import BACKUP_COST, Candidate, CandidateVerdict, Hop, HopKind, HopState, Pin, RouteQuery, Rule
 from router.links.breaker import CLOSED
 from router.links.measured_link import MeasuredLink
 
@@ -216,12 +216,12 @@ def _outranked_by(case: Case, edge: MeasuredLink) -> str:
         return "another hop may have the message already"
     if edge in case.view.fallbacks:
         return "it takes mail only if the MX hosts refuse this relay's address or cannot be reached"
-    if case.rule == PROMISED:
+    if case.rule == Rule.PROMISED:
         return "another host has had less than its promised share"
     if edge.exit and not any(edge in tier.exits for tier in case.in_use):
         is_backup = edge.cost >= BACKUP_COST
         return "it is a backup, and something cheaper is open" if is_backup else "a cheaper tier takes the mail in time"
-    if edge.exit and edge not in case.in_use[0].exits and case.rule != OVERFLOW:
+    if edge.exit and edge not in case.in_use[0].exits and case.rule != Rule.OVERFLOW:
         return "it takes only what the cheaper tiers cannot send in time"
     if case.chosen is None or case.chosen.exit:
         return "another exit is next in turn" if edge.exit else "an exit comes first"

@@ -15,9 +15,9 @@ from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.choice.eligible import Eligible
-from router.choice.forwarding import OVERFLOW, Choice, ForwardingRule
+from router.choice.forwarding import Choice, ForwardingRule
 from router.choice.lines import STALE_S
-from router.decision import Candidate, Decision, Explanation, Hop, HopState, TierRow, TierState
+from router.decision import Candidate, Decision, Explanation, Hop, HopState, Rule, TierRow, TierState
 from router.explain.candidates import Case, explain_candidates
 from router.explain.whatif import Hypothesis, WhatIfAnswer, exit_capacities, forecast
 from router.links.adjacency import Adjacency
@@ -88,7 +88,7 @@ class Explanations:
         view, now, lines = case.view, case.now, self.forwarding.lines
         working, line = view.list_working(), lines.get(case.query.class_id, now)
         was_late = line is not None and now - line.late_at < STALE_S
-        cost_max = lines.find_cost_max(case.query, view, now) if was_late or rule == OVERFLOW else 0
+        cost_max = lines.find_cost_max(case.query, view, now) if was_late or rule == Rule.OVERFLOW else 0
         states = dict.fromkeys(working, TierState.STANDBY)
         for at, tier in enumerate(working):
             if not at:

@@ -66,11 +66,8 @@ WEIGHT_HYSTERESIS = 0.1
 This keeps the weight from oscillating.
 """
 WEIGHT_KEPT_S = 0.25
-WEIGHT_MPS, WEIGHT_MIN = 10.0, 1e-6
-"""The range of the weights by which mail is divided among exits.
-
-An exit without any delay has `WEIGHT_MPS`. No exit has less than `WEIGHT_MIN`, because the weight is used as a divisor.
-"""
+WEIGHT_MIN = 1e-7
+"""The least weight by which mail is divided among exits, because it is a divisor. An exit without any delay has 1."""
 HEADROOM_FULL = 1000
 FULL_KEPT_S = 10.0
 """A link counts as full for this long after its slots were last all taken, so that routes do not swing."""
@@ -334,7 +331,7 @@ class MeasuredLink:
         """
         if now >= self.planned_until:
             unused_s = 0.0 if self.inflight else max(0.0, now - self.used_at)
-            self.planned = max(WEIGHT_MIN, self.delay.ease(unused_s) * (1 - self.reserve) * WEIGHT_MPS)
+            self.planned = max(WEIGHT_MIN, self.delay.ease(unused_s) * (1 - self.reserve))
             self.planned_until = now + WEIGHT_KEPT_S
         return self.planned
 

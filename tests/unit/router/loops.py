@@ -21,8 +21,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from gossip.linkstate import LinkState, LinkStatus, Load, NodeId, Snapshot
-from router.choice.forwarding import STEP_BACK
-from router.decision import AttemptOutcome, Decision, Hop, HopKind, OutcomeKind, RouteQuery
+from router.decision import AttemptOutcome, Decision, Hop, HopKind, OutcomeKind, RouteQuery, Rule
 from router.engine import RoutingEngine
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, peer, record
 
@@ -126,7 +125,7 @@ class DivergentMesh:
     ) -> None:
         tally.transfers += 1
         if node_id(there + 1) in trace or there == here:
-            if rule == STEP_BACK and not any(it.usable for it in self.engines[here].view(CLASS, self.now).exits):
+            if rule == Rule.STEP_BACK and not any(it.usable for it in self.engines[here].view(CLASS, self.now).exits):
                 tally.steps_back += 1
             else:
                 tally.revisits += 1

@@ -10,8 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from router.choice.forwarding import PLANNED, TRIAL
-from router.decision import AttemptOutcome, ExitHop, OutcomeKind, RouteQuery
+from router.decision import AttemptOutcome, ExitHop, OutcomeKind, RouteQuery, Rule
 from router.engine import RoutingEngine
 from router.policy import RouteRule
 from tests.unit.router.example_meshes import CLASS, build_engine, host
@@ -36,13 +35,13 @@ def build_warm(latency_s: float = 0.005) -> RoutingEngine:
 def test_a_burst_fills_the_window_and_no_more() -> None:
     engine = build_warm()
     engine.begin(A, CLASS, 10, count=3)
-    assert engine.burst(A, PLANNED, RouteQuery(CLASS), 10) == engine.free_slots(B, 10) - 3 > 1
+    assert engine.burst(A, Rule.NEXT_IN_TURN, RouteQuery(CLASS), 10) == engine.free_slots(B, 10) - 3 > 1
 
 
 def test_a_choice_holds_for_one_message_even_if_it_found_a_slot_only_in_a_panic() -> None:
     engine = build_warm()
     engine.begin(A, CLASS, 10, count=engine.free_slots(A, 10) + 1)
-    assert engine.burst(A, PLANNED, RouteQuery(CLASS), 10) == 1
+    assert engine.burst(A, Rule.NEXT_IN_TURN, RouteQuery(CLASS), 10) == 1
 
 
 @pytest.mark.parametrize("size", [2, 7, 20])
@@ -61,8 +60,8 @@ def test_equal_exits_get_equal_shares_of_bursts(size: int) -> None:
 
 def test_a_slow_exit_and_a_trial_get_single_messages() -> None:
     slow = build_warm(latency_s=2.0)
-    assert slow.burst(A, PLANNED, RouteQuery(CLASS), 10) == 1 < slow.free_slots(A, 10)
-    assert build_warm().burst(A, TRIAL, RouteQuery(CLASS), 10) == 1
+    assert slow.burst(A, Rule.NEXT_IN_TURN, RouteQuery(CLASS), 10) == 1 < slow.free_slots(A, 10)
+    assert build_warm().burst(A, Rule.TRIAL, RouteQuery(CLASS), 10) == 1
 
 
 def lose_one(engine: RoutingEngine) -> None:
@@ -83,7 +82,7 @@ def recover(engine: RoutingEngine) -> None:
 def test_messages_of_a_link_that_is_not_steady_count_one_by_one(trouble) -> None:
     engine = build_warm()
     trouble(engine)
-    assert engine.burst(A, PLANNED, RouteQuery(CLASS), 10) == 1
+    assert engine.burst(A, Rule.NEXT_IN_TURN, RouteQuery(CLASS), 10) == 1
     assert not engine.record_accepted(A, CLASS, [0.005], 0, 10, 10)
     assert engine.record_accepted(B, CLASS, [0.005], 0, 10, 10)
 

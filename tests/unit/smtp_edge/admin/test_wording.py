@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from router.choice import forwarding
+from router.decision import Rule
 from router.waiting import Obstacle
 from smtp_edge.admin.wording import (
     RULES,
@@ -36,10 +37,9 @@ def test_routing_terms_become_plain_words_and_other_text_stays(text: str, shown:
 
 
 def test_the_sentences_belong_to_rules_that_the_router_has_and_cover_them() -> None:
-    rules = {
-        str(value) for name, value in vars(forwarding).items() if name.isupper() and type(value) in (str, Obstacle)
-    }
+    rules = {*Rule, *(str(value) for value in vars(forwarding).values() if isinstance(value, Obstacle))}
     plain = forwarding.OVER_RATE, forwarding.OVER_QUOTA, forwarding.TOO_MANY_HOPS
+    plain += Rule.STAYS, Rule.TO_FALLBACK, Rule.TO_PARTNER
     assert rules - RULES.keys() == set(map(str, plain))
     assert RULES.keys() - rules == {
         "planned share of a relay",
