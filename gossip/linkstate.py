@@ -233,6 +233,8 @@ class ClassLoad:
     """The rate at which other relays accept the mail from the node, in messages per 1000 s."""
     waiting_count: int = 0
     """How many messages of the backlog are not being sent now."""
+    line_ms: int = 0
+    """For how long the oldest message has waited for its turn at next hops that work."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -597,7 +597,7 @@ class RoutingEngine:
         """Return this node's backlogs and its room for more mail, in the form in which they are advertised."""
         headroom = 0 if self.draining else self.headroom_permille
         limits, beat = self.limits.advertise(now)
-        classes, full = self._backlogs.load(now), self.views.list_full()
+        classes, full = self._backlogs.load(now, self._forwarding.lines.find_ages_s(now)), self.views.list_full()
         return Load(headroom_permille=headroom, classes=classes, limits=limits, beat=beat, full=full)
 
     def state_of(self, hop: Hop) -> HopState | None:

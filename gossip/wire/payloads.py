@@ -263,6 +263,7 @@ def _encode_load(load: Load) -> pb.LoadPayload:
                 exit_mmps=item.exit_mmps,
                 onward_mmps=item.onward_mmps,
                 waiting_count=item.waiting_count,
+                line_ms=min(UINT32_MAX, item.line_ms),
             )
             for item in load.classes
         ],
@@ -344,6 +345,7 @@ def _decode_class_load(message: pb.ClassLoadPayload) -> ClassLoad:
         min(CAPACITY_MAX_MMPS, message.exit_mmps),
         min(CAPACITY_MAX_MMPS, message.onward_mmps),
         min(COUNT_MAX, message.waiting_count),
+        message.line_ms,
     )
 
 

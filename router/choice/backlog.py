@@ -83,6 +83,10 @@ class Backlogs:
         """Return the ids of the classes that have had mail lately, here or at another relay."""
         return {*self._own, *self.flows}.union(*(classes for _, classes in self._loads.values()))
 
+    def find_line_s(self, class_id: str) -> float:
+        """Return the longest time for which mail of a class has waited in line at another relay."""
+        return max((self.there(node_id, class_id).line_ms for node_id in self._loads), default=0) / 1000
+
     def hear_gossip(self, others: Iterable[NodeRecord]) -> None:
         """Replace the loads of all other relays."""
         before, self._loads, self._totals = self._loads, {}, {}
@@ -103,8 +107,11 @@ class Backlogs:
         count, mps = (0, 0.0) if alone else self._totals[class_id]
         return count + self._own.get(class_id, 0), mps + self.flows.get(class_id, NO_FLOW).delivered.read(now)
 
-    def load(self, now: float) -> tuple[ClassLoad, ...]:
-        """Return this node's backlogs and rates for an advertisement, sorted by class, and forget idle classes."""
+    def load(self, now: float, ages_s: Mapping[str, float] | None = None) -> tuple[ClassLoad, ...]:
+        """Return this node's backlogs and rates for an advertisement, sorted by class, and forget idle classes.
+
+        `ages_s` says for how long the mail of some classes has waited in line.
+        """
         self.flows = {class_id: flow for class_id, flow in self.flows.items() if not flow.is_idle(now)}
         told = {class_id: mps for class_id, mps in self._ingress.items() if mps >= INGRESS_MIN_MPS}
         found = []
@@ -112,6 +119,6 @@ class Backlogs:
             flow = self.flows.get(class_id, NO_FLOW)
             rates = told.get(class_id, 0.0), flow.delivered.read(now), flow.onward.read(now)
             ingress, delivered, onward = (round(1000 * rate) for rate in rates)
-            waiting = self.count_waiting(class_id)
-            found.append(ClassLoad(class_id, self.here(class_id), 0, ingress, delivered, onward, waiting))
+            waiting, line_ms = self.count_waiting(class_id), round(1000 * (ages_s or {}).get(class_id, 0.0))
+            found.append(ClassLoad(class_id, self.here(class_id), 0, ingress, delivered, onward, waiting, line_ms))
         return tuple(found)

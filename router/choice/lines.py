@@ -106,6 +106,10 @@ class Lines:
         line = self._lines.get(class_id)
         return line if line is not None and now - line.seen_at < STALE_S else None
 
+    def find_ages_s(self, now: float) -> dict[str, float]:
+        """Return for how long the oldest message in each line has waited, by class id."""
+        return {name: line.find_age_s(now) for name in self._lines if (line := self.get(name, now)) is not None}
+
     def note_waiting(self, view: ClassView, count: int, now: float) -> None:
         """Record that `count` messages of a class wait for their turn at next hops that work."""
         class_id = view.wanted.class_id

@@ -22,6 +22,7 @@ from router.decision import Hop, RouteQuery
 from router.priority import NORMAL
 
 CLAIMS_KEPT_S = 0.5
+"""Claims are found again after this time, which is also the interval at which relays advertise their lines."""
 GAIN_MIN = 0.05
 """Mail does not wait longer for giving way if that brings the rival's end nearer by less than this fraction."""
 
@@ -33,7 +34,7 @@ class Claim:
     rival: str
     exits: frozenset[Hop]
     waits_elsewhere: bool
-    """Whether the rival has a backlog at other relays. Shorter lines come and go more quickly than gossip tells."""
+    """Whether the rival has a line at another relay that has lasted long enough for gossip to be true of it."""
     is_slight: bool
     """Whether the rival gains less than `GAIN_MIN`."""
 
@@ -58,7 +59,9 @@ class Rivals:
         has_waited = line is not None and line.find_age_s(now) > SETTLE_S
         kept = usable = self._find_exits(query, case.view, now).difference(case.excluded, case.futile)
         # A link whose window has stopped growing has spare slots. The last of them stays free for a steady rival.
-        last = {it.hop for it in case.view.exits if it.window.settled and it.inflight >= max(1, it.window.size - 1)}
+        last = {
+            it.hop for it in case.view.exits if not it.window.starting and it.inflight >= max(1, it.window.size - 1)
+        }
         for claim in found[1]:
             if has_waited and claim.is_slight:
                 continue
@@ -87,7 +90,7 @@ class Rivals:
                 continue
             ours_mps, theirs_mps = sum(map(find_mps, ours - theirs)), sum(map(find_mps, theirs - ours))
             if count * theirs_mps < max(1, their_count) * ours_mps:
-                elsewhere = their_mps > 0 and their_count - backlogs.here(name) > STALE_S * (their_mps + 1)
+                elsewhere = backlogs.find_line_s(name) > CLAIMS_KEPT_S
                 is_slight = count < GAIN_MIN * their_count or ours_mps < GAIN_MIN * their_mps
                 yield Claim(name, ours & theirs, elsewhere, is_slight)
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from gossip.linkstate import Snapshot
+from gossip.linkstate import ClassLoad, Load, Snapshot
 from router.choice.lines import Line
 from router.decision import BACKUP_COST, NO_ERRAND, Errand, ExitHop, RouteQuery, TierState
 from router.engine import RoutingEngine
@@ -278,3 +278,23 @@ def test_mail_claims_no_part_of_the_limit_of_a_host_that_it_may_not_use(urgent, 
     engine.begin(A, CLASS, 1.0)
     assert engine.pick(RouteQuery(CLASS, urgent=urgent), 1.0)[0] is None
     assert engine.link(B).limiter.count_waiting(1.0) == count
+
+
+@pytest.mark.parametrize(("line_ms", "hop"), [(300, A), (900, None)])
+def test_a_route_gives_way_to_a_line_at_another_relay_that_has_lasted(line_ms, hop):
+    engine = build_rivals()
+    load = Load(classes=(ClassLoad("one", 5, 0, line_ms=line_ms),))
+    engine.apply(Snapshot("s", (record(1), replace(record(2), load=load))), 4.0)
+    engine.link(B).watch.progress_at = 4.0
+    assert engine.pick(RouteQuery(CLASS), 4.0)[0] == hop
+
+
+def test_the_last_slot_stays_free_for_a_rival_that_has_mail_all_the_time():
+    exits = ExitHop(A, "a", window_max=4), ExitHop(B, "b", window_max=1)
+    engine = build(*exits, rules=[RouteRule("one", ("one.test",), ("a",))])
+    engine.link(A).window.starting = False
+    engine.backlogs.flow("one").delivered.add(3, 1.0)
+    while (hop := engine.pick(RouteQuery(CLASS), 1.0)[0]) is not None:
+        engine.begin(hop, CLASS, 1.0)
+    assert engine.link(A).inflight == 3
+    assert engine.pick(RouteQuery("one"), 1.0)[0] == A

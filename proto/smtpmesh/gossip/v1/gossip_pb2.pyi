@@ -1018,6 +1018,7 @@ class ClassLoadPayload(_message.Message):
     EXIT_MMPS_FIELD_NUMBER: _builtins.int
     ONWARD_MMPS_FIELD_NUMBER: _builtins.int
     WAITING_COUNT_FIELD_NUMBER: _builtins.int
+    LINE_MS_FIELD_NUMBER: _builtins.int
     class_id: _builtins.str
     backlog_count: _builtins.int
     oldest_s: _builtins.int
@@ -1028,6 +1029,8 @@ class ClassLoadPayload(_message.Message):
     """accepted by other relays from the origin"""
     waiting_count: _builtins.int
     """the part of the backlog that is not being sent"""
+    line_ms: _builtins.int
+    """how long the oldest message has waited for its turn at next hops that work"""
     def __init__(
         self,
         *,
@@ -1038,10 +1041,11 @@ class ClassLoadPayload(_message.Message):
         exit_mmps: _builtins.int = ...,
         onward_mmps: _builtins.int = ...,
         waiting_count: _builtins.int = ...,
+        line_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_count", b"backlog_count", "class_id", b"class_id", "exit_mmps", b"exit_mmps", "ingress_mmps", b"ingress_mmps", "oldest_s", b"oldest_s", "onward_mmps", b"onward_mmps", "waiting_count", b"waiting_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_count", b"backlog_count", "class_id", b"class_id", "exit_mmps", b"exit_mmps", "ingress_mmps", b"ingress_mmps", "line_ms", b"line_ms", "oldest_s", b"oldest_s", "onward_mmps", b"onward_mmps", "waiting_count", b"waiting_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1125,7 +1129,7 @@ class LimitUsePayload(_message.Message):
 
     @_builtins.property
     def refused_after(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Whom a learned rate applies to. Each field has a count for the spans of 1/8, 1/4 and so on up to 64 seconds.
+        """Whom a learned rate applies to. Each field has a count for the spans of 1, 2, 4 and so on up to 64 seconds.
         the fewest messages after which the host has refused the origin
         """
 
