@@ -182,7 +182,9 @@ class CongestionWindow:
             self.size = min(self.size_max, max(self.size, (size + fitting + 1) // 2))
         slow = size * SLACK * math.exp(-slower) + self.queued < size + 1  # a larger window would probably not help
         every_s = CHECK_SLOW_S if slow else CHECK_FILLED_S
-        self._check_at = (wall_s // every_s + 1) * every_s if slow or self._filled else math.inf
+        # Half of a window that is far too large still makes mail wait, and that wait would become the baseline.
+        is_due = (slow or self._filled) and self.settled and size <= fitting + self.queued
+        self._check_at = (wall_s // every_s + 1) * every_s if is_due else math.inf
         self._begin_round()
 
     def _end_check(self) -> None:

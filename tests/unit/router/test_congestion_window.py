@@ -152,3 +152,10 @@ def test_window_stays_within_its_bounds(latencies_s: list[float]) -> None:
         assert 1 <= window.size <= 20
     window.shrink()
     assert 1 <= window.size <= 20
+
+
+def test_a_window_that_is_far_too_large_takes_no_new_baseline_from_its_own_queue() -> None:
+    window = build(50)
+    answer(window, 0.2, 30)
+    keep_busy(window, lambda: 0.2 * window.size, until=50, now=15)  # the host works on one message at a time
+    assert window.baseline_s == pytest.approx(0.2)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from smtp_edge.cli.watch.routing import show_explanation, show_routes
-from smtp_edge.simulation import Mesh
+from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.tools.web.queries import _convert_route
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.simulation.test_backlog_shown import ask
@@ -77,3 +77,11 @@ def read_report(mesh: Mesh) -> pb.GetReportResponse:
         mesh, "GetReport", pb.GetReportRequest(since_unix_s=now_s - 3600, until_unix_s=now_s + 1)
     )
     return report
+
+
+def test_explain_knows_that_the_cheap_host_refuses_a_sender(tiered: Mesh) -> None:
+    tiered.answer("cheap", HostReply(550, "mail", sender="eve@*", text="Sender address rejected: not verified"))
+    tiered.load("a", 10, until=0.5, sender="eve@client.test", even=True)
+    tiered.run(0.6)
+    for sender, chosen in ("eve@client.test", "host:dear"), ("ann@client.test", "host:cheap"):
+        assert ask(tiered, "Explain", pb.ExplainRequest(address="bob@example.org", sender=sender)).chosen == chosen
