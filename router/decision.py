@@ -439,8 +439,6 @@ class RoutingChanges:
 
 
 NO_CHANGES = RoutingChanges()
-BACKUP_COST = 100
-"""An exit whose configured cost is at least this is a backup. It takes no overflow from cheaper exits that work."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+BACKUP_COST = 100
+"""An exit whose configured cost is at least this is a backup. It takes no overflow from cheaper exits that work."""
+
 
 @dataclass(frozen=True, slots=True)
 class RouterSettings:

@@ -32,10 +32,10 @@ from router.choice.lines import Lines
 from router.choice.room import Rooms, count_within, find_inside_s
 from router.choice.shares import Shares
 from router.choice.tier import Tier, Way
-from router.decision import BACKUP_COST, MX, Hop, HopState, RouteQuery, Rule
+from router.decision import MX, Hop, HopState, RouteQuery, Rule
 from router.links.measured_link import DISTANCE_UNIT_S, WEIGHT_STEP, MeasuredLink
 from router.reading import About
-from router.settings import RouterSettings
+from router.settings import BACKUP_COST, RouterSettings
 from router.waiting import (
     BACKING_OFF,
     EVERY_WAY_BACK,

@@ -16,7 +16,8 @@ from dataclasses import dataclass, field
 
 from router.choice.class_view import ClassView
 from router.choice.flow import Neighbour
-from router.decision import BACKUP_COST, RouteQuery
+from router.decision import RouteQuery
+from router.settings import BACKUP_COST
 
 SETTLE_S = 1.0
 """A tier gets this long to open its connections, before the pace of the line counts and before a further tier helps."""

@@ -16,9 +16,10 @@ import math
 from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.flow import NO_FLOW, NO_OFFER, Neighbour
-from router.decision import BACKUP_COST, PEER, Hop, Room, RouteQuery
+from router.decision import PEER, Hop, Room, RouteQuery
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import Topology
+from router.settings import BACKUP_COST
 
 HORIZON_S = 1.0
 """Waiting mail for this long keeps a relay busy while its reply travels to the sender and more mail comes back."""

@@ -9,10 +9,11 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from router.decision import BACKUP_COST, MX, Hop
+from router.decision import MX, Hop
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import Arc, Topology
 from router.planning.ways import Search, find_behind, find_next_lengths
+from router.settings import BACKUP_COST
 
 Trace = tuple[str, ...]
 TRACES_MAX = 256

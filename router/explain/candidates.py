@@ -14,9 +14,10 @@ from router.choice.eligible import Exclusion
 from router.choice.flow import NO_FLOW
 from router.choice.forwarding import ForwardingRule
 from router.choice.tier import Tier, Way
-from router.decision import BACKUP_COST, Candidate, CandidateVerdict, Hop, HopKind, HopState, Pin, RouteQuery, Rule
+from router.decision import Candidate, CandidateVerdict, Hop, HopKind, HopState, Pin, RouteQuery, Rule
 from router.links.breaker import CLOSED
 from router.links.measured_link import MeasuredLink
+from router.settings import BACKUP_COST
 
 
 @dataclass(frozen=True, slots=True)

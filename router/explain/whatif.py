@@ -21,9 +21,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from router.decision import BACKUP_COST, Hop, HopKind
+from router.decision import Hop, HopKind
 from router.planning.flow import compute_joint_bound
 from router.planning.topology import Arc
+from router.settings import BACKUP_COST
 
 UNLIMITED_MMPS = 10**9
 ROUNDS_MAX = 50

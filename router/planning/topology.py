@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 import networkx as nx
 
 from gossip.linkstate import LinkState, LinkStatus, NodeInfo, NodeRecord, Snapshot
-from router.decision import BACKUP_COST, Hop, HopKind
+from router.decision import Hop, HopKind
 from router.links.measured_link import ATTEMPTS_MAX, WEIGHT_STEP, MeasuredLink
 from router.policy import (
     ANY_WAY,
@@ -33,6 +33,7 @@ from router.policy import (
     RoutePolicy,
     Terms,
 )
+from router.settings import BACKUP_COST
 
 CLASS_PREFIX = "class:"
 ANY_DOMAIN = "mx:*"

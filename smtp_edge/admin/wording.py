@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any
 
-from router.decision import BACKUP_COST
+from router.settings import BACKUP_COST
 from smtp_edge.base.monitoring.amounts import count_of, duration
 from smtp_edge.base.monitoring.findings import Finding, Level
 from smtp_edge.config.own_classes import EVENTS_CLASS

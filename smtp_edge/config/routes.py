@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from msgspec.structs import asdict, replace
 
 from gossip.linkstate import TlsLevel
-from router.decision import BACKUP_COST, ExitHop, Hop, HopKind
+from router.decision import ExitHop, Hop, HopKind
 from router.policy import ANY_WAY, MX_VIA, NO_TERMS, RoutePolicy, RouteRule, RouteTable, Terms, split_class_id
 from router.priority import PRIORITIES
-from router.settings import RouterSettings
+from router.settings import BACKUP_COST, RouterSettings
 from router.sites.naming import SitePolicy
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.sections.sites import build_site_rule

@@ -164,7 +164,7 @@ class SmartHostSettings(Explicit):
     helo: Hostname = ""
     """The name that this node sends to the host in EHLO. Empty = `node.hostname`."""
     cost: Annotated[int, Meta(ge=0, le=1000)] = 0
-    """The host's tier: mail uses the cheapest hosts that work. From `router.decision.BACKUP_COST` on it is a backup."""
+    """The host's tier: mail uses the cheapest hosts that work. From `router.settings.BACKUP_COST` on it is a backup."""
     backup: bool = False
     share: Annotated[float, Meta(ge=0, le=1)] = 0.0
     """The fraction of the mail of each of its routes that the host gets at least while it works, whatever its tier."""

@@ -24,7 +24,7 @@ import time
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 
-from router.decision import BACKUP_COST
+from router.settings import BACKUP_COST
 from smtp_edge.simulation import HostReply, Mesh
 from tests.bench.lab.figures import percentile, table
 from tests.bench.lab.runs import hush

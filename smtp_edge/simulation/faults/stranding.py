@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from router.decision import BACKUP_COST
 from router.policy import split_class_id
+from router.settings import BACKUP_COST
 from router.waiting import WaitReason
 from smtp_edge.config.routes import build_terms
 from smtp_edge.core.queue.entry import Claim, DeliveryState

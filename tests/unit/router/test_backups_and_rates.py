@@ -7,10 +7,10 @@ import random
 import pytest
 
 from gossip.linkstate import Snapshot
-from router.decision import BACKUP_COST, ExitHop, Hop, RouteQuery
+from router.decision import ExitHop, Hop, RouteQuery
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
-from router.settings import RouterSettings
+from router.settings import BACKUP_COST, RouterSettings
 from router.waiting import NO_SLOT, OVER_RATE
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, record
 from tests.unit.router.test_engine import fail, succeed

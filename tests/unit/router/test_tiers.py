@@ -10,13 +10,13 @@ import pytest
 
 from gossip.linkstate import ClassLoad, Load, Snapshot
 from router.choice.lines import Line
-from router.decision import BACKUP_COST, NO_ERRAND, Errand, ExitHop, RouteQuery, TierState
+from router.decision import NO_ERRAND, Errand, ExitHop, RouteQuery, TierState
 from router.engine import RoutingEngine
 from router.explain.whatif import Hypothesis, forecast
 from router.planning.topology import Arc
 from router.policy import RouteRule, RouteTable
 from router.priority import Priority
-from router.settings import RouterSettings
+from router.settings import BACKUP_COST, RouterSettings
 from router.waiting import NO_SLOT
 from tests.unit.router.example_meshes import CLASS, host, link, node_id, peer, record
 from tests.unit.router.test_engine import fail, succeed

@@ -7,11 +7,12 @@ from dataclasses import replace
 import pytest
 
 from gossip.linkstate import LimitUse, Load, RevealedLimits, Snapshot
-from router.decision import BACKUP_COST, AttemptOutcome, ExitHop, HopState, OutcomeKind, RouteQuery
+from router.decision import AttemptOutcome, ExitHop, HopState, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
 from router.limits.limit import parse_limit
 from router.policy import RouteRule
 from router.reading import About, Reading, Stage
+from router.settings import BACKUP_COST
 from router.waiting import OVER_QUOTA, OVER_RATE
 from tests.unit.router.example_meshes import CLASS, host, link, record
 from tests.unit.router.test_backups_and_rates import build
