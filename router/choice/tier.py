@@ -65,8 +65,15 @@ class Tier:
         return has_own or bool(self.find_ways(()))
 
     def find_latency_s(self) -> float:
-        """Return the typical latency of the quickest exit that is open; 0 if there is none, or it is not measured."""
-        own = {edge.hop: edge.latency.typical or 0.0 for edge in self.exits if edge.open}
+        """Return the latency that the quickest open exit has without a queue; 0 if that is not known.
+
+        The wait inside a host that has too much mail must not count, or the host would be given still more.
+        """
+        own = {
+            edge.hop: min(edge.latency.typical or 0.0, 2 * edge.latency.least_s) if edge.window.starting else 0.0
+            for edge in self.exits
+            if edge.open
+        }
         links = [
             self.topology.graph.get_edge_data(it.origin, it.head, {}) for it in self.elsewhere if it.hop not in own
         ]

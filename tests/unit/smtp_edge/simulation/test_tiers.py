@@ -132,3 +132,12 @@ def test_a_share_does_not_pile_up_inside_a_host_that_is_too_slow_for_it(mesh):
     mesh.relay("a", ["main", "spare"])
     mesh.load("a", 5, until=30, even=True)
     assert mesh.run(45).delay_s(100) < 12
+
+
+def test_mail_does_not_pile_up_inside_a_cheap_provider_that_takes_one_message_a_second(mesh):
+    mesh.host("cheap", 1, reply_delay_s=0.2)
+    mesh.host("dear", 6, reply_delay_s=0.1, cost=10)
+    for name in "abc":
+        mesh.relay(name, ["cheap", "dear"])
+        burst(mesh, name, 80)
+    assert mesh.run(1).run_until(lambda: mesh.delivered == 240, 42)
