@@ -332,7 +332,7 @@ class Rule(enum.StrEnum):
 
 @value
 class Errand:
-    """What the router means by its choice of a hop. A transfer tells it to the next relay."""
+    """Whether a message takes its hop as overflow, or for a promised share. A transfer tells this to the next relay."""
 
     overflow: bool = False
     """Whether the message takes this hop because it may not wait any longer for a cheaper tier that works."""

@@ -225,7 +225,7 @@ class RoutingEngine:
         return self._rooms.tell(self.views.of(query.class_id, now), query.trace, waiting, now, urgent=query.urgent)
 
     def note_errand(self, class_id: str, source: Neighbour, errand: Errand, now: float) -> None:
-        """Record what a neighbour has meant by sending a message, before that message is routed."""
+        """Record that a neighbour's message is overflow or is owed to a share. Call this before it is routed."""
         view = self.views.of(class_id, now)
         if errand.cost_max > 0:
             self._forwarding.lines.note_overflowed(class_id, source, errand.cost_max)
@@ -408,7 +408,7 @@ class RoutingEngine:
         recipients: int = 1,
         source: Neighbour = ("", False),
     ) -> Errand:
-        """Record that `count` transactions are starting on a hop, and return what `pick` has meant by that hop.
+        """Record that `count` transactions are starting on a hop, and return whether they are overflow or owed.
 
         They count against its limit until `record` is called. `recipients` is the number that each message has.
         `source` is the relay from which the messages have come, if any, and whether they are urgent.

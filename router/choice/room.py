@@ -172,9 +172,9 @@ def count_within(edge: MeasuredLink, within_s: float, now: float) -> int:
 
 
 def _find_needed_s(view: ClassView, cost: int) -> float:
-    """Return the time that the exits of a slow tier get in any case, so that a dearer one gets no mail for its speed.
+    """Return the least seconds of work that an exit of a slow tier may have; 0 for a quick tier and for the last one.
 
-    It is generous, because a host that is given few messages at a time also shows a low speed.
+    With less, a cheap host whose replies take seconds would get few messages at a time, and its mail would overflow.
     """
     latency_s = next((tier.find_latency_s() for tier in view.tiers[:-1] if tier.cost == cost), 0.0)
     return INSIDE_LATENCIES**2 * latency_s if latency_s > INSIDE_MIN_S else 0.0

@@ -67,7 +67,8 @@ class Tier:
     def find_latency_s(self) -> float:
         """Return the latency that the quickest open exit has without a queue; 0 if that is not known.
 
-        The wait inside a host that has too much mail must not count, or the host would be given still more.
+        The wait inside a host that has too much mail must not count, or the host would be given still more. For an
+        exit that only other relays reach, their typical latency is all that is known, and it includes that wait.
         """
         own = {
             edge.hop: min(edge.latency.typical or 0.0, 2 * edge.latency.least_s) if edge.window.starting else 0.0

@@ -95,7 +95,7 @@ class AttemptObserver(Protocol):
         ...
 
     def note_errand(self, class_id: str, source: Neighbour, errand: Errand) -> None:
-        """Record what a neighbour has meant by sending a message. Call it before the message is routed."""
+        """Record that a neighbour's message is overflow or is owed to a share. Call this before it is routed."""
         ...
 
     def tell_room(self, query: RouteQuery, waiting: int) -> Room:

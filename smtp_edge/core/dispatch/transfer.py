@@ -39,7 +39,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     """The counts of failures of the relay's own code, of `route` sinks and of `deliver` sinks."""
     generation: int = 0
     errand: Errand = NO_ERRAND
-    """What the router has meant by the transfer. The next relay does not store it."""
+    """Whether the message is overflow or is owed to a share. The next relay does not store this."""
 
 
 NO_RECORD = Record()

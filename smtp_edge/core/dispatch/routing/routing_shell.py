@@ -414,7 +414,7 @@ class RoutingShell:
         self._engine.set_backlog(class_id, self._backlogs().get(class_id, 0))
 
     def note_errand(self, class_id: str, source: Neighbour, errand: Errand) -> None:
-        """Tell the engine what a neighbour has meant by sending a message."""
+        """Tell the engine that a neighbour's message is overflow or is owed to a share."""
         self._engine.note_errand(class_id, source, errand, self._now())
 
     def tell_room(self, query: RouteQuery, waiting: int) -> Room:
