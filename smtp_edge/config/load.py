@@ -11,8 +11,6 @@ by defaults for them, and their findings about a section with an invalid value a
 from __future__ import annotations
 
 import os
-import re
-import tomllib
 from pathlib import Path
 from socket import getfqdn
 from typing import Any
@@ -22,76 +20,49 @@ from msgspec.structs import asdict, replace
 from smtp_edge.config.checks.configuration import find_problems, find_warnings
 from smtp_edge.config.environment import expand_environment
 from smtp_edge.config.event_route import add_event_route
+from smtp_edge.config.named_files import resolve_files
 from smtp_edge.config.presets import apply_preset
 from smtp_edge.config.settings import NodeSettings, Settings
-from smtp_edge.config.text_files import TextFileError, find_typographic, read_text
+from smtp_edge.config.shared_file import Sources, read_sources
+from smtp_edge.config.toml_file import ConfigurationError, read_toml
 from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.values.section import Section, salvage_section
 
-__all__ = ["ConfigurationError", "Problem", "find_hostname", "load_configuration", "read_toml"]
+__all__ = ["ConfigurationError", "Problem", "find_hostname", "load_configuration", "load_sources", "read_toml"]
 
-_PLACE = re.compile(r"at line (\d+)")
 STAND_INS: dict[str, Any] = {"node": NodeSettings(name="x"), "name": "x", "via": ("mx",), "use": "x"}
 """Placeholders for required keys that are missing or invalid, so that the rest of the file can still be checked."""
 
 
-class ConfigurationError(Exception):
-    """The configuration cannot be used. The message has one line for each error, with the file's name."""
-
-    def __init__(self, path: Path, problems: list[Problem]) -> None:
-        super().__init__("\n".join(f"{path}: {problem}" for problem in problems))
-        self.path, self.problems = path, problems
-
-
 def load_configuration(path: Path, *, files: bool = True) -> tuple[Settings, list[str]]:
-    """Load a configuration file, and return its settings and warnings.
+    """Load a node.toml and the file that it includes, and return the settings and warnings.
 
     With `files`, the files that the configuration names must be readable. Raises ConfigurationError with all errors.
     """
-    raw = read_toml(path, "; `smtpmesh init FOLDER` creates one, `--config FILE` selects another")
-    warnings: list[str] = []
+    return load_sources(read_sources(path), files=files)
+
+
+def load_sources(sources: Sources, *, files: bool = True) -> tuple[Settings, list[str]]:
+    """Do the work of `load_configuration` for files that are already parsed, or that are yet to be written."""
+    raw, warnings = sources.merge(), list[str]()
     if unset := expand_environment(raw, os.environ, warnings.append):
-        raise ConfigurationError(path, unset)
+        raise sources.refuse(unset)
+    if sources.shared_path is not None:
+        resolve_files(raw, sources.folder)
     settings, problems = salvage_section(Settings, raw, STAND_INS)
     if settings is not None:
-        settings = replace(settings, smart_host=tuple(map(apply_preset, settings.smart_host)))
-        settings = _resolve_paths(settings, path.absolute().parent)
+        settings = replace(settings, smart_host=tuple(map(apply_preset, settings.smart_host)), sources=sources)
+        settings = _resolve_paths(settings, sources.folder)
         wrong = {name for problem in problems for name in _name_sections(problem.key)}
         problems += [found for found in find_problems(settings, files=files) if not _is_consequence(found, wrong)]
     if problems or settings is None:
-        raise ConfigurationError(path, problems)
+        raise sources.refuse(problems)
     return add_event_route(settings), [*find_warnings(settings), *warnings]
 
 
 def find_hostname(settings: Settings) -> str:
     """Return the name for EHLO, Received and the greeting. May block on DNS to find this machine's name."""
     return settings.node.hostname or getfqdn()
-
-
-def read_toml(path: Path, remedy: str = "") -> dict[str, Any]:
-    """Parse a TOML file. Raises ConfigurationError, whose text ends with `remedy` if the file does not exist."""
-    try:
-        text = read_text(path)
-    except FileNotFoundError:
-        raise ConfigurationError(path, [Problem("", f"there is no such file{remedy}")]) from None
-    except OSError as error:
-        raise ConfigurationError(path, [Problem("", f"cannot be read: {error.strerror}")]) from None
-    except TextFileError as error:
-        raise ConfigurationError(path, [Problem("", str(error))]) from None
-    try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigurationError(
-            path, [Problem("", f"is not valid TOML: {error}{_explain_toml(text, error)}")]
-        ) from None
-
-
-def _explain_toml(text: str, error: tomllib.TOMLDecodeError) -> str:
-    """Return a hint if the line of a TOML error has a typographic character, else an empty string."""
-    place = _PLACE.search(str(error))
-    lines = text.split("\n")
-    found = find_typographic(lines[int(place[1]) - 1]) if place and int(place[1]) <= len(lines) else ""
-    return f"; the line has {found}, where TOML needs a plain one" if found else ""
 
 
 def _is_consequence(found: Problem, wrong: set[str]) -> bool:

@@ -21,6 +21,7 @@ from smtp_edge.config.sections.listeners import AccessSettings, AuthSettings, Li
 from smtp_edge.config.sections.replies import ReplySettings
 from smtp_edge.config.sections.senders import SenderLimitSettings
 from smtp_edge.config.sections.sites import SiteSettings
+from smtp_edge.config.shared_file import Sources
 from smtp_edge.config.values.section import Explicit, Section
 from smtp_edge.config.values.types import (
     LOCAL_NETWORKS,
@@ -528,6 +529,8 @@ class Settings(Section):
     metrics: MetricsSettings = MetricsSettings()
     log: LogSettings = LogSettings()
     sink: tuple[SinkSettings, ...] = ()
+    sources: Sources = field(default_factory=Sources)
+    """The files from which the settings were loaded, as they are written. This field is not a key of the file."""
 
 
 def sink_names(sections: Sequence[SinkSettings]) -> list[str]:

@@ -151,7 +151,7 @@ class Reloader:
         try:
             wanted, warnings, contents = await asyncio.to_thread(_read, self._path, before, self._derive)
         except ConfigurationError as error:
-            return ReloadReport(mistakes=tuple(f"{error.path}: {mistake}" for mistake in error.problems))
+            return ReloadReport(mistakes=tuple(f"{it.file or error.path}: {it}" for it in error.problems))
         difference = compare(before, wanted)
         known = self._contents
         changed = [f"{name} {CONTENT}" for name, digest in contents.items() if known.get(name, digest) != digest]
@@ -189,7 +189,7 @@ def _read(
     contents = _digest_all(find_files(settings))  # first: a change during this reload is reported by the next one
     mistakes = find_problems(given, load_sinks=_use_of_sinks(given) != _use_of_sinks(before))
     if mistakes:
-        raise ConfigurationError(path, mistakes)
+        raise given.sources.refuse(mistakes)
     return settings, [*warnings, *find_warnings(given, datetime.now(UTC))], contents
 
 

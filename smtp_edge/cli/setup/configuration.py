@@ -37,13 +37,12 @@ def check_config(config: Path, as_json: bool) -> None:
     settings = load_settings(config)
 
     from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
-    from smtp_edge.config.load import ConfigurationError
     from smtp_edge.setup.preflight import find_open_tables, find_problems, find_warnings, load_identities
 
     warnings: list[str] = []
     mistakes = find_problems(settings, warnings=warnings)
     if mistakes:
-        fail(str(ConfigurationError(config, mistakes)), EXIT_BAD_CONFIGURATION)
+        fail(str(settings.sources.refuse(mistakes)), EXIT_BAD_CONFIGURATION)
     for warning in (*warnings, *find_warnings(settings, datetime.now(UTC)), *find_open_tables(settings)):
         click.echo(f"smtpmesh: {config}: warning: {warning}", err=True)
     if has_slow_python():
@@ -62,7 +61,7 @@ def _examine(config: Path) -> dict[str, Any]:
     problems, warnings, nodes, cluster = [], list[str](), list[dict[str, str]](), ""
     try:
         settings, warnings = load_configuration(config)
-        problems = find_problems(settings, warnings=warnings)
+        problems = settings.sources.refuse(find_problems(settings, warnings=warnings)).problems
         if not problems:
             warnings = [*warnings, *find_warnings(settings, datetime.now(UTC)), *find_open_tables(settings)]
             warnings += [NOT_OPTIMISED] if has_slow_python() else []
@@ -73,7 +72,7 @@ def _examine(config: Path) -> dict[str, Any]:
         problems = error.problems
     return {
         "config": str(config),
-        "problems": [{"key": problem.key, "text": problem.text} for problem in problems],
+        "problems": [{"key": it.key, "text": it.text, "file": str(it.file or config)} for it in problems],
         "warnings": [str(warning) for warning in warnings],
         "cluster": cluster,
         "nodes": nodes,

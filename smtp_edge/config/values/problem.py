@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+from pathlib import Path
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +19,8 @@ class Problem:
 
     The error is not reported while one of them has errors of its own, because it may only be a consequence.
     """
+    file: Path | None = None
+    """The file that has the error, if it is not the node's own file."""
 
     def __str__(self) -> str:
         return f"{self.key}: {self.text}" if self.key else self.text

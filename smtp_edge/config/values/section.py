@@ -37,6 +37,8 @@ TRUTH = {
 """The strings that are accepted for true and false, because templates often write these in quotes."""
 REPLACED = {"xclient_networks": '[[sink]] with use = "xclient" and with = { networks = [...] }'}
 """The replacement for each key of earlier releases that no longer exists."""
+NO_KEYS = ("given", "sources")
+"""The fields that record where a section came from, and that are not keys of the file."""
 _BOUNDS = {"ge": "at least", "gt": "greater than", "le": "at most", "lt": "less than"}
 _ZEROS = re.compile(r"\.0+$")
 _WRONG: Any = object()
@@ -69,7 +71,7 @@ class SectionError(ValueError):
 @functools.cache
 def list_keys(kind: type[Section]) -> Mapping[str, FieldInfo]:
     """Return the fields of a section class in the order of their definition, indexed by their TOML key."""
-    return {item.encode_name: item for item in msgspec.structs.fields(kind) if item.name != "given"}
+    return {item.encode_name: item for item in msgspec.structs.fields(kind) if item.name not in NO_KEYS}
 
 
 def parse_section(kind: type[S], table: Mapping[str, Any]) -> S:
@@ -156,6 +158,8 @@ def _is_section(kind: object) -> bool:
 
 
 def _explain_unknown(key: str, keys: Mapping[str, FieldInfo]) -> str:
+    if key == "include":
+        return "must be written before the first section of node.toml"
     hint = f"use a {REPLACED[key]} instead" if key in REPLACED else suggest(key, keys, "keys")
     return f"unknown key; {hint}"
 

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import copy
 import os
-import tomllib
 from pathlib import Path
 from typing import Any
 
 from smtp_edge.config.environment import expand_environment
-from smtp_edge.config.load import STAND_INS
+from smtp_edge.config.load import STAND_INS, ConfigurationError
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.text_files import read_text
+from smtp_edge.config.shared_file import read_sources
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.config.values.section import salvage_section
 from smtp_edge.setup.enrollment.authority_service import ClusterPart
@@ -56,16 +54,13 @@ def read_operators(config: Path) -> list[str]:
 def _read(config: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     """Parse a node.toml, and return it with its environment variables expanded, and as it is written."""
     try:
-        written = tomllib.loads(read_text(config))
-    except OSError as error:
-        way_out = "--config names the node whose gossip address and smart hosts new nodes are given"
-        raise ProvisionError(f"{config}: {error.strerror}; {way_out}") from error
-    except ValueError as error:
-        raise ProvisionError(f"{config} is not valid TOML: {error}") from error
-    raw = copy.deepcopy(written)
+        sources = read_sources(config, "; --config names the node whose settings new nodes are given")
+    except ConfigurationError as error:
+        raise ProvisionError(str(error)) from error
+    raw, written = sources.merge(), sources.merge()
     unset = expand_environment(raw, os.environ)  # a secret may be known only to the running node, and is not needed
     # A misspelt restriction would be left out without being recognised as one.
     if problems := salvage_section(Settings, raw, STAND_INS)[1]:
         cause = next((problem for problem in unset if problem.key == problems[0].key), problems[0])
-        raise ProvisionError(f"{config}: {cause}")
+        raise ProvisionError(str(sources.refuse([cause])))
     return raw, written

@@ -17,7 +17,9 @@ from datetime import datetime
 from pathlib import Path
 
 from gossip.pki.identity import Authority, write_new
+from smtp_edge.config.shared_file import read_sources
 from smtp_edge.config.text_files import read_text
+from smtp_edge.config.toml_file import ConfigurationError
 from smtp_edge.config.values.endpoints import Endpoint, is_loopback, needs_certificates
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import list_workers
@@ -110,8 +112,8 @@ def _ports_of_siblings(plan: NodePlan) -> set[int]:
     taken: set[int] = set()
     for file in files:
         try:
-            raw = tomllib.loads(read_text(file))
-        except (OSError, ValueError):
+            raw = read_sources(file).merge()
+        except ConfigurationError:
             continue
         workers = raw.get("node", {}).get("workers", 1)
         workers = workers if isinstance(workers, int) else 1

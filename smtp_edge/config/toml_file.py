@@ -1,0 +1,47 @@
+"""Reads a TOML file that the operator wrote, and reports its errors with the file's name."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+from typing import Any
+
+from smtp_edge.config.text_files import TextFileError, find_typographic, read_text
+from smtp_edge.config.values.problem import Problem
+
+_PLACE = re.compile(r"at line (\d+)")
+
+
+class ConfigurationError(Exception):
+    """The configuration cannot be used. The message has one line for each error, with the file's name."""
+
+    def __init__(self, path: Path, problems: list[Problem]) -> None:
+        super().__init__("\n".join(f"{problem.file or path}: {problem}" for problem in problems))
+        self.path, self.problems = path, problems
+
+
+def read_toml(path: Path, remedy: str = "") -> dict[str, Any]:
+    """Parse a TOML file. Raises ConfigurationError, whose text ends with `remedy` if the file does not exist."""
+    try:
+        text = read_text(path)
+    except FileNotFoundError:
+        raise ConfigurationError(path, [Problem("", f"there is no such file{remedy}")]) from None
+    except OSError as error:
+        raise ConfigurationError(path, [Problem("", f"cannot be read: {error.strerror}")]) from None
+    except TextFileError as error:
+        raise ConfigurationError(path, [Problem("", str(error))]) from None
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigurationError(
+            path, [Problem("", f"is not valid TOML: {error}{_explain_toml(text, error)}")]
+        ) from None
+
+
+def _explain_toml(text: str, error: tomllib.TOMLDecodeError) -> str:
+    """Return a hint if the line of a TOML error has a typographic character, else an empty string."""
+    place = _PLACE.search(str(error))
+    lines = text.split("\n")
+    found = find_typographic(lines[int(place[1]) - 1]) if place and int(place[1]) <= len(lines) else ""
+    return f"; the line has {found}, where TOML needs a plain one" if found else ""
