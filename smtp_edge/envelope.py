@@ -197,6 +197,8 @@ class Transfer:
     """The IP address of the first relay's client, a blank and its login, so that `sender stop` finds the message."""
     record: bytes = b""
     """What else the delivery remembers, encoded by `smtp_edge.core.dispatch.transfer`. Empty for most mail."""
+    age_ms: int = 0
+    """The milliseconds, up to 999, by which the message is older than `age_s`. Earlier releases do not send them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,6 +80,16 @@ groups:
     annotations:
       summary: 'One attempt in five fails at {{ $labels.next_hop }}'
       description: 'smtpmesh queue shows its replies.'
+  - alert: SmtpmeshMailIsLate
+    # More than 5 % of a smart host's mail takes over five minutes from acceptance to delivery. With direct delivery, where greylisting is usual, half of the mail does.
+    expr: >-
+      histogram_quantile(0.95, sum by (exit, le) (rate(smtpmesh_delivery_delay_seconds_bucket{exit!="mx"}[10m]))) > 300
+      or histogram_quantile(0.5, sum by (exit, le) (rate(smtpmesh_delivery_delay_seconds_bucket{exit="mx"}[10m]))) > 300
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: 'Mail through {{ $labels.exit }} takes more than five minutes'
+      description: 'The charts of smtpmesh web show since when, and which mail.'
   - alert: SmtpmeshMailIsRefused
     # More than about 5 % of a node's deliveries fail permanently.
     expr: 'rate(smtpmesh_deliveries_failed_total[15m]) > 0.05 * (rate(smtpmesh_deliveries_relayed_total[15m]) + 0.1)'

@@ -107,6 +107,23 @@ tests:
       exp_annotations:
         summary: 'One attempt in five fails at host:a'
         description: 'smtpmesh queue shows its replies.'
+- name: SmtpmeshMailIsLate
+  interval: 1m
+  input_series:
+  - {series: 'smtpmesh_delivery_delay_seconds_bucket{route="default",exit="a",le="300.0",instance="mx1"}', values: '0+90x60'}
+  - {series: 'smtpmesh_delivery_delay_seconds_bucket{route="default",exit="a",le="900.0",instance="mx1"}', values: '0+100x60'}
+  - {series: 'smtpmesh_delivery_delay_seconds_bucket{route="default",exit="a",le="+Inf",instance="mx1"}', values: '0+100x60'}
+  - {series: 'smtpmesh_delivery_delay_seconds_bucket{route="default",exit="mx",le="300.0",instance="mx1"}', values: '0+90x60'}
+  - {series: 'smtpmesh_delivery_delay_seconds_bucket{route="default",exit="mx",le="900.0",instance="mx1"}', values: '0+100x60'}
+  - {series: 'smtpmesh_delivery_delay_seconds_bucket{route="default",exit="mx",le="+Inf",instance="mx1"}', values: '0+100x60'}
+  alert_rule_test:
+  - eval_time: 40m
+    alertname: SmtpmeshMailIsLate
+    exp_alerts:
+    - exp_labels: {severity: warning, exit: a}
+      exp_annotations:
+        summary: 'Mail through a takes more than five minutes'
+        description: 'The charts of smtpmesh web show since when, and which mail.'
 - name: SmtpmeshMailIsRefused
   interval: 1m
   input_series:
@@ -306,6 +323,9 @@ tests:
   - {series: 'smtpmesh_senders_stopped{instance="mx1"}', values: '0x900'}
   - {series: 'smtpmesh_queue_corrupt_deliveries{instance="mx1"}', values: '0x900'}
   - {series: 'smtpmesh_gossip_timer_lag_seconds{instance="mx1"}', values: '0.01x900'}
+  - {series: 'smtpmesh_delivery_delay_seconds_bucket{route="default",exit="a",le="300.0",instance="mx1"}', values: '0+98x900'}
+  - {series: 'smtpmesh_delivery_delay_seconds_bucket{route="default",exit="a",le="900.0",instance="mx1"}', values: '0+100x900'}
+  - {series: 'smtpmesh_delivery_delay_seconds_bucket{route="default",exit="a",le="+Inf",instance="mx1"}', values: '0+100x900'}
   alert_rule_test:
   - {eval_time: 14h, alertname: SmtpmeshDown, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshRefusesMail, exp_alerts: []}
@@ -315,6 +335,7 @@ tests:
   - {eval_time: 14h, alertname: SmtpmeshSmartHostDown, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshSmartHostUnreachable, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshAttemptsFail, exp_alerts: []}
+  - {eval_time: 14h, alertname: SmtpmeshMailIsLate, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshMailIsRefused, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshMembersUnreachable, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshSessionsMissing, exp_alerts: []}

@@ -16,7 +16,7 @@ PROMTOOL = shutil.which("promtool") or next((str(path) for path in (ROOT / ".ven
 
 
 def list_metrics(text: str) -> set[str]:
-    return set(re.findall(r"\bsmtpmesh_\w+", text))
+    return {name.removesuffix("_bucket") for name in re.findall(r"\bsmtpmesh_\w+", text)}
 
 
 def test_alerts_and_panels_ask_for_metrics_of_the_manual() -> None:

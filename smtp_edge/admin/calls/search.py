@@ -13,10 +13,11 @@ from smtp_edge.admin.calls.members import node_names
 from smtp_edge.admin.calls.selection import SelectionError, read_words
 from smtp_edge.admin.responses.convert import convert_time
 from smtp_edge.admin.responses.records import convert_mail, convert_refusal, narrow_recipients
+from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S
 from smtp_edge.core.queue.query import Field, Query, Status, build_condition, build_word_condition
 from smtp_edge.core.queue.sql.finding.finder import find_span
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
-from smtp_edge.core.queue.tally import DELAY_BOUNDS_S, NAMES_STORED, QUARTER_S
+from smtp_edge.core.queue.tally import NAMES_STORED, QUARTER_S
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 

@@ -8,11 +8,17 @@ under their own names, and the rest are combined under the name `other`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from itertools import islice
+from itertools import accumulate, islice
 
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
+from prometheus_client.metrics_core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    InfoMetricFamily,
+    Metric,
+)
 
 from gossip.pki.expiry import CertificateEnd
 from gossip.status import GossipStats, MemberState
@@ -21,6 +27,7 @@ from smtp_edge import __version__
 from smtp_edge.admin.metrics.sample import HOPS_MAX, OTHER, MetricsSample
 from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.monitoring.findings import Cause, Finding
+from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S, Histogram
 from smtp_edge.base.monitoring.overload import Overload, Readings
 from smtp_edge.core.queue.entry import ClassBacklog, QueueSummary
 from smtp_edge.setup.reload import ActiveConfiguration
@@ -52,6 +59,8 @@ def build_families(sample: MetricsSample) -> Iterator[Metric]:
     yield from _build_relay(sample.counters)
     yield from _build_senders(sample.counters)
     yield from _build_attempts(sample.counters)
+    text = "Time from acceptance at the first relay until an exit takes a recipient. Direct delivery is named mx."
+    yield _histograms("smtpmesh_delivery_delay_seconds", text, ("route", "exit"), sample.delays.items())
     yield from _build_queue(sample.queue, sample.at)
     yield from _build_hops(sample)
     yield from _build_gossip(sample.gossip)
@@ -285,4 +294,15 @@ def _counters(name: str, text: str, label: str, values: Mapping[str, float]) -> 
     family = CounterMetricFamily(name, text, labels=[label])
     for key, value in values.items():
         family.add_metric([key], value)
+    return family
+
+
+def _histograms(
+    name: str, text: str, labels: Sequence[str], values: Iterable[tuple[Sequence[str], Histogram]]
+) -> Metric:
+    """Build a Prometheus histogram from pairs of label values and counts."""
+    family = HistogramMetricFamily(name, text, labels=labels)
+    bounds = [*map(str, DELAY_BOUNDS_S), "+Inf"]
+    for key, histogram in values:
+        family.add_metric(key, list(zip(bounds, accumulate(histogram.counts), strict=True)), histogram.sum_s)
     return family

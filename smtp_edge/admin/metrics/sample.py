@@ -20,6 +20,7 @@ from router.decision import Hop, HopKind, HopState
 from router.links.measured_link import MeasuredLink
 from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.monitoring.findings import Cause, Finding
+from smtp_edge.base.monitoring.histogram import Histogram
 from smtp_edge.base.monitoring.overload import NO_OVERLOAD, NOTHING_READ, Overload, Readings
 from smtp_edge.core.queue.entry import QueueSummary
 from smtp_edge.features.copies.status import NO_COPIES, CopiesStatus
@@ -90,6 +91,8 @@ class MetricsSample:
     findings: Sequence[Finding] = ()
     departed: Sequence[str] = ()
     """The ids of the nodes that were forgotten, or were drained before they stopped."""
+    delays: Mapping[tuple[str, str], Histogram] = dataclasses.field(default_factory=dict)
+    """The times from first acceptance to delivery, by route and exit."""
 
 
 async def read_sample(node: Node) -> MetricsSample:
@@ -121,6 +124,7 @@ async def read_sample(node: Node) -> MetricsSample:
         ends=node.list_certificate_ends(),
         findings=findings,
         departed=_list_departed(node),
+        delays=node.store.tally.delays,
     )
 
 

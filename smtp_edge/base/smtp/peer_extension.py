@@ -2,7 +2,7 @@
 
 It adds a message's identity, path and age to the MAIL command, and the receiver's room to the final reply:
 
-    250-XSMTPMESH STATE STRANGER PRIORITY REFUSAL SUBMITTER RECORD STREAM=BYTES
+    250-XSMTPMESH STATE STRANGER PRIORITY REFUSAL SUBMITTER RECORD AGEMS STREAM=BYTES
     MAIL FROM:<...> XTOKEN=ORIGIN/QUEUEID/COPY XTRACE=NODE,NODE XAGE=SECONDS XATTEMPTS=COUNT XDUE=SECONDS XDELAYED
     250 2.0.0 Ok: queued as QUEUEID; backlog CLASS=COUNT room=COUNT,PAUSE,WAIT
 
@@ -25,6 +25,8 @@ A peer that lists SUBMITTER gets `XSUBMITTER=ADDRESS%20LOGIN`, percent-encoded, 
 
 A peer that lists RECORD gets `XRECORD=BASE64` with what else a delivery remembers, such as the policy of its route.
 
+A peer that lists AGEMS gets `XAGEMS=MILLISECONDS` with the rest of the age, so that short delays are measured too.
+
 The extension exists only on the mesh listener, where both ends have shown a certificate of the cluster.
 """
 
@@ -41,7 +43,7 @@ from smtp_edge.config.values.types import NAME_PATTERN
 from smtp_edge.envelope import Transfer
 
 KEYWORD, STATE, STRANGER, PRIORITY, REFUSAL = "XSMTPMESH", "STATE", "STRANGER", "PRIORITY", "REFUSAL"
-SUBMITTER, RECORD = "SUBMITTER", "RECORD"
+SUBMITTER, RECORD, AGE_MS = "SUBMITTER", "RECORD", "AGEMS"
 EXIT_REFUSED = "; refused=exit"
 """Ends a 5yz reply to a transfer that passes on the refusal of an exit, which is final.
 
@@ -90,6 +92,8 @@ def build_parameters(transfer: Transfer, features: str = "") -> list[str]:
     if transfer.trace:
         words.append(f"XTRACE={','.join(transfer.trace)}")
     words.append(f"XAGE={transfer.age_s}")
+    if transfer.age_ms and AGE_MS in features.upper().split():
+        words.append(f"XAGEMS={transfer.age_ms}")
     if STATE in features.upper().split():
         words += [f"XATTEMPTS={transfer.attempts}"] if transfer.attempts else []
         words += [f"XDUE={transfer.due_s}"] if transfer.due_s else []
@@ -115,7 +119,7 @@ def parse_transfer(parameters: dict[str, str | None]) -> Transfer | None:
     """
     token = parameters.pop("XTOKEN", None)
     trace = parameters.pop("XTRACE", None) or ""
-    age = _pop_number(parameters, "XAGE")
+    age, age_ms = _pop_number(parameters, "XAGE"), _pop_number(parameters, "XAGEMS")
     attempts, due = _pop_number(parameters, "XATTEMPTS"), _pop_number(parameters, "XDUE")
     delayed = "XDELAYED" in parameters
     parameters.pop("XDELAYED", None)
@@ -154,6 +158,7 @@ def parse_transfer(parameters: dict[str, str | None]) -> Transfer | None:
         refusal,
         submitter,
         record,
+        min(age_ms, 999),
     )
 
 

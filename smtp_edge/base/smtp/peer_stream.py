@@ -93,6 +93,7 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
     refusal: str = ""
     submitter: str = ""
     record: bytes = b""
+    age_ms: Annotated[int, Meta(ge=0, le=999)] = 0
 
 
 class FrameFault(ValueError):
@@ -153,6 +154,7 @@ def build_frame(envelope: Envelope, transfer: Transfer, data: bytes) -> bytes:
             transfer.refusal,
             transfer.submitter,
             transfer.record,
+            transfer.age_ms,
         )
     )
     return len(frame).to_bytes(LENGTH_BYTES) + frame
@@ -198,6 +200,7 @@ def parse_frame(raw: bytes | bytearray) -> tuple[Envelope, Transfer, bytes] | No
             frame.refusal,
             frame.submitter,
             frame.record,
+            frame.age_ms,
         ),
         frame.data,
     )

@@ -56,10 +56,11 @@ def build_transfer(
     entry, delivery = claim.entry, claim.delivery
     wait, note, due_at = delivery.wait, delivery.wait.refusal, delivery.next_attempt_at
     is_plain = wait is NO_WAIT and delivery.policy is ANY_WAY and entry.original is None and not entry.generation
+    age_s, age_ms = divmod(max(0, round((at - entry.received_at).total_seconds() * 1000)), 1000)
     return Transfer(
         delivery.transfer_token,
         (*entry.trace, node_id),
-        int((at - entry.received_at).total_seconds()) if at > entry.received_at else 0,
+        age_s,
         delivery.attempts,
         math.ceil((due_at - at).total_seconds()) if due_at is not None and due_at > at else 0,
         delivery.delay_notified,
@@ -69,6 +70,7 @@ def build_transfer(
         write_note(note) if note is not None and note.stay_at and (early or note.content_mark) else "",
         entry.submitter,
         b"" if is_plain and errand == NO_ERRAND else _encode_record(claim, errand, early=early),
+        age_ms,
     )
 
 

@@ -84,7 +84,7 @@ KEPT_S = 8.0
 This spares most messages a check on disk for whether they are repeats.
 """
 INACCURATE_S = 2.0
-"""How much older a message from a peer may be than the age that the peer states, which is in whole seconds."""
+"""How much older a message from a peer may be than the age that the peer states, which may be in whole seconds."""
 Group = tuple[str, float]
 """The class id and the wait of the messages whose cut-through is paused together."""
 

@@ -10,15 +10,16 @@ The counts are made from events and not from the history of messages, because a 
 from __future__ import annotations
 
 import re
-from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from datetime import datetime, timedelta
-from itertools import groupby, repeat
+from datetime import datetime
+from itertools import groupby
 
 import msgspec
 
-from router.policy import MX_VIA
+from router.policy import DIRECT_PREFIX, MX_VIA, split_class_id
+from smtp_edge.base.monitoring.counters import OTHER
+from smtp_edge.base.monitoring.histogram import Histogram
 from smtp_edge.core.queue.cut_through import CutThroughResult
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueueEntry, RecipientFate, Settlement
 from smtp_edge.core.queue.selection import NULL_SENDER
@@ -26,7 +27,8 @@ from smtp_edge.envelope import RefusedMail
 
 QUARTER_S = 900
 """The length of the periods that are counted. Days begin at a quarter of an hour in every time zone."""
-DELAY_BOUNDS_S = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 14_400.0, 86_400.0)
+HISTOGRAMS_MAX = 200
+"""The most pairs of a route and an exit that have a histogram. Further ones share one under the names `OTHER`."""
 NAMES_MAX, NAMES_KEPT = 4000, 500
 """When a ranking in memory has more than `NAMES_MAX` names, all but the `NAMES_KEPT` most frequent are dropped."""
 NAMES_STORED = 100
@@ -40,6 +42,9 @@ EXPIRED = "still undelivered at the end of its lifetime in the queue"
 _PEER, _HOST = "peer:", "host:"
 _VARIABLE = re.compile(r"[@\d]")
 _CODES = re.compile(r"\d{3}[ -](?:\d\.\d+\.\d+ )?")
+
+Way = tuple[str, str, bool]
+"""How mail has left: the id of its class, the id of its exit, and whether it was overflow."""
 
 
 class Counts(msgspec.Struct):
@@ -102,6 +107,8 @@ class Tally:
         """The quarters of an hour that may still change or are not saved, by their start in seconds since 1970."""
         self.arrived_count = 0
         """The number of messages that have arrived since the start, from clients and from peers."""
+        self.delays: dict[tuple[str, str], Histogram] = {}
+        """The delays of all recipients that were delivered since the start, by route and provider, for the metrics."""
         self._begun_count = 0
 
     def add_accepted(self, entries: Sequence[QueueEntry], at: datetime) -> None:
@@ -117,15 +124,22 @@ class Tally:
         """Count a batch of messages that were accepted and relayed without being stored."""
         at = relayed[-1].at
         self.add_accepted([item.new.entry for item in relayed], at)
-        left = [item for item in relayed if item.settlement.hop[:5] != _PEER]
-        plain = [item for item in left if not item.settlement.fates]
-        addresses = [recipient.address for item in plain for recipient in item.new.deliveries[0].recipients]
-        delays = [item.at - item.new.entry.received_at for item in plain for _ in item.new.deliveries[0].recipients]
-        ends = [item.settlement for item in plain for _ in item.new.deliveries[0].recipients]
-        self._add_delivered(addresses, map(timedelta.total_seconds, delays), ends, at)
-        for item in left:
-            if item.settlement.fates:
-                self.add_settled(Claim(item.new.entry, item.new.deliveries[0], 0), item.settlement, at)
+        addresses, delays_s = list[str](), defaultdict[Way, list[float]](list)
+        for item in relayed:
+            end, delivery = item.settlement, item.new.deliveries[0]
+            if end.hop[:5] == _PEER:
+                continue
+            if end.fates:
+                self.add_settled(Claim(item.new.entry, delivery, 0), end, at)
+                continue
+            delay_s = (item.at - item.new.entry.received_at).total_seconds()
+            for recipient in delivery.recipients:
+                addresses.append(recipient.address)
+                delays_s[delivery.class_id, end.hop, end.overflow].append(delay_s)
+        for way, some in delays_s.items():
+            self._add_delivered(way, some, at)
+        if addresses:
+            self._find(at).rank("recipients", addresses)
 
     def add_settled(self, claim: Claim, settlement: Settlement, at: datetime) -> None:
         """Count the recipients of a delivery that an attempt has delivered, deferred or bounced."""
@@ -143,27 +157,34 @@ class Tally:
             elif fate.state is DeliveryState.RELAYED and settlement.hop and not settlement.hop.startswith(_PEER):
                 delay_s = (at - claim.entry.received_at).total_seconds()
                 addresses = [recipient.address for recipient in fate.recipients]
-                self._add_delivered(addresses, [delay_s] * count, [settlement] * count, at)
+                way = claim.delivery.class_id, settlement.hop, settlement.overflow
+                self._add_delivered(way, [delay_s] * count, at).rank("recipients", addresses)
 
     def add_refused(self, refused: RefusedMail, at: datetime) -> None:
         """Count a negative reply to a client."""
         self._add_failure("refused", "refusal_reasons", refused.reply.line, 1, at)
         self._find(at).rank("refused_clients", [refused.client.address])
 
-    def _add_delivered(
-        self, addresses: Sequence[str], delays_s: Iterable[float], ends: Sequence[Settlement], at: datetime
-    ) -> None:
-        """Count delivered recipients. `delays_s` and `ends` have an item for each address."""
-        if addresses:
-            quarter = self._find(at)
-            quarter.volumes["delivered"] += len(addresses)
-            quarter.delays.update(map(bisect_left, repeat(DELAY_BOUNDS_S), delays_s))
-            quarter.rank("recipients", addresses)
-            for end in ends:
-                provider = end.hop[5:] if end.hop[:5] == _HOST else MX_VIA
-                quarter.providers[provider] += 1
-                if end.overflow:
-                    quarter.overflow[provider] += 1
+    def _add_delivered(self, way: Way, delays_s: Sequence[float], at: datetime) -> Quarter:
+        """Count a delivered recipient for each delay, and return the counts to which they were added."""
+        class_id, hop, overflow = way
+        quarter, provider = self._find(at), hop[5:] if hop[:5] == _HOST else MX_VIA
+        quarter.volumes["delivered"] += len(delays_s)
+        quarter.providers[provider] += len(delays_s)
+        if overflow:
+            quarter.overflow[provider] += len(delays_s)
+        histogram = self._find_histogram(class_id, provider)
+        for delay_s in delays_s:
+            quarter.delays[histogram.add(delay_s)] += 1
+        return quarter
+
+    def _find_histogram(self, class_id: str, provider: str) -> Histogram:
+        """Return the histogram of a route and a provider. All direct delivery counts as the route `mx`."""
+        key = MX_VIA if class_id.startswith(DIRECT_PREFIX) else split_class_id(class_id)[0], provider
+        if key not in self.delays:
+            key = key if len(self.delays) < HISTOGRAMS_MAX else (OTHER, OTHER)
+            self.delays.setdefault(key, Histogram())
+        return self.delays[key]
 
     def _add_failure(self, volume: str, ranking: str, reply: str, count: int, at: datetime) -> None:
         quarter = self._find(at)

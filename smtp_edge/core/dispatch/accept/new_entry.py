@@ -58,7 +58,7 @@ def build_entry(
     else:
         base = transfer.token
         origin = base.rpartition("/")[0]
-        received_at = at - timedelta(seconds=min(transfer.age_s, AGE_MAX_S)) if transfer.age_s else at
+        received_at = at - timedelta(0, min(transfer.age_s, AGE_MAX_S), 1000 * transfer.age_ms)
     entry = QueueEntry(
         queue_id,
         received_at,

@@ -23,16 +23,18 @@ from prometheus_client.registry import Collector
 from gossip.pki.expiry import CertificateEnd, CertificateKind
 from gossip.status import MemberState
 from router.decision import AttemptOutcome, Hop, HopKind, HopState, OutcomeKind
+from router.policy import ABOVE
 from smtp_edge import __version__
 from smtp_edge.admin.metrics.families import CLASSES_MAX, build_families
 from smtp_edge.admin.metrics.sample import HOPS_MAX, HopSample, MetricsSample, read_sample
 from smtp_edge.admin.metrics.server import CONNECTIONS_MAX, REQUEST_BYTES_MAX, MetricsError, MetricsServer
 from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.storage.errors import StoreFault, StoreFaultKind
-from smtp_edge.core.queue.entry import ClassBacklog, QueueSummary
+from smtp_edge.core.queue.cut_through import CutThroughResult
+from smtp_edge.core.queue.entry import Claim, ClassBacklog, QueueSummary
 from smtp_edge.setup.reload import ActiveConfiguration
 from tests.unit.smtp_edge.admin.views import NOW, STATS, FakeView, make_identity
-from tests.unit.smtp_edge.core.queue.builders import build_new
+from tests.unit.smtp_edge.core.queue.builders import build_end, build_new
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 SAMPLE = MetricsSample(
@@ -241,6 +243,41 @@ async def test_next_hops_have_a_bounded_number_of_names_and_the_rest_is_summed(v
     assert sample.hops[-1].inflight == 2000 - 2 - (HOPS_MAX - 3)
     assert 0 < sample.hops[-1].up <= 1 / 1000
     assert len(label_values(expose(sample), "smtpmesh_next_hop_up", "next_hop")) == HOPS_MAX + 1
+
+
+DELAY = "smtpmesh_delivery_delay_seconds"
+
+
+def deliver(view: FakeView, class_id: str, hop: str, delay_s: float, *, stored: bool = True) -> None:
+    new = build_new(class_id, addresses=("ann@example.net", "bob@example.net"))
+    claim, at = Claim(new.entry, new.deliveries[0], 1), new.entry.received_at + timedelta(seconds=delay_s)
+    if stored:
+        view.store.tally.add_settled(claim, build_end(claim, hop=hop), at)
+    else:
+        view.store.tally.add_cut_through([CutThroughResult(new, build_end(claim, hop=hop), at)])
+
+
+@pytest.mark.parametrize("stored", [True, False])
+async def test_the_delay_of_each_recipient_is_counted_where_it_leaves_the_cluster(view: FakeView, stored: bool) -> None:
+    for hop, delay_s in (("host:a", -5), ("host:a", 1), ("host:a", 2), ("host:a", 100_000), ("peer:b", 2)):
+        deliver(view, "default", hop, delay_s, stored=stored)
+    text, labels = expose(await read_sample(view)), {"route": "default", "exit": "a"}
+    buckets = [value(text, f"{DELAY}_bucket", le=le, **labels) for le in ("0.1", "1.0", "3.0", "86400.0", "+Inf")]
+    assert buckets == [2, 4, 6, 6, 8]
+    assert value(text, f"{DELAY}_sum", **labels) == 200_006
+    assert label_values(text, f"{DELAY}_count", "exit") == ["a"]
+
+
+async def test_the_labels_of_delays_are_bounded(view: FakeView) -> None:
+    for number in range(300):
+        deliver(view, f"mx:d{number}.example", f"mx:d{number}.example", 1)
+    deliver(view, f"bulk{ABOVE}1000", "host:a", 1)
+    assert list(view.store.tally.delays) == [("mx", "mx"), ("bulk", "a")]
+    for number in range(300):
+        deliver(view, f"route{number}", "host:a", 1)
+    text = expose(await read_sample(view))
+    assert len(label_values(text, f"{DELAY}_count", "route")) == 201
+    assert value(text, f"{DELAY}_count", route="other", exit="other") == 204
 
 
 async def test_few_next_hops_have_no_other(view: FakeView) -> None:

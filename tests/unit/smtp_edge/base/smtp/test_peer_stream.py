@@ -102,7 +102,7 @@ def test_a_bad_transfer_is_declined(change):
 def test_the_frame_of_this_release_is_read_also_with_fields_of_a_later_one():
     paths = [["ann@example.org", None, None]]
     fields = ["sue@example.net", paths, False, None, None, TRANSFER.token, [NODE], 3, 0, 0, False, b"x"]
-    added = [False, 0, [], "", "", b""]
+    added = [False, 0, [], "", "", b"", 0]
     assert build_frame(ENVELOPE, TRANSFER, b"x")[LENGTH_BYTES:] == msgspec.msgpack.encode([*fields, *added])
     assert parse_frame(msgspec.msgpack.encode(fields)) == (ENVELOPE, TRANSFER, b"x")  # from an older release
     assert parse_frame(msgspec.msgpack.encode([*fields, *added, "later"])) == (ENVELOPE, TRANSFER, b"x")

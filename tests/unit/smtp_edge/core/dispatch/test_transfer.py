@@ -9,14 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from router.policy import RoutePolicy, RouteTable
+from router.policy import RoutePolicy, RouteTable, Submission
 from router.reading import About
 from router.waiting import WaitReason
 from smtp_edge.base.smtp.peer_extension import build_parameters, parse_transfer
 from smtp_edge.base.smtp.peer_stream import LENGTH_BYTES, build_frame, parse_frame
+from smtp_edge.core.dispatch.accept.new_entry import build_entry
 from smtp_edge.core.dispatch.transfer import NO_RECORD, RECORD_BYTES_MAX, build_transfer, read_record, receive_wait
 from smtp_edge.core.queue.classify import Classifier
-from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.entry import Claim, DeliveryState
 from smtp_edge.core.queue.wait import NO_WAIT, RefusalNote, Wait
 from smtp_edge.core.queue.wait_text import write_note
 from smtp_edge.envelope import Envelope, Original, Recipient, Transfer
@@ -33,6 +34,19 @@ def transfer_of(wait: Wait, *, early: bool, original: Original | None = None, **
     delivery = new.deliveries[0].but(recipients=(ANN,), wait=wait, transfer_token=f"{NODE}/Q1/0", **fields)
     claim = Claim(replace(new.entry, original=original, trace=()), delivery, 1)
     return build_transfer(claim, NODE, Classifier(RouteTable([]), "relay.test"), AT, early=early)
+
+
+def test_the_age_arrives_to_the_millisecond_and_in_seconds_at_an_earlier_release() -> None:
+    new = build_new()
+    claim = Claim(replace(new.entry, trace=()), new.deliveries[0].but(transfer_token=f"{NODE}/Q1/0"), 1)
+    classifier, age = Classifier(RouteTable([]), "relay.test"), timedelta(seconds=2.75)
+    transfer = build_transfer(claim, NODE, classifier, AT + age, early=False)
+    assert build_parameters(transfer, "STATE")[2:] == ["XAGE=2"]
+    assert parse_transfer(dict(word.split("=") for word in build_parameters(transfer, "AGEMS"))).age_ms == 750
+    assert parse_frame(build_frame(new.entry.envelope, transfer, b"x")[LENGTH_BYTES:])[1] == transfer
+    known = {"node_id": "b" * 32, "hostname": "b.test", "lifetime": timedelta(days=1), "fresh": DeliveryState.QUEUED}
+    arrived = build_entry(message(transfer=transfer), {}, Submission(""), queue_id="Q2", at=AT, **known)
+    assert arrived.entry.received_at == AT - age
 
 
 def test_the_record_arrives_by_mail_and_by_frame_and_its_refusal_is_dated_to_the_arrival() -> None:

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S
 from smtp_edge.base.smtp.subject import find_subject
 from smtp_edge.core.queue import tally
 from smtp_edge.core.queue.cut_through import CutThroughResult
@@ -108,7 +109,7 @@ def test_a_message_that_crosses_relays_is_accepted_once_and_delivered_once() -> 
         counted.add_cut_through([CutThroughResult(new, end, AT + timedelta(seconds=2))])
     counts = summarise(counted)
     assert counts.volumes == {"accepted": 1, "accepted_bytes": 48, "delivered": 2}
-    assert counts.delays == {tally.DELAY_BOUNDS_S.index(3.0): 2}
+    assert counts.delays == {DELAY_BOUNDS_S.index(3.0): 2}
     assert (counts.rankings["recipients"], counts.rankings["sender_domains"]) == (
         {"ann@example.net": 2},
         {"sender.example": 1},

@@ -187,7 +187,10 @@ def known_texts() -> frozenset[str]:
     """Every string of the server's source, and what is put together from them."""
     texts = {"known text: no route", "known text: queued", f"{HOSTNAME} is closing", f"{HOSTNAME} ESMTP smtpmesh", ""}
     texts |= {"syntax: FROM:<address>", "syntax: TO:<address>", HOSTNAME, "relaying denied"}
-    texts |= {f"bad {name}" for name in ("NAME", "ADDR", "HELO", "PORT", "PROTO", "IDENT", "XAGE", "XATTEMPTS", "XDUE")}
+    texts |= {
+        f"bad {name}"
+        for name in ("NAME", "ADDR", "HELO", "PORT", "PROTO", "IDENT", "XAGE", "XAGEMS", "XATTEMPTS", "XDUE")
+    }
     texts |= {"Can't decode base64", "Can't split auth value", "Auth aborted"}  # from aiosmtpd's mechanisms
     folder = Path(smtp_edge.__file__).parent
     for path in [
