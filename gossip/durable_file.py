@@ -7,11 +7,12 @@ import os
 from pathlib import Path
 
 
-def replace_file(path: Path, content: bytes, *, mode: int) -> None:
+def replace_file(path: Path, content: bytes, *, mode: int, owner: tuple[int, int] | None = None) -> None:
     """Replace a file atomically and durably. Raises OSError.
 
     The content is written beside `path`, synced and renamed, and then the folder is synced. The temporary name is
-    fixed, so the next call overwrites what a crash has left behind.
+    fixed, so the next call overwrites what a crash has left behind. With `owner`, a user and a group, the file gets
+    exactly `mode`, whatever the umask is.
     """
     draft = path.with_name(f".{path.name}.new")
     draft.unlink(missing_ok=True)
@@ -19,8 +20,9 @@ def replace_file(path: Path, content: bytes, *, mode: int) -> None:
         number = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with os.fdopen(number, "wb") as file:
             with contextlib.suppress(OSError):  # if root replaces it, its owner must still be able to read it
-                old = path.stat()
-                os.fchown(number, old.st_uid, old.st_gid)
+                os.fchown(number, *(owner or (path.stat().st_uid, path.stat().st_gid)))
+            if owner is not None:
+                os.fchmod(number, mode)
             file.write(content)
             file.flush()
             os.fsync(file.fileno())

@@ -14,6 +14,7 @@ import hashlib
 import hmac
 import math
 import os
+import re
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -39,6 +40,7 @@ VERIFICATIONS_MAX = 4
 
 USERS_MAX = 100_000
 USER_CHARACTERS_MAX = 255
+_USER = re.compile(r"[^\s#:]([^:]*[^\s:])?")
 
 
 class Account(NamedTuple):
@@ -109,6 +111,26 @@ def _load_with_decoys(path: Path) -> tuple[dict[str, Account], tuple[str, ...]]:
 def read_users(path: Path) -> dict[str, Account]:
     """Read a users file and return each user's account. Raises AuthError with the file, the line and the fix."""
     return load_auth_table(path, _parse_users)
+
+
+def set_user(text: str, user: str, hashed: str | None) -> str:
+    """Return the text of a users file with a new hash for a user, or without the user if `hashed` is None.
+
+    All other lines stay as they are. Raises ValueError.
+    """
+    entries = list(split_lines(text, stands_alone=lambda _line: True))
+    if any(entry.text.count(":") > 1 for entry in entries):
+        raise ValueError("its lines have further fields, as in /etc/shadow; change it with the program that writes it")
+    own = [entry.number for entry in entries if entry.text.partition(":")[0].strip() == user]
+    if hashed is None and not own:
+        raise ValueError(f"there is no user {user!r}")
+    if hashed and not (user.isprintable() and _USER.fullmatch(user)):
+        raise ValueError(f"{user!r} cannot be a user's name: it must have no colon, no outer blanks and no leading #")
+    lines = [line for number, line in enumerate(text.split("\n"), 1) if number not in own]
+    if hashed:
+        lines.insert(own[0] - 1 if own else -1, f"{user}:{hashed}")
+    _parse_users("\n".join(lines))  # a running node would ignore the whole file for a mistake in another line
+    return "\n".join(lines)
 
 
 def load_auth_table(path: Path, parse: Callable[[str], T]) -> T:

@@ -25,6 +25,8 @@ COMMANDS = {
         "join": "setup.enrollment.join",
         "check-config": "setup.configuration.check_config",
         "workers": "setup.provision.workers",
+        "dkim": "setup.dkim.dkim",
+        "user": "setup.user.user",
         "hash-password": "setup.configuration.hash_password",
         "authority": "setup.enrollment.authority",
         "renew": "setup.provision.renew",

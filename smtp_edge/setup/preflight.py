@@ -67,7 +67,7 @@ def find_problems(settings: Settings, *, load_sinks: bool = True, warnings: list
 
 
 def find_warnings(settings: Settings, at: datetime) -> Iterator[str]:
-    """Yield warnings about expiring certificates, mail of removed workers, the host name and password files.
+    """Yield warnings about expiring certificates, mail of removed workers, the host name, DKIM and password files.
 
     Call this only for settings in which `find_problems` found nothing.
     """
@@ -76,6 +76,10 @@ def find_warnings(settings: Settings, at: datetime) -> Iterator[str]:
         lost = "" if own.exists() else f", but {own.name} is missing: `smtpmesh workers {item.worker.number}` issues it"
         yield f"{item}; `smtpmesh run` drains it until it is empty{lost}"
     yield from _warn_name(settings)
+    if any(sink.use == "dkim" for sink in settings.sink):
+        from smtp_edge.setup.dkim import warn_unsigned  # a node that signs nothing does not import the sink
+
+        yield from warn_unsigned(settings)
     for path in (*(host.password_file for host in settings.smart_host), settings.queue.store_password_file):
         if path is not None and (blanks := explain_blanks(path)):
             yield f"{path} {blanks}"

@@ -451,6 +451,8 @@ class Mail:
     With `verp`, the reverse-path is then `local+TAG@sender-domain`, where TAG is `verp_tag(verp_key, recipient)`. The
     sender's local part may have up to 47 octets.
     """
+    stranger: bool = False
+    """True if `content` is passed on from a client that may be a stranger, so that it is not signed as own mail."""
 
 
 @dataclass(frozen=True, slots=True)

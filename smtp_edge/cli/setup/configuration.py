@@ -19,6 +19,7 @@ from smtp_edge.cli.shared.common import (
     to_json_object,
     write_container_config,
 )
+from smtp_edge.config.text_files import TextFileError, decode_text
 
 
 @click.command("check-config")
@@ -88,10 +89,21 @@ def hash_password() -> None:
     """
     from smtp_edge.auth.users import hash_password as hashed
 
+    click.echo(hashed(ask_password()))
+
+
+def ask_password() -> str:
+    """Ask for a new password at the terminal, or read the first line of standard input. Exit if it is empty."""
     if sys.stdin.isatty():
-        password = click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
+        password: str = click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
     else:
-        password = sys.stdin.readline().rstrip("\r\n")
+        try:
+            line = sys.stdin.buffer.readline()
+            if b"\0" in line:  # UTF-16, whose line end has two bytes
+                line += sys.stdin.buffer.read()
+            password = decode_text(line).partition("\n")[0]
+        except TextFileError as error:
+            fail(f"the password {error}", EXIT_NOT_DONE)
     if not password:
         fail("an empty password would let everybody in", EXIT_NOT_DONE)
-    click.echo(hashed(password))
+    return password

@@ -122,7 +122,7 @@ class ListenerSettings(Section):
     relay_refusal: Literal["reject", "defer"] = "reject"
     """Whether a client that may not relay gets 550, or gets 454 and keeps its mail in case the setting is a mistake."""
     auth_users: Path | None = None
-    """A file of `user:hash` lines, made with `smtpmesh hash-password`. AUTH is offered only under TLS."""
+    """A file of `user:hash` lines, kept by `smtpmesh user add`. AUTH is offered only under TLS."""
     auth: str = ""
     """The name of an [[auth]] section to use instead of auth_users."""
     auth_any_password: bool = False

@@ -85,7 +85,7 @@ class Originator:
             verp_key=mail.verp_key,
         )
         entry = self._entry(envelope, _build_data(mail.content), at, at, client)
-        return await self._admit(replace(entry, generation=generation), chain)
+        return await self._admit(replace(entry, generation=generation), chain, stranger=mail.stranger)
 
     async def finish(self, entries: Sequence[NewEntry]) -> tuple[NewEntry, ...]:
         """Make the new bounces among the entries of a settlement ready to be stored. Other entries stay unchanged."""
@@ -106,12 +106,14 @@ class Originator:
         data = MailData(len(stuffed), inline=stuffed, header=content.data.header)
         return await self._admit(self.follow(claim, claim.entry.envelope, data, at, None).entry, chain)
 
-    async def _admit(self, entry: QueueEntry, chain: SinkChain) -> NewEntry:
+    async def _admit(self, entry: QueueEntry, chain: SinkChain, *, stranger: bool = False) -> NewEntry:
         """Let the sinks edit a message of this node, and divide it into deliveries as that of a client would be."""
         chain.hold()
         try:
             with answering(entry.generation):
-                envelope, data = await edit_own(chain, entry.envelope, entry.data, is_report=is_report(entry))
+                envelope, data = await edit_own(
+                    chain, entry.envelope, entry.data, is_report=is_report(entry), stranger=stranger
+                )
         finally:
             chain.release()
         entry, classifier = replace(entry, envelope=envelope, data=data), self.context.configuration.classifier

@@ -1,4 +1,4 @@
-"""The `dkim` sink: adds a DKIM-Signature (RFC 6376, RFC 8463) to mail of a domain.
+"""The `dkim` sink: adds a DKIM-Signature (RFC 6376, RFC 8463) to mail of the given domains.
 
 A later change would break the signature, so this must be the last sink at `data`. For the same reason the sink first
 converts 8-bit text and overlong lines, which some next hops refuse (RFC 6376 section 5.3).
@@ -46,8 +46,8 @@ The remaining fields of `SIGNED` are never oversigned, because mailing lists add
 RSA_BITS_MIN = 1024
 LINE_MAX = 72
 NAME = "DKIM-Signature"
-MAIL = {"submitted": "data", "originated": "originate"}
-"""Maps each value of the setting `mail` to the sink event at which that mail is signed."""
+MAIL = {"own": ("data", "originate"), "submitted": ("data",), "originated": ("originate",)}
+"""Maps each value of the setting `mail` to the sink events at which mail is signed. Only `own` leaves out strangers."""
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9])?)*")
 _BLANKS = re.compile(rb"[ \t]{2,}|\t")
 _WORD_END = re.compile(r"(?<=[;:]) ?")
@@ -60,49 +60,45 @@ class DKIM(Sink):
 
     def __init__(
         self,
-        domain: str,
+        domain: str | Sequence[str],
         selector: str,
         key: str,
-        mail: Literal["submitted", "originated"] = "submitted",
+        mail: Literal["own", "submitted", "originated"] = "submitted",
         now: Callable[[], float] = time.time,
         convert: bool = True,
     ) -> None:
-        if mail not in MAIL:
+        if mail not in tuple(MAIL):
             raise ValueError(f"mail = {mail!r} must be one of: {', '.join(MAIL)}")
-        self.events = (MAIL[mail],)
-        for name, value in (("domain", canonical_domain(domain)), ("selector", selector)):
-            if not _NAME.fullmatch(value):
-                raise ValueError(f"{name} = {value!r} is not a valid DNS name")
-        self._domain, self._selector, self._now = canonical_domain(domain), selector, now
-        self._convert = convert
+        self.events, self._for_strangers = MAIL[mail], mail != "own"
+        self._domains = sorted(parse_domains(domain), key=len, reverse=True)  # a subdomain comes before its parent
+        self._selector, self._now, self._convert = parse_selector(selector), now, convert
         self._key = self.watch_files(lambda: load_key(Path(key)), key)
 
     async def data(self, message: Message) -> None:
-        """Sign a submitted message if its From address is in the signing domain or a subdomain."""
-        if self._covers(find_domain(message.headers.all("from"))):
-            await self._add_signature(message)
+        """Sign a submitted message if its From address is in a signing domain or a subdomain."""
+        await self._sign(message, find_domain(message.headers.all("from")))
 
     async def originate(self, message: Message) -> None:
-        """Sign mail that this node creates if its From address or envelope sender is in the signing domain.
+        """Sign mail that this node creates if its From address or envelope sender is in a signing domain.
 
         The envelope sender counts so that a mailing list can sign posts from other domains.
         """
-        domains = find_domain(message.headers.all("from")), canonical_domain(message.envelope.sender.rpartition("@")[2])
-        if any(map(self._covers, domains)):
-            await self._add_signature(message)
+        sender = canonical_domain(message.envelope.sender.rpartition("@")[2])
+        await self._sign(message, find_domain(message.headers.all("from")), sender)
 
-    def _covers(self, domain: str) -> bool:
-        return domain == self._domain or domain.endswith(f".{self._domain}")
-
-    async def _add_signature(self, message: Message) -> None:
+    async def _sign(self, message: Message, *names: str) -> None:
+        domain = next((domain for name in names for domain in self._domains if covers(domain, name)), None)
+        if domain is None or (message.stranger and not self._for_strangers):
+            return
         if self._convert:
             await message.convert_to_seven_bit()
         body_hash = await hash_body(message.body())
         chosen = choose_fields(message.fields)
-        algorithm, sign = self._key.value
+        key = self._key.value
+        algorithm = "rsa-sha256" if isinstance(key, RSAPrivateKey) else "ed25519-sha256"
         value = "; ".join(
             (
-                f"v=1; a={algorithm}; c=relaxed/relaxed; d={self._domain}; s={self._selector}",
+                f"v=1; a={algorithm}; c=relaxed/relaxed; d={domain}; s={self._selector}",
                 f"t={int(self._now())}",
                 f"h={':'.join([name for name, _ in chosen])}",
                 f"bh={base64.b64encode(body_hash).decode()}",
@@ -112,27 +108,51 @@ class DKIM(Sink):
         value = fold(value)
         signed = b"".join([canonical_field(field) for _, field in chosen if field is not None])
         signed += canonical_field(Field(f"{NAME}: {value}\r\n".encode())).removesuffix(b"\r\n")
-        signature = base64.b64encode(await asyncio.to_thread(sign, signed)).decode()
+        signature = base64.b64encode(await asyncio.to_thread(sign, key, signed)).decode()
         message.add_header(NAME, value + fold_tail(signature))
 
 
-def load_key(path: Path) -> tuple[str, Callable[[bytes], bytes]]:
-    """Load a private key. Return the DKIM algorithm name and a signing function. Raises ValueError or OSError."""
+def parse_domains(given: object) -> tuple[str, ...]:
+    """Return the setting `domain`, which is one name or a list, as names in DNS form. Raises ValueError."""
+    names = given if isinstance(given, list | tuple) and given else [given]
+    for name in names:
+        if not (isinstance(name, str) and _NAME.fullmatch(canonical_domain(name))):
+            raise ValueError(f"domain = {name!r} is not a valid DNS name")
+    return tuple(dict.fromkeys(map(canonical_domain, names)))
+
+
+def parse_selector(given: object) -> str:
+    """Return the setting `selector`. Raises ValueError."""
+    if not (isinstance(given, str) and _NAME.fullmatch(given)):
+        raise ValueError(f"selector = {given!r} is not a valid DNS name in quotes")
+    return given
+
+
+def covers(domain: str, name: str) -> bool:
+    """Return True if a name is a signing domain or one of its subdomains."""
+    return name == domain or name.endswith(f".{domain}")
+
+
+def load_key(path: Path) -> RSAPrivateKey | Ed25519PrivateKey:
+    """Load a private key. Raises ValueError or OSError."""
     try:
         key = load_pem_private_key(path.read_bytes(), password=None)
     except (ValueError, TypeError) as error:
         raise ValueError(f"{path} is not an unencrypted private key in PEM format: {error}") from None
-    if isinstance(key, Ed25519PrivateKey):
-        signer = key
-        return "ed25519-sha256", lambda data: signer.sign(hashlib.sha256(data).digest())
+    if not isinstance(key, RSAPrivateKey | Ed25519PrivateKey):
+        raise ValueError(f"{path} is neither an RSA nor an Ed25519 key")
+    if isinstance(key, RSAPrivateKey) and key.key_size < RSA_BITS_MIN:
+        raise ValueError(
+            f"{path} has {key.key_size} bits; verifiers require at least {RSA_BITS_MIN}, and 2048 is usual"
+        )
+    return key
+
+
+def sign(key: RSAPrivateKey | Ed25519PrivateKey, signed: bytes) -> bytes:
+    """Return the signature of canonical header fields."""
     if isinstance(key, RSAPrivateKey):
-        if key.key_size < RSA_BITS_MIN:
-            raise ValueError(
-                f"{path} has {key.key_size} bits; verifiers require at least {RSA_BITS_MIN}, and 2048 is usual"
-            )
-        rsa = key
-        return "rsa-sha256", lambda data: rsa.sign(data, PKCS1v15(), hashes.SHA256())
-    raise ValueError(f"{path} is neither an RSA nor an Ed25519 key")
+        return key.sign(signed, PKCS1v15(), hashes.SHA256())
+    return key.sign(hashlib.sha256(signed).digest())
 
 
 def find_domain(values: Sequence[str]) -> str:

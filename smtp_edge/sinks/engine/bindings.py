@@ -140,7 +140,7 @@ def _load(number: int, section: SinkSettings, name: str) -> Binding:
             if issubclass(factory, Sink)
             else HandlerSink(factory, section.with_)
         )
-    except TypeError as error:
+    except (TypeError, AttributeError) as error:  # the second is the usual result of a value of another type
         accepted = ", ".join(inspect.signature(factory).parameters) or "nothing"
         raise SinkError(f"{where}: the settings in `with` do not fit: {error}; it takes: {accepted}") from None
     except (ValueError, OSError) as error:

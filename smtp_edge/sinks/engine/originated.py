@@ -43,11 +43,14 @@ async def edit_originated(
     content: Content,
     fields: tuple[Field, ...],
     begin_file: Callable[[], SpoolWriter] | None,
+    *,
+    stranger: bool = False,
 ) -> MailData:
     """Call the `originate` sinks on a message that this relay has created, and return its edited mail data.
 
     The message is `content` with the header `fields`. A result in a spool file is always a new file from `begin_file`,
-    which may be None if `content` is in memory. Raises SinkFailure, StoreError or MailDataLost.
+    which may be None if `content` is in memory. `stranger` becomes `Message.stranger`. Raises SinkFailure, StoreError
+    or MailDataLost.
     """
 
     def facts() -> MessageFacts:
@@ -56,7 +59,7 @@ async def edit_originated(
     editing = Editing(Scratch(begin_file), only_conversion=True)
     try:
         for binding, _ in chain.matching("originate", facts):
-            message = Message(Client(""), envelope, content, fields, editing)
+            message = Message(Client(""), envelope, content, fields, editing, stranger=stranger)
             await binding.ask("originate", binding.sink.originate(message), ())
             fields, editing = message.fields, message.editing or editing
         if content.data.path is None and fields is content.header.fields and editing.body is None:
@@ -67,7 +70,7 @@ async def edit_originated(
 
 
 async def edit_own(
-    chain: SinkChain, envelope: Envelope, data: MailData, *, is_report: bool = False
+    chain: SinkChain, envelope: Envelope, data: MailData, *, is_report: bool = False, stranger: bool = False
 ) -> tuple[Envelope, MailData]:
     """Pass a new message in memory to the `data` sinks that take own mail, and then to the `originate` sinks.
 
@@ -82,7 +85,7 @@ async def edit_own(
         facts = MessageFacts(OWN_CLIENT, envelope.sender, envelope.recipients, data.size_bytes, Headers(fields).all)
         if (recipients := binding.rule.select(facts)) is None:
             continue
-        message = Message(OWN_CLIENT, narrowed(envelope, recipients), content, fields)
+        message = Message(OWN_CLIENT, narrowed(envelope, recipients), content, fields, stranger=stranger)
         try:
             await binding.ask("data", binding.sink.data(message), object)
         except SinkFailure as failure:
@@ -96,7 +99,7 @@ async def edit_own(
                 edited, sender="" if is_report else edited.sender, recipients=edited.recipients or envelope.recipients
             )
     try:
-        return envelope, await edit_originated(chain, envelope, content, fields, None)
+        return envelope, await edit_originated(chain, envelope, content, fields, None, stranger=stranger)
     except SinkFailure as failure:
         if not is_report or isinstance(failure, SinkOutage):
             raise

@@ -143,6 +143,10 @@ class BindingRule:
         found = tuple(item for item in facts.recipients if all(term.wants(item) for term in self.recipients))
         return found or None
 
+    def admits_listener(self, name: str) -> bool:
+        """Return True unless a `listener` condition excludes this listener."""
+        return all(term.test(name) != term.negated for term in self.terms if term.key == "listener")
+
     def find_unknown_listeners(self, names: Sequence[str]) -> list[str]:
         """Return the patterns of the rule's `listener` conditions that match none of `names`."""
         globs = (glob for term in self.terms if term.key == "listener" for glob in term.globs)

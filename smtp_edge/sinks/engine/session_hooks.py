@@ -338,7 +338,9 @@ class SessionHooks:
 async def _ask_one(work: Screening, binding: Binding, sink: Sink, recipients: tuple[Recipient, ...]) -> Verdict | None:
     """Call one `data` sink and return its verdict. Keep the sink's edits unless it fails or refuses the message."""
     envelope = narrowed(work.envelope, recipients)
-    seen = Message(work.message.client, envelope, work.content, work.fields, work.editing)
+    seen = Message(
+        work.message.client, envelope, work.content, work.fields, work.editing, stranger=work.message.stranger
+    )
     try:
         verdict = await _answer(binding, sink, "data", lambda asked: asked.data(seen))
     except SinkFailure as failure:

@@ -164,6 +164,7 @@ class Message:
         fields: tuple[Field, ...],
         editing: Editing | None = None,
         key: str = "",
+        stranger: bool = False,
     ) -> None:
         """Create a message for one sink. Without `editing`, its body cannot be replaced."""
         self.client, self.envelope = client, envelope
@@ -178,6 +179,8 @@ class Message:
         The key stays the same if the sink is asked again after a crash, and differs if a client sends the same mail
         twice.
         """
+        self.stranger = stranger
+        """True if the message, or the one that it forwards, came from a client that may not relay."""
 
     @property
     def size_bytes(self) -> int:

@@ -161,7 +161,7 @@ class Expander:
             if is_report(entry) and not binding.expands_reports:
                 continue
             client = Client((entry.client.split() or [""])[0])
-            seen = Message(client, envelope, self._content, part.fields, key=entry.origin)
+            seen = Message(client, envelope, self._content, part.fields, key=entry.origin, stranger=entry.stranger)
             answer = await binding.ask("expand", binding.sink.expand(seen), Expansion)
             if answer is not None:
                 return binding, answer, seen
@@ -201,7 +201,8 @@ async def _build(
             if part is expanded.parts[0]:
                 data = await _copy(content, fields, originator)
             else:
-                data = await edit_originated(chain, envelope, content, fields, originator.context.spool.begin)
+                begin_file, stranger = originator.context.spool.begin, claim.entry.stranger
+                data = await edit_originated(chain, envelope, content, fields, begin_file, stranger=stranger)
             entries.append(originator.follow(claim, envelope, data, at, original.narrow(envelope.recipients)))
     for name, mail in expanded.also:
         if mail.recipients:

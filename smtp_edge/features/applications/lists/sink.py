@@ -216,7 +216,8 @@ class Lists(Sink):
         header = split_header(content)
         whole = join_header(dress(header.fields, of)) + content[header.length :]
         key = await offload(self.store.verp_key, of.address)
-        return Mail(of.address_of(Role.BOUNCES), copies, whole, verp=True, verp_key=key) if copies else None
+        mail = Mail(of.address_of(Role.BOUNCES), copies, whole, verp=True, verp_key=key, stranger=True)
+        return mail if copies else None
 
     # -- commands and bounces ------------------------------------------------------------------------------------------
 

@@ -212,6 +212,16 @@ async def test_an_author_whose_domain_is_written_in_unicode_is_signed(tmp_path: 
     assert b"d=xn--fa-hia.example;" in await originate(sink, MAIL, sender="list@faß.example")
 
 
+@pytest.mark.parametrize(
+    ("author", "tag"),
+    [("example.org", b"d=example.org;"), ("a.shop.example.org", b"d=shop.example.org;"), ("b.test", b"d=b.test;")],
+)
+async def test_one_key_signs_for_the_nearest_of_several_domains(tmp_path: Path, author: str, tag: bytes) -> None:
+    key = write(tmp_path, ed25519.Ed25519PrivateKey.generate())
+    sink = DKIM(["example.org", "B.test", "shop.example.org"], "mesh", str(key), mail="own")
+    assert tag in (await ask(sink, f"From: sue@{author}\r\n\r\n".encode())).content
+
+
 NEEDS_CONVERSION = [
     "From: Jürgen <sue@example.org>\r\nSubject: Grüße\r\n\r\nhello\r\n".encode(),
     "From: sue@example.org\r\n\r\n.Grüße\r\n".encode(),

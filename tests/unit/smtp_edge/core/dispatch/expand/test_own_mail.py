@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from router.decision import OutcomeKind
 from smtp_edge.base.storage.errors import StoreError
@@ -16,6 +17,7 @@ from smtp_edge.core.queue.entry import DeliveryState, RecipientAction, Recipient
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.envelope import Envelope, Recipient
 from smtp_edge.features.applications.aliases.sink import Aliases
+from smtp_edge.features.applications.dkim import DKIM
 from smtp_edge.features.applications.rewrite import ADDRESS_CLASSES, Rewrite
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Expansion, LookupFailed, Mail, Message, Sink
@@ -25,6 +27,7 @@ from tests.unit.smtp_edge.control.test_queue_commands import order
 from tests.unit.smtp_edge.core.dispatch.expand.test_expansion import idle
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, until
 from tests.unit.smtp_edge.core.queue.builders import build_new, read_data
+from tests.unit.smtp_edge.features.applications.test_dkim import write
 
 ROOT, OPS, GONE, NOREPLY = "root@relay.test", "ops@example.org", "gone@example.org", "noreply@example.org"
 NO = Reply(550, "no such user", "5.1.1")
@@ -94,6 +97,28 @@ async def test_a_bounce_is_rewritten_then_signed_once_and_goes_to_the_alias(tmp_
     assert sent(bench) == [(ROOT, GONE), ("", OPS)]
     assert last_header(bench).startswith(b"From: Mail delivery <noreply@example.org>\r\n")
     assert earlier.asked == [("expand", ROOT), ("originate", "Mail delivery <noreply@example.org>")]
+
+
+@pytest.mark.parametrize("stranger", [False, True])
+async def test_own_mail_is_signed_but_no_forward_of_a_stranger(tmp_path: Path, stranger: bool) -> None:
+    class Forwarder(Sink):
+        async def expand(self, message: Message) -> Expansion | None:
+            if message.envelope.recipients[0].address != ROOT:
+                return None
+            notice = Mail("notice@relay.test", (Recipient(OPS),), NOTICE.content)
+            passed_on = replace(notice, sender="passed-on@relay.test", stranger=message.stranger)
+            return Expansion((Recipient(OPS),), "forward@relay.test", also=(notice, passed_on))
+
+    signer = DKIM("relay.test", "mesh", str(write(tmp_path, Ed25519PrivateKey.generate())), mail="own")
+    async with bench_of(tmp_path, Forwarder(), signer) as bench:
+        await bench.acceptor.accept(replace(message(ROOT, body=NOTICE.content), stranger=stranger))
+        await idle(bench)
+    signed = {job.envelope.sender: b"DKIM-Signature" in job.data.header for _, job in bench.client.attempts}
+    assert signed == {
+        "notice@relay.test": True,
+        "forward@relay.test": not stranger,
+        "passed-on@relay.test": not stranger,
+    }
 
 
 async def test_the_bounce_of_an_operator_takes_the_same_steps(tmp_path: Path) -> None:

@@ -1,0 +1,118 @@
+"""The `dkim` commands, which set up the signing of mail and check its DNS records."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from smtp_edge.cli.shared.common import (
+    CONFIG,
+    EXIT_BAD_CONFIGURATION,
+    EXIT_NOT_DONE,
+    EXIT_TRY_AGAIN,
+    fail,
+    load_for_reading,
+)
+
+if TYPE_CHECKING:
+    from smtp_edge.config.settings import Settings
+    from smtp_edge.setup.dkim import PublicKey, SignedDomain
+
+
+@click.group()
+def dkim() -> None:
+    """Sign mail with DKIM."""
+
+
+@dkim.command()
+@click.argument("domains", metavar="DOMAIN...", nargs=-1, required=True)
+@click.option(
+    "--selector", help="The key's name in DNS. A new name replaces the key. [default: the present one, else mesh]"
+)
+@CONFIG
+def add(domains: tuple[str, ...], selector: str | None, config: Path) -> None:
+    """Sign the mail of domains, and print their DNS records.
+
+    The command makes a key and adds its section to the configuration. The section signs for every client that may
+    relay, on any listener, and for the node's own mail. It never signs for a stranger.
+    """
+    from smtp_edge.config.shared_file import find_shared_file
+    from smtp_edge.features.applications.dkim import parse_domains, parse_selector
+    from smtp_edge.setup.dkim import SELECTOR, add_domains, format_record, make_key
+    from smtp_edge.setup.operator_files import edit_text
+
+    try:
+        domains, selector = parse_domains(domains), None if selector is None else parse_selector(selector)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    before, shared, folder = _list_signed(load_for_reading(config)), find_shared_file(config), config.absolute().parent
+    # Without --selector, the domains that are signed already keep their keys.
+    known = {item.domain for item in before if selector in (None, item.selector)}
+    selector = selector or (before[-1].selector if before else SELECTOR)
+    if new := [domain for domain in domains if domain not in known]:
+        key = next((item.key for item in before if item.selector == selector), folder / f"dkim-{selector}.pem")
+        written = key.relative_to(folder) if shared and key.is_relative_to(folder) else key  # the nodes' folders differ
+
+        def change(text: str) -> str:
+            text = add_domains(text, new, selector, str(written))
+            make_key(key, config)
+            return text
+
+        edit_text(shared or config, change, config=config)
+        click.echo(f"{shared or config} now signs with {key}.", err=True)
+    click.echo(f"Publish this in DNS, and then run `smtpmesh {'apply' if shared else 'reload'}`:", err=True)
+    for item in _list_signed(load_for_reading(config)):
+        if item.domain in domains:
+            click.echo(format_record(item.record_name, _load_public_key(item)))
+
+
+@dkim.command()
+@CONFIG
+def check(config: Path) -> None:
+    """Compare the configured keys with the records in DNS.
+
+    The exit code is 1 if a record is missing or wrong, and 75 if DNS has not answered.
+    """
+    from smtp_edge.core.send.dns.answer import LookupFailed
+    from smtp_edge.core.send.dns.client import DnsClient
+    from smtp_edge.setup.dkim import find_record_fault, format_record
+
+    settings = load_for_reading(config)
+    signed, codes = _list_signed(settings), set[int]()
+    if not signed:
+        fail("no mail is signed; set that up with `smtpmesh dkim add DOMAIN`", EXIT_NOT_DONE)
+    for item in signed:
+        name, key = item.record_name, _load_public_key(item)
+        try:
+            answer = asyncio.run(DnsClient(settings.dns).lookup(name, "TXT"))
+        except LookupFailed as error:
+            codes.add(EXIT_TRY_AGAIN)
+            click.echo(f"{name} cannot be checked: {error}")
+            continue
+        if fault := find_record_fault(list(map(str, answer.records)), key):
+            codes.add(EXIT_NOT_DONE)
+            click.echo(f"{name} {fault}. The right record is:\n{format_record(name, key)}")
+        else:
+            click.echo(f"{name} has the key of {item.key}")
+    raise SystemExit(min(codes, default=0))
+
+
+def _list_signed(settings: Settings) -> list[SignedDomain]:
+    from smtp_edge.setup.dkim import list_signed
+
+    try:
+        return list(dict.fromkeys(item for sink in settings.sink for item in list_signed(sink)))
+    except ValueError as error:
+        fail(f"a dkim section has a mistake: {error}", EXIT_BAD_CONFIGURATION)
+
+
+def _load_public_key(item: SignedDomain) -> PublicKey:
+    from smtp_edge.features.applications.dkim import load_key
+
+    try:
+        return load_key(item.key).public_key()
+    except (OSError, ValueError) as error:
+        fail(f"the key of {item.domain} cannot be used: {error}", EXIT_BAD_CONFIGURATION)

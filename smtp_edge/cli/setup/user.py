@@ -1,0 +1,87 @@
+"""The `user` commands, which manage the logins of clients in a users file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from smtp_edge.cli.setup.configuration import ask_password
+from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, combine, fail, load_for_reading
+
+FILE = combine(click.option("--listener", help="The listener whose users are meant, if they differ."), CONFIG)
+
+
+@click.group()
+def user() -> None:
+    """Manage the logins of clients.
+
+    The commands work on the file that a listener names in `auth_users`, or through an [[auth]] section.
+    """
+
+
+@user.command()
+@click.argument("name")
+@FILE
+def add(name: str, listener: str | None, config: Path) -> None:
+    """Add a user, or change a user's password.
+
+    If standard input is not a terminal, the password is read from its first line.
+    """
+    from smtp_edge.auth.users import hash_password
+
+    path = _find_file(config, listener)
+    _change(config, path, name, hash_password(ask_password()))
+
+
+@user.command()
+@click.argument("name")
+@FILE
+def remove(name: str, listener: str | None, config: Path) -> None:
+    """Remove a user. Sessions that have already logged in go on."""
+    _change(config, _find_file(config, listener), name, None)
+
+
+@user.command("list")
+@FILE
+def list_users(listener: str | None, config: Path) -> None:
+    """Print the names of the users who can log in."""
+    import time
+
+    from smtp_edge.auth.api import AuthError
+    from smtp_edge.auth.users import read_users
+
+    try:
+        accounts = read_users(_find_file(config, listener))
+    except AuthError as error:
+        fail(str(error), EXIT_NOT_DONE)
+    for name in sorted(name for name, account in accounts.items() if time.time() < account.closes_s):
+        click.echo(name)
+
+
+def _find_file(config: Path, listener: str | None) -> Path:
+    """Return the users file of a listener, or the only one of the node."""
+    settings = load_for_reading(config)
+    backends = {auth.name: auth.path for auth in settings.auth if auth.use == "file"}
+    files: dict[str, Path] = {
+        item.name: path for item in settings.listener if (path := item.auth_users or backends.get(item.auth))
+    }
+    if not files:
+        fail('no listener has a users file; give one `auth_users = "users"` and TLS', EXIT_NOT_DONE)
+    chosen = {path for name, path in files.items() if listener in (None, name)}
+    if len(chosen) != 1:
+        fail(f"choose a listener with a users file by --listener: {', '.join(files)}", EXIT_NOT_DONE)
+    return chosen.pop()
+
+
+def _change(config: Path, path: Path, name: str, hashed: str | None) -> None:
+    from smtp_edge.auth.users import set_user
+    from smtp_edge.config.shared_file import find_shared_file
+    from smtp_edge.setup.operator_files import edit_text
+
+    try:
+        edit_text(path, lambda text: set_user(text, name, hashed), config=config)
+    except ValueError as error:
+        fail(f"{path}: {error}", EXIT_NOT_DONE)
+    advice = " Run `smtpmesh apply` for the other nodes." if find_shared_file(config) else ""
+    click.echo(f"{path}: {name} {'can log in with this password' if hashed else 'is removed'}.{advice}")

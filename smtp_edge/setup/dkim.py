@@ -1,0 +1,187 @@
+"""Finds and writes the `dkim` sections of a configuration, and compares their keys with DNS records.
+
+The file is edited as text, so that the operator's comments stay. An edit counts only if the new text parses to exactly
+the intended settings.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import re
+import tomllib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey, generate_private_key
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+    load_der_public_key,
+)
+
+from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.config.routes import lets_clients_relay
+from smtp_edge.config.settings import Settings, SinkSettings
+from smtp_edge.config.toml_text import format_value
+from smtp_edge.features.applications.dkim import covers, parse_domains, parse_selector
+from smtp_edge.setup.operator_files import write_file
+from smtp_edge.sinks.engine.rules import parse_rule
+
+PublicKey = RSAPublicKey | Ed25519PublicKey
+
+SELECTOR = "mesh"
+RSA_BITS = 2048
+"""The size that RFC 8301 recommends. Many receivers cannot verify Ed25519."""
+STRING_CHARACTERS_MAX = 255
+"""The longest string in a TXT record (RFC 1035 section 3.3)."""
+SECTION = """
+[[sink]]
+use = "dkim"
+priority = 32767                  # last, because a later change would break the signature
+with = {}
+"""
+_VALUE = r"""("[^"\n]*"|'[^'\n]*'|\[[^\]]*\])"""
+
+
+@dataclass(frozen=True, slots=True)
+class SignedDomain:
+    """A domain that a `dkim` section signs for, with the selector and the key's file."""
+
+    domain: str
+    selector: str
+    key: Path
+
+    @property
+    def record_name(self) -> str:
+        """The name of the TXT record that must have the public key."""
+        return f"{self.selector}._domainkey.{self.domain}"
+
+
+def list_signed(sink: SinkSettings) -> list[SignedDomain]:
+    """Return the domains for which a section signs, which are none unless it is a `dkim` one. Raises ValueError."""
+    if sink.use != "dkim":
+        return []
+    selector, key = parse_selector(sink.with_.get("selector", "")), Path(str(sink.with_.get("key", "")))
+    return [SignedDomain(domain, selector, key) for domain in parse_domains(sink.with_.get("domain", ""))]
+
+
+def warn_unsigned(settings: Settings) -> Iterator[str]:
+    """Yield a warning for each listener that relays, but is left out by all rules that sign for a domain."""
+    signers = [
+        (item.domain, parse_rule(sink.rule, events=()))
+        for sink in settings.sink
+        for item in list_signed(sink)
+        if sink.with_.get("mail") != "originated"
+    ]
+    for listener in filter(lets_clients_relay, settings.listener):
+        signed = {domain for domain, rule in signers if rule.admits_listener(listener.name)}
+        for domain in dict.fromkeys(domain for domain, _ in signers):
+            if not any(covers(parent, domain) for parent in signed):
+                yield (
+                    f"mail of {domain} from the listener {listener.name} is not signed with DKIM, because the sink's "
+                    'rule leaves it out; replace the rule by mail = "own" in `with`, which never signs for a stranger'
+                )
+
+
+def make_key(path: Path, config: Path) -> None:
+    """Write a new key for the node of `config`, unless the file exists. Raises OSError."""
+    if not path.exists():
+        key = generate_private_key(65537, RSA_BITS)
+        write_file(path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), like=path, config=config)
+
+
+def add_domains(text: str, domains: Sequence[str], selector: str, key: str) -> str:
+    """Return a configuration's text in which `domains` are signed with this selector and key.
+
+    Sections that already sign one of the domains get the selector and the key. Raises ExplainedError.
+    """
+    wanted = tomllib.loads(text)
+    sections = [sink["with"] for sink in wanted.get("sink", ()) if sink["use"] == "dkim"]
+    new = list(domains)
+    for section in sections:
+        signed = parse_domains(section["domain"])
+        new = [domain for domain in new if domain not in signed]
+        if section["selector"] != selector and set(signed) & set(domains):
+            if others := [domain for domain in signed if domain not in domains]:
+                raise ExplainedError(f"the same key also signs for {', '.join(others)}; name all of its domains")
+            text = _set_value(text, wanted, section, "selector", selector)
+            text = _set_value(text, wanted, section, "key", key)
+    if not new:
+        return text
+    values = {"selector": selector, "key": key, "mail": "own"}
+    for sink in wanted.get("sink", ()):
+        if sink["use"] == "dkim" and not sink.get("rule") and values.items() <= sink["with"].items():
+            return _set_value(text, wanted, sink["with"], "domain", [*parse_domains(sink["with"]["domain"]), *new])
+    added = SECTION.format(format_value({"domain": new} | values))
+    wanted["sink"] = [*wanted.get("sink", ()), *tomllib.loads(added)["sink"]]
+    if not _parses_to(text + added, wanted):
+        raise ExplainedError("no section can be added to `sink = [...]`; write the sinks as [[sink]] sections")
+    return text + added
+
+
+def _set_value(text: str, wanted: dict[str, Any], table: dict[str, Any], key: str, value: object) -> str:
+    """Set a key of `table`, which is a part of `wanted`, and return the text with the same change."""
+    table[key] = value
+    for found in re.finditer(rf"""\b{key}["']?\s*=\s*{_VALUE}""", text):
+        edited = text[: found.start(1)] + format_value(value) + text[found.end(1) :]
+        if _parses_to(edited, wanted):
+            return edited
+    raise ExplainedError(f"the dkim section cannot be edited as it is written; set {key} = {format_value(value)} there")
+
+
+def _parses_to(text: str, wanted: dict[str, Any]) -> bool:
+    try:
+        return tomllib.loads(text) == wanted
+    except tomllib.TOMLDecodeError:
+        return False
+
+
+def format_record(name: str, key: PublicKey) -> str:
+    """Return the line of a zone file that publishes a key."""
+    kind, raw = _encode_key(key)
+    value = f"v=DKIM1; k={kind}; p={base64.b64encode(raw).decode()}"
+    strings = (value[at : at + STRING_CHARACTERS_MAX] for at in range(0, len(value), STRING_CHARACTERS_MAX))
+    return f"{name}. IN TXT {' '.join(map(format_value, strings))}"
+
+
+def find_record_fault(records: Sequence[str], key: PublicKey) -> str:
+    """Return why receivers cannot verify a key's signatures with these TXT records (RFC 6376 section 3.6.1), or ""."""
+    if len(records) != 1:
+        return f"has {len(records)} TXT records, and receivers may use any of them" if records else "has no TXT record"
+    tags, (kind, raw) = dict(_split_tags(records[0])), _encode_key(key)
+    if tags.get("v", "DKIM1") != "DKIM1" or "p" not in tags:
+        return "has a TXT record that is no DKIM key"
+    if not tags["p"]:
+        return "has an empty p=, which revokes the key"
+    try:
+        published = base64.b64decode(tags["p"], validate=True)
+    except ValueError:
+        return "has a key that is cut short, or has stray characters such as quotes"
+    with contextlib.suppress(ValueError, UnsupportedAlgorithm):  # an RSA key has two encodings
+        if isinstance(found := load_der_public_key(published), RSAPublicKey):
+            published = _encode_key(found)[1]
+    if published != raw:
+        return "has another key"
+    for tag, needed in (("k", {kind}), ("h", {"sha256"}), ("s", {"*", "email"})):
+        if needed.isdisjoint(tags.get(tag, "rsa:sha256:*").split(":")):
+            return f"has the right key, but needs {tag}={max(needed)}"
+    return ""
+
+
+def _split_tags(record: str) -> Iterator[tuple[str, str]]:
+    for tag in "".join(record.split()).split(";"):
+        name, _, value = tag.partition("=")
+        yield name, value
+
+
+def _encode_key(key: PublicKey) -> tuple[str, bytes]:
+    if isinstance(key, Ed25519PublicKey):
+        return "ed25519", key.public_bytes_raw()
+    return "rsa", key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)

@@ -1,0 +1,49 @@
+"""Writes the files that an operator keeps beside node.toml, so that the node can read them and comments stay."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Callable
+from pathlib import Path
+
+from gossip.durable_file import replace_file
+from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.config.text_files import find_encoding
+from smtp_edge.setup.new_node.system_service import ROOT
+
+
+def write_file(path: Path, content: bytes, *, like: Path, config: Path) -> None:
+    """Write a file atomically, with the owner and mode of `like`. Raises OSError.
+
+    If `like` does not exist, only the node of `config` can read the file. A system service reads it by its group.
+    """
+    try:
+        model = like.stat()
+        mode = stat.S_IMODE(model.st_mode)
+    except FileNotFoundError:
+        model = config.stat()
+        if model.st_uid == model.st_gid == ROOT:  # some editors give the file to root
+            model = config.parent.stat()
+        mode = 0o640 if model.st_uid == ROOT != model.st_gid else 0o600
+    replace_file(path, content, mode=mode, owner=(model.st_uid, model.st_gid))
+
+
+def edit_text(path: Path, change: Callable[[str], str], *, config: Path) -> None:
+    """Replace the text of a file by what `change` returns for it. A missing file is created. Raises ExplainedError.
+
+    `change` gets lines that all end in LF. The file keeps its encoding, line ends, owner and mode.
+    """
+    path, raw = Path(os.path.realpath(path)), b""
+    try:
+        with contextlib.suppress(FileNotFoundError):
+            raw = path.read_bytes()
+        encoding = find_encoding(raw)
+        text = raw.decode(encoding, "surrogateescape")  # a comment may be in a code page
+        line_end = "\r\n" if "\r\n" in text else "\n"
+        text = text.replace("\r\n", "\n").replace("\r", "\n")
+        text = change(text.removesuffix("\n") + "\n" if text else "").replace("\n", line_end)
+        write_file(path, text.encode(encoding, "surrogateescape"), like=path, config=config)
+    except OSError as error:
+        raise ExplainedError(f"{path} cannot be changed: {error.strerror}") from error
