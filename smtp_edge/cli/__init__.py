@@ -24,6 +24,7 @@ COMMANDS = {
         "invite": "setup.enrollment.invite",
         "join": "setup.enrollment.join",
         "check-config": "setup.configuration.check_config",
+        "split-config": "setup.configuration.split_config",
         "workers": "setup.provision.workers",
         "dkim": "setup.dkim.dkim",
         "user": "setup.user.user",

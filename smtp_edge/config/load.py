@@ -21,6 +21,7 @@ from smtp_edge.config.checks.configuration import find_problems, find_warnings
 from smtp_edge.config.environment import expand_environment
 from smtp_edge.config.event_route import add_event_route
 from smtp_edge.config.named_files import resolve_files
+from smtp_edge.config.own_address import complete_addresses
 from smtp_edge.config.presets import apply_preset
 from smtp_edge.config.settings import NodeSettings, Settings
 from smtp_edge.config.shared_file import Sources, read_sources
@@ -52,7 +53,7 @@ def load_sources(sources: Sources, *, files: bool = True) -> tuple[Settings, lis
     settings, problems = salvage_section(Settings, raw, STAND_INS)
     if settings is not None:
         settings = replace(settings, smart_host=tuple(map(apply_preset, settings.smart_host)), sources=sources)
-        settings = _resolve_paths(settings, sources.folder)
+        settings = complete_addresses(_resolve_paths(settings, sources.folder))
         wrong = {name for problem in problems for name in _name_sections(problem.key)}
         problems += [found for found in find_problems(settings, files=files) if not _is_consequence(found, wrong)]
     if problems or settings is None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 
 def format_key(key: str) -> str:
@@ -19,3 +20,17 @@ def format_value(value: object) -> str:
     if isinstance(value, list | tuple):
         return "[" + ", ".join(map(format_value, value)) + "]"
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+def build_toml(sections: Mapping[str, Any]) -> str:
+    """Format sections as TOML text, with a blank line after each."""
+    return "".join(f"{line}\n" for line in _build_lines(sections))
+
+
+def _build_lines(sections: Mapping[str, Any]) -> Iterator[str]:
+    for name, value in sections.items():
+        several = isinstance(value, list)
+        for section in value if several else [value]:
+            yield f"[[{format_key(name)}]]" if several else f"[{format_key(name)}]"
+            yield from (f"{format_key(key)} = {format_value(item)}" for key, item in section.items())
+            yield ""

@@ -45,13 +45,13 @@ def check_config(config: Path, as_json: bool) -> None:
     if mistakes:
         fail(str(settings.sources.refuse(mistakes)), EXIT_BAD_CONFIGURATION)
     for warning in (*warnings, *find_warnings(settings, datetime.now(UTC)), *find_open_tables(settings)):
-        click.echo(f"smtpmesh: {config}: warning: {warning}", err=True)
+        click.echo(f"smtpmesh: {settings.sources}: warning: {warning}", err=True)
     if has_slow_python():
         click.echo(f"smtpmesh: warning: {NOT_OPTIMISED}", err=True)
     found = load_identities(settings)
     names = ", ".join(f"{name} ({identity.node_id})" for name, identity in found.items())
     cluster = next(iter(found.values())).cluster
-    click.echo(f"{config}: no mistakes. Node{'s' * (len(found) > 1)} {names} of the cluster {cluster}")
+    click.echo(f"{settings.sources}: no mistakes. Node{'s' * (len(found) > 1)} {names} of the cluster {cluster}")
 
 
 def _examine(config: Path) -> dict[str, Any]:
@@ -78,6 +78,24 @@ def _examine(config: Path) -> dict[str, Any]:
         "cluster": cluster,
         "nodes": nodes,
     }
+
+
+@click.command("split-config")
+@CONFIG
+def split_config(config: Path) -> None:
+    """Move what all nodes share from node.toml to cluster.toml.
+
+    The node's settings stay the same, and a copy of the old file is kept. Run this on each node.
+    """
+    from smtp_edge.config.load import ConfigurationError
+    from smtp_edge.setup.new_node.split import BACKUP_SUFFIX, split_configuration
+
+    try:
+        shared = split_configuration(config)
+    except ConfigurationError as error:
+        fail(str(error), EXIT_BAD_CONFIGURATION)
+    click.echo(f"{config} now includes {shared}. The old file is {config.name}{BACKUP_SUFFIX}.")
+    click.echo("When all nodes are split, run `smtpmesh apply` on the one whose files all shall have.")
 
 
 @click.command("hash-password")

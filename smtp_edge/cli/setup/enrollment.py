@@ -20,6 +20,7 @@ from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, EXIT_TRY_AGAIN, S
 
 if TYPE_CHECKING:
     from smtp_edge.setup.enrollment.authority_service import IssuedCertificate
+    from smtp_edge.setup.enrollment.inheritance import Inheritance
     from smtp_edge.setup.enrollment.invitation import Invitation, Token
 
 PORT = 7900
@@ -52,23 +53,44 @@ DAYS = click.option(
     "--many", default=1, show_default=True, type=click.IntRange(1), help="How many nodes may join with this invitation."
 )
 @click.option("--replace", is_flag=True, help="Allow the names of earlier members, for machines that were reinstalled.")
+@click.option(
+    "--secrets/--no-secrets",
+    "with_secrets",
+    default=None,
+    help="Hand over the passwords and keys that cluster.toml names. [default: only to a single node]",
+)
 @DAYS
 @CONFIG
 def invite(
-    name: str, parent: Path | None, listen: str | None, valid: float, many: int, replace: bool, days: int, config: Path
+    name: str,
+    parent: Path | None,
+    listen: str | None,
+    valid: float,
+    many: int,
+    replace: bool,
+    with_secrets: bool | None,
+    days: int,
+    config: Path,
 ) -> None:
     """Invite a new machine to the cluster.
 
     Prints the command to run on the new machine, and waits until it has joined.
 
     NAME is the new node's name, or a pattern such as 'mx-*'. Without NAME, the node is named after its machine. Neither
-    ca.key nor the new node's private key leaves its machine. The new node gets a copy of the smart hosts, routes,
-    client networks and access rules of this configuration. Names that are in use are refused.
+    ca.key nor the new node's private key leaves its machine. The new node gets cluster.toml and the files that it
+    names. Without that file, it gets the smart hosts, routes, client networks and access rules of node.toml. Names that
+    are in use are refused.
     """
     if many > 1 and "*" not in name:
         raise click.UsageError(f"{many} nodes cannot all be called {name}; use a pattern such as '{name}-*'")
+    from smtp_edge.setup.enrollment.cluster_part import read_inheritance
     from smtp_edge.setup.enrollment.invitation import SECRET_BYTES, Invitation
 
+    inheritance, handover = read_inheritance(config, secrets=many == 1 if with_secrets is None else with_secrets)
+    if handover is None and with_secrets:
+        raise click.UsageError("--secrets needs a cluster.toml; `smtpmesh split-config` makes one")
+    if handover is not None:
+        click.echo("\n".join(handover.describe()))
     ends_at = datetime.now(UTC) + timedelta(seconds=valid)
     _serve(
         Invitation(secrets.token_bytes(SECRET_BYTES), name, many, ends_at),
@@ -77,6 +99,7 @@ def invite(
         days,
         config,
         replace=replace,
+        inheritance=inheritance,
     )
 
 
@@ -103,8 +126,10 @@ def _serve(
     config: Path,
     *,
     replace: bool = False,
+    inheritance: Inheritance | None = None,
 ) -> None:
     import asyncio
+    import dataclasses
 
     from smtp_edge.setup.enrollment.authority_service import AuthorityService, authority_id
     from smtp_edge.setup.enrollment.cluster_part import read_cluster_part, read_operators
@@ -117,6 +142,7 @@ def _serve(
     signer = load_authority(folder)
     needs_node = invitation is not None or not listen  # the machine with ca.key may have no node
     part, endpoint = read_cluster_part(config if needs_node else None, listen, port=PORT)
+    part = dataclasses.replace(part, inheritance=inheritance or part.inheritance)
     names = NodeNames(folder)
     if invitation is not None:
         own, members = _list_names(config)
@@ -209,7 +235,7 @@ def join(
 ) -> None:
     """Join a cluster with a TOKEN from `smtpmesh invite`.
 
-    Writes a key, a certificate and a working node.toml into FOLDER. Without FOLDER, the node is set up as a system
+    Writes a key, a certificate and a working configuration into FOLDER. Without FOLDER, the node is set up as a system
     service in /etc/smtpmesh and /var/lib/smtpmesh. Existing files are never overwritten.
     """
     from smtp_edge.setup.enrollment.invitation import Token
@@ -251,9 +277,7 @@ def join(
     for file in node.files:
         click.echo(f"  {describe_copy(file, 'another node', node.plan.folder, owner)}")
     for host in node.local_hosts:
-        click.echo(
-            f"  check smart_host {host} in {node.plan.folder}/node.toml: its address is the inviter's own machine"
-        )
+        click.echo(f"  check the smart host {host}: its address is that of the inviter's own machine")
     click.echo(f"  {START_COMMAND if owner is not None else _run_command(node.plan.folder)}")
 
 

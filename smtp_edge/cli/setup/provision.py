@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -12,6 +13,7 @@ import click
 
 from smtp_edge.cli.setup.enrollment import WORKERS, start_service
 from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
+from smtp_edge.config.worker_files import number_file
 
 
 @click.command()
@@ -21,6 +23,7 @@ from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
     is_flag=True,
     help="Set up a system service in /etc/smtpmesh and /var/lib/smtpmesh instead of FOLDER.",
 )
+@click.option("--shared", is_flag=True, help="Write what all nodes share to cluster.toml, which node.toml includes.")
 @click.option("--name", help="The node's name. [default: the folder's name; with --system, the machine's name]")
 @click.option("--cluster", help="Name of the new cluster. [default: mesh]")
 @click.option(
@@ -31,7 +34,7 @@ from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
     "parent",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
     help="Join the cluster of the node in this folder, which must hold ca.key, instead of creating a new cluster. Its "
-    "smart hosts, routes and client restrictions are copied.",
+    "cluster.toml with the files that it names, or else its smart hosts, routes and client restrictions are copied.",
 )
 @WORKERS
 @click.option(
@@ -41,12 +44,19 @@ from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
     metavar="HOST[:PORT]",
     help="Send all mail to this smart host. Repeat to balance among several. With --system, also starts the node.",
 )
-@click.option("--smart-host-user", "user", default="", metavar="USER", help="Log in at the smart hosts as this user.")
+@click.option(
+    "--smart-host-user",
+    "users",
+    multiple=True,
+    metavar="USER",
+    help="Log in at the smart hosts as this user. Repeat to give each host its own user and password.",
+)
 @click.option(
     "--smart-host-password-file",
-    "password_file",
+    "password_files",
+    multiple=True,
     type=click.Path(path_type=Path, dir_okay=False, exists=True),
-    help="File with the user's password, which is copied. [default: SMTPMESH_SMART_HOST_PASSWORD, else ask]",
+    help="File with each user's password, which is copied. [default: SMTPMESH_SMART_HOST_PASSWORD, else ask]",
 )
 @click.option(
     "--smart-host-tls",
@@ -57,53 +67,55 @@ from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
 def init(
     folder: Path | None,
     system: bool,
+    shared: bool,
     name: str | None,
     cluster: str | None,
     address: str,
     parent: Path | None,
     workers: int,
     smart_hosts: tuple[str, ...],
-    user: str,
-    password_file: Path | None,
+    users: tuple[str, ...],
+    password_files: tuple[Path, ...],
     tls: str | None,
 ) -> None:
     """Create the keys, certificates and node.toml of a new node.
 
     Writes the files to FOLDER and shows the commands to run next. Existing files are never overwritten.
     """
+    from smtp_edge.config.shared_file import SHARED_FILE
     from smtp_edge.config.workers import list_workers
     from smtp_edge.setup.enrollment.cluster_part import read_inheritance
-    from smtp_edge.setup.enrollment.join import inherit
+    from smtp_edge.setup.enrollment.join import inherit, list_missing
     from smtp_edge.setup.enrollment.names import NodeNames
-    from smtp_edge.setup.enrollment.shared_settings import find_files
-    from smtp_edge.setup.new_node.new_configuration import SmartHostLogin, build_exits
-    from smtp_edge.setup.new_node.node_plan import PASSWORD_FILE, NodePlan
-    from smtp_edge.setup.new_node.provision import create_node
+    from smtp_edge.setup.new_node.node_plan import NodePlan
+    from smtp_edge.setup.new_node.provision import add_shared_file, create_node
     from smtp_edge.setup.new_node.system_service import CONFIGURATION, STATE, describe_copy, find_owner, give_files
 
     if system == (folder is not None):
         raise click.UsageError("name either FOLDER or --system")
     if cluster is not None and parent is not None:
         raise click.UsageError("a node made with --from joins that node's cluster; leave --cluster out")
-    if ((user or tls) and not smart_hosts) or (password_file and not user):
-        raise click.UsageError("a user and TLS need --smart-host, and a password needs --smart-host-user")
-    if user and (tls == "none" or not user.isprintable()):
-        raise click.UsageError("--smart-host-user needs a printable name and TLS, or the password would be exposed")
-    password = _read_password(password_file) if user else ""
-    logins = [SmartHostLogin(user, PASSWORD_FILE if user else "", tls or "")] * len(smart_hosts)
+    exits, passwords = _plan_exits(smart_hosts, users, password_files, tls or "")
     usual = folder.absolute().name if folder is not None else socket.gethostname().partition(".")[0]
     folder = folder or CONFIGURATION
     owner = find_owner() if system else None
     state = STATE if system else None
-    exits = build_exits(smart_hosts, logins)
-    plan = NodePlan(folder, name or usual, cluster or "mesh", address, parent, workers, state, exits, password=password)
-    inheritance = read_inheritance(parent / "node.toml") if parent is not None else None
-    files = find_files(inheritance.shared) if inheritance is not None and not smart_hosts else []
-    if inheritance is not None:
+    plan = NodePlan(folder, name or usual, cluster or "mesh", address, parent, workers, state, exits, files=passwords)
+    if parent is not None and (parent / "node.toml").exists():
+        inheritance, handover = read_inheritance(parent / "node.toml", secrets=True)
+        if handover is not None and smart_hosts:
+            raise click.UsageError(
+                f"the smart hosts are those in the {SHARED_FILE} of {parent}; leave --smart-host out"
+            )
         plan = inherit(plan, inheritance)
+        plan = replace(plan, notes=(*(handover.describe() if handover else ()), *plan.notes))
     elif parent is not None:
         note = f'admin.peers is "none", because {parent} has no node.toml. Set it as on the other nodes.'
         plan = replace(plan, peers="none", notes=(note,))
+    if shared and SHARED_FILE not in plan.files:
+        if parent is not None:
+            raise click.UsageError(f"{parent} has no {SHARED_FILE}; `smtpmesh split-config` makes one")
+        plan = add_shared_file(plan)
     steps = create_node(plan, at=datetime.now(UTC))
     if parent is not None:
         NodeNames(parent).record([plan.name, *(worker.name_of(plan.name) for worker in list_workers(workers))])
@@ -114,22 +126,51 @@ def init(
     if owner is not None and smart_hosts:
         click.echo(f"{plan.name} is ready.")
         start_service()
-        click.echo(f"Check which clients may relay: allow_networks in {folder / 'node.toml'}.")
+        click.echo(
+            f"Check which clients may relay: allow_networks in {folder / (SHARED_FILE if shared else 'node.toml')}."
+        )
         click.echo("Let others join with `smtpmesh invite`.")
         return
     click.echo(f"{folder} is ready. Next:")
-    for step in [*(describe_copy(file, str(parent), folder, owner) for file in files), *steps]:
+    for step in [*(describe_copy(file, str(parent), folder, owner) for file in list_missing(plan)), *steps]:
         click.echo(f"  {step}")
     if parent is None:
         click.echo(f"{folder / 'ca.key'} admits new nodes to the cluster: keep it safe. Running nodes do not need it.")
 
 
-def _read_password(path: Path | None) -> str:
-    """Return the smart hosts' password from a file, the environment or the terminal. An option would show it in ps."""
+def _plan_exits(
+    hosts: Sequence[str], users: Sequence[str], password_files: Sequence[Path], tls: str
+) -> tuple[str, dict[str, bytes]]:
+    """Return the sections for the smart hosts of `init`, and the contents of their password files by name."""
+    from smtp_edge.setup.new_node.new_configuration import SmartHostLogin, build_exits
+    from smtp_edge.setup.new_node.node_plan import PASSWORD_FILE
+
+    if len(users) != len(hosts):  # as with other options, the last one counts
+        users, password_files = users[-1:], password_files[-1:]
+    if ((any(users) or tls) and not hosts) or (password_files and not any(users)):
+        raise click.UsageError("a user and TLS need --smart-host, and a password needs --smart-host-user")
+    if any(users) and (tls == "none" or not all(map(str.isprintable, users))):
+        raise click.UsageError("--smart-host-user needs a printable name and TLS, or the password would be exposed")
+    if len(users) > 1 and len(password_files) not in (0, len(users)):
+        raise click.UsageError("give --smart-host-password-file once for each --smart-host-user")
+    logins, passwords = [], {}
+    for number, user in enumerate(users or [""]):
+        name = number_file(Path(PASSWORD_FILE), number + 1).name if user else ""
+        logins.append(SmartHostLogin(user, name, tls))
+        if user:
+            prompt = f"Password at {hosts[number]}" if len(users) > 1 else "Password"
+            passwords[name] = _read_password(
+                password_files[number - len(users)] if password_files else None, prompt
+            ).encode()
+    return build_exits(hosts, logins if len(logins) > 1 else logins * len(hosts)), passwords
+
+
+def _read_password(path: Path | None, prompt: str) -> str:
+    """Return a smart host's password from a file, the environment or the terminal. An option would show it in ps."""
     from smtp_edge.config.text_files import TextFileError, read_password
 
     if path is None:
-        return os.environ.get("SMTPMESH_SMART_HOST_PASSWORD") or str(click.prompt("Password", hide_input=True))
+        return os.environ.get("SMTPMESH_SMART_HOST_PASSWORD") or str(click.prompt(prompt, hide_input=True))
     try:
         return read_password(path)
     except (OSError, TextFileError) as error:

@@ -154,7 +154,7 @@ def load_settings(config: Path, *, warn: bool = True, files: bool = True) -> Any
     except ConfigurationError as error:
         fail(str(error), EXIT_BAD_CONFIGURATION)
     for warning in warnings if warn else ():
-        click.echo(f"smtpmesh: {config}: warning: {warning}", err=True)
+        click.echo(f"smtpmesh: {settings.sources}: warning: {warning}", err=True)
     return settings
 
 

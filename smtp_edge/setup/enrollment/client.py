@@ -16,6 +16,7 @@ from typing import Any, BinaryIO, cast
 
 from gossip.pki.identity import Identity, IdentityError, TrustBundle, certificate_der, node_id_of
 from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.setup.enrollment import handover
 from smtp_edge.setup.enrollment.authority_service import AUTHORITY, EXCHANGE_MAX_S, MESSAGE_BYTES_MAX, NODE
 from smtp_edge.setup.enrollment.inheritance import Inheritance, explain_closed, plan_inheritance
 from smtp_edge.setup.enrollment.invitation import InvitationError, Token, build_proof, is_proof
@@ -60,10 +61,10 @@ def join(
         cluster = _check_authority(_read(stream), token, shown)
         keys = make_keys(cluster, secured.getsockname()[0])
         wish = {"name": name, "hostname": hostname, "keys": [key.decode("ascii") for key in keys]}
-        payload = json.dumps(wish)
+        payload = json.dumps(wish | {"takes_files": True})
         proof = build_proof(token.secret, NODE, shown, payload)
         _write(stream, {"request": "join", "payload": payload, "proof": proof})
-        answer = _read(stream)
+        answer = _read(stream, MESSAGE_BYTES_MAX + 2 * handover.BYTES_MAX)  # base64 adds a third
     payload = str(answer.get("payload", ""))
     if not is_proof(answer.get("proof"), token.secret, AUTHORITY, shown, payload):
         raise InvitationError(f"the answer of {token.address} is not the inviter's; nothing was written")
@@ -131,9 +132,8 @@ def _read_admission(answer: Mapping[str, Any], keys: Sequence[bytes], at: dateti
 def _read_inheritance(answer: Mapping[str, Any]) -> Inheritance:
     if "left_out" in answer:
         peers = answer["peers"] if answer.get("peers") in ("read", "change") else "none"  # older releases lack the key
-        return Inheritance(
-            answer["clients"], answer["shared"], answer["listener"], answer["left_out"], answer["closed"], peers
-        )
+        copied = {key: answer[key] for key in ("clients", "shared", "listener", "left_out", "closed")}
+        return Inheritance(**copied, peers=peers, files=answer.get("files", {}))
     reason = "the inviting node runs an older release, which does not say how it restricts its clients"
     closed = explain_closed(reason, answer["clients"]) if answer["clients"] else ""
     return replace(plan_inheritance(answer["shared"]), closed=closed)
@@ -164,13 +164,13 @@ def _write(stream: BinaryIO, message: Mapping[str, Any]) -> None:
     stream.flush()
 
 
-def _read(stream: BinaryIO) -> Mapping[str, Any]:
+def _read(stream: BinaryIO, bytes_max: int = MESSAGE_BYTES_MAX) -> Mapping[str, Any]:
     """Read one message from the authority.
 
     Raises EOFError if the connection is closed, ValueError if the line is not a JSON object, and InvitationError with
     the authority's text if the message is a refusal.
     """
-    line = stream.readline(MESSAGE_BYTES_MAX)
+    line = stream.readline(bytes_max)
     if not line:
         raise EOFError
     message = json.loads(line)

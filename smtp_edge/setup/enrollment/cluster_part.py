@@ -9,22 +9,22 @@ from typing import Any
 from smtp_edge.config.environment import expand_environment
 from smtp_edge.config.load import STAND_INS, ConfigurationError
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.shared_file import read_sources
+from smtp_edge.config.shared_file import Sources, read_sources
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.config.values.section import salvage_section
 from smtp_edge.setup.enrollment.authority_service import ClusterPart
+from smtp_edge.setup.enrollment.handover import Handover, collect_files
 from smtp_edge.setup.enrollment.inheritance import Inheritance, plan_inheritance
 from smtp_edge.setup.new_node.node_plan import ProvisionError
 
 
 def read_cluster_part(config: Path | None, listen: str | None, *, port: int) -> tuple[ClusterPart, Endpoint]:
-    """Return the settings that new nodes are given, and the address on which the certificate authority listens.
+    """Return the addresses that new nodes are given, and the address on which the certificate authority listens.
 
     `config` is the node.toml of an existing node. It may be None if the authority only renews certificates. The address
     is `listen` if that is given, and otherwise the node's gossip host with `port`. Raises ProvisionError.
     """
-    raw, written = _read(config) if config is not None else ({}, {})
-    gossip = raw.get("gossip", {})
+    gossip = _read(config)[0].get("gossip", {}) if config is not None else {}
     try:
         seed = Endpoint.parse(str(gossip.get("advertise") or gossip.get("listen") or "127.0.0.1:7946"))
     except ValueError as error:
@@ -38,12 +38,16 @@ def read_cluster_part(config: Path | None, listen: str | None, *, port: int) -> 
     if seed.is_wildcard:
         seed = address.with_port(seed.port)
     seeds = [str(seed), *map(str, gossip.get("join", []))]
-    return ClusterPart(seeds, str(address), plan_inheritance(raw, written)), address
+    return ClusterPart(seeds, str(address)), address
 
 
-def read_inheritance(config: Path) -> Inheritance | None:
-    """Return what a new node inherits from a node.toml, or None if there is no such file. Raises ProvisionError."""
-    return plan_inheritance(*_read(config)) if config.exists() else None
+def read_inheritance(config: Path, *, secrets: bool = False) -> tuple[Inheritance, Handover | None]:
+    """Return what a new node inherits from a node, and the handover of its shared file. Raises ProvisionError."""
+    raw, sources = _read(config)
+    if sources.shared_path is None:
+        return plan_inheritance(raw, sources.own), None
+    handover = collect_files(sources, secrets=secrets)
+    return Inheritance(peers=raw.get("admin", {}).get("peers", "none"), files=handover.files), handover
 
 
 def read_operators(config: Path) -> list[str]:
@@ -51,16 +55,16 @@ def read_operators(config: Path) -> list[str]:
     return [str(name) for name in _read(config)[0].get("admin", {}).get("operators", [])]
 
 
-def _read(config: Path) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Parse a node.toml, and return it with its environment variables expanded, and as it is written."""
+def _read(config: Path) -> tuple[dict[str, Any], Sources]:
+    """Parse a configuration, and return it merged and with its variables expanded, and as it is written."""
     try:
         sources = read_sources(config, "; --config names the node whose settings new nodes are given")
     except ConfigurationError as error:
         raise ProvisionError(str(error)) from error
-    raw, written = sources.merge(), sources.merge()
+    raw = sources.merge()
     unset = expand_environment(raw, os.environ)  # a secret may be known only to the running node, and is not needed
     # A misspelt restriction would be left out without being recognised as one.
     if problems := salvage_section(Settings, raw, STAND_INS)[1]:
         cause = next((problem for problem in unset if problem.key == problems[0].key), problems[0])
         raise ProvisionError(str(sources.refuse([cause])))
-    return raw, written
+    return raw, sources

@@ -1,5 +1,7 @@
 """Decides what a new node inherits from the node.toml of an existing one, and lists what it does not inherit.
 
+These rules are for a node with a single file. A cluster with a shared file needs none (`handover`).
+
 A new node must never accept mail that the existing node would refuse. It gets the client networks of the existing
 node's first listener together with that listener's access rules and limits. Some restrictions cannot be copied, because
 they need files or programs of the other machine: a required login, required TLS, a load balancer, or a filter. The new
@@ -14,8 +16,10 @@ from typing import Any
 
 from smtp_edge.config.environment import list_required_variables
 from smtp_edge.config.sections.listeners import ACCESS_LISTS
+from smtp_edge.config.toml_text import build_toml
 from smtp_edge.config.values.table_names import is_plain_item
-from smtp_edge.setup.enrollment.shared_settings import LOCAL_KEYS, build_toml, select_shared
+from smtp_edge.setup.enrollment.shared_settings import LOCAL_KEYS, select_shared
+from smtp_edge.setup.new_node.new_configuration import MACHINE_KEYS
 
 LISTENER_KEYS = (
     *("name", "size_bytes_max", "recipients_max", "connections_max", "connections_per_client_max", "limits"),
@@ -31,8 +35,6 @@ HARMLESS_SINKS = (
     *("lists", "maildir", "replicate", "rewrite", "sql", "webhook"),
 )
 """The built-in sinks that have no say in who may relay. Any other sink is assumed to be a filter."""
-MACHINE_KEYS = ("source", "helo", "own_names")
-"""The keys of [[smart_host]] and [mx] that hold addresses or names of one machine."""
 OWN_KEYS = {
     "node": ("name", "hostname", "data_dir", "workers"),
     "cluster": ("ca", "certificate", "key", "authority"),
@@ -59,6 +61,8 @@ class Inheritance:
     """A sentence that explains why `clients` is empty although the existing node has clients. Otherwise empty."""
     peers: str = "none"
     """The value of `admin.peers`, which says what commands on other nodes may do to the node."""
+    files: Mapping[str, str] = field(default_factory=dict)
+    """The files of a `Handover`. If there are any, they replace all of the above except `peers`."""
 
     def format_listener(self) -> str:
         """Format the keys of `listener` as lines of TOML."""

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
 from gossip.pki.identity import Identity, new_key
+from smtp_edge.config.environment import expand_environment, list_required_variables
+from smtp_edge.config.named_files import list_named_files
+from smtp_edge.config.shared_file import SHARED_FILE, Sources, read_sources
+from smtp_edge.config.text_files import decode_text
+from smtp_edge.config.toml_file import ConfigurationError
 from smtp_edge.config.values.endpoints import is_loopback
 from smtp_edge.setup.enrollment import client
+from smtp_edge.setup.enrollment.handover import unpack_files
 from smtp_edge.setup.enrollment.inheritance import Inheritance
 from smtp_edge.setup.enrollment.invitation import Token
-from smtp_edge.setup.enrollment.shared_settings import find_files
-from smtp_edge.setup.new_node.new_configuration import build_configuration
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError, check_plan
-from smtp_edge.setup.new_node.provision import find_free_ports, write_node
+from smtp_edge.setup.new_node.provision import plan_configuration, write_node
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +29,7 @@ class JoinedNode:
     plan: NodePlan
     node_id: str
     files: Sequence[str]
-    """The secret and CA files that the shared sections name. They are not sent, so the operator must copy them."""
+    """The files that the configuration names and that were not sent."""
     local_hosts: Sequence[str]
     """The copied smart hosts that have a loopback address.
 
@@ -50,17 +55,28 @@ def join_cluster(token: Token, plan: NodePlan, *, wanted_name: str, address: str
 
     found = client.join(token, wanted_name, plan.name, make_keys, at=at)
     plan = inherit(replace(plan, name=found.name), found.inheritance)
-    configuration = build_configuration(plan, find_free_ports(plan), found.join, authority=found.renew_at)
+    configuration = plan_configuration(plan, found.join, authority=found.renew_at)
     identities = list(zip(found.certificates, (private for private, _ in keys), strict=True))
     write_node(plan, found.ca, identities, configuration)
-    hosts = found.inheritance.shared.get("smart_host", [])
+    sources = _read_new(plan)
+    hosts = sources.merge().get("smart_host", [])
+    if sources.shared_path is not None:
+        own = [*sources.own.get("listener", []), *filter(None, [sources.own.get("metrics")])]
+        moved = [f"node.toml moves {it.get('name', 'the metrics')} to {it['listen']}." for it in own]
+        plan = replace(plan, notes=(*plan.notes, *moved))
     local = [] if is_loopback(plan.address) else [str(h["name"]) for h in hosts if is_loopback(str(h.get("host", "")))]
     node_id = Identity(found.ca, *identities[0]).node_id
-    return JoinedNode(plan, node_id, find_files(found.inheritance.shared), local)
+    return JoinedNode(plan, node_id, list_missing(plan), local)
 
 
 def inherit(plan: NodePlan, inheritance: Inheritance) -> NodePlan:
     """Return the plan with the settings that the node inherits. Smart hosts and routes in the plan are kept."""
+    if inheritance.files:
+        files = unpack_files(inheritance.files, plan.folder)
+        notes = [f"{plan.folder / name} exists, and was kept." for name in files if (plan.folder / name).exists()]
+        if names := list_required_variables(decode_text(files[SHARED_FILE])):
+            notes.append(f"{SHARED_FILE} needs these environment variables: {', '.join(names)}.")
+        return replace(plan, files=files, peers=inheritance.peers, notes=tuple(notes))
     return replace(
         plan,
         clients=tuple(inheritance.clients),
@@ -70,6 +86,14 @@ def inherit(plan: NodePlan, inheritance: Inheritance) -> NodePlan:
         peers=inheritance.peers,
         notes=tuple(inheritance.describe()),
     )
+
+
+def list_missing(plan: NodePlan) -> list[str]:
+    """Return the files that the configuration of a new node names, and that do not exist."""
+    sources = _read_new(plan)
+    expand_environment(raw := sources.merge(), os.environ)
+    files = list_named_files(raw, sources.folder)
+    return sorted(file.name or str(file.path) for file in files if not os.path.exists(file.path))
 
 
 def is_member(plan: NodePlan) -> bool:
@@ -82,3 +106,10 @@ def is_member(plan: NodePlan) -> bool:
             f"{plan.folder} holds a part of a node: {missing} is missing; remove the rest to join again"
         )
     return bool(present)
+
+
+def _read_new(plan: NodePlan) -> Sources:
+    try:
+        return read_sources(plan.folder / "node.toml")
+    except ConfigurationError as error:  # a cluster.toml that was there before
+        raise ProvisionError(f"the node was created, but cannot start yet: {error}") from error

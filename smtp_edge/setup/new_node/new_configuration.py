@@ -1,4 +1,4 @@
-"""Generates the node.toml of a new node: a short, commented configuration that works without changes."""
+"""Generates node.toml and cluster.toml for a new node: short, commented files that work without changes."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import re
 import textwrap
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address, ip_network
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from smtp_edge.config.toml_text import format_value
+from smtp_edge.config.toml_text import build_toml, format_value
 from smtp_edge.config.values.endpoints import IMPLICIT_TLS_PORT, Endpoint, check_host
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 
@@ -17,6 +17,8 @@ NAME_BASE_CHARACTERS_MAX = 57
 """Most characters of a host that go into its section's name. This leaves room for a dash and a port."""
 CORES_SHOWN = 4
 """The number in the commented-out line `# workers = N` of a new node.toml."""
+MACHINE_KEYS = ("source", "helo", "own_names")
+"""The keys of [[smart_host]] and [mx] that hold addresses or names of one machine."""
 _POSTFIX_BRACKETS = re.compile(r"^\[([^:\]]+)\]")
 """Matches the brackets that Postfix's `relayhost` has around a host name or an IPv4 address."""
 
@@ -31,26 +33,47 @@ class SmartHostLogin(NamedTuple):
     tls_ca: str = ""
 
 
-def build_configuration(plan: NodePlan, ports: Mapping[str, int], join: Sequence[str], *, authority: str = "") -> str:
-    """Return the text of node.toml. `authority` is the host:port where the node asks for new certificates."""
+def build_configuration(
+    plan: NodePlan,
+    ports: Mapping[str, int],
+    join: Sequence[str],
+    *,
+    authority: str = "",
+    overrides: Mapping[str, Any] | None = None,
+) -> str:
+    """Return the text of node.toml. `authority` is the host:port where the node asks for new certificates.
+
+    `overrides` has the sections with which the node overrides its shared file. It is None for a single file.
+    """
     host = f"[{plan.address}]" if ":" in plan.address else plan.address
-    beside = f"{plan.state}/" if plan.state is not None else ""
+    is_single = overrides is None
     return TEMPLATE.format(
+        heading=HEADING if is_single else INCLUDE,
         name=plan.name,
         gossip=f"{host}:{ports['gossip']}",
         mesh=f"{host}:{ports['mesh']}",
-        smtp=f"{host}:{ports['smtp']}",
         join=format_value(list(join)),
         data_dir=f'data_dir = "{plan.state or "data"}"'.ljust(34),
-        keys=beside,
+        keys=f"{plan.state}/" if plan.state is not None else "",
         authority=f'authority = "{authority}"   # asked for a new certificate ahead of time\n' if authority else "",
-        clients=format_value(_list_clients(plan)),
-        listener=plan.listener,
-        notes="".join(f"# {line}\n" for note in plan.notes for line in textwrap.wrap(note, 118)),
-        exits=plan.restrictions + (plan.exits or EXAMPLE_EXITS),
+        notes="".join(f"# {line}\n" for note in plan.notes if is_single for line in textwrap.wrap(note, 118)),
+        mail=_build_mail(plan, f"{host}:{ports['smtp']}", _list_clients(plan))
+        if is_single
+        else build_toml(overrides or {}),
         peers=f'peers = "{plan.peers}"'.ljust(34),
         workers=(f"workers = {plan.workers}" if plan.workers > 1 else f"# workers = {CORES_SHOWN}").ljust(34),
     )
+
+
+def build_shared_file(plan: NodePlan, port: int) -> str:
+    """Return the text of the cluster.toml of a new cluster, whose nodes take mail at `port`."""
+    return SHARED_HEADING + _build_mail(plan, f":{port}", plan.clients).removesuffix("\n")
+
+
+def _build_mail(plan: NodePlan, listen: str, clients: Sequence[str]) -> str:
+    """Return the sections that say who may send mail and where it goes."""
+    listener = LISTENER.format(listen=listen, clients=format_value(clients), keys=plan.listener)
+    return listener + plan.restrictions + (plan.exits or EXAMPLE_EXITS)
 
 
 def _list_clients(plan: NodePlan) -> list[str]:
@@ -111,11 +134,33 @@ via = ["uplink-1"]                # smart hosts share by what they are measured 
 
 """
 
-TEMPLATE = """\
+HEADING = """\
 # A smtpmesh node. `smtpmesh docs reference-keys` lists every key.
 # `smtpmesh check-config` reports every mistake, `smtpmesh reload` applies changes to a running node.
 # Paths are relative to this file. In a sink's `with`, write absolute paths.
-{notes}
+"""
+
+INCLUDE = """\
+# This node's identity and own values, which override those in the included file.
+include = "cluster.toml"          # listeners, smart hosts, routes and all else that the nodes share
+"""
+
+SHARED_HEADING = """\
+# What all nodes of this smtpmesh cluster share. `smtpmesh docs reference-keys` lists every key.
+# `smtpmesh check-config` reports every mistake, `smtpmesh apply` brings changes to all nodes.
+# Paths are relative to this folder. An address such as ":25" means that port at each node's own address.
+
+"""
+
+LISTENER = """\
+[[listener]]                      # where your clients submit
+listen = "{listen}"
+allow_networks = {clients}   # who may relay without a password; an empty list is nobody
+{keys}
+"""
+
+TEMPLATE = """\
+{heading}{notes}
 [node]
 name = "{name}"
 # hostname = "mx1.example.org"    # in EHLO, Received and the greeting; this machine's own name if absent
@@ -134,11 +179,7 @@ join = {join}   # any node of the cluster, itself excepted; empty on the first
 [mesh]                            # mail between peers, mutual TLS
 listen = "{mesh}"
 
-[[listener]]                      # where your clients submit
-listen = "{smtp}"
-allow_networks = {clients}   # who may relay without a password; an empty list is nobody
-{listener}
-{exits}[admin]
+{mail}[admin]
 listen = "unix:admin.sock"        # in data_dir; only this user and root
 {peers}# what commands on other nodes may do here: "none", "read" or "change"
 """

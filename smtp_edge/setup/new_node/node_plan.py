@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from pathlib import Path
@@ -46,8 +47,8 @@ class NodePlan:
     """The value of `admin.peers`. A new cluster allows everything; further nodes get the value of an existing one."""
     notes: tuple[str, ...] = ()
     """Sentences for the operator about settings that were not copied from another node."""
-    password: str = field(default="", repr=False)
-    """The password for the smart hosts, which is written to `PASSWORD_FILE` in `folder`."""
+    files: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    """Further files, such as cluster.toml and passwords, by their paths relative to `folder`."""
 
     @property
     def keys(self) -> Path:
@@ -71,7 +72,6 @@ def check_plan(plan: NodePlan) -> None:
     if len(list_workers(plan.workers)[-1].name_of(plan.name)) > NAME_CHARACTERS_MAX:
         raise ProvisionError(f"{plan.name!r} is too long for {plan.workers} workers; choose a shorter one with --name")
     further = [number_file(Path(f"node.{kind}"), n).name for n in range(2, plan.workers + 1) for kind in ("key", "crt")]
-    further += [PASSWORD_FILE] if plan.password else []
-    for path in [folder / name for folder in {plan.folder, plan.keys} for name in (*FILES, *further)]:
+    for path in [folder / name for folder in {plan.folder, plan.keys} for name in (*FILES, *further, *plan.files)]:
         if path.exists():
             raise ProvisionError(f"{path} exists; choose another folder, nothing was changed")

@@ -12,25 +12,30 @@ from __future__ import annotations
 import errno
 import shlex
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 from gossip.pki.identity import Authority, write_new
-from smtp_edge.config.shared_file import read_sources
-from smtp_edge.config.text_files import read_text
+from smtp_edge.config.own_address import complete_address
+from smtp_edge.config.shared_file import KEY_FILE, SHARED_FILE, VERSION_FILE, make_key, read_sources
+from smtp_edge.config.text_files import decode_text, read_text
 from smtp_edge.config.toml_file import ConfigurationError
-from smtp_edge.config.values.endpoints import Endpoint, is_loopback, needs_certificates
+from smtp_edge.config.values.endpoints import PORT_MAX, Endpoint, is_loopback, needs_certificates
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import list_workers
 from smtp_edge.core.receive.listeners.listen_address import try_address
 from smtp_edge.setup.new_node.certificates import load_authority
-from smtp_edge.setup.new_node.new_configuration import SMTP_PORT, build_configuration
-from smtp_edge.setup.new_node.node_plan import PASSWORD_FILE, NodePlan, ProvisionError, check_plan
+from smtp_edge.setup.new_node.new_configuration import SMTP_PORT, build_configuration, build_shared_file
+from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError, check_plan
 
 PORTS = {"gossip": 7946, "mesh": 7925, "smtp": 2525}
 PORT_STEP = 10
 PORT_TRIES_MAX = 100
+PRIVILEGED_PORT_MAX = 1023
 
 
 def create_node(plan: NodePlan, *, at: datetime) -> list[str]:
@@ -41,7 +46,7 @@ def create_node(plan: NodePlan, *, at: datetime) -> list[str]:
     check_plan(plan)
     folder, authority = plan.folder, _find_authority(plan, at)
     join = find_seed(plan.parent) if plan.parent is not None else ""
-    configuration = build_configuration(plan, find_free_ports(plan), [join] if join else [])
+    configuration = plan_configuration(plan, [join] if join else [])
     identities = [authority.issue(worker.name_of(plan.name), at=at) for worker in list_workers(plan.workers)]
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -53,9 +58,28 @@ def create_node(plan: NodePlan, *, at: datetime) -> list[str]:
     return _next_steps(plan, join)
 
 
+def add_shared_file(plan: NodePlan) -> NodePlan:
+    """Return the plan of a cluster's first node with a cluster.toml that has its listener and exits."""
+    text = build_shared_file(plan, find_free_ports(plan)["smtp"])
+    return replace(plan, files={**plan.files, SHARED_FILE: text.encode(), KEY_FILE: make_key()})
+
+
+def plan_configuration(plan: NodePlan, join: Sequence[str], *, authority: str = "") -> str:
+    """Choose the ports of a new node, and return the text of its node.toml. Raises ProvisionError."""
+    ports = find_free_ports(plan)
+    overrides = _move_listeners(plan, ports) if SHARED_FILE in plan.files else None
+    return build_configuration(plan, ports, join, authority=authority, overrides=overrides)
+
+
 def write_node(plan: NodePlan, ca: bytes, identities: Sequence[tuple[bytes, bytes]], configuration: str) -> None:
-    """Write node.toml, a certificate and key for each worker, and ca.crt unless it exists. Raises ProvisionError."""
+    """Write node.toml, a certificate and key for each worker, ca.crt and the plan's files. Raises ProvisionError.
+
+    An existing ca.crt or file of the plan is kept, such as a secret that the operator has put there.
+    """
     folder = plan.folder
+    for name in plan.files:
+        if not (folder / name).parent.resolve().is_relative_to(folder.resolve()):
+            raise ProvisionError(f"{folder / name} leads outside {folder} through a link; nothing was written")
     try:
         for path in (folder, plan.keys):
             path.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -64,9 +88,11 @@ def write_node(plan: NodePlan, ca: bytes, identities: Sequence[tuple[bytes, byte
         for number, (certificate, key) in enumerate(identities, 1):
             write_new(number_file(plan.keys / "node.crt", number), certificate, mode=0o644)
             write_new(number_file(plan.keys / "node.key", number), key, mode=0o600)
-        if plan.password:
-            write_new(folder / PASSWORD_FILE, plan.password.encode(), mode=0o600)
         write_new(folder / "node.toml", configuration.encode(), mode=0o644)
+        for name, content in plan.files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            with suppress(FileExistsError):
+                write_new(folder / name, content, mode=0o644 if name in (SHARED_FILE, VERSION_FILE) else 0o600)
     except OSError as error:
         raise ProvisionError(f"{error.filename or folder}: {error.strerror}") from error
 
@@ -104,6 +130,43 @@ def find_free_ports(plan: NodePlan) -> dict[str, int]:
     raise ProvisionError(f"all ports tried on {plan.address} are in use ({PORT_TRIES_MAX} sets of three)")
 
 
+def _move_listeners(plan: NodePlan, ports: Mapping[str, int]) -> dict[str, Any]:
+    """Return the sections that override those addresses in the shared file at which this node cannot listen."""
+    shared = tomllib.loads(decode_text(plan.files[SHARED_FILE]))
+    taken = _ports_of_siblings(plan) | {ports[name] + n for name in ("gossip", "mesh") for n in range(plan.workers)}
+    is_here = plan.parent is None or is_loopback(plan.address)  # `init --from` prepares nodes for other machines
+
+    def move(listen: str, count: int) -> dict[str, str]:
+        wanted = _find_listen(str(listen), plan.address)
+        if wanted is None or not wanted.port:
+            return {}
+        first = wanted.port if wanted.port > PRIVILEGED_PORT_MAX else wanted.port + PORTS["smtp"] - SMTP_PORT
+        host = wanted.host if wanted.is_local or wanted.is_wildcard else plan.address
+        for port in (wanted.port, *range(first, PORT_MAX - count, PORT_STEP)[:PORT_TRIES_MAX]):
+            needed = range(port, port + count)
+            if taken.isdisjoint(needed) and all(
+                _is_free(host if is_here else plan.address, number) for number in needed
+            ):
+                taken.update(needed)
+                moved = f":{port}" if host == plan.address else str(Endpoint(host, port))
+                return {} if Endpoint(host, port) == wanted else {"listen": moved}
+        raise ProvisionError(f"all ports tried on {plan.address} in place of {wanted.port} are in use")
+
+    overrides: dict[str, Any] = {"listener": []}
+    for listener in shared.get("listener", []):
+        values = {} if "listen" in listener else {"listen": f":{PORTS['smtp']}"}
+        if values := values | move((listener | values)["listen"], 1):
+            overrides["listener"].append({"name": listener.get("name", "smtp")} | values)
+    if values := move(shared.get("metrics", {}).get("listen", ""), plan.workers):
+        overrides["metrics"] = values
+    return overrides
+
+
+def _find_listen(listen: str, own_host: str) -> Endpoint | None:
+    """Parse a listen address, in which a missing host stands for `own_host`."""
+    return Endpoint.find(complete_address(listen, Endpoint(own_host)))
+
+
 def _ports_of_siblings(plan: NodePlan) -> set[int]:
     """Return the ports on `plan.address` that are configured for the node in `plan.parent` or a neighbouring folder."""
     files = set(plan.folder.absolute().parent.glob("*/node.toml"))
@@ -117,10 +180,11 @@ def _ports_of_siblings(plan: NodePlan) -> set[int]:
             continue
         workers = raw.get("node", {}).get("workers", 1)
         workers = workers if isinstance(workers, int) else 1
-        places = [(raw.get("gossip", {}), workers), (raw.get("mesh", {}), workers)]
+        places = [(raw.get(name, {}), workers) for name in ("gossip", "mesh", "metrics")]
+        own = Endpoint.find(str(raw.get("gossip", {}).get("listen", ""))) or Endpoint("127.0.0.1")
         for section, count in [*places, *((listener, 1) for listener in raw.get("listener", []))]:
-            endpoint = Endpoint.find(str(section.get("listen", "")))
-            if endpoint is not None and endpoint.host == plan.address:
+            endpoint = _find_listen(str(section.get("listen", "")), own.host)
+            if endpoint is not None and (endpoint.host == plan.address or (endpoint.is_wildcard and own.is_local)):
                 taken.update(range(endpoint.port, endpoint.port + count))
     return taken
 
@@ -140,9 +204,12 @@ def _is_free(address: str, port: int) -> bool:
 def _next_steps(plan: NodePlan, join: str) -> list[str]:
     config = shlex.quote(str(plan.folder / "node.toml"))
     as_first = f" as in {plan.parent / 'node.toml'}" if plan.parent is not None else ""
-    steps = [] if plan.exits else [f"edit {config}: name your smart hosts{as_first}"]
+    is_shared = SHARED_FILE in plan.files
+    edited = shlex.quote(str(plan.folder / SHARED_FILE)) if is_shared else config
+    has_exits = plan.exits or (is_shared and plan.parent is not None)
+    steps = [] if has_exits else [f"edit {edited}: name your smart hosts{as_first}"]
     if plan.parent is None and not is_loopback(plan.address):
-        steps.append(f"add the networks of your clients to allow_networks in {config}: only this machine may send now")
+        steps.append(f"add the networks of your clients to allow_networks in {edited}: only this machine may send now")
     if plan.parent is not None and not join:
         steps.append(f"set gossip.join in {config} to the gossip address of any node")
     elif plan.parent is not None and not needs_certificates(join) and not is_loopback(plan.address):

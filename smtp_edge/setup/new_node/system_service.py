@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from smtp_edge.setup.new_node.node_plan import PASSWORD_FILE, NodePlan, ProvisionError
+from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 
 ACCOUNT = "smtpmesh"
 START_COMMAND = f"systemctl enable --now {ACCOUNT}"
@@ -74,8 +74,9 @@ def _list_owners(plan: NodePlan, owner: Owner) -> Iterator[tuple[Path, int, int,
     """
     me = os.geteuid()
     yield plan.folder / "node.toml", me, owner.group, 0o640
-    if plan.password:
-        yield plan.folder / PASSWORD_FILE, me, owner.group, 0o640
+    for name in (name for name in plan.files if not (plan.folder / name).is_symlink()):
+        yield plan.folder / name, me, owner.group, 0o640
+        yield from ((plan.folder / parent, me, owner.group, 0o750) for parent in Path(name).parents[:-1])
     for path in sorted(plan.keys.glob("node*.key")):
         yield path, owner.user, owner.group, 0o600
     for path in sorted(plan.keys.glob("node*.crt")):

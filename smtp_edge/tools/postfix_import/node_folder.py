@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import stat
-import tomllib
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 from gossip.pki.identity import write_new
 from smtp_edge.config.load import ConfigurationError, load_configuration
-from smtp_edge.config.text_files import read_text
+from smtp_edge.config.shared_file import read_sources
 from smtp_edge.setup.new_node.file_owner import for_owner_of
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 from smtp_edge.setup.new_node.provision import create_node
@@ -77,8 +76,8 @@ def _write_private(path: Path, text: str, model: os.stat_result) -> None:
 
 def _read_sections(config: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(read_text(config))
-    except ValueError as error:
+        return read_sources(config).merge()
+    except ConfigurationError as error:
         raise ProvisionError(f"{config} cannot be read, and nothing was changed: {error}") from error
 
 

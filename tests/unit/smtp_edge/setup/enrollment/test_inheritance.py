@@ -121,8 +121,7 @@ def test_init_refuses_a_smart_host_that_cannot_be_dialled(host: str) -> None:
 def inherit_from(folder: Path, text: str) -> NodePlan:
     """Return the plan of a node that copies a node.toml with `text`."""
     (folder / "old.toml").write_text(f'node.name = "a"\n{text}')
-    inheritance = read_inheritance(folder / "old.toml")
-    assert inheritance is not None
+    inheritance = read_inheritance(folder / "old.toml")[0]
     return inherit(NodePlan(folder, "b", "mesh", "198.51.100.2"), inheritance)
 
 

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.setup.enrollment.shared_settings import build_toml, find_files, select_shared
+from smtp_edge.config.toml_text import build_toml
+from smtp_edge.setup.enrollment.shared_settings import select_shared
 
 TEXTS = st.text(st.characters(exclude_categories=("Cs",)), max_size=20)
 VALUES = st.recursive(
@@ -37,7 +38,6 @@ def test_what_is_of_one_machine_stays_there() -> None:
         "smart_host": [raw["smart_host"][0], {"name": "own", "elsewhere": True}],  # type: ignore[index]
         "route": raw["route"],
     }
-    assert find_files(shared) == ["up.password"]
 
 
 def test_a_smart_host_comes_with_the_source_of_its_tokens() -> None:
@@ -46,4 +46,3 @@ def test_a_smart_host_comes_with_the_source_of_its_tokens() -> None:
         "oauth": [{"name": "login", "client_secret_file": "secret", "refresh_token_file": "token"}],
     }
     assert select_shared(raw) == raw
-    assert find_files(raw) == ["secret", "token"]
