@@ -320,17 +320,17 @@ class Sessions:
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
-    """An operator's statement that a node will not return. It ceases to apply if the node starts again."""
+    """The statement that a node will not return. It ceases to apply if the node runs with a higher epoch."""
 
     node_id: NodeId
     epoch: int
+    retired: bool = False
+    """True if the node has left for good by itself, and False if an operator has forgotten it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Notices:
-    """The payload of a NOTICES record, which lists the members that an operator has forgotten and those whose key is in
-    use on two machines.
-    """
+    """The payload of a NOTICES record, which lists removed members and those whose key is in use on two machines."""
 
     forgotten: tuple[Forgotten, ...] = ()
     duplicated: tuple[NodeId, ...] = ()

@@ -51,6 +51,11 @@ class MemberStatus:
     """All undelivered mail that the member had when it was last heard."""
     duplicate_reporters: tuple[NodeId, ...] = ()
     """The nodes that have seen the member's key on two machines."""
+    epoch: int = 0
+    """A number that grows with each restart of the member."""
+    machine: str = ""
+    """For one of several workers, the name of their node."""
+    gossip_address: str = ""
 
 
 class EventKind(enum.Enum):

@@ -18,7 +18,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 
-from gossip.linkstate import Kind, NodeId, NodeInfo, Payload, Snapshot, WaitingMail
+from gossip.linkstate import Forgotten, Kind, NodeId, NodeInfo, Payload, Snapshot, WaitingMail
 from gossip.pki.identity import IdentityError, UnknownAuthorityError
 from gossip.protocol.advertised import AdvertisedLinks
 from gossip.protocol.database import LinkStateDatabase, RecordVerifier
@@ -33,6 +33,7 @@ from gossip.protocol.peer_sessions import PeerSessions
 from gossip.protocol.quarantine import ExcludedMembers, Revocation
 from gossip.protocol.record_exchange import RecordExchange
 from gossip.protocol.repair import DatabaseRepair
+from gossip.protocol.roster import Roster
 from gossip.protocol.session import GossipSession
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipStats
@@ -92,8 +93,9 @@ class Machine:
         self._contacts = Contacts(node_id, settings, rng)
         members = Membership(node_id, self.database, zones, rings_of)
         self._origination.members = max(1, len(members))
-        self.notices = NoticeBoard(self.database)
-        """The notices of all nodes about forgotten members and duplicated keys. Callers must only read them."""
+        self.roster = Roster(self.database)
+        self.notices = NoticeBoard(self.database, self.roster)
+        """The notices of all nodes about removed members and duplicated keys. Callers must only read them."""
         self._links = AdvertisedLinks()
         self._hello_at = now + settings.hello_s * rng.random()
         self._expire_at = now + EXPIRE_S
@@ -255,14 +257,23 @@ class Machine:
         self._records.flush_all(effects, now)
         return effects
 
-    def forget(self, node: NodeId, epoch: int, now: float, wall: int) -> Effects:
+    def forget(self, node: NodeId, now: float, wall: int) -> Effects:
         """Advertise an operator's decision that a member will not return.
 
-        `epoch` identifies the member's last known run. The decision ceases to apply if the member restarts with a
-        higher one.
+        An epoch is the time of a start, so the decision also covers runs of the member that this node has missed.
         """
-        self.notices.forget(node, epoch, wall)
-        return self.publish(Kind.NOTICES, [self.notices.payload()], now, wall)
+        return self.remove([Forgotten(node, max(self.roster.epoch_of(node), wall - 1))], now, wall)
+
+    def remove(self, removals: Sequence[Forgotten], now: float, wall: int) -> Effects:
+        """Keep and advertise removals of members."""
+        effects = Effects()
+        self._records.update_removals(effects, now, wall, removals)
+        return self._finish(effects, now, wall)
+
+    def update_roster(self, now: float, wall: int) -> None:
+        """Bring the roster up to date. This takes time for each member, so it is done only for those who read it."""
+        self.roster.update(self.is_away, now, wall)
+        self.roster.prune(self.notices.is_removed)
 
     def report_duplicated(self, nodes: tuple[NodeId, ...], now: float, wall: int) -> Effects:
         """Advertise the members whose key this node has seen on two machines."""
@@ -438,8 +449,9 @@ class Machine:
         if now >= self._expire_at:
             self._expire_at = now + EXPIRE_S
             self._records.expire(effects, now)
-            if self.notices.expire(wall):
-                self._origination.publish(Kind.NOTICES, [self.notices.payload()], now)
+            absent = self.roster.list_absent().items()
+            retired = [Forgotten(node, known.epoch, retired=True) for node, known in absent if known.has_retired]
+            self._records.update_removals(effects, now, wall, retired)
         self._neighbourhood.dial_silent_member(now)
         self._records.issue_due(effects, now, wall)
         self._records.to_flush.update(dict.fromkeys(self._sessions.by_peer))
@@ -480,6 +492,7 @@ class Machine:
             self._paused_s = 0.0
         if self._neighbourhood.reach_stale and now >= self._neighbourhood.reach_at and self._settings.track_reach:
             self._neighbourhood.compute_reached(effects, now)
+            self._records.update_removals(effects, now, wall)
         if self._neighbourhood.neighbours_stale or self._neighbourhood.members.stale:
             self._neighbourhood.choose(now)
             self._sessions.advertise(now)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
-from gossip.linkstate import Key, Kind, NodeId, SessionStatus
-from gossip.protocol.lost_members import LostMembers, waiting_mail
+from gossip.linkstate import NodeId, SessionStatus
 from gossip.protocol.machine import Machine
 from gossip.status import MemberState, MemberStatus, Standing
 
@@ -39,8 +38,8 @@ def find_forgettable(members: Sequence[MemberStatus], name: str) -> MemberStatus
 class MemberView:
     """Reports the state of each cluster member, how long it has been in that state, and why its last session ended."""
 
-    def __init__(self, node_id: NodeId, machine: Machine, lost: LostMembers, now: float) -> None:
-        self._node_id, self._machine, self._lost_members, self._began_at = node_id, machine, lost, now
+    def __init__(self, node_id: NodeId, machine: Machine, now: float) -> None:
+        self._node_id, self._machine, self._began_at = node_id, machine, now
         self._states: dict[NodeId, tuple[MemberState, float]] = {node_id: (MemberState.SELF, now)}
         """The state of each member, and the time at which the member entered that state."""
         self._certificate_names: dict[NodeId, str] = {}
@@ -75,14 +74,6 @@ class MemberView:
         info = self._machine.database.info(node)
         return info.name if info is not None else self._certificate_names.get(node, "")
 
-    def epoch_of(self, node: NodeId) -> int:
-        """Return the epoch, which grows with each restart, of the last record from a node; 0 if it is unknown."""
-        record = self._machine.database.get(Key(node, Kind.NODE))
-        if record is not None:
-            return record.version.epoch
-        lost = self._lost_members.by_node.get(node)
-        return lost.epoch if lost is not None else 0
-
     def sessions(self) -> tuple[SessionStatus, ...]:
         """Return the session status of every known peer, including those without a session."""
         peers = {*self._certificate_names, *self._lost, *self.known_peers()}
@@ -113,27 +104,26 @@ class MemberView:
         return Standing(members, heard_at, away_s, frozenset(stopped), now - self._began_at, forgotten)
 
     def members(self, now: float, wall: int) -> tuple[MemberStatus, ...]:
-        """Return the status of every member, including absent ones that have mail and whose records have expired."""
-        database, notices = self._machine.database, self._machine.notices
-        nodes = [n for n in database.nodes() if not (self._machine.is_away(n) and notices.is_forgotten(n))]
+        """Return the status of every member, including those whose records have expired."""
+        machine, database = self._machine, self._machine.database
+        machine.update_roster(now, wall)
+        nodes = [
+            node
+            for node in machine.roster.by_node
+            if not (machine.is_away(node) and machine.notices.is_forgotten(node))
+        ]
         listed_by: dict[NodeId, list[NodeId]] = {node: [] for node in nodes}
         for peer in nodes:  # this node's own record may still be held back by its rate limit
             peers = self._machine.peers() if peer == self._node_id else database.sessions(peer)
             for node in peers:
                 if node in listed_by:
                     listed_by[node].append(peer)
-        members = [self._member_status(node, listed_by[node], now, wall) for node in nodes]
-        return (*members, *self._expired_members(wall))
-
-    def _expired_members(self, wall: int) -> Iterator[MemberStatus]:
-        for node, lost in self._lost_members.by_node.items():
-            if self._machine.database.info(node) is None:
-                state = MemberState.LEFT if lost.left else MemberState.UNREACHABLE
-                yield MemberStatus(node, lost.name, state, max(0, wall - lost.lost_at), waiting=lost.waiting)
+        return tuple(self._member_status(node, listed_by[node], now, wall) for node in sorted(nodes))
 
     def _member_status(self, node: NodeId, listed_by: Sequence[NodeId], now: float, wall: int) -> MemberStatus:
-        machine = self._machine
+        machine, known = self._machine, self._machine.roster.by_node[node]
         state, reason = self._state(node)
+        has_expired = machine.is_away(node) and machine.database.info(node) is None
         sources = listed_by
         if state in (MemberState.UNREACHABLE, MemberState.LEFT):
             lost_here = [self._node_id] if machine.lost_reason(node) is not None else []
@@ -144,22 +134,22 @@ class MemberView:
         reporters = machine.notices.duplicate_reporters(node)
         if node == self._node_id and self.is_duplicate:
             reporters = (*reporters, node)
-        waiting, lost = waiting_mail(machine.database, node, now, wall), self._lost_members.by_node.get(node)
-        if waiting is None:
-            waiting = lost.waiting if lost is not None else ()
         return MemberStatus(
             node,
-            self.name_of(node),
+            known.name,
             state,
-            now - self._record_state(node, state, now),
+            max(0, wall - known.lost_at) if has_expired else now - self._record_state(node, state, now),
             tuple(sources),
             reason,
             f"{hello.root:016x}" if hello is not None else "",
             machine.in_sync(node),
             hello.lag_ms if hello is not None else None,
             round_trip_s * 1000 if round_trip_s is not None else None,
-            waiting,
+            known.waiting,
             reporters,
+            known.epoch,
+            known.machine,
+            known.gossip_address,
         )
 
     def _state(self, node: NodeId) -> tuple[MemberState, str]:
@@ -174,7 +164,7 @@ class MemberView:
             return MemberState.UP, ""
         if node in machine.reached():
             return MemberState.REACHABLE, reason
-        info = machine.database.info(node)
+        info = machine.database.info(node) or machine.roster.by_node.get(node)
         return (MemberState.LEFT if info is not None and info.left else MemberState.UNREACHABLE), reason
 
     def _record_state(self, node: NodeId, state: MemberState, now: float) -> float:

@@ -1,91 +1,84 @@
-"""Tracks the members that an operator has declared gone for good, and those whose key is in use on two machines.
+"""Tracks the members that were removed from the cluster, and those whose key is in use on two machines.
 
-An operator can `forget` a member that is away, which removes it from the lists of all nodes. This is not a revocation:
-the notice names the member's last epoch, and a member that starts again has a newer one. The notice applies only while
-the member is away, so nobody can hide a node that works.
+A member is removed when an operator forgets it, or when it has left for good. Every node that hears of a removal saves
+it and advertises it too. So the removal outlives the node that began it, and reaches nodes that were off for months.
+
+A removal is not a revocation. It covers the member's runs up to an epoch, and a member that starts again has a newer
+one. It applies only while the member is away, so nobody can hide a node that works.
 """
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 
-from gossip.linkstate import Forgotten, Key, Kind, NodeId, Notices
+from gossip.linkstate import Forgotten, NodeId, Notices
 from gossip.protocol.database import LinkStateDatabase
-from gossip.wire.codec import LIFETIME_MAX_S
+from gossip.protocol.roster import Roster
 from gossip.wire.payloads import NOTICES_MAX
 
-KEPT_S = 2 * LIFETIME_MAX_S
-"""How long an operator's decision to forget a member is advertised.
-
-By then, every record that the member issued before the decision has expired on all nodes.
-"""
+REMOVALS_MAX = 1000
+"""Most removals that a node keeps. Those with the lowest epochs, which are the oldest, are dropped first."""
 
 
 @dataclass(slots=True)
 class NoticeBoard:
-    """Tracks which members operators have forgotten, and whose keys are in use on two machines.
-
-    It holds this node's own reports, and combines them with those that the other nodes advertise.
-    """
+    """Combines this node's notices about other members with those that the other nodes advertise."""
 
     database: LinkStateDatabase
-    ordered: dict[NodeId, tuple[int, int]] = field(default_factory=dict)
-    """The members that an operator has told this node to forget.
-
-    Each maps to the epoch of the member's last run and the time of the order in Unix seconds.
-    """
+    roster: Roster
+    removals: dict[NodeId, Forgotten] = field(default_factory=dict)
+    """The removals that apply, the oldest first."""
     duplicated: tuple[NodeId, ...] = ()
     """The members that this node has seen on two machines."""
-    _forgotten: dict[NodeId, int] = field(default_factory=dict)
+    advertised: dict[NodeId, Forgotten] = field(default_factory=dict)
+    """The latest removal of each member that any node advertises, even if it no longer applies."""
     _reporters: dict[NodeId, tuple[NodeId, ...]] = field(default_factory=dict)
 
-    def forget(self, node: NodeId, epoch: int, wall: int) -> None:
-        """Record that an operator has forgotten a member. Beyond `NOTICES_MAX` the oldest notices are dropped."""
-        self.ordered.pop(node, None)
-        self.ordered[node] = (epoch, wall)
-        while len(self.ordered) > NOTICES_MAX:
-            del self.ordered[next(iter(self.ordered))]
-
-    def expire(self, wall: int) -> bool:
-        """Drop the `forget` notices that are older than `KEPT_S`. Return True if there were any."""
-        old = [node for node, (_, at) in self.ordered.items() if wall - at > KEPT_S]
-        for node in old:
-            del self.ordered[node]
-        return bool(old)
-
-    def payload(self) -> Notices:
-        """Return this node's notices as they are advertised."""
-        forgotten = tuple(Forgotten(node, epoch) for node, (epoch, _) in sorted(self.ordered.items()))
-        return Notices(forgotten, self.duplicated[:NOTICES_MAX])
-
     def read(self) -> None:
-        """Rebuild the lists of forgotten and duplicated members from the database.
-
-        Call this after a NOTICES record has changed.
-        """
-        self._forgotten, reporters = {}, dict[NodeId, list[NodeId]]()
-        for origin, notices in self.database.notices():
-            for item in notices.forgotten:
-                self._forgotten[item.node_id] = max(item.epoch, self._forgotten.get(item.node_id, 0))
-            for node in notices.duplicated:
+        """Read the notices of all nodes from the database. Call this after a NOTICES record has changed."""
+        notices, reporters = self.database.notices(), dict[NodeId, list[NodeId]]()
+        self.advertised = _keep_latest({item for _, payload in notices for item in payload.forgotten})
+        for origin, payload in notices:
+            for node in payload.duplicated:
                 reporters.setdefault(node, []).append(origin)
         self._reporters = {node: tuple(found) for node, found in reporters.items()}
 
-    def is_forgotten(self, node: NodeId, epoch: int | None = None) -> bool:
-        """Return True if an operator forgot a node and it has not restarted since.
+    def update(self, new: Iterable[Forgotten], present: Container[NodeId]) -> None:
+        """Keep the `new` and the advertised removals, except those of members that are `present` or have restarted."""
+        latest = _keep_latest([*self.removals.values(), *self.advertised.values(), *new])
+        applying = [node for node, it in latest.items() if node not in present and self._applies(it)]
+        self.removals = {node: latest[node] for node in applying[-REMOVALS_MAX:]}
 
-        `epoch` is the node's last known epoch, and is used if its record has expired.
-        """
-        if node not in self._forgotten:
-            return False
-        record = self.database.get(Key(node, Kind.NODE))
-        heard = record.version.epoch if record is not None else epoch
-        return heard is None or heard <= self._forgotten[node]
+    def payload(self) -> Notices:
+        """Return this node's notices as they are advertised, which is with the newest removals only."""
+        newest = sorted(list(self.removals.values())[-NOTICES_MAX:], key=lambda item: item.retired)
+        return Notices(tuple(newest), self.duplicated[:NOTICES_MAX])
+
+    def is_removed(self, node: NodeId) -> bool:
+        """Return True if a node was forgotten or has left for good, and has not restarted since."""
+        return node in self.removals and self._applies(self.removals[node])
+
+    def is_forgotten(self, node: NodeId) -> bool:
+        """Return True if an operator forgot a node and it has not restarted since."""
+        return self.is_removed(node) and not self.removals[node].retired
 
     def list_forgotten(self) -> list[NodeId]:
         """Return the nodes that an operator has forgotten and that have not restarted since."""
-        return [node for node in self._forgotten if self.is_forgotten(node)]
+        return list(filter(self.is_forgotten, self.removals))
 
     def duplicate_reporters(self, node: NodeId) -> tuple[NodeId, ...]:
         """Return the nodes that have seen the key of `node` on two machines."""
         return self._reporters.get(node, ())
+
+    def _applies(self, removal: Forgotten) -> bool:
+        return self.roster.epoch_of(removal.node_id) <= removal.epoch
+
+
+def _keep_latest(removals: Iterable[Forgotten]) -> dict[NodeId, Forgotten]:
+    """Return the latest removal of each member, the oldest first. All nodes choose and sort alike."""
+    latest: dict[NodeId, Forgotten] = {}
+    for item in sorted(removals, key=lambda item: (item.epoch, not item.retired, item.node_id)):
+        latest.pop(item.node_id, None)
+        latest[item.node_id] = item
+    return latest

@@ -5,7 +5,9 @@ This module does no I/O.
 
 from __future__ import annotations
 
-from gossip.linkstate import Kind, NodeId, NodeInfo, Sessions, Urgency
+from collections.abc import Sequence
+
+from gossip.linkstate import Forgotten, Kind, NodeId, NodeInfo, Sessions, Urgency, Version
 from gossip.pki.identity import IdentityError
 from gossip.protocol.database import LinkStateDatabase, RecordVerdict
 from gossip.protocol.dialing import Contacts
@@ -72,16 +74,30 @@ class RecordExchange:
             if record.key.kind == Kind.SESSIONS:
                 self._neighbourhood.reach_stale = True
             elif record.key.kind == Kind.NOTICES:
-                self._read_notices(effects)
+                self._notices.read()
             self.pass_on(record)
             self._repair.record_root()
 
-    def _read_notices(self, effects: Effects) -> None:
-        before = {node for node in self._neighbourhood.members if self._notices.is_forgotten(node)}
-        self._notices.read()
-        for node in self._neighbourhood.members:
-            if node not in before and self._notices.is_forgotten(node):
+    def update_removals(self, effects: Effects, now: float, wall: int, new: Sequence[Forgotten] = ()) -> None:
+        """Adopt the `new` removals and those that other nodes advertise, and drop those of members that are back.
+
+        Only a session shows that a member is back, because old records can make a dead one look reachable for a moment.
+        """
+        notices = self._notices
+        if not (new or notices.removals or notices.advertised):
+            return
+        before, forgotten = notices.payload(), set(notices.list_forgotten())
+        notices.update(new, {self._node_id, *self._sessions.by_peer})
+        for node in notices.list_forgotten():
+            if node not in forgotten and notices.roster.epoch_of(node):
                 effects.event(EventKind.NODE_FORGOTTEN, node)
+        if notices.payload() != before:
+            self._origination.publish(Kind.NOTICES, [notices.payload()], now)
+        own = notices.advertised.get(self._node_id)
+        if own is not None and self._origination.epoch <= own.epoch < wall:
+            # This node was forgotten while it was cut off. A new epoch ends that, also where it has no session.
+            self._origination.reissue(Version(own.epoch + 1, 0), now, wall)
+        self.issue_due(effects, now, wall)
 
     # -- arrivals ------------------------------------------------------------------------------------------------------
 
@@ -105,6 +121,8 @@ class RecordExchange:
                 self._on_local_record(peer, session, item.record, effects, now, wall)
             else:
                 self._on_record(peer, session, item, effects, now)
+        if any(item.record.key.kind == Kind.NOTICES for item in items):
+            self.update_removals(effects, now, wall)
 
     def _on_record(self, peer: NodeId, session: GossipSession, item: Aged, effects: Effects, now: float) -> None:
         record = item.record
@@ -146,7 +164,7 @@ class RecordExchange:
             if self.record_member(origin, record.payload.zone):
                 effects.event(EventKind.NODE_JOINED, origin, record.payload.name, peer)
         elif kind == Kind.NOTICES:
-            self._read_notices(effects)
+            self._notices.read()
         elif kind == Kind.SESSIONS:
             self._neighbourhood.reach_stale = True
             before = old.payload.peers if old is not None and isinstance(old.payload, Sessions) else ()

@@ -15,7 +15,6 @@ import grpc
 from gossip.linkstate import Kind, LinkState, Load, NodeId, NodeInfo, Payload, SessionStatus, Snapshot, WaitingMail
 from gossip.pki.expiry import CertificateEnd
 from gossip.protocol.effects import Effects
-from gossip.protocol.lost_members import LostMembers
 from gossip.protocol.machine import Machine
 from gossip.protocol.member_view import MemberView, find_forgettable
 from gossip.status import GossipStats, MemberStatus, Standing
@@ -36,7 +35,6 @@ class Gossip:
 
     _machine: Machine
     _view: MemberView
-    _lost: LostMembers
 
     def __init__(
         self, now: Callable[[], float], wall: Callable[[], int], find_waiting: Callable[[], Iterable[WaitingMail]]
@@ -74,9 +72,7 @@ class Gossip:
         `name` is the member's name or node id. Raises ForgetError if it is unknown, ambiguous or not away.
         """
         member = find_forgettable(self.members(), name)
-        epoch = self._view.epoch_of(member.node_id)
-        self._apply(lambda now, wall: self._machine.forget(member.node_id, epoch, now, wall))
-        self._update_lost()
+        self._apply(lambda now, wall: self._machine.forget(member.node_id, now, wall))
         return member
 
     def revoke(self, items: Sequence[tuple[bytes, bytes]]) -> None:
@@ -85,10 +81,6 @@ class Gossip:
 
     def _publish(self, kind: Kind, payloads: Sequence[Payload]) -> None:
         self._apply(lambda now, wall: self._machine.publish(kind, payloads, now, wall))
-
-    def _update_lost(self) -> None:
-        machine = self._machine
-        self._lost.update(machine.database, machine.is_away, machine.notices, self._now(), self._wall())
 
     # -- the other members ---------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from typing import Any
 import grpc
 import structlog
 
-from gossip.linkstate import Kind, NodeId, NodeInfo, Snapshot, WaitingMail
+from gossip.linkstate import NodeId, NodeInfo, Snapshot, WaitingMail
 from gossip.pki.expiry import (
     CertificateEnd,
     CertificateKind,
@@ -27,7 +27,6 @@ from gossip.pki.expiry import (
 )
 from gossip.pki.identity import Identity, IdentityError, Member
 from gossip.protocol.effects import Effects
-from gossip.protocol.lost_members import LostMembers
 from gossip.protocol.machine import Machine
 from gossip.protocol.member_view import MemberView
 from gossip.settings import GossipSettings
@@ -92,6 +91,8 @@ class ChangeReports:
 log = structlog.get_logger()
 
 SAVE_S = 10.0
+SAVE_AFTER_S = {EventKind.NODE_FORGOTTEN: 0.0, EventKind.NODE_REVOKED: 0.0, EventKind.NODE_JOINED: 0.5}
+"""The events after which the state is saved sooner. Members join in bursts, which one save should cover."""
 WARN_AGAIN = timedelta(days=1)
 ASKED_MAX = 100
 """Most members that a node asks for the memos that it has stored with its peers in case its disk is lost."""
@@ -145,7 +146,8 @@ class GossipService(Gossip):
         self._reports = ChangeReports(lambda: self._on_change(self.snapshot()))
         self._server: grpc.aio.Server | None = None
         self._timer: asyncio.Task[None] | None = None
-        self._saved_at = 0.0
+        self._save_at = 0.0
+        self._dial_absent_at = 0.0
         self._warned_at = datetime.min.replace(tzinfo=UTC)
         self._bound = ""
         self._repeats = Repeats()
@@ -164,9 +166,8 @@ class GossipService(Gossip):
             rng=random.Random(),
             now=time.monotonic(),
         )
-        self._lost = LostMembers(dict(state.lost))
         self._memos = KeptMemos(state.memos)
-        self._view = MemberView(identity.node_id, self._machine, self._lost, time.monotonic())
+        self._view = MemberView(identity.node_id, self._machine, time.monotonic())
         self._streams = PeerStreams(
             identity,
             settings,
@@ -272,16 +273,24 @@ class GossipService(Gossip):
         self._act(self._machine.report_duplicated(self._streams.duplicates.duplicated(now), now, int(time.time())))
         self._streams.dial_seeds(self._bound, now)
         self._streams.end_expired()
-        if now - self._saved_at > SAVE_S:
-            self._saved_at = now
+        if now >= self._dial_absent_at:
+            self._dial_absent_at = now + self._settings.silent_node_s
+            self._dial_absent()
+        if now >= self._save_at:
+            self._save_at = now + SAVE_S
             self._warn_of_ends()
-            self._update_lost()
             await asyncio.to_thread(self._save, self._encode_state())
-        due = min(self._machine.next_timer(now), self._seeds.next_due())
+        due = min(self._machine.next_timer(now), self._seeds.next_due(), self._save_at)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.01, due - time.monotonic())):
                 await self._streams.changed.wait()
         self._streams.changed.clear()
+
+    def _dial_absent(self) -> None:
+        """Dial a random member whose records have expired, so that the sides of a long partition meet again."""
+        if absent := [item for item in self._machine.roster.list_absent().items() if item[1].gossip_address]:
+            node, known = random.choice(absent)
+            self._streams.dial(node, known.gossip_address)
 
     def _apply(self, change: Callable[[float, int], Effects]) -> None:
         self._act(change(time.monotonic(), int(time.time())))
@@ -307,6 +316,9 @@ class GossipService(Gossip):
         for event in effects.events:
             if event.kind in STATE_EVENTS:
                 self._view.record_change(event.node_id, now)
+            if event.kind in SAVE_AFTER_S:
+                self._save_at = min(self._save_at, now + SAVE_AFTER_S[event.kind])
+                self._streams.changed.set()
             self._on_event(event)
         if effects.changed or effects.peers:
             self._reports.changed()
@@ -314,7 +326,7 @@ class GossipService(Gossip):
             self._streams.changed.set()
 
     def _encode_state(self) -> bytes:
-        return encode_state(self._machine, self._lost, self._memos)
+        return encode_state(self._machine, self._memos)
 
     def _save(self, content: bytes) -> None:
         save_state(self._state_path, content)
@@ -344,10 +356,8 @@ class GossipService(Gossip):
     def _restore(self, state: SavedState) -> None:
         """Load the members that were known before a restart, so that they are dialled and can get mail at once."""
         self._machine.revoke(state.revocations, time.monotonic(), int(time.time()))
-        if state.forgotten:
-            notices = self._machine.notices
-            notices.ordered.update(state.forgotten)
-            self._act(self._machine.publish(Kind.NOTICES, [notices.payload()], time.monotonic(), int(time.time())))
+        self._machine.remove(state.removals, time.monotonic(), int(time.time()))
+        self._machine.roster.by_node.update(item for item in state.members if item[0] != self._identity.node_id)
         for body, signature, expires_at in state.records:
             with contextlib.suppress(WireError):
                 record = decode_record(body, signature)

@@ -1,7 +1,7 @@
 """Saves and loads the JSON file in which gossip keeps its state across restarts.
 
-The file holds the node's epoch (the first part of its record versions), the known members, revocations, and the queue
-summaries (memos) that are stored for other members.
+The file holds the node's epoch (the first part of its record versions), the known and the removed members,
+revocations, and the queue summaries (memos) that are stored for other members.
 """
 
 from __future__ import annotations
@@ -17,13 +17,16 @@ from typing import Any
 import structlog
 
 from gossip.durable_file import replace_file
-from gossip.linkstate import Kind, NodeId, WaitingMail
-from gossip.protocol.lost_members import LostMember, LostMembers
+from gossip.linkstate import Forgotten, Kind, NodeId, WaitingMail
 from gossip.protocol.machine import Machine
+from gossip.protocol.roster import KnownMember
 from gossip.transport.memos import KeptMemos
 from gossip.wire.frames import Memo
 
 log = structlog.get_logger()
+
+STATE_FILE = "gossip.state"
+"""The name of the file in a node's data folder."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,12 +37,8 @@ class SavedState:
     records: tuple[tuple[bytes, bytes, int], ...] = ()
     """The NODE records of the known members, each as its body, its signature and its expiry in Unix seconds."""
     revocations: tuple[tuple[bytes, bytes], ...] = ()
-    forgotten: tuple[tuple[NodeId, tuple[int, int]], ...] = ()
-    """The members that an operator has told this node to forget.
-
-    Each comes with the epoch of the member's last run and the time of the order in Unix seconds.
-    """
-    lost: tuple[tuple[NodeId, LostMember], ...] = ()
+    removals: tuple[Forgotten, ...] = ()
+    members: tuple[tuple[NodeId, KnownMember], ...] = ()
     memos: tuple[tuple[NodeId, Memo], ...] = ()
 
 
@@ -49,23 +48,26 @@ def load_state(path: Path) -> SavedState:
         raw = json.loads(path.read_text("ascii"))
         records = ((base64.b64decode(body), base64.b64decode(sign), int(end)) for body, sign, end in raw["records"])
         revocations = ((base64.b64decode(body), base64.b64decode(sign)) for body, sign in raw.get("revocations", []))
-        forgotten = ((NodeId(node), (int(epoch), int(at))) for node, epoch, at in raw.get("forgotten", []))
-        lost = ((NodeId(node), _decode_lost(item)) for node, item in raw.get("lost", {}).items())
+        removals = [Forgotten(NodeId(node), int(epoch)) for node, epoch, _ in raw.get("forgotten", [])]
+        removals += [Forgotten(NodeId(node), int(epoch), retired=True) for node, epoch in raw.get("retired", [])]
+        members = ((NodeId(node), _decode_member(item)) for node, item in raw.get("lost", {}).items())
         kept = (*raw.get("earlier_memos", []), *raw.get("memos", {}).items())
         memos = ((NodeId(node), Memo(*map(base64.b64decode, memo))) for node, memo in kept)
         return SavedState(
-            int(raw["epoch"]), tuple(records), tuple(revocations), tuple(forgotten), tuple(lost), tuple(memos)
+            int(raw["epoch"]), tuple(records), tuple(revocations), tuple(removals), tuple(members), tuple(memos)
         )
     except FileNotFoundError:
         return SavedState()
-    except (OSError, ValueError, KeyError, TypeError) as error:
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         log.warning("gossip.state_unreadable", path=str(path), reason=str(error))
         return SavedState()
 
 
-def encode_state(machine: Machine, lost: LostMembers, memos: KeptMemos) -> bytes:
-    """Encode the current state as the content of the state file."""
+def encode_state(machine: Machine, memos: KeptMemos) -> bytes:
+    """Encode the current state as the content of the state file, which earlier releases can read too."""
     now, wall, database = time.monotonic(), time.time(), machine.database
+    machine.update_roster(now, int(wall))
+    removals = machine.notices.removals.values()
     records = [
         [
             *_encode_signed(record.body, record.signature),
@@ -78,8 +80,9 @@ def encode_state(machine: Machine, lost: LostMembers, memos: KeptMemos) -> bytes
         "epoch": machine.epoch,
         "records": records,
         "revocations": [_encode_signed(*item) for item in machine.revocations.values()],
-        "forgotten": [[node, epoch, at] for node, (epoch, at) in machine.notices.ordered.items()],
-        "lost": {node: dataclasses.asdict(item) for node, item in lost.by_node.items()},
+        "forgotten": [[item.node_id, item.epoch, int(wall)] for item in removals if not item.retired],
+        "retired": [[item.node_id, item.epoch] for item in removals if item.retired],
+        "lost": {node: dataclasses.asdict(known) for node, known in machine.roster.by_node.items()},
         "memos": {node: _encode_signed(kept[-1].body, kept[-1].signature) for node, kept in memos.by_node.items()},
         "earlier_memos": [
             [node, _encode_signed(memo.body, memo.signature)]
@@ -94,9 +97,10 @@ def _encode_signed(body: bytes, signature: bytes) -> list[str]:
     return [base64.b64encode(part).decode() for part in (body, signature)]
 
 
-def _decode_lost(item: dict[str, Any]) -> LostMember:
+def _decode_member(item: dict[str, Any]) -> KnownMember:
     waiting = tuple(WaitingMail(str(w["class_id"]), int(w["count"]), int(w["oldest_at"])) for w in item["waiting"])
-    return LostMember(str(item["name"]), int(item["epoch"]), bool(item["left"]), int(item["lost_at"]), waiting)
+    newer = str(item.get("machine", "")), str(item.get("gossip_address", "")), bool(item.get("draining"))
+    return KnownMember(str(item["name"]), int(item["epoch"]), bool(item["left"]), int(item["lost_at"]), waiting, *newer)
 
 
 def save_state(path: Path, content: bytes) -> None:

@@ -50,7 +50,7 @@ SOURCES_MAX = 2
 FULL_MAX = 64
 LIMITS_MAX, LIMIT_KEY_MAX = 1024, 400
 NOTICES_MAX = 64
-"""Most forgotten members, and most members with a duplicated key, that one NOTICES record may list."""
+"""Most removed members, and most members with a duplicated key, that one NOTICES record may list."""
 EPOCH_MAX = 2**62
 """The largest epoch that is accepted in a record's version.
 
@@ -230,22 +230,19 @@ def _decode_sessions(message: pb.SessionsPayload) -> Sessions:
 
 
 def _encode_notices(notices: Notices) -> pb.NoticesPayload:
-    return pb.NoticesPayload(
-        forgotten=[
-            pb.ForgottenPayload(node=bytes.fromhex(item.node_id), epoch=item.epoch) for item in notices.forgotten
-        ],
-        duplicated=[bytes.fromhex(node) for node in notices.duplicated],
-    )
+    message = pb.NoticesPayload(duplicated=[bytes.fromhex(node) for node in notices.duplicated])
+    for item in notices.forgotten:
+        (message.retired if item.retired else message.forgotten).add(node=bytes.fromhex(item.node_id), epoch=item.epoch)
+    return message
 
 
 def _decode_notices(message: pb.NoticesPayload) -> Notices:
-    nodes = [*(item.node for item in message.forgotten), *message.duplicated]
-    if max(len(message.forgotten), len(message.duplicated)) > NOTICES_MAX or any(
-        len(node) != NODE_ID_BYTES for node in nodes
-    ):
+    removals = [*((item, False) for item in message.forgotten), *((item, True) for item in message.retired)]
+    nodes = [*(item.node for item, _ in removals), *message.duplicated]
+    if max(len(removals), len(message.duplicated)) > NOTICES_MAX or any(len(node) != NODE_ID_BYTES for node in nodes):
         raise WireError("bad notices")
     return Notices(
-        tuple(Forgotten(NodeId(item.node.hex()), min(EPOCH_MAX, item.epoch)) for item in message.forgotten),
+        tuple(Forgotten(NodeId(item.node.hex()), min(EPOCH_MAX, item.epoch), retired) for item, retired in removals),
         tuple(NodeId(node.hex()) for node in message.duplicated),
     )
 

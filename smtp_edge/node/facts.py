@@ -243,7 +243,7 @@ def _read_member(node: Parts, member: MemberStatus, record: NodeRecord | None) -
     waiting = 0 if heirs else sum(item.count for item in member.waiting if item.class_id != EVENTS_CLASS)
     found = Member(member.name, member.state, waiting, bool(member.duplicate_reporters), member.since_s)
     if record is None:
-        return found
+        return replace(found, machine=member.machine)
     info, hosts = record.info, (link for link in record.links if link.hop.startswith("host:"))
     sections = dict(text.partition("=")[::2] for text in info.section_digests)
     if (link := node.engine.link(Hop(PEER, member.node_id))) is not None and link.breaker.fault:

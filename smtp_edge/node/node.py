@@ -24,6 +24,7 @@ from gossip.pki.revocation_files import load_revocations
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent
 from gossip.transport.local_member import Gossip
+from gossip.transport.state_file import STATE_FILE
 from router.decision import PEER, Hop, Transition
 from router.limits.limit import Limit
 from smtp_edge import __version__
@@ -257,7 +258,7 @@ class Node:
         self.gossip: Gossip = world.gossip(
             self.identity,
             GossipSettings(listen=gossip.listen, advertise=gossip.advertise, join=gossip.join),
-            state_path=settings.node.data_dir / "gossip.state",
+            state_path=settings.node.data_dir / STATE_FILE,
             on_change=self._on_snapshot,
             on_session=self.routing.on_session,
             on_event=self._on_gossip_event,

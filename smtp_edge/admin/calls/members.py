@@ -75,9 +75,8 @@ async def get_gossip_stats(node: Node, _request: pb.GetGossipStatsRequest) -> pb
 async def forget_node(node: Node, request: pb.ForgetNodeRequest, by: str) -> pb.ForgetNodeResponse:
     """Remove a node that will not come back from the lists of all nodes: all of its workers, or none if one runs."""
     members = node.gossip.members()
-    listed = {member.name for member in members}
-    infos = (record.info for record in node.gossip.snapshot().nodes if record.info.machine)
-    workers = [] if request.name in listed else sorted(listed & {it.name for it in infos if it.machine == request.name})
+    is_listed = any(member.name == request.name for member in members)
+    workers = [] if is_listed else sorted({it.name for it in members if it.machine and it.machine == request.name})
     gone = [find_forgettable(members, name) for name in workers or [request.name]]
     for member in gone:
         node.gossip.forget(member.node_id)

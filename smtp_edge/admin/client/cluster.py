@@ -114,9 +114,8 @@ class Cluster:
             return self._ask_without_members(lists, ask, nodes)
         entry, members = self._entries[first], lists[first].value.nodes
         required = bool(nodes) or (changes and lists[first].value.peers == "change")
-        wanted = {
-            member.name for member in members if _is_named(member, members, nodes) and (nodes or _is_expected(member))
-        }
+        asked = [member for member in members if _is_named(member, members, nodes) and (nodes or _is_expected(member))]
+        wanted = {member.name for member in asked}
         jobs: list[Callable[[], NodeAnswer]] = []
         seen = set()
         for local, found in zip(self._entries, lists, strict=True):
@@ -129,8 +128,8 @@ class Cluster:
             jobs.append(partial(replace, found, node=name) if silent else partial(self._ask_entry, local, name, ask))
         jobs += [
             partial(self._ask_member, entry, member, ask, required=required)
-            for member in members
-            if member.name in wanted and member.name not in seen
+            for member in asked
+            if member.name not in seen
         ]
         known = ", ".join(member.name for member in members)
         return _run_all(jobs) + [

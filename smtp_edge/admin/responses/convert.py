@@ -144,6 +144,7 @@ def convert_node(
     return pb.Node(
         node_id=node.node_id,
         name=info.name,
+        machine=info.machine,
         zone=info.zone,
         gossip_address=info.gossip_address,
         mesh_address=info.mesh_address,
@@ -182,13 +183,12 @@ def convert_node(
 
 
 def convert_lost(member: MemberStatus, at: datetime) -> pb.Node:
-    """Build the member list's entry for a dead node that is still listed because it had undelivered mail.
-
-    Gossip no longer has any records of such a node.
-    """
+    """Build the member list's entry for a node that has been away for so long that its records have expired."""
     return pb.Node(
         node_id=member.node_id,
         name=member.name,
+        machine=member.machine,
+        gossip_address=member.gossip_address,
         state=member.state.value,
         since_s=member.since_s,
         age_s=member.since_s,

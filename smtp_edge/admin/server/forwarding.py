@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from gossip.linkstate import NodeId
-from gossip.status import MemberState
+from gossip.status import MemberState, MemberStatus
 from gossip.transport.client import open_channel
 from smtp_edge.admin.client.connection import (
     READER_HEADER,
@@ -57,8 +57,8 @@ class Forwarder:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._idle: dict[NodeId, tuple[tuple[str, bytes, bytes], grpc.aio.Channel]] = {}
-        """Each idle channel, with the address and the certificates that it was opened with."""
+        self._idle: dict[NodeId, tuple[tuple[str, int, bytes, bytes], grpc.aio.Channel]] = {}
+        """Each idle channel, with the member's address and epoch, and the certificates, that it was opened with."""
         self._count = 0
 
     async def forward(self, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> pb.ForwardResponse:
@@ -83,8 +83,7 @@ class Forwarder:
     async def _call_while_present(self, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> bytes:
         """Make a call, and give up as soon as gossip does, which is much sooner than the call's timeout."""
         peer = NodeId(request.node_id)
-        self._demand_present(peer)
-        call = asyncio.ensure_future(self._call(peer, request, metadata))
+        call = asyncio.ensure_future(self._call(self._demand_present(peer), request, metadata))
         try:
             while not (await asyncio.wait([call], timeout=WATCH_S))[0]:
                 self._demand_present(peer)
@@ -92,21 +91,25 @@ class Forwarder:
         finally:
             call.cancel()
 
-    def _demand_present(self, peer: NodeId) -> None:
+    def _demand_present(self, peer: NodeId) -> MemberStatus:
         member = next((member for member in self._node.gossip.members() if member.node_id == peer), None)
         if member is None:
             raise NoAnswerError("not a member of this cluster")
         if member.state in AWAY:
             raise NoAnswerError(AWAY[member.state].format(duration(member.since_s)))
+        return member
 
-    async def _call(self, peer: NodeId, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> bytes:
-        identity = self._node.identity
-        address = next((session.address for session in self._node.gossip.sessions() if session.node_id == peer), "")
-        opened_with = (address, identity.certificate_pem, identity.ca_pem)
+    async def _call(
+        self, member: MemberStatus, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]
+    ) -> bytes:
+        identity, peer, address = self._node.identity, member.node_id, member.gossip_address
+        opened_with = (address, member.epoch, identity.certificate_pem, identity.ca_pem)
         before, channel = self._idle.pop(peer, (None, None))
-        if channel is not None and before != opened_with:
+        # A channel that reconnects does not look up the host name again, although the member may have moved.
+        if channel is not None and (before != opened_with or channel.get_state() is not grpc.ChannelConnectivity.READY):
             await channel.close(None)
-        if channel is None or before != opened_with:
+            channel = None
+        if channel is None:
             channel = open_channel(identity, peer, address, receive_bytes_max=RESPONSE_BYTES_MAX)
         timeout_s = min(request.timeout_s, CALL_MAX_S) if request.timeout_s > 0 else TIMEOUT_S
         reusable = False

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Sequence
 
 from gossip.linkstate import LinkState, NodeId, NodeInfo, Snapshot, WaitingMail
 from gossip.protocol.effects import Effects
-from gossip.protocol.lost_members import LostMembers
 from gossip.protocol.machine import Machine
 from gossip.protocol.member_view import MemberView
 from gossip.status import GossipEvent
@@ -82,7 +81,6 @@ class SimulatedGossip(Gossip):
         self._on_change, self._on_session, self._on_event = on_change, on_session, on_event
         self._distort = distort
         self._loop, self._began_at = asyncio.get_running_loop(), clock.now()
-        self._lost = LostMembers()
         self._follow(self._node.machine)
         self._closed = self._told_soon = False
         self._node.on_effects, self._node.on_restart = self._take, self._follow
@@ -109,7 +107,7 @@ class SimulatedGossip(Gossip):
         self._node.on_effects, self._node.on_restart, self._closed = None, None, True
 
     def _follow(self, machine: Machine) -> None:
-        self._machine, self._view = machine, MemberView(self._node.node_id, machine, self._lost, self._began_at)
+        self._machine, self._view = machine, MemberView(self._node.node_id, machine, self._began_at)
 
     def _apply(self, change: Callable[[float, int], Effects]) -> None:
         if not self._closed:

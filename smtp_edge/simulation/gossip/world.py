@@ -297,12 +297,14 @@ class GossipWorld:
         Unless `advertises` is set, the caller publishes the first records of the node, and all other nodes are seeds.
         """
         found = self.by_id[node]
-        old = found.machine.database
+        before, old = found.machine, found.machine.database
         if wall_offset_s is not None:
             found.wall_offset_s = wall_offset_s
         epoch = max(found.machine.epoch + 1 if keeps_state else 0, self.wall(found))
         found.machine = self._machine(node, epoch, None, None)
         if keeps_state:
+            found.machine.remove(list(before.notices.removals.values()), self.now, self.wall(found))
+            found.machine.roster.by_node.update(item for item in before.roster.by_node.items() if item[0] != node)
             for record in old.records():
                 if record.key.kind == Kind.NODE and record.key.origin != node:
                     found.machine.restore(record, self.now, old.age_s(record.key, self.now))

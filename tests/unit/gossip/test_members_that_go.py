@@ -14,10 +14,10 @@ from structlog.testing import capture_logs
 from gossip.linkstate import Load, WaitingMail
 from gossip.pki.identity import Authority
 from gossip.protocol.effects import Effects
-from gossip.protocol.lost_members import LostMembers
 from gossip.protocol.member_view import ForgetError
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
-from tests.unit.gossip.test_service import Node, three, until
+from gossip.transport.state_file import load_state
+from tests.unit.gossip.test_service import Node, running, three, until
 
 MAIL = (WaitingMail("default", 21, 1_780_000_000),)
 
@@ -106,25 +106,68 @@ async def test_a_forgotten_member_is_off_all_lists_until_it_starts_again(
     await until(lambda: state(first, "n3") is state(second, "n3") is MemberState.UP)
 
 
-async def test_what_a_dead_member_had_waiting_is_known_after_its_records_and_a_restart(
+def expire_records(node: Node) -> None:
+    """Change the state file of a stopped node as if the node had been off for months."""
+    saved = json.loads(node.state.read_text())
+    node.state.write_text(json.dumps(saved | {"records": []}))
+
+
+async def test_a_dead_member_and_its_mail_are_known_after_its_records_and_a_restart(
     nodes: list[Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, _, gone = nodes
     gone.service._find_waiting = lambda: MAIL
     gone.service.publish_load(Load())
     await until(lambda: (member := seen(first, "n3")) is not None and member.waiting == MAIL)
+    await first.service.stop()
     await crash(gone, monkeypatch)
-    await until(lambda: state(first, "n3") is MemberState.UNREACHABLE)
-    first.service._update_lost()
-    first.service._machine.database.revoke(gone.identity.node_id, 0.0)  # its records are gone, as after an hour
-    first.service._machine.database._revoked.clear()
+    expire_records(first)
+    first.service = first.build()
     dead = seen(first, "n3")
     assert dead is not None
     assert (dead.state, dead.waiting) == (MemberState.UNREACHABLE, MAIL)
-    await first.service.stop()
-    assert LostMembers(dict(first.build()._lost.by_node)).by_node[gone.identity.node_id].waiting == MAIL
     first.service.forget("n3")
     assert seen(first, "n3") is None
+
+
+async def test_a_node_saves_the_order_that_another_one_was_given_at_once(
+    nodes: list[Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second, gone = nodes
+    await crash(gone, monkeypatch)
+    await until(lambda: state(first, "n3") is state(second, "n3") is MemberState.UNREACHABLE)
+    second.service._save_at = float("inf")
+    first.service.forget("n3")
+    await until(lambda: load_state(second.state).removals)
+    assert second.build().standing().forgotten == {gone.identity.node_id}
+
+
+async def test_members_whose_records_have_expired_are_dialled(tmp_path: Path) -> None:
+    authority = Authority.create("test", at=datetime.now(UTC))
+    one, other = Node(tmp_path, authority, "n1"), Node(tmp_path, authority, "n2")
+    known = {
+        "name": "n2",
+        "epoch": 1,
+        "left": False,
+        "lost_at": 1,
+        "waiting": [],
+        "gossip_address": await other.start(),
+    }
+    one.state.write_text(json.dumps({"epoch": 1, "records": [], "lost": {other.identity.node_id: known}}))
+    one.service = one.build()
+    await one.start()
+    async with running(one, other):
+        await until(lambda: state(one, "n2") is MemberState.UP)
+
+
+def test_the_state_of_an_earlier_release_opens(tmp_path: Path) -> None:
+    node = Node(tmp_path, Authority.create("test", at=datetime.now(UTC)), "n1")
+    mail = [{"class_id": "default", "count": 21, "oldest_at": 1_780_000_000}]
+    lost = {"a" * 32: {"name": "n2", "epoch": 5, "left": True, "lost_at": 1_780_000_000, "waiting": mail}}
+    node.state.write_text(json.dumps({"epoch": 1, "records": [], "forgotten": [["b" * 32, 7, 9]], "lost": lost}))
+    service = node.build()
+    assert [(it.name, it.state, it.waiting) for it in service.members()] == [("n2", MemberState.LEFT, MAIL)]
+    assert service.standing().forgotten == {"b" * 32}
 
 
 @pytest.mark.slow

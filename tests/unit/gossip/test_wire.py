@@ -67,7 +67,9 @@ loads = st.builds(
 node_ids = st.integers(0, 2**128 - 1).map(lambda number: NodeId(f"{number:032x}"))
 notices = st.builds(
     Notices,
-    st.lists(st.builds(Forgotten, node_ids, st.integers(0, 2**40)), max_size=4).map(tuple),
+    st.lists(st.builds(Forgotten, node_ids, st.integers(0, 2**40), st.booleans()), max_size=4).map(
+        lambda items: tuple(sorted(items, key=lambda item: item.retired))
+    ),
     st.lists(node_ids, max_size=4).map(tuple),
 )
 infos = st.builds(

@@ -1367,6 +1367,7 @@ class Node(_message.Message):
     HEIRS_FIELD_NUMBER: _builtins.int
     KEEPS_COPIES_FIELD_NUMBER: _builtins.int
     COPIED_HERE_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     name: _builtins.str
     zone: _builtins.str
@@ -1410,6 +1411,8 @@ class Node(_message.Message):
     """it has copies of all mail that waits at the asked node"""
     copied_here: _builtins.bool
     """the asked node has copies of its mail"""
+    machine: _builtins.str
+    """for one of several workers, the name of their node; otherwise empty"""
     @_builtins.property
     def backlogs(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassBacklog]: ...
     @_builtins.property
@@ -1467,10 +1470,11 @@ class Node(_message.Message):
         heirs: _abc.Iterable[Global___Takeover] | None = ...,
         keeps_copies: _builtins.bool = ...,
         copied_here: _builtins.bool = ...,
+        machine: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "in_sync", b"in_sync", "lag_s", b"lag_s", "round_trip_s", b"round_trip_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "accept_capacity_mps", b"accept_capacity_mps", "admin_address", b"admin_address", "age_s", b"age_s", "backlogs", b"backlogs", "copied_here", b"copied_here", "draining", b"draining", "duplicate_reporters", b"duplicate_reporters", "gossip_address", b"gossip_address", "heirs", b"heirs", "in_sync", b"in_sync", "keeps_copies", b"keeps_copies", "lag_s", b"lag_s", "mesh_address", b"mesh_address", "name", b"name", "no_transit", b"no_transit", "node_id", b"node_id", "overloaded", b"overloaded", "reason", b"reason", "root", b"root", "round_trip_s", b"round_trip_s", "routes_differ", b"routes_differ", "routes_digest", b"routes_digest", "self", b"self", "session", b"session", "since_s", b"since_s", "sinks_differ", b"sinks_differ", "sinks_digest", b"sinks_digest", "software", b"software", "sources", b"sources", "state", b"state", "tags", b"tags", "version", b"version", "waiting", b"waiting", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "accept_capacity_mps", b"accept_capacity_mps", "admin_address", b"admin_address", "age_s", b"age_s", "backlogs", b"backlogs", "copied_here", b"copied_here", "draining", b"draining", "duplicate_reporters", b"duplicate_reporters", "gossip_address", b"gossip_address", "heirs", b"heirs", "in_sync", b"in_sync", "keeps_copies", b"keeps_copies", "lag_s", b"lag_s", "machine", b"machine", "mesh_address", b"mesh_address", "name", b"name", "no_transit", b"no_transit", "node_id", b"node_id", "overloaded", b"overloaded", "reason", b"reason", "root", b"root", "round_trip_s", b"round_trip_s", "routes_differ", b"routes_differ", "routes_digest", b"routes_digest", "self", b"self", "session", b"session", "since_s", b"since_s", "sinks_differ", b"sinks_differ", "sinks_digest", b"sinks_digest", "software", b"software", "sources", b"sources", "state", b"state", "tags", b"tags", "version", b"version", "waiting", b"waiting", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__in_sync: _TypeAlias = _typing.Literal["in_sync"]  # noqa: Y015
     _WhichOneofArgType__in_sync: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync"]  # noqa: Y015

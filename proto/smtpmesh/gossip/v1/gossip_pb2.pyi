@@ -1246,21 +1246,27 @@ class NoticesPayload(_message.Message):
 
     FORGOTTEN_FIELD_NUMBER: _builtins.int
     DUPLICATED_FIELD_NUMBER: _builtins.int
+    RETIRED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def forgotten(self) -> _containers.RepeatedCompositeFieldContainer[Global___ForgottenPayload]: ...
     @_builtins.property
     def duplicated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """node ids that two machines use, 16 bytes each"""
 
+    @_builtins.property
+    def retired(self) -> _containers.RepeatedCompositeFieldContainer[Global___ForgottenPayload]:
+        """nodes that were drained and stopped, and whose records have expired"""
+
     def __init__(
         self,
         *,
         forgotten: _abc.Iterable[Global___ForgottenPayload] | None = ...,
         duplicated: _abc.Iterable[_builtins.bytes] | None = ...,
+        retired: _abc.Iterable[Global___ForgottenPayload] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicated", b"duplicated", "forgotten", b"forgotten"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicated", b"duplicated", "forgotten", b"forgotten", "retired", b"retired"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1268,7 +1274,7 @@ Global___NoticesPayload: _TypeAlias = NoticesPayload  # noqa: Y015
 
 @_typing.final
 class ForgottenPayload(_message.Message):
-    """An operator said that this node will not come back. It holds until the node is heard with a newer epoch."""
+    """This node will not come back. It holds until the node is heard with a newer epoch."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

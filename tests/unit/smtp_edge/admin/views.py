@@ -193,7 +193,19 @@ class FakeView(NodeWithFakes):
         own = self.identity.node_id
         return (
             MemberStatus(own, "relay-a", MemberState.SELF, 120),
-            MemberStatus(PEER, "relay-b", MemberState.UP, 60, (own,), "", "0123456789abcdef", True, 3, 0.4),
+            MemberStatus(
+                PEER,
+                "relay-b",
+                MemberState.UP,
+                60,
+                (own,),
+                "",
+                "0123456789abcdef",
+                True,
+                3,
+                0.4,
+                gossip_address=self.peer_address,
+            ),
             MemberStatus(OTHER, "relay-c", MemberState.UNREACHABLE, 40, (own, PEER), "connection refused"),
         )
 

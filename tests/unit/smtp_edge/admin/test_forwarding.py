@@ -1,0 +1,62 @@
+"""A forwarded call reaches a member that is known by name and has moved, at the first attempt."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import grpc
+import pytest
+
+from gossip.linkstate import NodeId
+from gossip.status import MemberState, MemberStatus
+from smtp_edge.admin.client.connection import SERVICE
+from smtp_edge.admin.server import forwarding
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+PEER = NodeId("b" * 32)
+
+
+async def serve(answer: bytes) -> tuple[grpc.aio.Server, str]:
+    async def get_status(_request: bytes, _context: object) -> bytes:
+        return answer
+
+    handlers = {"GetStatus": grpc.unary_unary_rpc_method_handler(get_status)}
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(SERVICE, handlers)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    return server, f"127.0.0.1:{port}"
+
+
+@pytest.mark.parametrize("sign", ["a new epoch", "a closed connection"])
+async def test_a_member_is_reached_at_its_new_address(sign: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    (old, address), (new, new_address) = await serve(b"old"), await serve(b"new")
+    channels, epoch = list[grpc.aio.Channel](), 1
+
+    def open_channel(*_: object, **_options: object) -> grpc.aio.Channel:
+        """Look the name up once, as gRPC does until a connection has failed."""
+        channels.append(grpc.aio.insecure_channel(address))
+        return channels[-1]
+
+    def members() -> list[MemberStatus]:
+        return [MemberStatus(PEER, "b", MemberState.UP, 0, epoch=epoch, gossip_address="b.peers:7946")]
+
+    monkeypatch.setattr(forwarding, "open_channel", open_channel)
+    node = SimpleNamespace(
+        identity=SimpleNamespace(certificate_pem=b"", ca_pem=b""), gossip=SimpleNamespace(members=members)
+    )
+    forwarder, request = forwarding.Forwarder(cast(Any, node)), pb.ForwardRequest(node_id=PEER, method="GetStatus")
+    try:
+        assert [(await forwarder.forward(request, ())).response for _ in range(2)] == [b"old", b"old"]
+        assert len(channels) == 1
+        address = new_address
+        if sign == "a new epoch":  # the old machine has vanished without closing the connection
+            epoch = 2
+        else:
+            await old.stop(None)
+            await channels[0].wait_for_state_change(grpc.ChannelConnectivity.READY)
+        assert (await forwarder.forward(request, ())).response == b"new"
+    finally:
+        await forwarder.close()
+        await old.stop(None)
+        await new.stop(None)
