@@ -144,7 +144,7 @@ class RevealedLimits:
 NO_LIMITS = RevealedLimits()
 
 
-DIGESTS_MAX = 40
+DIGESTS_MAX = 200
 DISTANCE_MAX = 10.0
 """The largest `LinkState.distance`, which stands for a round-trip time of one second or more."""
 

@@ -17,6 +17,8 @@ from smtp_edge.config.values.section import Section
 SECTIONS = ("reply", "sender_limit", "outbound")
 DIRECT_SECTIONS = ("mx", "domain", "site", "tls", "mta_sts")
 """The sections that matter only on nodes that deliver directly."""
+SECTION, FILE = "shared ", "file "
+"""The prefixes in the names of digests of the shared file's sections, and of the files that it names."""
 LOCAL_KEYS = ("source", "helo", "own_names", "family", "given")
 
 

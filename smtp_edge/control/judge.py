@@ -7,7 +7,7 @@ that waits for a known cause is an effect of that cause, and not a further findi
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -18,6 +18,7 @@ from smtp_edge.base.monitoring.amounts import count_deliveries, duration
 from smtp_edge.base.monitoring.findings import CRITICAL, NOTE, WARNING, Cause, Finding, Level, merge_findings
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION
+from smtp_edge.control.differences import find_differences, find_odd
 from smtp_edge.control.facts import Bounds, Exit, Facts, Member, Route
 
 DEFAULT_BOUNDS = Bounds()
@@ -47,8 +48,6 @@ EFFECT_OF: Mapping[str, Sequence[Cause]] = {
 }
 """The findings that are shown as a part of another one, if that has one of these causes."""
 DIFFERENCES = (Cause.CONFIGURATION_DIFFERS, Cause.DRAINS_DIFFER, Cause.VERSIONS_DIFFER)
-SINKS = "sink"
-"""A difference in this section is only a note, because a sink such as a mailbox often belongs to one machine."""
 AWAY = (MemberState.UNREACHABLE, MemberState.LEFT, MemberState.REVOKED)
 OF_MACHINES = (
     Cause.OVERLOADED,
@@ -297,26 +296,16 @@ def _find_lost_together(members: Sequence[Member], machines: Mapping[str, str]) 
 def _compare_members(members: Sequence[Member], facts: Facts) -> Iterator[Finding]:
     """Yield the differences between the nodes. A node without a section or a smart host is not compared in it."""
     level = NOTE if facts.is_operated_alone else WARNING
-    for section in sorted({section for member in members for section in member.sections}):
-        if odd := _find_odd({it.name: it.sections[section] for it in members if section in it.sections}):
-            text = f"the section {section} on {', '.join(odd)} differs from that on the other nodes"
-            yield _find(Cause.CONFIGURATION_DIFFERS, section, text, NOTE if section == SINKS else level)
+    yield from (_find(Cause.CONFIGURATION_DIFFERS, *difference) for difference in find_differences(members, level))
     for host in sorted({host for member in members for host, drained in member.drains.items() if drained}):
         if using := ", ".join(it.name for it in members if it.drains.get(host) is False):
             drained = ", ".join(it.name for it in members if it.drains.get(host))
             text = f"smart host {host} is drained on {drained} but in use on {using}"
             yield _find(Cause.DRAINS_DIFFER, host, text, level)
     software = {member.name: member.software for member in members}
-    if odd := _find_odd(software):
+    if odd := find_odd(software.items()):
         runs = ", ".join(f"{name} runs {software[name]}" for name in odd)
         yield _find(Cause.VERSIONS_DIFFER, "version", f"{runs}, unlike the other nodes")
-
-
-def _find_odd(values: Mapping[str, str]) -> list[str]:
-    """Return the nodes whose value is not the most common one. A tie is decided by name, so that all nodes agree."""
-    counts = Counter(value for _, value in sorted(values.items()))
-    usual = max(counts, key=counts.__getitem__, default="")
-    return sorted(name for name, value in values.items() if value != usual)
 
 
 def _bound(findings: Sequence[Finding]) -> Iterator[Finding]:

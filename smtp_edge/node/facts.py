@@ -22,9 +22,10 @@ from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.descriptors import count_open, find_client_limit
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.config.settings import Settings
+from smtp_edge.control.differences import SINKS
 from smtp_edge.control.facts import Certificate, Exit, Facts, Member, Route
 from smtp_edge.control.failing_sinks import find_failing_sinks
-from smtp_edge.control.judge import AWAY, SINKS
+from smtp_edge.control.judge import AWAY
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.refusal_watch import SHOWN_S, advise, find_problems
 from smtp_edge.core.queue.entry import ClassBacklog
@@ -245,7 +246,7 @@ def _read_member(node: Parts, member: MemberStatus, record: NodeRecord | None) -
     if record is None:
         return replace(found, machine=member.machine)
     info, hosts = record.info, (link for link in record.links if link.hop.startswith("host:"))
-    sections = dict(text.partition("=")[::2] for text in info.section_digests)
+    sections = dict(text.rpartition("=")[::2] for text in info.section_digests)
     if (link := node.engine.link(Hop(PEER, member.node_id))) is not None and link.breaker.fault:
         down_s = node.world.now() - max(link.breaker.closed_since, link.breaker.succeeded_at)
         found = replace(found, link_fault=link.breaker.fault, link_down_s=down_s)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import grpc
 import structlog
 
-from gossip.linkstate import DIGESTS_MAX, NodeId, NodeInfo, Snapshot, WaitingMail
+from gossip.linkstate import NodeId, NodeInfo, Snapshot, WaitingMail
 from gossip.pki.expiry import CertificateEnd
 from gossip.pki.identity import Identity
 from gossip.pki.revocation_files import load_revocations
@@ -41,7 +41,6 @@ from smtp_edge.base.runtime.late_import import import_late
 from smtp_edge.base.runtime.watched_files import FileOwner, Watched
 from smtp_edge.base.storage.errors import StoreError, StoreFaultKind
 from smtp_edge.base.storage.spool import Spool, read_whole
-from smtp_edge.config.digests import digest_sections
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.routes import (
     build_exits,
@@ -91,6 +90,7 @@ from smtp_edge.node.route_events import DrainWatch, describe_transition
 from smtp_edge.node.services import Services
 from smtp_edge.node.takeovers import Takeovers
 from smtp_edge.node.world import World
+from smtp_edge.setup.advertised_digests import watch_digests
 from smtp_edge.setup.reload import Reloader, ReloadError
 from smtp_edge.sinks.engine.bindings import check_alone, check_exits, digest_of, load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
@@ -153,6 +153,7 @@ class Node:
         self.hostname, self.table = find_hostname(settings), build_table(settings)
         self.identity = blame("cluster", lambda: world.load_identity(*cluster_files(settings)))
         self._identity_files = blame("cluster", lambda: self._watch_identity(settings))
+        self._digests = self._watch_digests(settings)
         self.hooks, self.counters, self.problems = Hooks(), Counters(), Problems(world.now)
         self.events = EventFeed(lambda node: self.gossip.name_of(node), world.clock)
         self.reloader = Reloader(world.config_path, self, self._publish_order, world.clock, derive=worker.derive)
@@ -446,9 +447,15 @@ class Node:
         if self.identity.renew(self._identity_files.value):
             self.gossip.renewed()
 
+    def _watch_digests(self, settings: Settings) -> Watched[tuple[str, ...]]:
+        digests = watch_digests(settings)
+        digests.on_change = self._advertise_load
+        return digests
+
     def list_watched(self) -> Iterator[Watched[Any]]:
         """Yield all values that come from files which may change while the node runs."""
         yield self._identity_files
+        yield self._digests
         yield from self.outbound.files.watched_files
         yield from self.sinks.watched_files
         if isinstance(self.store, FileOwner):
@@ -605,6 +612,7 @@ class Node:
                 identity = identity_files.value
                 revocations = await asyncio.to_thread(load_revocations, settings.cluster.revocations_folder, identity)
                 hostname = await asyncio.to_thread(find_hostname, settings)
+                digests = await asyncio.to_thread(self._watch_digests, settings)
                 sinks = await self._prepare_sinks(settings, undo)
                 change = await self.inbound.prepare(settings, build_table(settings), hostname=hostname, sinks=sinks)
                 undo.push_async_callback(self.inbound.discard, change)
@@ -621,6 +629,7 @@ class Node:
         rerouted = self._switch(settings, hostname)
         self.inbound.switch(change)
         self._exchange_sinks(sinks)
+        self._digests = digests
         self._advertise()
         self.gossip.revoke(revocations)
         stale = self.inbound.stale_count
@@ -782,7 +791,7 @@ class Node:
                 mx_sources=settings.mx.source,
                 routes_digest=self.table.digest(),
                 sinks_digest=digest_of(settings.sink),
-                section_digests=digest_sections(settings, direct=direct)[:DIGESTS_MAX],
+                section_digests=self._digests.value,
                 tags=settings.node.tags,
                 receives_at=list_receiving(settings, self.hostname),
                 admin_address=find_advertised(settings.admin.listen, settings.admin.advertise),

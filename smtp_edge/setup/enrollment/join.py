@@ -8,8 +8,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from gossip.pki.identity import Identity, new_key
-from smtp_edge.config.environment import expand_environment, list_required_variables
-from smtp_edge.config.named_files import list_named_files
+from smtp_edge.config.environment import list_required_variables
 from smtp_edge.config.shared_file import SHARED_FILE, Sources, read_sources
 from smtp_edge.config.text_files import decode_text
 from smtp_edge.config.toml_file import ConfigurationError
@@ -90,9 +89,7 @@ def inherit(plan: NodePlan, inheritance: Inheritance) -> NodePlan:
 
 def list_missing(plan: NodePlan) -> list[str]:
     """Return the files that the configuration of a new node names, and that do not exist."""
-    sources = _read_new(plan)
-    expand_environment(raw := sources.merge(), os.environ)
-    files = list_named_files(raw, sources.folder)
+    files = _read_new(plan).list_used_files()
     return sorted(file.name or str(file.path) for file in files if not os.path.exists(file.path))
 
 
