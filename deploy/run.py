@@ -56,6 +56,7 @@ APT_PEERS = {
     "pgbouncer": "pgbouncer",
     "mariadbd": "mariadb-server-core",
     "curl": "curl",
+    "sshd": "openssh-server",
     "dot": "graphviz",
     "msmtp": "msmtp",
     "clamd": "clamav-daemon",
@@ -115,6 +116,7 @@ APT_SERVICES = {
     "rspamd": "rspamd",
     "postgresql": "postgresql",
     "pgbouncer": "pgbouncer",
+    "openssh-server": "ssh",
 }
 """Packages whose installation would start a service of the machine, and that service: tests run their own instances."""
 POLICY = "/usr/sbin/policy-rc.d"

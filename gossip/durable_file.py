@@ -30,10 +30,10 @@ def replace_file(path: Path, content: bytes, *, mode: int, owner: tuple[int, int
     except OSError:
         draft.unlink(missing_ok=True)
         raise
-    _sync_folder(path.parent)
+    sync_folder(path.parent)
 
 
-def _sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
     """Sync a folder, which makes a rename in it durable."""
     number = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:

@@ -35,6 +35,7 @@ COMMANDS = {
     },
     "Run it": {
         "run": "operate.run.run",
+        "apply": "operate.apply.apply",
         "reload": "operate.reload.reload",
         "node": "setup.enrollment.node_group",  # imported from there so that `node leave` is registered
         "host": "operate.drain.host_group",

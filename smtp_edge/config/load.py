@@ -25,6 +25,7 @@ from smtp_edge.config.own_address import complete_addresses
 from smtp_edge.config.presets import apply_preset
 from smtp_edge.config.settings import NodeSettings, Settings
 from smtp_edge.config.shared_file import Sources, read_sources
+from smtp_edge.config.text_files import REPLACING_FILE
 from smtp_edge.config.toml_file import ConfigurationError, read_toml
 from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.values.section import Section, salvage_section
@@ -40,6 +41,8 @@ def load_configuration(path: Path, *, files: bool = True) -> tuple[Settings, lis
 
     With `files`, the files that the configuration names must be readable. Raises ConfigurationError with all errors.
     """
+    if files and os.path.exists(path.parent / REPLACING_FILE):
+        raise ConfigurationError(path, [Problem("", "`smtpmesh apply` has replaced only some files; run it again")])
     return load_sources(read_sources(path), files=files)
 
 

@@ -14,6 +14,8 @@ import re
 from pathlib import Path
 
 SAVE_AS = "save it as UTF-8"
+REPLACING_FILE = ".cluster.replacing"
+"""While a folder has this file, `smtpmesh apply` has replaced only some of its files, so a node reads none of them."""
 _MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32"),  # begins like the mark of UTF-16, so it comes first
     (codecs.BOM_UTF32_BE, "utf-32"),

@@ -11,7 +11,8 @@ from pathlib import Path
 from gossip.durable_file import replace_file
 from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.config.text_files import find_encoding
-from smtp_edge.setup.new_node.system_service import ROOT
+
+ROOT = 0
 
 
 def write_file(path: Path, content: bytes, *, like: Path, config: Path) -> None:

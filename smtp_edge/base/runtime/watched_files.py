@@ -20,6 +20,8 @@ from typing import Any, Generic, TypeVar
 
 import structlog
 
+from smtp_edge.config.text_files import REPLACING_FILE
+
 log = structlog.get_logger()
 
 T = TypeVar("T")
@@ -91,8 +93,13 @@ class Watched(Generic[T]):
         """Return a value that changes whenever one of the files is written, replaced or given other permissions."""
         return tuple(map(_find_version, self.paths))
 
+    def _is_being_replaced(self) -> bool:
+        return any(os.path.exists(folder / REPLACING_FILE) for path in self.paths for folder in path.parents)
+
     async def _read(self) -> None:
         try:
+            if await asyncio.to_thread(self._is_being_replaced):
+                return
             self._loaded = await asyncio.to_thread(self.find_version)
             value = await asyncio.to_thread(self._load)
         except Exception as error:  # the `load` of a user's sink may raise anything

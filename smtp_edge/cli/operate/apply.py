@@ -1,0 +1,205 @@
+"""The `apply` command, which gives this node's shared files to all nodes. `smtp_edge.setup.apply` has the steps."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from smtp_edge.base.monitoring.error_text import ExplainedError, tidy_error_text
+from smtp_edge.cli.operate.reload import RELOAD_MAX_S
+from smtp_edge.cli.shared.all_nodes import ask_all, ask_first
+from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, EXIT_TRY_AGAIN, fail
+from smtp_edge.cli.shared.endpoints import locate, read_location
+
+if TYPE_CHECKING:
+    from smtp_edge.setup.apply.node_folder import NodeFolder
+    from smtp_edge.setup.apply.receiver import Answer
+    from smtp_edge.setup.apply.rollout import Rollout
+    from smtp_edge.setup.apply.targets import Target
+
+
+@click.command()
+@click.argument("targets", metavar="[TARGET]...", nargs=-1)
+@click.option(
+    "--undo",
+    is_flag=True,
+    help="Go back one version, and no further. This node keeps the replaced files as NAME.undone.",
+)
+@click.option("--dry-run", is_flag=True, help="Only have the nodes check the files, and show what would change.")
+@click.option("--yes", is_flag=True, help="Do not ask. Without a terminal, the command never asks.")
+@click.option("--force", is_flag=True, help="Discard changes that other nodes have and this node lacks.")
+@click.option(
+    "--ssh",
+    metavar="COMMAND",
+    default="ssh",
+    envvar="SMTPMESH_SSH",
+    help="The ssh command, with options. [env SMTPMESH_SSH]",
+)
+@click.option(
+    "--remote-program",
+    metavar="PATH",
+    default="smtpmesh",
+    envvar="SMTPMESH_REMOTE_PROGRAM",
+    help="The smtpmesh command on other machines. [env SMTPMESH_REMOTE_PROGRAM]",
+)
+@click.option("--receive", is_flag=True, hidden=True)
+@CONFIG
+def apply(
+    targets: tuple[str, ...],
+    undo: bool,
+    dry_run: bool,
+    yes: bool,
+    force: bool,
+    ssh: str,
+    remote_program: str,
+    receive: bool,
+    config: Path,
+) -> None:
+    """Give this node's cluster.toml and its files to all nodes.
+
+    Every node checks the files first, with the environment of your login. Then all nodes that are reached change and
+    reload, or none does. No file is deleted.
+
+    A TARGET is [USER@]HOST for the node in /etc/smtpmesh there, HOST:/FOLDER, or ./FOLDER for a node on this machine.
+    Targets are kept in the file `apply.targets` beside node.toml, so each has to be named only once.
+
+    Under sudo, ssh runs as the user who called it; `sudo --preserve-env=SSH_AUTH_SOCK` keeps that user's agent. If the
+    user at a target cannot write to the folder, sudo must run smtpmesh there without a password.
+
+    The exit code is 1 if the change was refused, and 75 if a node still lacks it.
+    """
+    from smtp_edge.setup.apply.receiver import serve
+    from smtp_edge.setup.apply.rollout import Rollout
+    from smtp_edge.setup.apply.targets import Target, parse_target, read_targets
+
+    if receive:
+        serve(partial(_greet, config), partial(_reload, config))
+        return
+    try:
+        ssh_words = shlex.split(ssh) or ["ssh"]
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--ssh") from None
+    own = Target(locate(config).name or str(config), "", config.absolute())
+    listed = read_targets(own.config.parent)
+    given = [parse_target(text, Path.cwd()) for text in targets]
+    with contextlib.closing(Rollout(_say)) as rollout:
+        try:
+            for target in dict.fromkeys((own, *listed, *given)):
+                rollout.connect(target, target.build_command(ssh_words, remote_program))
+            unreached = _list_other_members(config, rollout.members)
+            if unreached and not (listed or given):
+                raise ExplainedError(f"say once where to find {', '.join(unreached)}: smtpmesh apply [USER@]HOST...")
+            if not dry_run:
+                _remember(config, rollout, set(given).difference(listed))
+            number = _change(config, rollout, undo=undo, force=force, dry_run=dry_run, asks=not yes)
+        except (ExplainedError, OSError) as error:
+            but = f", except perhaps {', '.join(rollout.doubtful)}" * bool(rollout.doubtful)
+            fail(_printable(f"{error}\nno node was changed{but}"), EXIT_NOT_DONE)
+    for name in unreached:
+        _say(name, "is a member, but was not reached at any target")
+    if missed := ", ".join(dict.fromkeys((*rollout.doubtful, *(unreached or rollout.away)))):
+        fail(_printable(f"left out: {missed}; run the command again when that is repaired"), EXIT_TRY_AGAIN)
+    click.echo("All nodes accept the files. Nothing was changed." if dry_run else f"All nodes have version {number}.")
+
+
+def _change(config: Path, rollout: Rollout, *, undo: bool, force: bool, dry_run: bool, asks: bool) -> int:
+    """Check, show and make the change. Return the number of the version."""
+    from smtp_edge.setup.apply.versions import describe_changes, plan_version
+    from smtp_edge.setup.operator_files import write_file
+
+    states = rollout.open()
+    version = plan_version(states[0], states[1:], undo=undo, force=force)
+    warnings = _group(rollout.stage(version))
+    changes = _group({state.name: list(describe_changes(state, version.files)) for state in states})
+    for lines, names in changes.items():
+        _say(names, "".join(f"\n  {line}" for line in lines) or "has these files already")
+    for lines, names in warnings.items():
+        for line in lines:
+            _say(names, f"warning: {line}")
+    if dry_run:
+        return version.number
+    if asks and any(changes) and sys.stdin.isatty():
+        click.confirm("Apply this?", abort=True)
+    for name, content in states[0].files.items():
+        if version.files.get(name, content) != content:  # an undo would destroy the only copy of the operator's work
+            write_file(config.parent / f"{name}.undone", content, like=config.parent / name, config=config)
+    rollout.commit()
+    return version.number
+
+
+def _group(lines_by_node: Mapping[str, Sequence[str]]) -> dict[tuple[str, ...], str]:
+    """Return the names of the nodes that have the same lines, by these lines."""
+    groups: dict[tuple[str, ...], list[str]] = {}
+    for name, lines in lines_by_node.items():
+        groups.setdefault(tuple(lines), []).append(name)
+    return {lines: ", ".join(names) for lines, names in groups.items()}
+
+
+def _say(node: str, text: str) -> None:
+    click.echo(_printable(tidy_error_text(f"{node}: {text}")).replace(": \n", ":\n"))
+
+
+def _printable(text: str) -> str:
+    """Replace the control characters in a text from another machine, which could change what the terminal shows."""
+    return "".join(character if character.isprintable() or character == "\n" else "?" for character in text)
+
+
+def _list_other_members(config: Path, reached: Collection[str]) -> list[str]:
+    """Return the members that the running node knows, without the reached ones."""
+    (answer,) = ask_first(config, None, lambda client: client.call("ListNodes", {"brief": True}))
+    if answer.value is None:
+        _say(read_location(config).name, "does not run, so the targets cannot be compared with the members")
+        return []
+    names = (member.name for member in answer.value.nodes if member.state not in ("left", "revoked"))
+    return [name for name in names if name not in reached]
+
+
+def _remember(config: Path, rollout: Rollout, new: Collection[Target]) -> None:
+    """Add the new targets at which a node has answered to the list. A mistyped one is thus not kept."""
+    from smtp_edge.setup.apply.targets import TARGETS_FILE
+    from smtp_edge.setup.operator_files import edit_text
+
+    found = {name: receiver.target for name, receiver in rollout.reached.items() if receiver.target in new}
+    if lines := "".join(f"{target.text}  # {name!r}\n" for name, target in found.items()):
+        edit_text(config.with_name(TARGETS_FILE), lambda text: text + lines, config=config)
+
+
+# -- the receiver ------------------------------------------------------------------------------------------------------
+
+
+def _greet(config: Path) -> tuple[NodeFolder, Answer]:
+    from gossip.pki.identity import IdentityError, TrustBundle
+    from smtp_edge.setup.apply.node_folder import NodeFolder
+    from smtp_edge.setup.apply.receiver import Answer
+
+    node = read_location(config)
+    try:
+        authorities = frozenset(TrustBundle.load(node.cluster.ca).pem.decode().split("-----BEGIN")[1:])
+    except IdentityError as error:
+        raise ExplainedError(str(error)) from error
+    folder = NodeFolder(config, node.name, (node.cluster.ca, node.cluster.certificate, node.cluster.key))
+    workers = [node.name_of(number) for number in node.list_workers()]
+    return folder, Answer(name=node.name, members=workers, authorities=authorities)
+
+
+def _reload(config: Path) -> list[str]:
+    """Have all workers of the node reload, and return the results. Raises ExplainedError if one refuses."""
+    from smtp_edge.admin.client.answers import Failure
+
+    lines = []
+    for answer in ask_all(config, None, lambda client: client.call("Reload", {}, timeout_s=RELOAD_MAX_S)):
+        if answer.failure is Failure.SILENT:
+            lines.append(f"has the files, but has not reloaded: {answer.reason}")
+        elif answer.value is None or answer.value.mistakes:
+            raise ExplainedError(answer.reason or "\n".join(answer.value.mistakes))
+        else:
+            restart = ", ".join(answer.value.needs_restart)
+            lines.append(f"has reloaded, and needs a restart for {restart}" if restart else "has reloaded")
+    return list(dict.fromkeys(lines))

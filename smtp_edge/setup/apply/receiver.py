@@ -1,0 +1,153 @@
+"""Both ends of the conversation between `smtpmesh apply` and a node's receiver, in lines of JSON on pipes."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pwd
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from typing import IO, Any, Literal, cast
+
+from msgspec import DecodeError, Struct, field, json
+
+from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.config.toml_file import ConfigurationError
+from smtp_edge.setup.apply.node_folder import NodeFolder
+from smtp_edge.setup.apply.targets import Target
+from smtp_edge.setup.apply.versions import NodeState, Version
+
+PREFIX = b"smtpmesh-apply/1 "
+"""Begins each answer, because login scripts and plug-ins may print lines of their own."""
+ANSWER_S_MAX = 180.0
+IDLE_S_MAX = 1800
+"""A receiver that hears nothing for so long ends, so that a broken connection does not keep the folder locked."""
+LINE_BYTES_MAX = 1 << 30
+EXIT_SSH_FAILED = 255
+EXIT_REASONS = {
+    2: "needs an upgrade: its smtpmesh has no `apply`",
+    127: "has no such program; name its smtpmesh with --remote-program",
+    EXIT_SSH_FAILED: "ssh has failed",
+}
+
+Step = Literal["open", "stage", "commit", "restore"]
+
+
+class Request(Struct, frozen=True):
+    """A step for a receiver. Only `stage` has a version."""
+
+    step: Step
+    version: Version = Version()
+
+
+class Answer(Struct, frozen=True):
+    """A receiver's greeting, which has `name`, `members` and `authorities`, or the result of a step."""
+
+    refusal: str = ""
+    """Why the step was not done, or an empty string."""
+    lines: list[str] = field(default_factory=list)
+    """The warnings of `stage`, or the result of a reload."""
+    state: NodeState | None = None
+    name: str = ""
+    members: list[str] = field(default_factory=list)
+    authorities: frozenset[str] = frozenset()
+    """The certificates of the node's authorities, by which a node of another cluster is recognised."""
+
+
+class ConnectionLost(ExplainedError):
+    """A receiver has ended or is silent. `code` is the exit code of its process."""
+
+    def __init__(self, code: int) -> None:
+        super().__init__(EXIT_REASONS.get(code, f"has ended without an answer (exit code {code})"))
+        self.code = code
+
+
+def serve(greet: Callable[[], tuple[NodeFolder, Answer]], reload: Callable[[], list[str]]) -> None:
+    """Do the steps that arrive on standard input, until it ends. `reload` raises ExplainedError for a refusal."""
+    for number in (signal.SIGINT, signal.SIGHUP):  # a step that has begun is completed
+        signal.signal(number, signal.SIG_IGN)
+    try:
+        folder, greeting = greet()
+    except (ExplainedError, ConfigurationError, OSError) as error:
+        _write_answer(Answer(str(error)))
+        return
+    _write_answer(greeting)
+    try:
+        signal.alarm(IDLE_S_MAX)
+        while (line := sys.stdin.buffer.readline()).endswith(b"\n"):
+            signal.alarm(IDLE_S_MAX)
+            _write_answer(do_step(json.decode(line, type=Request), folder, reload))
+    finally:
+        folder.close()
+
+
+def do_step(request: Request, folder: NodeFolder, reload: Callable[[], list[str]]) -> Answer:
+    """Do one step in a folder, and return its result or the reason why it was not done."""
+    try:
+        if request.step == "open":
+            return Answer(state=folder.open())
+        if request.step == "stage":
+            return Answer(lines=folder.stage(request.version))
+        (folder.commit if request.step == "commit" else folder.restore)()
+        return Answer(lines=reload())
+    except (ExplainedError, ConfigurationError, OSError) as error:
+        return Answer(str(error))
+
+
+def _write_answer(answer: Answer) -> None:
+    with contextlib.suppress(BrokenPipeError), open(sys.stdout.fileno(), "wb", closefd=False) as output:
+        output.write(b"\n" + PREFIX + json.encode(answer) + b"\n")
+
+
+class Receiver:
+    """The process through which one node is changed. Methods raise ConnectionLost."""
+
+    def __init__(self, target: Target, command: Sequence[str]) -> None:
+        """Start the process, whose errors go to the operator's terminal. Raises OSError."""
+        self.target = target
+        user = _find_operator() if target.destination else {}
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **user)
+        self._input, self._output = cast(IO[bytes], self._process.stdin), cast(IO[bytes], self._process.stdout)
+
+    def ask(self, request: Request | None) -> Answer:
+        """Send a request and return the answer. With None, wait for the greeting."""
+        timer = threading.Timer(ANSWER_S_MAX, self._process.kill)
+        timer.start()
+        try:
+            with contextlib.suppress(BrokenPipeError, DecodeError):
+                if request is not None:
+                    self._input.write(json.encode(request) + b"\n")
+                    self._input.flush()
+                while line := self._output.readline(LINE_BYTES_MAX):
+                    if line.startswith(PREFIX):
+                        return json.decode(line.removeprefix(PREFIX), type=Answer)
+        finally:
+            timer.cancel()
+        raise ConnectionLost(self.close())
+
+    def close(self) -> int:
+        """End the conversation, which removes the drafts and the lock, and return the exit code."""
+        with contextlib.suppress(BrokenPipeError):
+            self._input.close()
+        self._output.close()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(ANSWER_S_MAX)
+        self._process.kill()
+        return self._process.wait()
+
+
+def _find_operator() -> dict[str, Any]:
+    """Return the arguments with which Popen runs ssh as the user who has called sudo, with that user's settings."""
+    with contextlib.suppress(KeyError):
+        user = pwd.getpwnam(os.environ["SUDO_USER"])
+        if os.geteuid() == 0:
+            return {
+                "user": user.pw_uid,
+                "group": user.pw_gid,
+                "extra_groups": os.getgrouplist(user.pw_name, user.pw_gid),
+                "env": os.environ | {"HOME": user.pw_dir, "USER": user.pw_name, "LOGNAME": user.pw_name},
+            }
+    return {}

@@ -1,0 +1,113 @@
+"""Takes the receivers of all nodes through the steps of `smtpmesh apply` together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.setup.apply.receiver import EXIT_SSH_FAILED, Answer, ConnectionLost, Receiver, Request
+from smtp_edge.setup.apply.targets import Target
+from smtp_edge.setup.apply.versions import NodeState, Version
+
+THREADS_MAX = 32
+
+
+class Rollout:
+    """One run of `apply`. The first target is the operator's own node. `say` shows a line about a node.
+
+    Methods raise ExplainedError if the change is not made.
+    """
+
+    def __init__(self, say: Callable[[str, str], None]) -> None:
+        self._say = say
+        self._started: list[Receiver] = []
+        self.reached: dict[str, Receiver] = {}
+        """The receivers by the names of their nodes."""
+        self.members: set[str] = set()
+        """The names by which gossip knows the reached nodes, which differ for nodes with several workers."""
+        self._authorities: frozenset[str] = frozenset()
+        self.away: list[str] = []
+        """The targets that were not reached."""
+        self.doubtful: list[str] = []
+        """The nodes that may have either version, because they failed while they were being changed."""
+
+    def connect(self, target: Target, command: Sequence[str]) -> None:
+        """Start a target's receiver and wait for its greeting. Targets take turns, because ssh may ask questions."""
+        try:
+            self._started.append(receiver := Receiver(target, command))
+            greeting = receiver.ask(None)
+        except (OSError, ConnectionLost) as error:
+            if not (isinstance(error, ConnectionLost) and error.code == EXIT_SSH_FAILED):
+                raise ExplainedError(f"{target.text}: {error}") from error
+            self._say(target.text, "is not reached, because ssh has failed; nothing is sent there")
+            self.away.append(target.text)
+            return
+        _raise_refusals({target.text: greeting})
+        if not self.reached:
+            self._authorities = greeting.authorities
+        if self._authorities.isdisjoint(greeting.authorities):
+            raise ExplainedError(f"{target.text}: {greeting.name} belongs to another cluster")
+        self.members.update(greeting.members)
+        self.reached.setdefault(greeting.name, receiver)  # a list that all nodes use also has the own node
+
+    def open(self) -> list[NodeState]:
+        """Lock the folders and return their states. The locks are taken by name, so that one of two runs gets all."""
+        states = {}
+        for name in sorted(self.reached):
+            answers = self._ask([name], Request("open"))
+            _raise_refusals(answers)
+            states[name] = answers[name].state
+        return [state for name in self.reached if (state := states[name]) is not None]
+
+    def stage(self, version: Version) -> dict[str, list[str]]:
+        """Have the nodes check a version, and return their warnings. The own node checks it before it is sent."""
+        own, *others = self.reached
+        answers: dict[str, Answer] = {}
+        for names in ([own], others):
+            answers |= self._ask(names, Request("stage", version))
+            _raise_refusals(answers)
+        return {name: answer.lines for name, answer in answers.items()}
+
+    def commit(self) -> None:
+        """Change the nodes, and change them back if one refuses. A node that is lost meanwhile becomes `doubtful`.
+
+        The own node is last: its files are the operator's edits, so it has nothing to go back to.
+        """
+        own, *others = self.reached
+        answers = self._ask(others, Request("commit"), may_be_lost=True)
+        if not any(answer.refusal for answer in answers.values()):
+            answers |= self._ask([own], Request("commit"), may_be_lost=True)
+        if any(answer.refusal for answer in answers.values()):
+            for name, answer in self._ask(list(answers), Request("restore"), may_be_lost=True).items():
+                if answer.refusal and not answers[name].refusal:
+                    self._say(name, f"has not gone back to its previous configuration: {answer.refusal}")
+                    self.doubtful.append(name)
+            _raise_refusals(answers)
+        for name, answer in sorted(answers.items()):
+            for line in answer.lines:
+                self._say(name, line)
+
+    def close(self) -> None:
+        """End all receivers."""
+        with ThreadPoolExecutor(THREADS_MAX) as threads:
+            list(threads.map(Receiver.close, self._started))
+
+    def _ask(self, names: Sequence[str], request: Request, *, may_be_lost: bool = False) -> dict[str, Answer]:
+        def ask(name: str) -> Answer | None:
+            try:
+                return self.reached[name].ask(request)
+            except ConnectionLost as error:
+                if not may_be_lost:
+                    return Answer(str(error))
+                self._say(name, f"was lost while it was being changed, and may have either version: {error}")
+                self.doubtful.append(name)
+                return None
+
+        with ThreadPoolExecutor(THREADS_MAX) as threads:
+            return {name: answer for name, answer in zip(names, threads.map(ask, names), strict=True) if answer}
+
+
+def _raise_refusals(answers: dict[str, Answer]) -> None:
+    if lines := [f"{name}: {line}" for name, answer in answers.items() for line in answer.refusal.splitlines()]:
+        raise ExplainedError("\n".join(lines))

@@ -1,0 +1,126 @@
+"""Decides which version of the shared files the nodes get, and describes the changes. This module does no I/O."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import tomllib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from msgspec import Struct, field, json
+
+from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.config.shared_file import SHARED_FILE
+from smtp_edge.config.text_files import decode_text
+from smtp_edge.config.toml_text import format_value
+
+HISTORY_MAX = 100
+"""Most versions whose digests a node remembers."""
+_MAYBE_SECRET = re.compile(r"\.with\b|//|=")
+"""Matches the keys and values that can contain a password: a plug-in's settings, URLs and inline tables."""
+
+Files = dict[str, bytes]
+"""The contents of files, by their paths within the folder. The shared file is always called `SHARED_FILE` here."""
+
+
+class Version(Struct, frozen=True):
+    """What `apply` has last given to a node. Each node keeps a copy, because operators edit the files in place."""
+
+    number: int = 0
+    files: Files = field(default_factory=dict)
+    undo_files: Files = field(default_factory=dict)
+    """The files that `--undo` returns to. After an undo they equal `files`, so that running it again completes it."""
+    digests: dict[int, str] = field(default_factory=dict)
+    """The digests of this version and of earlier ones, by number. They reveal two versions with the same number."""
+
+
+class NodeState(Struct, frozen=True):
+    """A node's files as they are now, and the version that was last applied to it."""
+
+    name: str
+    files: Files
+    applied: Version
+    """Has only a number if the node has not taken part in an `apply` yet."""
+
+
+def plan_version(own: NodeState, others: Sequence[NodeState], *, undo: bool, force: bool) -> Version:
+    """Return the version for all nodes, given the operator's node and the other reached ones. Raises ExplainedError.
+
+    If there is nothing new, the result is the present version, so that nodes that lack it catch up.
+    """
+    last = own.applied
+    files = last.undo_files if undo else own.files
+    # A node that already has the files loses nothing. It is ahead if an earlier run was interrupted.
+    ahead = [node for node in others if _is_ahead(node.applied, last)]
+    if not force and (losers := [node.name for node in ahead if node.applied.files != files or not files]):
+        raise ExplainedError(
+            f"{own.name} lacks a change that was applied to {', '.join(losers)}. Run `smtpmesh apply` there first, "
+            f"which replaces the files of {own.name}, or discard that change with --force"
+        )
+    if not files:
+        raise ExplainedError(f"{own.name} knows no earlier version")
+    if files == last.files and not ahead:
+        return last
+    number = 1 + max(node.applied.number for node in (own, *others))
+    digests = dict([*last.digests.items(), (number, _digest(files))][-HISTORY_MAX:])
+    return Version(number, files, files if undo else last.files or _find_unedited(files, others), digests)
+
+
+def _is_ahead(other: Version, own: Version) -> bool:
+    both = {version.digests.get(other.number) for version in (own, other)} - {None}
+    return other.number > own.number or len(both) > 1
+
+
+def _find_unedited(files: Files, others: Sequence[NodeState]) -> Files:
+    """Return the files from before a node's first `apply`, which only the other nodes have, if they all agree."""
+    found = [node.applied.undo_files if node.applied.files == files else node.files for node in others]
+    return found[0] if found and all(item == found[0] for item in found) else {}
+
+
+def _digest(files: Files) -> str:
+    return hashlib.sha256(json.encode(files, order="sorted")).hexdigest()
+
+
+def describe_changes(node: NodeState, files: Files) -> Iterator[str]:
+    """Yield a line for each file and each setting that `files` would change at a node. No line has a secret."""
+    for name, content in files.items():
+        before = node.files.get(name)
+        if before != content:
+            is_edited = node.applied.files.get(name, before) != before
+            note = " (its edits since the last apply are lost)" * is_edited
+            yield f"{name} is new" if before is None else f"{name} changes{note}"
+    old, new = (dict(_list_settings(item.get(SHARED_FILE, b""))) for item in (node.files, files))
+    for key in {**old, **new}:
+        if old.get(key) != new.get(key):
+            before_text, after_text = old.get(key, "(absent)"), new.get(key, "(absent)")
+            is_hidden = _MAYBE_SECRET.search(f"{key} {before_text} {after_text}") or "password" in key
+            yield f"  {key} changes" if is_hidden else f"  {key}: {before_text} -> {after_text}"
+
+
+def _list_settings(content: bytes) -> Iterator[tuple[str, str]]:
+    """Yield each key of a TOML file, such as `smart_host[out].port`, with its value. A damaged file has none."""
+    try:
+        sections = tomllib.loads(decode_text(content))
+    except ValueError:
+        return
+    for name, section in sections.items():
+        yield from _flatten(name, section)
+
+
+def _flatten(key: str, value: Any) -> Iterator[tuple[str, str]]:
+    if isinstance(value, dict) and not key.endswith(".with"):
+        for name, item in value.items():
+            yield from _flatten(f"{key}.{name}", item)
+    elif isinstance(value, dict):  # deeper keys may be secret too
+        yield from ((f"{key}.{name}", repr(item)) for name, item in value.items())
+    elif isinstance(value, list) and all(isinstance(item, dict) for item in value) and "." not in key:
+        names = [str(item.get("name", number)) for number, item in enumerate(value)]
+        yield from [(f"{key} (order)", ", ".join(names))] if key == "route" else []
+        for name, item in zip(names, value, strict=True):
+            yield from _flatten(f"{key}[{name}]", {setting: item[setting] for setting in item if setting != "name"})
+    else:
+        try:
+            yield key, format_value(value)
+        except TypeError:  # a date, which no setting takes
+            yield key, str(value)

@@ -1,0 +1,337 @@
+"""`smtpmesh apply` on real folders. The receivers run in the test's process, and `Scene` stands in for the nodes."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.base.runtime.watched_files import Watched
+from smtp_edge.cli import cli
+from smtp_edge.cli.operate import apply as command
+from smtp_edge.config.load import ConfigurationError, load_configuration
+from smtp_edge.setup.apply.node_folder import NodeFolder
+from smtp_edge.setup.apply.receiver import Answer, ConnectionLost, Request, do_step
+from smtp_edge.setup.apply.targets import Target, parse_target, read_targets
+from smtp_edge.setup.apply.versions import NodeState, Version, describe_changes
+
+SHARED = """[[route]]
+via = ["out"]
+[[smart_host]]
+name = "out"
+host = "smtp.example.net"
+port = 587
+tls = "starttls"
+user = "relay"
+password_file = "password"
+"""
+
+
+@dataclass
+class Scene:
+    """The nodes a, b and c, of which each is a target of the others."""
+
+    root: Path
+    members: list[str] = field(default_factory=lambda: ["a", "b", "c"])
+    away: set[str] = field(default_factory=set)
+    before_step: Callable[[str, str], None] = lambda _node, _step: None
+    refuses: Callable[[str], bool] = lambda _node: False
+    sent: list[tuple[str, str]] = field(default_factory=list)
+    running: dict[str, str] = field(default_factory=dict)
+    """The password that each node has read at its last reload."""
+
+    def apply(self, *words: str, at: str = "a") -> Result:
+        config = str(self.root / at / "node.toml")
+        return CliRunner().invoke(cli, ["apply", "--config", config, *words], catch_exceptions=False)
+
+    def write(self, path: str, text: str) -> None:
+        (self.root / path).parent.mkdir(exist_ok=True)
+        (self.root / path).write_text(text)
+
+    def read(self, name: str) -> list[str]:
+        paths = (self.root / node / name for node in "abc")
+        return [path.read_text().strip() if path.exists() else "" for path in paths]
+
+    def list_files(self) -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in self.root.rglob("*") if path.is_file()}
+
+    def reload(self, node: str) -> list[str]:
+        if self.refuses(node):
+            raise ExplainedError("the port is in use")
+        self.running[node] = (self.root / node / "password").read_text()
+        return ["has reloaded"]
+
+
+@pytest.fixture(scope="module")
+def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    root = tmp_path_factory.mktemp("apply")
+    for name, more in (("a", []), ("b", ["--from", str(root / "a")]), ("c", ["--from", str(root / "a")]), ("x", [])):
+        assert CliRunner().invoke(cli, ["init", str(root / name), *more]).exit_code == 0
+    for name in "abcx":
+        (root / name / "node.toml").write_text(f'include = "cluster.toml"\n[node]\nname = "{name}"\n')
+        (root / name / "cluster.toml").write_text(SHARED)
+        (root / name / "password").write_text("old")
+        (root / name / "apply.targets").write_text("../a\n../b\n../c\n")
+    return root
+
+
+@pytest.fixture
+def scene(template: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scene:
+    scene = Scene(shutil.copytree(template, tmp_path / "nodes"))
+
+    class InProcess:
+        def __init__(self, target: Target, _command: Sequence[str]) -> None:
+            self.target, self._node = target, target.config.parent.name
+            self._folder, self._greeting = command._greet(target.config)
+
+        def ask(self, request: Request | None) -> Answer:
+            if self._node in scene.away:
+                raise ConnectionLost(255)
+            if request is None:
+                return self._greeting
+            scene.sent.append((self._node, request.step))
+            scene.before_step(self._node, request.step)
+            return do_step(request, self._folder, lambda: scene.reload(self._node))
+
+        def close(self) -> None:
+            self._folder.close()
+
+    monkeypatch.setattr("smtp_edge.setup.apply.rollout.Receiver", InProcess)
+    monkeypatch.setattr(command, "_list_other_members", lambda _, reached: sorted({*scene.members} - {*reached}))
+    return scene
+
+
+def lose(node: str, step: str) -> Callable[[str, str], None]:
+    def before_step(*now: str) -> None:
+        if now == (node, step):
+            raise ConnectionLost(255)
+
+    return before_step
+
+
+def test_all_nodes_get_the_files_and_no_secret_is_shown(scene: Scene) -> None:
+    scene.write("a/cluster.toml", SHARED.replace("587", "2587").replace('"password"', '"keys/new"'))
+    scene.write("a/keys/new", "hunter2")
+    before = scene.list_files()
+    assert "smart_host[out].port: 587 -> 2587" in scene.apply("--dry-run").stdout
+    assert scene.list_files() == before
+    done = scene.apply()
+    assert (done.exit_code, "keys/new is new" in done.stdout, "hunter2" in done.output) == (0, True, False)
+    assert (scene.read("keys/new"), scene.read("cluster.version")) == (["hunter2"] * 3, ["1"] * 3)
+    assert (scene.root / "b/keys/new").stat().st_mode & 0o777 == 0o600
+    assert "All nodes have version 1" in scene.apply(at="c").stdout
+
+
+def test_settings_that_may_be_secret_are_only_named() -> None:
+    new = b'[queue]\nstore = "postgresql://u:hunter2@db/q"\n[[sink]]\nuse = "x"\nwith = { a = { hunter2 = "hunter2" } }'
+    assert list(describe_changes(NodeState("b", {}, Version()), {"cluster.toml": new})) == [
+        "cluster.toml is new",
+        "  queue.store changes",
+        '  sink[0].use: (absent) -> "x"',
+        "  sink[0].with.a changes",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("path", "text"), [("password", "two\nlines\n"), ("cluster.toml", "[queue"), ("cluster.toml", "")]
+)
+def test_a_mistake_does_not_leave_the_operators_node(scene: Scene, path: str, text: str) -> None:
+    scene.write(f"a/{path}", text)
+    done = scene.apply()
+    assert (done.exit_code, f"a/{path}" in done.stderr, ("b", "stage") in scene.sent) == (1, True, False)
+
+
+def test_no_node_changes_if_one_refuses_the_new_content_of_a_file(scene: Scene) -> None:
+    scene.write("c/node.toml", scene.read("node.toml")[2] + '\n[mta_sts]\nca = "password"\n')
+    scene.write("c/password", scene.read("ca.crt")[2])
+    scene.write("a/password", "new")
+    before = scene.list_files()
+    done = scene.apply()
+    assert (done.exit_code, "c/password holds no PEM certificate" in done.stderr) == (1, True)
+    assert (scene.list_files(), scene.running) == (before, {})
+
+
+@pytest.mark.parametrize("refuser", ["a", "c"])
+def test_all_go_back_if_a_running_node_refuses(scene: Scene, refuser: str) -> None:
+    scene.write("a/cluster.toml", SHARED + 'tls_ca = "authority"\n')
+    scene.write("a/authority", scene.read("ca.crt")[0])
+    scene.write("a/password", "new")
+    scene.refuses, before = refuser.__eq__, scene.list_files()
+    done = scene.apply()
+    assert (done.exit_code, f"{refuser}: the port is in use" in done.stderr) == (1, True)
+    assert (scene.list_files(), set(scene.running.values())) == (before, {"old"})
+
+
+def test_an_edit_during_the_run_is_not_overwritten(scene: Scene) -> None:
+    scene.write("a/password", "new")
+    scene.before_step = lambda *now: scene.write("b/password", "edited") if now == ("b", "commit") else None
+    assert "was edited while" in scene.apply().stderr
+    assert scene.read("password") == ["new", "edited", "old"]
+
+
+@pytest.mark.parametrize("words", [[], ["--undo"]])
+@pytest.mark.parametrize(("node", "step", "code"), [("b", "stage", 1), ("b", "commit", 75), ("a", "commit", 75)])
+def test_a_lost_node_is_named_and_a_second_run_repairs_it(
+    scene: Scene, words: list[str], node: str, step: str, code: int
+) -> None:
+    scene.write("a/password", "new")
+    if words:
+        scene.apply()
+    scene.before_step = lose(node, step)
+    done = scene.apply(*words)
+    assert (done.exit_code, f"{node}: " in done.output) == (code, True)
+    scene.before_step = lose("", "")
+    assert scene.apply(*words).exit_code == 0
+    assert scene.running == dict.fromkeys("abc", "old" if words else "new")
+    assert len(set(scene.read("cluster.version"))) == 1
+    assert (scene.apply("--undo").exit_code, scene.read("password")) == (0, ["old"] * 3)
+
+
+async def test_a_node_reads_nothing_of_half_a_set(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    def replace_or_die(draft: Path, path: Path) -> Path:
+        if path == scene.root / "b/cluster.version":
+            raise SystemExit
+        return replace(draft, path)
+
+    replace, password = Path.replace, scene.root / "b/password"
+    watched = Watched(password.read_text, password)
+    scene.write("a/password", "new")
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "replace", replace_or_die)
+        scene.apply()
+    assert password.read_text() == "new"
+    assert await watched.current() == "old"
+    with pytest.raises(ConfigurationError, match="only some files"):
+        load_configuration(scene.root / "b/node.toml")
+    assert scene.apply().exit_code == 0
+    assert await watched.current() == "new"
+
+
+def test_undo_returns_to_files_that_were_edited_in_place(scene: Scene) -> None:
+    assert "knows no earlier version" in scene.apply("--undo").stderr
+    for text in ("second", "third"):
+        scene.write("a/password", text)
+        scene.apply()
+    scene.write("b/cluster.toml", "[broken")
+    assert "its edits since the last apply are lost" in scene.apply("--undo", at="b").stdout
+    assert (scene.read("password"), scene.read("cluster.version")) == (["second"] * 3, ["3"] * 3)
+    assert (scene.read("cluster.toml"), scene.read("password.undone")) == ([SHARED.strip()] * 3, ["", "third", ""])
+
+
+def test_a_node_that_was_away_cannot_take_the_cluster_back(scene: Scene) -> None:
+    scene.write("a/password", "new")
+    scene.away = {"c"}
+    done = scene.apply()
+    assert (done.exit_code, "left out: c;" in done.stderr, scene.read("cluster.version")) == (75, True, ["1", "1", ""])
+    scene.away = set()
+    assert "c lacks a change that was applied to a, b" in scene.apply(at="c").stderr
+    assert (scene.apply().exit_code, scene.read("password"), scene.read("cluster.version")) == (
+        0,
+        ["new"] * 3,
+        ["1"] * 3,
+    )
+
+
+def test_two_changes_with_one_number_do_not_replace_each_other_silently(scene: Scene) -> None:
+    for node, scene.away in (("a", {"c"}), ("c", {"a", "b"})):
+        scene.write(f"{node}/password", f"of {node}")
+        scene.apply(at=node)
+    scene.away = set()
+    assert [scene.apply(at=node).exit_code for node in "ac"] == [1, 1]
+    assert (scene.apply("--force").exit_code, scene.read("password")) == (0, ["of a"] * 3)
+
+
+def test_a_second_run_at_the_same_time_is_refused(scene: Scene) -> None:
+    other = NodeFolder(scene.root / "b/node.toml", "b", ())
+    other.open()
+    assert "b: another `smtpmesh apply` is at work" in scene.apply().stderr
+    other.close()
+
+
+@pytest.mark.parametrize("link", ["keys", "keys/new"])
+def test_nothing_is_written_through_a_link(scene: Scene, link: str) -> None:
+    scene.write("a/cluster.toml", SHARED.replace('"password"', '"keys/new"'))
+    scene.write("a/keys/new", "hunter2")
+    scene.write("outside/new", "untouched")
+    (scene.root / "b" / link).parent.mkdir(exist_ok=True)
+    (scene.root / "b" / link).symlink_to(scene.root / link.replace("keys", "outside"))
+    before = scene.list_files()
+    assert "writes only within" in scene.apply().stderr
+    assert scene.list_files() == before
+
+
+@pytest.mark.parametrize("name", ["../outside/secret", "link", "ca.key", "node.toml"])
+def test_files_outside_and_those_of_one_node_do_not_travel(scene: Scene, name: str) -> None:
+    scene.write("outside/secret", "hunter2")
+    (scene.root / "a/link").symlink_to(scene.root / "outside/secret")
+    scene.write("a/cluster.toml", SHARED.replace('"password"', f'"{name}"'))
+    folder = NodeFolder(scene.root / "a/node.toml", "a", ())
+    assert list(folder.open().files) == ["cluster.toml"]
+    folder.close()
+
+
+def test_a_receiver_writes_only_what_the_shared_file_names(scene: Scene) -> None:
+    folder, before = NodeFolder(scene.root / "b/node.toml", "b", ()), set(scene.list_files())
+    folder.open()
+    folder.stage(Version(1, {"cluster.toml": SHARED.encode(), "../evil": b"x", "other": b"x"}))
+    folder.commit()
+    folder.close()
+    assert {path.name for path in set(scene.list_files()) - before} == {"cluster.version", ".cluster.applied"}
+
+
+def test_targets_are_named_once_and_never_taken_from_members(scene: Scene) -> None:
+    (scene.root / "a/apply.targets").unlink()
+    assert "say once where to find b, c" in scene.apply().stderr
+    assert "x belongs to another cluster" in scene.apply(str(scene.root / "x")).stderr
+    assert scene.sent == []
+    assert scene.apply(str(scene.root / "b"), str(scene.root / "c/node.toml")).exit_code == 0
+    scene.members.append("-oProxyCommand=x\x1b[2J")
+    done = scene.apply()
+    assert (done.exit_code, "left out: -oProxyCommand=x?[2J;" in done.stderr) == (75, True)
+
+
+@pytest.mark.parametrize("text", ["-oProxyCommand=x", "-F/x", "a@-b", "-a@b", "a b", "a;b", "$(a)", "a:b", "", "a\n"])
+def test_an_option_or_a_command_is_no_target(text: str) -> None:
+    with pytest.raises(ExplainedError, match="is no target"):
+        parse_target(text, Path("/"))
+
+
+@given(st.text("-@:/[]a1. ;$'\n"))
+def test_no_destination_looks_like_an_option(text: str) -> None:
+    try:
+        destination = parse_target(text, Path("/")).destination
+    except ExplainedError:
+        return
+    assert not destination.rpartition("@")[2].startswith("-")
+    assert set(destination).isdisjoint(" ;$'\n/")
+
+
+def test_the_list_is_read_as_it_was_saved(tmp_path: Path) -> None:
+    (tmp_path / "apply.targets").write_text("# all\r\nme@mx2  # two\r\n\r\n[::1]:/srv/a b\r\n./c", "utf-16")
+    assert [(target.destination, target.config) for target in read_targets(tmp_path)] == [
+        ("me@mx2", Path("/etc/smtpmesh/node.toml")),
+        ("::1", Path("/srv/a b/node.toml")),
+        ("", tmp_path / "c/node.toml"),
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_writable", [True, False])
+def test_the_remote_shell_uses_sudo_only_if_it_must(tmp_path: Path, is_writable: bool) -> None:
+    (tmp_path / "sudo").symlink_to("/bin/echo")
+    folder = tmp_path / "it's $(here)"
+    if is_writable:
+        folder.mkdir()
+    remote = parse_target(f"mx2:{folder}", tmp_path).build_command(["ssh"], "echo")[-1]
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    output = subprocess.run(["sh", "-c", remote], env=environment, capture_output=True, text=True, check=True).stdout
+    assert output.strip() == "echo " * (not is_writable) + f"apply --receive --config {folder}/node.toml"
