@@ -22,7 +22,7 @@ from gossip.pki.expiry import CertificateEnd
 from gossip.pki.identity import Identity
 from gossip.pki.revocation_files import load_revocations
 from gossip.settings import GossipSettings
-from gossip.status import EventKind, GossipEvent
+from gossip.status import EventKind, GossipEvent, MemberState
 from gossip.transport.local_member import Gossip
 from gossip.transport.state_file import STATE_FILE
 from router.decision import PEER, Hop, Transition
@@ -520,13 +520,18 @@ class Node:
         identity, addresses = self.identity, {**addresses, **self.inbound.bound}
         log.info("node.ready", node_id=identity.node_id, cluster=identity.cluster, **addresses)
 
+    def list_running(self) -> dict[str, str]:
+        """Return the names of the members that are known to run now, by their ids. This node is among them."""
+        running = MemberState.SELF, MemberState.UP, MemberState.REACHABLE
+        return {member.node_id: member.name for member in self.gossip.members() if member.state in running}
+
     def _start_background(self) -> None:
         start = self._background.start
         start("routing", self.routing.run)
         start("sites", self._sites.run)
         start("limits", self.limits.run)
         start("prune", self._prune_loop)
-        start("search", self.store.finder.run)
+        start("search", lambda: self.store.finder.run(self.identity.node_id, self.list_running))
         start("findings", self._watch_findings)
         start("stuck mail", lambda: watch_stuck_mail(self.context))
         start("drain", self._handover.run)

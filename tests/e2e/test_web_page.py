@@ -1,4 +1,4 @@
-"""The console in a real browser, before three nodes that `init` and `join` have made. Only the keyboard is used."""
+"""The console in a real browser, before three nodes that `init` and `join` have made. Only charts need the mouse."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from playwright.sync_api import Locator, Page, expect, sync_playwright
 
 from smtp_edge.config.load import load_configuration
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
+from smtp_edge.tools.web.charts import build_charts
+from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.e2e.joined_cluster import NAMES, JoinedCluster
 from tests.e2e.scene import wait_until
 
@@ -24,7 +26,7 @@ TABS_MAX = 80
 POSITION_PRECEDING = 2
 """The bit with which the DOM says that an element comes before another."""
 MARKUP = "<img src=x onerror=alert(1)><u>bold</u>"
-VIEWS = ("overview", "search", "queue", "queue?by=sender", "senders", "day", "routes", "limits", "nodes")
+VIEWS = ("overview", "search", "queue", "queue?by=sender", "senders", "charts", "day", "routes", "limits", "nodes")
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="needs Debian's chromium")
 
@@ -236,6 +238,50 @@ def test_tiers_and_the_overflow_of_each_provider_are_shown(cluster: JoinedCluste
     expect(overflow).to_have_text(re.compile(r"^[1-9]"))
 
 
+def click_bar(page: Page, chart: str, index: int, count: int) -> None:
+    bars = page.get_by_role("img", name=chart).locator(".u-over")
+    bars.click(position={"x": (index + 0.5) / count * bars.evaluate("element => element.clientWidth"), "y": 20})
+
+
+def test_a_click_on_a_slow_period_asks_for_the_mail_that_was_slower_than_usual(page: Page) -> None:
+    counts = [[0, 9]] * 2 + [[0, 5, 0, 0, 4]] + [[0, 9]] * 2
+    points = [pb.SeriesPoint(provider="b", period=period, delay_counts=some) for period, some in enumerate(counts)]
+    charts = build_charts(points, range(1_772_366_400, 1_772_366_400 + 5 * 3600, 3600))
+    assert page.context.browser is not None
+    with page.context.browser.new_page(timezone_id="Asia/Kolkata") as tab:
+        tab.route("**/charts?*", lambda route: route.fulfill(json={"result": charts}))
+        tab.goto(page.url.partition("#")[0] + "#/charts")
+        slowest = tab.get_by_role("link", name="Slowest: 1 Mar, 19:30").get_attribute("href")
+        click_bar(tab, "Delay of b", 2, 5)
+        fields = {
+            "Provider": "b",
+            "Since": "2026-03-01 19:30+05:30",
+            "Until": "2026-03-01 20:29+05:30",
+            "Slower": "0.3",
+        }
+        for label, value in fields.items():
+            expect(tab.get_by_label(label)).to_have_value(value)
+        assert tab.evaluate("location.hash") == slowest
+
+
+def test_a_click_on_a_bar_lists_its_mail(cluster: JoinedCluster, page: Page) -> None:
+    cluster.host.replies["late.example"] = "452 4.2.2 mailbox full"
+    cluster.send("mx2", "shop@example.org", "ann@late.example")
+    expect(show(page, "queue?to=late.example").locator("tbody .badge")).to_have_text("deferred")
+    del cluster.host.replies["late.example"]
+    cluster.run("queue", "retry", "--domain", "late.example", "--config", "mx2/node.toml")
+    expect(page.locator("main tbody .badge")).to_have_count(0)
+    for heading, figure in (("Failures", "failed"), ("Volume", "delivered")):
+        with page.expect_response(re.compile("/charts")) as answer:
+            show(page, "charts")
+        periods = answer.value.json()["result"]["providers"][0]["periods"]
+        index = max(number for number, it in enumerate(periods) if it[figure])
+        click_bar(page, f"{heading} of 127.0.0.1", index, len(periods))
+        expect(page.get_by_label("Provider")).to_have_value("127.0.0.1")
+        row = page.get_by_role("row").filter(has_text="ann@late.example")
+        expect(row.locator("[data-title=Delay]")).to_have_text(re.compile(r"^[\d.]+ m?s$"))
+
+
 def test_an_outage_shows_its_cause_first_and_draws_the_failed_links(folder: Path, page: Page) -> None:
     """The demo's console asks each relay at its own socket, and so must remember whose socket has fallen silent."""
     with Cluster(folder, relays=("A", "B"), hosts=(HostPlan("S"),)) as demo, open_tab(page) as tab:
@@ -268,3 +314,8 @@ def test_every_view_and_a_drain_name_a_dead_node(cluster: JoinedCluster, page: P
     overview = show(page, "overview")
     expect(overview.get_by_role("region", name="Findings")).to_contain_text("Node unreachable: mx3")
     expect(overview.get_by_role("region", name="Changes")).to_contain_text("mx3 is unreachable")
+
+    cluster.run("node", "forget", "mx3", "--config", "mx1/node.toml")
+    for view in ("charts", "search", "day"):
+        expect(show(page, view).get_by_role("status")).to_contain_text("Some history is missing.The mail of mx3 from")
+    assert "The history of mx3 from" in cluster.run("report", "--config", "mx1/node.toml")

@@ -1,4 +1,4 @@
-"""The admin calls `Search` and `GetReport`, with which a node answers for its own mail."""
+"""The admin calls with which a node answers for its own mail: searches, reports, and the series for charts."""
 
 from __future__ import annotations
 
@@ -7,17 +7,18 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Collection
 from datetime import UTC, datetime
+from operator import add
 
 from smtp_edge.admin.calls.handler import reads
 from smtp_edge.admin.calls.members import node_names
 from smtp_edge.admin.calls.selection import SelectionError, read_words
 from smtp_edge.admin.responses.convert import convert_time
 from smtp_edge.admin.responses.records import convert_mail, convert_refusal, narrow_recipients
-from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S
-from smtp_edge.core.queue.query import Field, Query, Status, build_condition, build_word_condition
+from smtp_edge.base.monitoring.histogram import BUCKETS, DELAY_BOUNDS_S
+from smtp_edge.core.queue.query import AttemptFilter, Field, Query, Status, build_condition, build_word_condition
 from smtp_edge.core.queue.sql.finding.finder import find_span
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
-from smtp_edge.core.queue.tally import NAMES_STORED, QUARTER_S
+from smtp_edge.core.queue.tally import BOUNCED, FAILED, NAMES_STORED, QUARTER_S, name_provider
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -42,7 +43,9 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
     finder, settings, names = node.store.finder, node.settings.queue, node_names(node)
     query = read_query(request.filter, names)
     _check_texts("origins", [request.before, *request.origins], RECORDS_MAX + 1)
-    response = pb.SearchResponse(history_s=settings.history_s, keeps_subjects=settings.history_subjects)
+    response = pb.SearchResponse(
+        history_s=settings.history_s, keeps_subjects=settings.history_subjects, knows_attempts=True
+    )
     if request.origins:
         found = await finder.look_up(request.origins)
     else:
@@ -59,6 +62,7 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
         narrow_recipients(record, item.facts, recipients, named, request.recipients_max or RECIPIENTS_DEFAULT)
         record.matches = span.first_id <= item.queue_id < span.end_id and query.matches(item.facts)
         record.matches &= _has_name_and_status(record, query)
+        record.matches &= not (request.origins and query.attempt)  # a look-up does not check the attempts
         if record.matches or request.origins:
             response.records.append(record)
     return response
@@ -67,7 +71,7 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
 @reads
 async def get_report(node: Node, request: pb.GetReportRequest) -> pb.GetReportResponse:
     """Add up the counts of the quarters of an hour that begin in a period."""
-    starts_s = _read_periods(request)
+    starts_s = _read_periods(request, QUARTER_S)
     volumes, delays = [Counter[str]() for _ in starts_s], Counter[int]()
     rankings = defaultdict[str, Counter[str]](Counter)
     async for start_s, counts in node.store.finder.read_counts(starts_s.start, starts_s.stop):
@@ -90,6 +94,42 @@ async def get_report(node: Node, request: pb.GetReportRequest) -> pb.GetReportRe
     return response
 
 
+@reads
+async def get_series(node: Node, request: pb.GetSeriesRequest) -> pb.GetSeriesResponse:
+    """Add up each provider's counts of the minutes that begin in a period."""
+    starts_s = _read_periods(request, 60)
+    sums = defaultdict[tuple[str, int], list[int]](lambda: [0] * (BOUNCED + 1))
+    async for start_s, counts in node.store.finder.read_counts(starts_s.start // QUARTER_S * QUARTER_S, starts_s.stop):
+        unnamed = {"": {0: [counts.delays.get(place, 0) for place in range(BOUNCED + 1)]}} if counts.delays else {}
+        for provider, rows in (counts.minutes or unnamed).items():
+            for minute, row in rows.items():
+                if starts_s.start <= (at_s := start_s + 60 * minute) < starts_s.stop:
+                    key = provider, (at_s - starts_s.start) // starts_s.step
+                    sums[key] = list(map(add, sums[key], row))
+    return pb.GetSeriesResponse(
+        points=(
+            pb.SeriesPoint(
+                provider=name,
+                period=period,
+                delay_counts=row[:BUCKETS],
+                failed_attempts=row[FAILED],
+                bounced=row[BOUNCED],
+            )
+            for (name, period), row in sums.items()
+        )
+    )
+
+
+@reads
+async def list_presences(node: Node, _request: pb.ListPresencesRequest) -> pb.ListPresencesResponse:
+    """List the periods in which this node saw each member running."""
+    response, running = pb.ListPresencesResponse(), node.list_running()
+    for node_id, name, since_s, until_s in await node.store.finder.read_presences():
+        item = response.presences.add(node_id=node_id, name=name, since_unix_s=since_s, until_unix_s=until_s)
+        item.own, item.running = node_id == node.identity.node_id, node_id in running
+    return response
+
+
 def read_query(asked: pb.MailFilter, node_ids: Collection[str]) -> Query:
     """Convert the filter of a search. Raises SelectionError.
 
@@ -101,18 +141,31 @@ def read_query(asked: pb.MailFilter, node_ids: Collection[str]) -> Query:
         "words and patterns", [*asked.words, *(text for each in texts.values() for text in each)], PATTERNS_MAX
     )
     _check_texts("ids", asked.ids, RECORDS_MAX)
+    _check_texts("providers", asked.exits, PATTERNS_MAX)
+    if not 0 <= asked.slower_s <= UNIX_S_MAX:
+        raise SelectionError("a delay must lie between 0 and a thousand years")
     if not all(0 <= unix_s <= UNIX_S_MAX for unix_s in (asked.since_unix_s, asked.until_unix_s)):
         raise SelectionError("a time must lie between the years 1970 and 3000")
     if any(map(_NETWORK.fullmatch, asked.clients)):
         raise SelectionError("write a network with a wildcard, such as 192.0.2.*, instead of a prefix length")
     conditions = [build_condition(field, each) for field, each in texts.items()]
     conditions += [build_word_condition(word) for word in asked.words if word.strip()]
+    since_at, until_at = (
+        datetime.fromtimestamp(at, UTC) if at else None for at in (asked.since_unix_s, asked.until_unix_s)
+    )
+    attempt = None
+    if asked.exits or asked.slower_s or asked.failed_attempt:
+        if asked.ids:
+            raise SelectionError("an id names one message, and cannot be combined with a provider or a delay")
+        providers = tuple(name.lower() for name in asked.exits)
+        attempt = AttemptFilter(providers, since_at, until_at, asked.slower_s, asked.failed_attempt)
     return Query(
         conditions=tuple(conditions),
         names=(*asked.ids, *(f"{node_id}/{name}" for name in asked.ids if "/" not in name for node_id in node_ids)),
         statuses=frozenset(read_words(asked.statuses, Status, "status")),
-        since_at=datetime.fromtimestamp(asked.since_unix_s, UTC) if asked.since_unix_s else None,
-        until_at=datetime.fromtimestamp(asked.until_unix_s, UTC) if asked.until_unix_s else None,
+        since_at=None if attempt else since_at,  # mail may have arrived long before its attempt
+        until_at=until_at,
+        attempt=attempt,
     )
 
 
@@ -126,15 +179,20 @@ def _check_texts(kind: str, texts: Collection[str], count_max: int) -> None:
 def _has_name_and_status(record: pb.MailRecord, query: Query) -> bool:
     if query.names and record.queue_id not in query.names and record.origin not in query.names:
         return False
-    return not query.statuses or any(outcome.status in query.statuses for outcome in record.outcomes)
+    outcomes = list(record.outcomes)
+    if (attempt := query.attempt) and attempt.providers and not attempt.failed:  # not mail that went on to another one
+        outcomes = [one for one in outcomes if name_provider(one.hop).lower() in attempt.providers]
+    elif not query.statuses:
+        return True
+    return any(not query.statuses or outcome.status in query.statuses for outcome in outcomes)
 
 
-def _read_periods(request: pb.GetReportRequest) -> range:
+def _read_periods(request: pb.GetReportRequest | pb.GetSeriesRequest, unit_s: int) -> range:
     """Return the starts of the periods of a report, in seconds since 1970. Raises SelectionError."""
     step_s, since_s, until_s = request.step_s or STEP_DEFAULT_S, request.since_unix_s, request.until_unix_s
     if not 0 <= since_s < until_s <= min(UNIX_S_MAX, since_s + REPORT_DAYS_MAX * 86400):
         raise SelectionError(f"a report must end after it begins, and may cover at most {REPORT_DAYS_MAX} days")
     starts_s = range(math.ceil(since_s), math.ceil(until_s), step_s)
-    if step_s % QUARTER_S or len(starts_s) > REPORT_PERIODS_MAX:
-        raise SelectionError(f"a report has at most {REPORT_PERIODS_MAX} periods, each a multiple of {QUARTER_S} s")
+    if step_s % unit_s or len(starts_s) > REPORT_PERIODS_MAX:
+        raise SelectionError(f"a report has at most {REPORT_PERIODS_MAX} periods, each a multiple of {unit_s} s")
     return starts_s

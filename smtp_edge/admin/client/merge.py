@@ -11,6 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
+from smtp_edge.base.monitoring.histogram import find_bucket
 from smtp_edge.core.dispatch.dsn.forwarded import EXPANSION
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -159,9 +160,5 @@ def find_delay_s(report: pb.GetReportResponse, share: float) -> float | None:
 
     The result is one of the report's bounds, or infinity if the deliveries took longer than the last bound.
     """
-    wanted, count = share * sum(report.delay_counts), 0
-    for bound_s, more in zip((*report.delay_bounds_s, math.inf), report.delay_counts, strict=False):
-        count += more
-        if count and count >= wanted:
-            return bound_s
-    return None
+    bucket = find_bucket(report.delay_counts, share)
+    return None if bucket is None else (*report.delay_bounds_s, math.inf)[bucket]

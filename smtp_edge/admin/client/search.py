@@ -15,6 +15,7 @@ from google.protobuf.json_format import MessageToDict
 
 from smtp_edge.admin.client.answers import NodeAnswer
 from smtp_edge.admin.client.merge import cut_page, list_expansions, merge_records, merge_reports
+from smtp_edge.core.queue.tally import name_provider
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 PAGE_MAX = 500
@@ -85,7 +86,8 @@ def find_mail(
     position = before
     while True:
         missing = limit - len(origins)
-        more, position = cut_page(asking.search({**request, "before": position, "limit": missing}), missing)
+        pages = asking.search({**request, "before": position, "limit": missing})
+        more, position = cut_page([_filter_attempts(page, wanted) for page in pages], missing)
         records += more
         origins.update(record.origin for record in more)
         if not position or len(origins) >= limit or time.monotonic() >= until:
@@ -111,6 +113,15 @@ def gather_report(
     request = {"since_unix_s": since.timestamp(), "until_unix_s": until.timestamp(), "step_s": step_s}
     answers = cluster.call("GetReport", request)
     return merge_reports([answer.value for answer in answers if answer.value is not None]), answers
+
+
+def _filter_attempts(page: pb.SearchResponse, wanted: pb.MailFilter) -> pb.SearchResponse:
+    """Keep only the mail of the wanted providers in the page of an earlier release, which knows no such filter."""
+    if page.knows_attempts or not wanted.exits:
+        return page
+    names = {name.lower() for name in wanted.exits}
+    kept = [it for it in page.records if any(name_provider(one.hop).lower() in names for one in it.outcomes)]
+    return pb.SearchResponse(records=kept, before=page.before)
 
 
 class _Asking:

@@ -110,6 +110,7 @@ def _list_outcomes(mail: FoundMail, node_name: str, names: Mapping[str, str]) ->
     """Yield the outcome of each delivery, and of the recipients that ended earlier than their delivery or otherwise."""
 
     def build(status: Status, addresses: Sequence[str], hop: str, reply: str, owner: str) -> pb.MailOutcome:
+        taken_at = taken.get((hop, reply)) if status is Status.DELIVERED else None
         return pb.MailOutcome(
             status=status,
             recipients=[address.encode(errors="replace").decode() for address in addresses],
@@ -117,8 +118,10 @@ def _list_outcomes(mail: FoundMail, node_name: str, names: Mapping[str, str]) ->
             next_hop=name_hop(hop, names),
             reply=_show_reply(reply, hop),
             node_name=owner,
+            delay_s=max(0.0, (taken_at - mail.entry.received_at).total_seconds()) if taken_at else 0.0,
         )
 
+    taken = {(note.hop, note.reply): note.at for note in mail.notes if note.event == DeliveryState.RELAYED}
     bounced, all_named, history = set[str](), True, _add_owners(mail.notes, node_name)
     last_owners = {(note.hop, note.reply): owner for note, owner in history}
     for note, owner in history:

@@ -6,7 +6,9 @@ All of them use the same buckets, so their percentiles agree, and the counts of 
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 
 DELAY_BOUNDS_S = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 14_400.0, 86_400.0)
 """The upper bounds of the buckets. Stored counts and other releases refer to them by index, so they cannot change."""
@@ -28,3 +30,9 @@ class Histogram:
         if duration_s > 0:
             self.sum_s += duration_s
         return bucket
+
+
+def find_bucket(counts: Sequence[int], share: float) -> int | None:
+    """Return the index of the bucket that has the percentile `share` (above 0, up to 1), or None without counts."""
+    total = sum(counts)
+    return bisect_left(list(accumulate(counts)), share * total) if total else None

@@ -18,7 +18,7 @@ import click
 from smtp_edge.admin.client.answers import NodeAnswer, describe_missing
 from smtp_edge.admin.client.times import Period, parse_period
 from smtp_edge.admin.wording import reword_found
-from smtp_edge.cli.mail.finding import ChosenNodes, When, show_time
+from smtp_edge.cli.mail.finding import MINUTES, ChosenNodes, When, convert_gaps, describe_gaps, show_time
 from smtp_edge.cli.shared.all_nodes import CALL_MANY, exit_on_failure
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, Duration, to_dict
 from smtp_edge.cli.shared.tables import count_of, duration, pairs, shorten, table, wrap
@@ -56,6 +56,14 @@ _DAY = re.compile(r"today|yesterday|\d{4}-\d\d-\d\d", re.IGNORECASE)
 @click.option(
     "--client", "clients", multiple=True, metavar="CLIENT", help="Only mail from this IP address, EHLO name or user."
 )
+@click.option(
+    "--via",
+    "exits",
+    multiple=True,
+    metavar="PROVIDER",
+    help="Only mail that went to this smart host, or to mx (direct delivery).",
+)
+@click.option("--slower", type=Duration(), help="Only mail with an attempt more than this long after its acceptance.")
 @click.option("--status", "statuses", multiple=True, type=click.Choice(STATUSES), help="Only mail with this status.")
 @click.option("--on", type=When(), help="Only mail received on this day (yesterday, monday, 2026-12-24).")
 @click.option("--since", type=When(), help="Only mail received since then (2h, 14:30, 'yesterday 9am', 'Dec 24').")
@@ -76,6 +84,7 @@ def find(
     until: Period | None,
     newer: float | None,
     older: float | None,
+    slower: float | None,
     limit: int,
     config: Path,
     admin: str | None,
@@ -86,14 +95,17 @@ def find(
 
     Each of the WORDS may be an address, a domain, a Message-ID, a queue id, a client, a word of the subject, or the id
     that a provider gave the message. Case is ignored, and * and ? are wildcards. The words today, yesterday and a date
-    such as 2026-12-24 act as --on. If one message is found, its way over all relays is shown.
+    such as 2026-12-24 act as --on. If one message is found, its way over all relays is shown. With --via or
+    --slower, the times are those of the attempt, and not of the arrival.
 
     \b
     Examples:
       smtpmesh find ann@example.net
       smtpmesh find --from 'shop*@example.org' --to example.net --on yesterday
       smtpmesh find --status refused --since 2h
+      smtpmesh find --via provider --since 14:30
     """
+    from smtp_edge.admin.client.gaps import find_gaps
     from smtp_edge.admin.client.search import find_timeline
     from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -106,19 +118,21 @@ def find(
     if starts_s and ends_s and max(starts_s) >= min(ends_s):
         raise click.UsageError("the period is empty; name only one day, and --since must lie before --until")
     wanted = pb.MailFilter(since_unix_s=max([0, *starts_s]), until_unix_s=max(1, min(ends_s)) if ends_s else 0)
+    wanted.slower_s = slower or 0
     for name, values in texts.items():
         getattr(wanted, name).extend(value.encode(errors="replace").decode() for value in values)
     nodes = ChosenNodes(config, admin)
     found = _find_all(nodes, wanted, limit, JSON_RECIPIENTS_MAX if as_json else 0)
+    gaps = find_gaps(nodes, found.answers, wanted.since_unix_s, wanted.until_unix_s)
     if as_json:
-        click.echo(json.dumps(_to_json(found), indent=2))
+        click.echo(json.dumps(_to_json(found) | {"history_gaps": convert_gaps(gaps)}, indent=2))
     elif any(answer.value is not None for answer in found.answers):
         click.echo(_show_messages(found.messages) if found.messages else "nothing found")
         if len(found.messages) == 1:
             answered = [answer.node for answer in found.answers if answer.value is not None]
             for message in find_timeline(nodes, found.messages[0].first.origin, nodes=answered).messages:
                 click.echo(f"\n{_show_timeline(message)}")
-        click.echo("\n" + wrap("\n".join(_describe_reach(found, wanted))))
+        click.echo("\n" + wrap("\n".join((*describe_gaps(gaps), *_describe_reach(found, wanted)))))
     exit_on_failure(found.answers)
     if not found.messages:
         raise SystemExit(EXIT_NOT_DONE)
@@ -217,13 +231,15 @@ def _describe_reach(found: Findings, wanted: pb.MailFilter) -> Iterator[str]:
     phrases = () if found.messages else (*map(" ".join, pairwise(wanted.words)), *wanted.words)
     if when := next(filter(_read_period, phrases), ""):
         yield f"{when!r} was searched for as text. To search by time, use --on, --since or --until."
+    if (wanted.exits or wanted.slower_s) and (old := [node for node, page in pages.items() if not page.knows_attempts]):
+        yield f"An earlier release runs at {', '.join(old)}, which goes by the time of arrival and ignores --slower."
     if wanted.subjects and not found.keeps_subjects:
         yield "No node keeps subjects. Set queue.history_subjects = true to keep those of new mail."
     kept = duration(max(page.history_s for page in pages.values()))
     yield f"Finished and refused mail is kept for {kept} at most (queue.history_s). Times are {time.strftime('%Z')}."
     for kind, field in (("Finished mail goes", "finished_since"), ("Refusals go", "refused_since")):
         oldest = [
-            show_time(since, "%Y-%m-%d %H:%M") + (f" at {node}" if node else "")
+            show_time(since, MINUTES) + (f" at {node}" if node else "")
             for node, page in pages.items()
             if (since := getattr(page, field))
         ]

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from smtp_edge.admin.client.answers import NodeAnswer
 from smtp_edge.admin.client.times import Period, parse_period
 from smtp_edge.cli.shared.all_nodes import ask_cluster
+
+if TYPE_CHECKING:
+    from smtp_edge.admin.client.gaps import Gap
+
+MINUTES = "%Y-%m-%d %H:%M"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +49,18 @@ class When(click.ParamType):  # type: ignore[type-arg]
             return parse_period(str(value), datetime.now())
         except ValueError as error:
             self.fail(str(error), param, ctx)
+
+
+def describe_gaps(gaps: Iterable[Gap]) -> Iterator[str]:
+    """Yield a sentence for each node of which some history is missing."""
+    for gap in gaps:
+        period = f"from {show_time(gap.since, MINUTES)} to {show_time(gap.until, MINUTES)}"
+        yield f"The history of {gap.node} {period} is missing: that node was stopped, lost or replaced."
+
+
+def convert_gaps(gaps: Iterable[Gap]) -> list[dict[str, str]]:
+    """Convert the gaps in the history for `--json`."""
+    return [{"node": gap.node, "since": gap.since.isoformat(), "until": gap.until.isoformat()} for gap in gaps]
 
 
 def show_time(at: datetime | str, form: str = "%Y-%m-%d %H:%M:%S") -> str:

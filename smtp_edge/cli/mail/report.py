@@ -14,7 +14,7 @@ import click
 from smtp_edge.admin.client.answers import describe_missing
 from smtp_edge.admin.client.times import DAY, HOUR, Period
 from smtp_edge.admin.wording import reword_routing
-from smtp_edge.cli.mail.finding import ChosenNodes, When, show_time
+from smtp_edge.cli.mail.finding import MINUTES, ChosenNodes, When, convert_gaps, describe_gaps, show_time
 from smtp_edge.cli.shared.all_nodes import CALL_MANY, exit_on_failure
 from smtp_edge.cli.shared.common import to_dict
 from smtp_edge.cli.shared.tables import count_of, pairs, percent, size, table, wrap
@@ -26,7 +26,6 @@ QUARTER = timedelta(minutes=15)
 """The periods for which the nodes keep counts."""
 HOURLY_MAX = 2 * DAY + HOUR
 """The longest report that has a row for each hour. A longer one has a row for each day."""
-MINUTES = "%Y-%m-%d %H:%M"
 RANKINGS = {
     "senders": ("messages", "top senders"),
     "sender_domains": ("messages", "top sender domains"),
@@ -62,21 +61,25 @@ def report(
     DAY is a date such as today, yesterday, monday or 2026-12-24. Without one, the last 24 hours are covered. A message
     that crossed relays is counted once.
     """
+    from smtp_edge.admin.client.gaps import find_gaps
     from smtp_edge.admin.client.search import gather_report
 
     if day and (since or until):
         raise click.UsageError("give either a day, or --since and --until")
     period = _choose_period(day, since, until, datetime.now(UTC))
     step = HOUR if period.end - period.start <= HOURLY_MAX else DAY
-    merged, answers = gather_report(ChosenNodes(config, admin), period.start, period.end, int(step.total_seconds()))
+    nodes = ChosenNodes(config, admin)
+    merged, answers = gather_report(nodes, period.start, period.end, int(step.total_seconds()))
+    gaps = find_gaps(nodes, answers, period.start.timestamp(), period.end.timestamp())
     for ranking in RANKINGS:
         del getattr(merged, ranking)[top:]
     answered = [answer.node for answer in answers if answer.value is not None]
     if as_json:
         covered = {"since": period.start.isoformat(), "until": period.end.isoformat(), "nodes": answered}
-        click.echo(json.dumps(covered | to_dict(merged) | {"missing": describe_missing(answers)}, indent=2))
+        lacking = {"missing": describe_missing(answers), "history_gaps": convert_gaps(gaps)}
+        click.echo(json.dumps(covered | to_dict(merged) | lacking, indent=2))
     elif answered:
-        heading = _describe_period(merged, period, answered, list(describe_missing(answers)))
+        heading = *_describe_period(merged, period, answered, list(describe_missing(answers))), *describe_gaps(gaps)
         click.echo("\n\n".join((wrap("\n".join(heading)), *_show_report(merged))))
     exit_on_failure(answers)
 
@@ -147,7 +150,7 @@ def _describe_delays(merged: pb.GetReportResponse) -> str:
     from smtp_edge.admin.client.merge import find_delay_s
 
     parts = []
-    for share, name in ((0.5, "half"), (0.9, "90%"), (0.99, "99%"), (1.0, "all")):
+    for share, name in ((0.5, "half"), (0.9, "90%"), (0.95, "95%"), (0.99, "99%"), (1.0, "all")):
         delay_s = find_delay_s(merged, share)
         if delay_s is None:
             return "-"

@@ -134,6 +134,19 @@ Condition = tuple[Pattern, ...]
 
 
 @dataclass(frozen=True, slots=True)
+class AttemptFilter:
+    """The conditions for one attempt at an exit, of which a message must have had at least one."""
+
+    providers: tuple[str, ...] = ()
+    """The names of smart hosts in lower case, or `mx` for all MX hosts. Without any, every exit counts."""
+    since_at: datetime | None = None
+    until_at: datetime | None = None
+    slower_s: float = 0.0
+    """The attempt ended more than this long after the first relay accepted the message."""
+    failed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class Query:
     """The conditions of a search. Mail must meet all of them, and an empty field is no condition."""
 
@@ -144,6 +157,7 @@ class Query:
     since_at: datetime | None = None
     """Selects mail that arrived at this node at or after this time."""
     until_at: datetime | None = None
+    attempt: AttemptFilter | None = None
 
     @property
     def reads_replies(self) -> bool:

@@ -1,4 +1,4 @@
-"""Counts the mail that enters and leaves the mesh at this node, for each quarter of an hour, for `smtpmesh report`.
+"""Counts the mail that enters and leaves the mesh at this node, for each quarter of an hour, for reports and charts.
 
 A message counts as accepted only at its first relay, and as delivered only where an exit takes it, so the counts of all
 nodes can be added. Volumes, delays and providers are exact. Of senders, recipients and reasons only the most frequent
@@ -19,7 +19,7 @@ import msgspec
 
 from router.policy import DIRECT_PREFIX, MX_VIA, split_class_id
 from smtp_edge.base.monitoring.counters import OTHER
-from smtp_edge.base.monitoring.histogram import Histogram
+from smtp_edge.base.monitoring.histogram import BUCKETS, Histogram
 from smtp_edge.core.queue.cut_through import CutThroughResult
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueueEntry, RecipientFate, Settlement
 from smtp_edge.core.queue.selection import NULL_SENDER
@@ -27,6 +27,8 @@ from smtp_edge.envelope import RefusedMail
 
 QUARTER_S = 900
 """The length of the periods that are counted. Days begin at a quarter of an hour in every time zone."""
+FAILED, BOUNCED = BUCKETS, BUCKETS + 1
+"""The places of the failed attempts and the bounced recipients in a row of counts. The buckets of delays come first."""
 HISTOGRAMS_MAX = 200
 """The most pairs of a route and an exit that have a histogram. Further ones share one under the names `OTHER`."""
 NAMES_MAX, NAMES_KEPT = 4000, 500
@@ -39,6 +41,8 @@ REASON_CHARACTERS_MAX = 120
 DOMAINS_OF = {"senders": "sender_domains", "recipients": "recipient_domains"}
 """The rankings of addresses, each with the ranking of domains that is derived from it."""
 EXPIRED = "still undelivered at the end of its lifetime in the queue"
+FAILED_ATTEMPT = "attempt"
+"""The event of the history line for an attempt that has delivered nothing."""
 _PEER, _HOST = "peer:", "host:"
 _VARIABLE = re.compile(r"[@\d]")
 _CODES = re.compile(r"\d{3}[ -](?:\d\.\d+\.\d+ )?")
@@ -59,6 +63,8 @@ class Counts(msgspec.Struct):
     """The delivered recipients, by the name of their smart host. All MX hosts together have the name `mx`."""
     overflow: dict[str, int] = {}
     """The part of `providers` that cheaper hosts would have kept waiting too long."""
+    minutes: dict[str, dict[int, list[int]]] = {}
+    """For each provider, a row of counts for each minute of the period in which it had mail. Charts show these."""
 
 
 class Quarter:
@@ -67,9 +73,13 @@ class Quarter:
     def __init__(self, start_s: int, number: int) -> None:
         self.start_s, self.number = start_s, number
         self.changed = True
-        self.volumes, self.delays = Counter[str](), Counter[int]()
-        self.providers, self.overflow = Counter[str](), Counter[str]()
+        self.volumes, self.overflow = Counter[str](), Counter[str]()
+        self._minutes = defaultdict[str, dict[int, list[int]]](dict)
         self._rankings: dict[str, Counter[str]] = {}
+
+    def find_row(self, provider: str, at: datetime) -> list[int]:
+        """Return a provider's counts of the minute that contains `at`."""
+        return self._minutes[provider].setdefault(int(at.timestamp() - self.start_s) // 60, [0] * (BOUNCED + 1))
 
     def rank(self, ranking: str, names: Iterable[str]) -> None:
         """Count each of the names once in a ranking."""
@@ -96,7 +106,13 @@ class Quarter:
             ranking: {name.encode(errors="replace").decode(): count for name, count in counts.most_common(NAMES_STORED)}
             for ranking, counts in rankings.items()
         }
-        return Counts(dict(self.volumes), dict(self.delays), top, dict(self.providers), dict(self.overflow))
+        minutes = {name: {minute: row.copy() for minute, row in rows.items()} for name, rows in self._minutes.items()}
+        delays, providers = Counter[int](), Counter[str]()
+        for name, rows in minutes.items():
+            totals = [sum(column) for column in zip(*rows.values(), strict=True)][:BUCKETS]
+            delays.update(dict(enumerate(totals)))
+            providers[name] = sum(totals)
+        return Counts(dict(self.volumes), dict(+delays), top, dict(+providers), dict(self.overflow), minutes)
 
 
 class Tally:
@@ -127,10 +143,10 @@ class Tally:
         addresses, delays_s = list[str](), defaultdict[Way, list[float]](list)
         for item in relayed:
             end, delivery = item.settlement, item.new.deliveries[0]
-            if end.hop[:5] == _PEER:
+            if end.fates or len(end.notes) > 1:
+                self.add_settled(Claim(item.new.entry, delivery, 0), end, item.at)
                 continue
-            if end.fates:
-                self.add_settled(Claim(item.new.entry, delivery, 0), end, at)
+            if end.hop[:5] == _PEER:
                 continue
             delay_s = (item.at - item.new.entry.received_at).total_seconds()
             for recipient in delivery.recipients:
@@ -145,16 +161,21 @@ class Tally:
         """Count the recipients of a delivery that an attempt has delivered, deferred or bounced."""
         if claim.entry.has_events:
             return
+        for note in settlement.notes:
+            if note.event == FAILED_ATTEMPT and (provider := name_provider(note.hop)):
+                self._find(note.at).find_row(provider, note.at)[FAILED] += 1
+        provider = name_provider(settlement.hop)
         whole = RecipientFate(settlement.state, settlement.reply, claim.delivery.recipients)
         for fate in settlement.fates or (whole,):
             count = len(fate.recipients)
             if fate.state is DeliveryState.DEFERRED:
                 self._add_failure("deferred", "deferral_reasons", fate.reply, count, at)
-            elif fate.state is DeliveryState.FAILED:
-                self._add_failure("bounced", "bounce_reasons", fate.reply, count, at)
-            elif fate.state is DeliveryState.EXPIRED:
-                self._add_failure("bounced", "bounce_reasons", EXPIRED, count, at)
-            elif fate.state is DeliveryState.RELAYED and settlement.hop and not settlement.hop.startswith(_PEER):
+            elif fate.state in (DeliveryState.FAILED, DeliveryState.EXPIRED):
+                reason = EXPIRED if fate.state is DeliveryState.EXPIRED else fate.reply
+                self._add_failure("bounced", "bounce_reasons", reason, count, at)
+                if provider:
+                    self._find(at).find_row(provider, at)[BOUNCED] += count
+            elif fate.state is DeliveryState.RELAYED and provider:
                 delay_s = (at - claim.entry.received_at).total_seconds()
                 addresses = [recipient.address for recipient in fate.recipients]
                 way = claim.delivery.class_id, settlement.hop, settlement.overflow
@@ -168,14 +189,13 @@ class Tally:
     def _add_delivered(self, way: Way, delays_s: Sequence[float], at: datetime) -> Quarter:
         """Count a delivered recipient for each delay, and return the counts to which they were added."""
         class_id, hop, overflow = way
-        quarter, provider = self._find(at), hop[5:] if hop[:5] == _HOST else MX_VIA
+        quarter, provider = self._find(at), name_provider(hop)
         quarter.volumes["delivered"] += len(delays_s)
-        quarter.providers[provider] += len(delays_s)
         if overflow:
             quarter.overflow[provider] += len(delays_s)
-        histogram = self._find_histogram(class_id, provider)
+        histogram, row = self._find_histogram(class_id, provider), quarter.find_row(provider, at)
         for delay_s in delays_s:
-            quarter.delays[histogram.add(delay_s)] += 1
+            row[histogram.add(delay_s)] += 1
         return quarter
 
     def _find_histogram(self, class_id: str, provider: str) -> Histogram:
@@ -202,6 +222,11 @@ class Tally:
             quarter = self.quarters[start_s] = Quarter(start_s, self._begun_count)
         quarter.changed = True
         return quarter
+
+
+def name_provider(hop: str) -> str:
+    """Return the name of a smart host by its id, `mx` for all MX hosts, and an empty string for any other next hop."""
+    return hop[5:] if hop[:5] == _HOST else MX_VIA if hop.startswith(DIRECT_PREFIX) else ""
 
 
 def _count_domains(addresses: Iterable[tuple[str, int]]) -> Counter[str]:

@@ -488,7 +488,7 @@ def _complete_tables(connection: PostgresConnection) -> None:
         if not connection.execute(has_column, (column,)).fetchone():
             connection.execute(statements.replace("INTEGER", "BIGINT"))
     upgrade_queue(connection)
-    if connection.execute("SELECT to_regclass('search_index')").fetchone()[0] is None:
+    if connection.execute("SELECT to_regclass('presence')").fetchone()[0] is None:  # the newest of these tables
         connection.execute(FINDING_TABLES.replace("INTEGER", "BIGINT").replace(" TEXT", ' TEXT COLLATE "C"'))
         uncompressed = ", ".join(f"ALTER {column} SET STORAGE EXTERNAL" for column in Field)
         connection.execute(f"ALTER TABLE search_index {uncompressed}")  # every search reads all of these words

@@ -10,11 +10,13 @@ import asyncio
 import re
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo
 
+from smtp_edge.admin.client.answers import NodeAnswer
+from smtp_edge.admin.client.gaps import find_gaps
 from smtp_edge.admin.client.merge import find_delay_s
 from smtp_edge.admin.client.queue_pages import list_queue
 from smtp_edge.admin.client.search import Findings, find_mail, find_timeline, gather_report
@@ -30,6 +32,7 @@ from smtp_edge.admin.wording import (
     reword_routing,
 )
 from smtp_edge.core.queue.query import split_words
+from smtp_edge.tools.web.charts import build_charts
 from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Json, RequestError, check_answers, convert_message, parse_missing
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -41,6 +44,8 @@ ROUTES_MAX = 50
 SHAPE_ROWS = 200
 """Rows that each node contributes to the table by age. A name that is rarer at a node is not counted for that node."""
 HOUR_S = 3600
+RANGES = {"hour": (60, 60), "day": (900, 96), "week": (HOUR_S, 168)}
+"""For each range of the charts, the length of its periods in seconds and their number."""
 DUE_STATES = ("queued", "claimed")
 """The states of mail that waits for a free next hop rather than for a retry or for an operator."""
 _DOMAIN = r"[^\s@*?<>,;.][^\s@*?<>,;]*"
@@ -57,6 +62,9 @@ async def search_mail(live: LivePage, query: Query) -> Json:
         recipients=split_words(query.get("to", "")),
         subjects=_as_list(query, "subject"),
         statuses=_as_list(query, "status"),
+        exits=_as_list(query, "via"),
+        failed_attempt=bool(query.get("failed")),
+        slower_s=_parse_seconds(query.get("slower", "")),
     )
     now = datetime.now(_find_zone(query.get("zone", "")))
     try:
@@ -68,7 +76,7 @@ async def search_mail(live: LivePage, query: Query) -> Json:
         raise RequestError(str(error)) from None
     before = query.get("before", "")
     found = await asyncio.to_thread(find_mail, live.nodes.cluster, wanted, before=before, limit=PAGE_ROWS)
-    return _convert_findings(found)
+    return _convert_findings(found) | await _find_gaps(live, found.answers, wanted.since_unix_s, wanted.until_unix_s)
 
 
 async def read_message(live: LivePage, query: Query) -> Json:
@@ -159,7 +167,22 @@ async def read_day(live: LivePage, _: Query) -> Json:
     end = (time.time() // HOUR_S + 1) * HOUR_S
     since, until = datetime.fromtimestamp(end - 24 * HOUR_S, UTC), datetime.fromtimestamp(end, UTC)
     report, answers = await asyncio.to_thread(gather_report, live.nodes.cluster, since, until, HOUR_S)
-    return convert_message(report) | {"delay_s": find_delay_s(report, 0.95), "missing": check_answers(answers).missing}
+    shown = convert_message(report) | {"delay_s": find_delay_s(report, 0.95), "missing": check_answers(answers).missing}
+    return shown | await _find_gaps(live, answers, since.timestamp(), end)
+
+
+async def read_charts(live: LivePage, query: Query) -> Json:
+    """Return each provider's volume, delays and failures over the last hour, day or week."""
+    if (name := query.get("range", "day")) not in RANGES:
+        raise RequestError(f"the range must be one of {', '.join(RANGES)}")
+    step_s, count = RANGES[name]
+    end_s = (int(time.time()) // step_s + 1) * step_s
+    starts_s = range(end_s - count * step_s, end_s, step_s)
+    request = {"since_unix_s": starts_s.start, "until_unix_s": end_s, "step_s": step_s}
+    answers = await asyncio.to_thread(live.nodes.cluster.call, "GetSeries", request)
+    found = check_answers(answers)
+    charts = build_charts([point for series in found.values.values() for point in series.points], starts_s)
+    return charts | {"missing": found.missing} | await _find_gaps(live, answers, starts_s.start, end_s)
 
 
 async def read_forecast(live: LivePage, query: Query) -> Json:
@@ -185,6 +208,7 @@ QUERIES: Mapping[str, Callable[[LivePage, Query], Awaitable[Json]]] = {
     "routes": read_routes,
     "senders": read_senders,
     "day": read_day,
+    "charts": read_charts,
     "forecast": read_forecast,
 }
 
@@ -221,6 +245,18 @@ def _find_zone(name: str) -> tzinfo | None:
         return ZoneInfo(name)
     except (LookupError, ValueError, OSError):
         return datetime.now().astimezone().tzinfo
+
+
+def _parse_seconds(text: str) -> float:
+    """Parse a number of seconds, with or without its unit. An empty text is 0. Raises RequestError."""
+    try:
+        return float(text.removesuffix("s").replace(",", ".") or 0)
+    except ValueError:
+        raise RequestError(f"{text!r} is not a number of seconds") from None
+
+
+async def _find_gaps(live: LivePage, answers: Sequence[NodeAnswer], since_s: float, until_s: float) -> Json:
+    return {"gaps": await asyncio.to_thread(find_gaps, live.nodes.cluster, answers, since_s, until_s)}
 
 
 def _convert_findings(found: Findings) -> Json:

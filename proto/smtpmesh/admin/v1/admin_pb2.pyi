@@ -2474,10 +2474,17 @@ class MailFilter(_message.Message):
     STATUSES_FIELD_NUMBER: _builtins.int
     SINCE_UNIX_S_FIELD_NUMBER: _builtins.int
     UNTIL_UNIX_S_FIELD_NUMBER: _builtins.int
+    EXITS_FIELD_NUMBER: _builtins.int
+    SLOWER_S_FIELD_NUMBER: _builtins.int
+    FAILED_ATTEMPT_FIELD_NUMBER: _builtins.int
     since_unix_s: _builtins.float
     """arrived at the node at or after this time; 0: any"""
     until_unix_s: _builtins.float
     """arrived at the node before this time; 0: any"""
+    slower_s: _builtins.float
+    """ended more than this long after the first relay accepted the message"""
+    failed_attempt: _builtins.bool
+    """did not deliver the message; other exits may have been tried later"""
     @_builtins.property
     def words(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """each is looked for in all the fields from `senders` to `clients`"""
@@ -2514,6 +2521,12 @@ class MailFilter(_message.Message):
     def statuses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """waiting, held, delivered, bounced, removed, refused"""
 
+    @_builtins.property
+    def exits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The next fields select mail by one of its attempts. With any of them, the two times above are that attempt's.
+        at one of these smart hosts, or "mx" for all MX hosts, which was also the last
+        """
+
     def __init__(
         self,
         *,
@@ -2528,10 +2541,13 @@ class MailFilter(_message.Message):
         statuses: _abc.Iterable[_builtins.str] | None = ...,
         since_unix_s: _builtins.float = ...,
         until_unix_s: _builtins.float = ...,
+        exits: _abc.Iterable[_builtins.str] | None = ...,
+        slower_s: _builtins.float = ...,
+        failed_attempt: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "ids", b"ids", "message_ids", b"message_ids", "recipients", b"recipients", "replies", b"replies", "senders", b"senders", "since_unix_s", b"since_unix_s", "statuses", b"statuses", "subjects", b"subjects", "until_unix_s", b"until_unix_s", "words", b"words"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "exits", b"exits", "failed_attempt", b"failed_attempt", "ids", b"ids", "message_ids", b"message_ids", "recipients", b"recipients", "replies", b"replies", "senders", b"senders", "since_unix_s", b"since_unix_s", "slower_s", b"slower_s", "statuses", b"statuses", "subjects", b"subjects", "until_unix_s", b"until_unix_s", "words", b"words"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2589,6 +2605,7 @@ class SearchResponse(_message.Message):
     REFUSED_SINCE_FIELD_NUMBER: _builtins.int
     HISTORY_S_FIELD_NUMBER: _builtins.int
     KEEPS_SUBJECTS_FIELD_NUMBER: _builtins.int
+    KNOWS_ATTEMPTS_FIELD_NUMBER: _builtins.int
     before: _builtins.str
     """where the next page begins; empty: there is none. A page may end early, even empty."""
     finished_since: _builtins.str
@@ -2599,6 +2616,8 @@ class SearchResponse(_message.Message):
     """the setting queue.history_s"""
     keeps_subjects: _builtins.bool
     """the setting queue.history_subjects"""
+    knows_attempts: _builtins.bool
+    """false: an earlier release, which ignores the filter's fields about attempts"""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___MailRecord]: ...
     def __init__(
@@ -2610,10 +2629,11 @@ class SearchResponse(_message.Message):
         refused_since: _builtins.str = ...,
         history_s: _builtins.float = ...,
         keeps_subjects: _builtins.bool = ...,
+        knows_attempts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "finished_since", b"finished_since", "history_s", b"history_s", "keeps_subjects", b"keeps_subjects", "records", b"records", "refused_since", b"refused_since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "finished_since", b"finished_since", "history_s", b"history_s", "keeps_subjects", b"keeps_subjects", "knows_attempts", b"knows_attempts", "records", b"records", "refused_since", b"refused_since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2714,6 +2734,7 @@ class MailOutcome(_message.Message):
     HOP_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     NODE_NAME_FIELD_NUMBER: _builtins.int
+    DELAY_S_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """one of MailFilter.statuses, passed (to another relay), or expanded (by a list or an alias)"""
     next_hop: _builtins.str
@@ -2727,6 +2748,8 @@ class MailOutcome(_message.Message):
     """of the delivery in the queue, as in QueuedDelivery; empty for a refusal"""
     node_name: _builtins.str
     """where it happened, which after a takeover may be the former owner"""
+    delay_s: _builtins.float
+    """of delivered mail: the time since the first relay accepted it"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -2740,10 +2763,11 @@ class MailOutcome(_message.Message):
         hop: _builtins.str = ...,
         state: _builtins.str = ...,
         node_name: _builtins.str = ...,
+        delay_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hop", b"hop", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipients", b"recipients", "reply", b"reply", "state", b"state", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_s", b"delay_s", "hop", b"hop", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipients", b"recipients", "reply", b"reply", "state", b"state", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3057,6 +3081,166 @@ class NamedCount(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NamedCount: _TypeAlias = NamedCount  # noqa: Y015
+
+@_typing.final
+class GetSeriesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_UNIX_S_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_S_FIELD_NUMBER: _builtins.int
+    STEP_S_FIELD_NUMBER: _builtins.int
+    since_unix_s: _builtins.float
+    """the series have the minutes that begin at or after this time ..."""
+    until_unix_s: _builtins.float
+    """... and before this one"""
+    step_s: _builtins.int
+    """length of the periods, counted from `since_unix_s`: a multiple of 60; 0 = 3600"""
+    def __init__(
+        self,
+        *,
+        since_unix_s: _builtins.float = ...,
+        until_unix_s: _builtins.float = ...,
+        step_s: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["since_unix_s", b"since_unix_s", "step_s", b"step_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSeriesRequest: _TypeAlias = GetSeriesRequest  # noqa: Y015
+
+@_typing.final
+class GetSeriesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POINTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def points(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeriesPoint]:
+        """only the periods in which a provider had mail"""
+
+    def __init__(
+        self,
+        *,
+        points: _abc.Iterable[Global___SeriesPoint] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["points", b"points"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSeriesResponse: _TypeAlias = GetSeriesResponse  # noqa: Y015
+
+@_typing.final
+class SeriesPoint(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    PERIOD_FIELD_NUMBER: _builtins.int
+    DELAY_COUNTS_FIELD_NUMBER: _builtins.int
+    FAILED_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    BOUNCED_FIELD_NUMBER: _builtins.int
+    provider: _builtins.str
+    """as in a report; empty for the mail that an earlier release has counted"""
+    period: _builtins.int
+    """its number, beginning with 0"""
+    failed_attempts: _builtins.int
+    bounced: _builtins.int
+    """recipients"""
+    @_builtins.property
+    def delay_counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """as in a report"""
+
+    def __init__(
+        self,
+        *,
+        provider: _builtins.str = ...,
+        period: _builtins.int = ...,
+        delay_counts: _abc.Iterable[_builtins.int] | None = ...,
+        failed_attempts: _builtins.int = ...,
+        bounced: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounced", b"bounced", "delay_counts", b"delay_counts", "failed_attempts", b"failed_attempts", "period", b"period", "provider", b"provider"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SeriesPoint: _TypeAlias = SeriesPoint  # noqa: Y015
+
+@_typing.final
+class ListPresencesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListPresencesRequest: _TypeAlias = ListPresencesRequest  # noqa: Y015
+
+@_typing.final
+class ListPresencesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PRESENCES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def presences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Presence]: ...
+    def __init__(
+        self,
+        *,
+        presences: _abc.Iterable[Global___Presence] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["presences", b"presences"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListPresencesResponse: _TypeAlias = ListPresencesResponse  # noqa: Y015
+
+@_typing.final
+class Presence(_message.Message):
+    """A period in which a member was running. Periods are kept as long as the history and the counts of mail."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_S_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_S_FIELD_NUMBER: _builtins.int
+    OWN_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    name: _builtins.str
+    since_unix_s: _builtins.float
+    until_unix_s: _builtins.float
+    own: _builtins.bool
+    """the member is the node that answers"""
+    running: _builtins.bool
+    """the member runs now"""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        since_unix_s: _builtins.float = ...,
+        until_unix_s: _builtins.float = ...,
+        own: _builtins.bool = ...,
+        running: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "node_id", b"node_id", "own", b"own", "running", b"running", "since_unix_s", b"since_unix_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Presence: _TypeAlias = Presence  # noqa: Y015
 
 @_typing.final
 class GetGossipStatsRequest(_message.Message):

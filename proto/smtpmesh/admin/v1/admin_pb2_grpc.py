@@ -124,6 +124,16 @@ class AdminStub(object):
                 request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetReportRequest.SerializeToString,
                 response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetReportResponse.FromString,
                 _registered_method=True)
+        self.GetSeries = channel.unary_unary(
+                '/smtpmesh.admin.v1.Admin/GetSeries',
+                request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetSeriesRequest.SerializeToString,
+                response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetSeriesResponse.FromString,
+                _registered_method=True)
+        self.ListPresences = channel.unary_unary(
+                '/smtpmesh.admin.v1.Admin/ListPresences',
+                request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesRequest.SerializeToString,
+                response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesResponse.FromString,
+                _registered_method=True)
         self.DrainNode = channel.unary_unary(
                 '/smtpmesh.admin.v1.Admin/DrainNode',
                 request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.DrainNodeRequest.SerializeToString,
@@ -321,6 +331,20 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetSeries(self, request, context):
+        """The delays and failures of each provider in a period, for charts. The answers of all nodes add up.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListPresences(self, request, context):
+        """When this node saw each member running, also those that are gone and have taken the history of their mail along.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def DrainNode(self, request, context):
         """Changes, for operators only. They last over restarts, and are logged with the operator's name.
 
@@ -502,6 +526,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.GetReport,
                     request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetReportRequest.FromString,
                     response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetReportResponse.SerializeToString,
+            ),
+            'GetSeries': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSeries,
+                    request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetSeriesRequest.FromString,
+                    response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetSeriesResponse.SerializeToString,
+            ),
+            'ListPresences': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPresences,
+                    request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesRequest.FromString,
+                    response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesResponse.SerializeToString,
             ),
             'DrainNode': grpc.unary_unary_rpc_method_handler(
                     servicer.DrainNode,
@@ -1055,6 +1089,60 @@ class Admin(object):
             '/smtpmesh.admin.v1.Admin/GetReport',
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetReportRequest.SerializeToString,
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetReportResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSeries(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.admin.v1.Admin/GetSeries',
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetSeriesRequest.SerializeToString,
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetSeriesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPresences(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.admin.v1.Admin/ListPresences',
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesRequest.SerializeToString,
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesResponse.FromString,
             options,
             channel_credentials,
             insecure,

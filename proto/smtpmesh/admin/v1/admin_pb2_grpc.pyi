@@ -72,6 +72,10 @@ class AdminStub:
     """Waiting, finished and refused mail on this node, newest first. Repeat the call with `before` until that is empty."""
     GetReport: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetReportRequest, _admin_pb2.GetReportResponse]
     """What this node accepted, delivered, deferred, bounced and refused in a period. The answers of all nodes add up."""
+    GetSeries: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetSeriesRequest, _admin_pb2.GetSeriesResponse]
+    """The delays and failures of each provider in a period, for charts. The answers of all nodes add up."""
+    ListPresences: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListPresencesRequest, _admin_pb2.ListPresencesResponse]
+    """When this node saw each member running, also those that are gone and have taken the history of their mail along."""
     DrainNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DrainNodeRequest, _admin_pb2.DrainNodeResponse]
     """Changes, for operators only. They last over restarts, and are logged with the operator's name.
 
@@ -139,6 +143,10 @@ class AdminAsyncStub(AdminStub):
     """Waiting, finished and refused mail on this node, newest first. Repeat the call with `before` until that is empty."""
     GetReport: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetReportRequest, _admin_pb2.GetReportResponse]  # type: ignore[assignment]
     """What this node accepted, delivered, deferred, bounced and refused in a period. The answers of all nodes add up."""
+    GetSeries: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetSeriesRequest, _admin_pb2.GetSeriesResponse]  # type: ignore[assignment]
+    """The delays and failures of each provider in a period, for charts. The answers of all nodes add up."""
+    ListPresences: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListPresencesRequest, _admin_pb2.ListPresencesResponse]  # type: ignore[assignment]
+    """When this node saw each member running, also those that are gone and have taken the history of their mail along."""
     DrainNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.DrainNodeRequest, _admin_pb2.DrainNodeResponse]  # type: ignore[assignment]
     """Changes, for operators only. They last over restarts, and are logged with the operator's name.
 
@@ -311,6 +319,22 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetReportResponse, _abc.Awaitable[_admin_pb2.GetReportResponse]]:
         """What this node accepted, delivered, deferred, bounced and refused in a period. The answers of all nodes add up."""
+
+    @_abc_1.abstractmethod
+    def GetSeries(
+        self,
+        request: _admin_pb2.GetSeriesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.GetSeriesResponse, _abc.Awaitable[_admin_pb2.GetSeriesResponse]]:
+        """The delays and failures of each provider in a period, for charts. The answers of all nodes add up."""
+
+    @_abc_1.abstractmethod
+    def ListPresences(
+        self,
+        request: _admin_pb2.ListPresencesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListPresencesResponse, _abc.Awaitable[_admin_pb2.ListPresencesResponse]]:
+        """When this node saw each member running, also those that are gone and have taken the history of their mail along."""
 
     @_abc_1.abstractmethod
     def DrainNode(

@@ -67,11 +67,11 @@ function update(node, child) {
   }
   for (const name of Object.keys({ ...node.described, ...child.attributes })) {
     const value = child.attributes[name];
-    if (name.startsWith("on") || name === "checked") node[name] = value ?? null;
+    if (name.startsWith("on") || name === "checked" || name === "plot") node[name] = value ?? null;
     else if (value === node.described?.[name]) continue;
     else if (value === null || value === undefined || value === false) node.removeAttribute(name);
     else node.setAttribute(name, value === true ? "" : value);
   }
   node.described = child.attributes;
-  updateChildren(node, child.children);
+  if (!child.tag.includes("-")) updateChildren(node, child.children); // a custom element has its own content
 }

@@ -20,6 +20,10 @@ export function duration(seconds) {
   return `${Math.round(seconds / 86400)} days`;
 }
 
+/** Format the upper bound of a bucket of delays. */
+export const bound = seconds =>
+  (seconds < 60 ? `${seconds} s` : seconds < 3600 ? `${seconds / 60} min` : `${seconds / 3600} h`);
+
 export function size(bytes) {
   const power = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
   return `${number(bytes / 1024 ** power)} ${["bytes", "KiB", "MiB", "GiB", "TiB"][power]}`;
@@ -36,4 +40,14 @@ export function time(at) {
   const isToday = date.toDateString() === new Date().toDateString();
   const day = isToday ? "" : `${date.toLocaleDateString("en-GB", { day: "numeric", month: "short" })}, `;
   return day + date.toLocaleTimeString("en-GB");
+}
+
+/** Format a period that begins and ends at whole minutes, such as "14:15–14:30". */
+export const period = (start, seconds) =>
+  `${time(start).slice(0, -3)}–${toDate(start + seconds).toLocaleTimeString("en-GB", { timeStyle: "short" })}`;
+
+/** Format a minute as a search takes it, such as "2026-12-24 14:15+01:00". The offset keeps it unambiguous. */
+export function minute(at) {
+  const offset = toDate(at).toLocaleTimeString("en", { timeZoneName: "longOffset" }).split("GMT")[1];
+  return toDate(at).toLocaleString("sv", { dateStyle: "short", timeStyle: "short" }) + (offset || "+00:00");
 }

@@ -3,7 +3,8 @@
 // A view is a module in views/ that exports:
 //   title                  its heading
 //   show(context)          returns its content; `context` has `cluster`, `query`, `data` and `memory`
-//   load(query)            optional: fetches `data`, whose `missing` lists the nodes that did not answer
+//   load(query)            optional: fetches `data`, whose `missing` lists the nodes that did not answer,
+//                          and whose `gaps` lists the history that is lost
 //   refreshSeconds(query)  optional: how often `load` is repeated; 0 means never
 // `cluster` is the latest state that the server has sent. `memory` is the view's own, until the address changes.
 
@@ -11,6 +12,7 @@ import { SILENT, address, go } from "./api.js";
 import { h, render } from "./dom.js";
 import { LEVEL_TONES, listProblems, showFindings, showWorst } from "./findings.js";
 import { number, time } from "./format.js";
+import * as charts from "./views/charts.js";
 import * as day from "./views/day.js";
 import * as limits from "./views/limits.js";
 import * as message from "./views/message.js";
@@ -22,7 +24,7 @@ import * as search from "./views/search.js";
 import * as senders from "./views/senders.js";
 import { badge, button, empty, notice, prose } from "./widgets.js";
 
-const MENU = { overview, search, queue, senders, day, routes, limits, nodes };
+const MENU = { overview, search, queue, senders, charts, day, routes, limits, nodes };
 const VIEWS = new Map(Object.entries({ ...MENU, message }));
 const SILENCE_SECONDS = 30; // a poll takes longer than 10 seconds if a node hangs
 const [top, menu, main] = ["top", "menu", "view"].map(id => document.getElementById(id));
@@ -101,6 +103,7 @@ function showView() {
     h("div.notices", { role: "status" },
       trouble && notice("bad", h("b", "This view is out of date: "), prose(trouble)),
       showMissing([...(cluster?.missing ?? []), ...(data?.missing ?? [])]),
+      showGaps(data?.gaps ?? []),
       error && error !== trouble && notice("bad", h("b", "This cannot be shown: "), prose(error))),
     cluster && view.show({ ...visit, cluster }),
     isLoading && empty("Asking the nodes …"),
@@ -112,6 +115,13 @@ function showMissing(missing) {
   if (!reasons.size) return null;
   return notice("warn", h("b", "This view is incomplete."),
     [...reasons].map(([name, reason]) => h("div", { key: name }, h("b", name || "A node"), ` is missing: ${reason}`)));
+}
+
+function showGaps(gaps) {
+  if (!gaps.length) return null;
+  return notice("warn", h("b", "Some history is missing."), gaps.map(({ node, since, until }) =>
+    h("div", { key: node }, "The mail of ", h("b", node),
+      ` from ${time(since)} to ${time(until)} is not shown: that node was stopped, lost or replaced.`)));
 }
 
 function showTop() {

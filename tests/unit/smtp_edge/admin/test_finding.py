@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
@@ -346,6 +347,46 @@ def test_the_report_has_the_mail_and_the_overflow_of_each_provider(served: Serve
     assert json.loads(show(served, "report", "--json"))["overflow"] == [{"name": "dear", "count": "1"}]
 
 
+def test_find_lists_what_a_provider_took_since_a_time_whenever_it_arrived(served: Served) -> None:
+    later = datetime.now(UTC) + timedelta(minutes=5)
+    taken, failed = HistoryNote(later, "relayed", "host:B", "250 ok"), HistoryNote(later, "attempt", "host:B", "451")
+    arrive(served, "early@x.test", hop="host:B", reply="250 ok")
+    arrive(served, "taken@x.test", hop="host:B", reply="250 ok", notes=(taken,))
+    arrive(served, "moved@x.test", hop="host:a", reply="250 ok", notes=(failed, replace(taken, hop="host:a")))
+
+    def find(*words: str) -> list[tuple[str, int]]:
+        shown = json.loads(ask(served, "find", "--local", "--json", *words).stdout)["messages"]
+        return [(it["first"]["recipients"][0], round(it["outcome"]["delay_s"] / 60)) for it in shown]
+
+    since = "--since", (later - timedelta(minutes=1)).isoformat()
+    assert find("--slower", "1m") == [("taken@x.test", 5), ("moved@x.test", 5)]
+    assert find("--via", "b", *since) == [("taken@x.test", 5)]
+    (moved,) = find_mail(TwoNodes(served, served), pb.MailFilter(exits=["b"], failed_attempt=True)).messages
+    assert moved.first.recipients == ["moved@x.test"]
+
+
+def test_the_mail_of_other_providers_is_dropped_from_the_answer_of_an_earlier_release(served: Served) -> None:
+    class Earlier(TwoNodes):
+        def call(self, method: str, request: dict[str, Any], *, nodes: Collection[str] = ()) -> list[NodeAnswer]:
+            (answer,) = super().call(method, request | {"filter": {}}, nodes="a")
+            answer.value.knows_attempts = False
+            return [answer]
+
+    ids = [arrive(served, "ann@x.test", hop=hop, reply="250 ok").entry.queue_id for hop in ("host:a", "host:b")]
+    assert [it.id for it in find_mail(Earlier(served, served), pb.MailFilter(exits=["b"])).messages] == ids[1:]
+
+
+@pytest.mark.parametrize("command", ["find", "report"])
+def test_the_history_of_a_member_that_is_gone_is_called_missing(served: Served, command: str) -> None:
+    view = served.view
+    assert "The history of" not in ask(served, command).stdout
+    served.run(view.store.finder.note_running(view.identity.node_id, view.list_running() | {"9" * 32: "lost"}))
+    for words in ([command], [command, "--local"]):
+        assert re.findall(r"The history of (\S+) from 20", ask(served, *words).stdout) == ["lost"]
+    assert [gap["node"] for gap in json.loads(ask(served, command, "--json").stdout)["history_gaps"]] == ["lost"]
+    assert "The history of" not in ask(served, command, "--until", "2h").stdout
+
+
 def test_an_operators_bounce_is_reported_and_a_removal_is_not(served: Served) -> None:
     news = [build_new(queue_id=IDS.new(datetime.now(UTC)), received_at=datetime.now(UTC)) for _ in range(2)]
     for new, order, status in zip(news, ("bounce", "remove"), ("bounced", "removed"), strict=True):
@@ -362,11 +403,12 @@ def test_an_operators_bounce_is_reported_and_a_removal_is_not(served: Served) ->
         (["find", "x" * 1001], "at most 1000 characters"),
         (["find", *map(str, range(51))], "at most 50"),
         (["find", "--since", "1h", "--until", "2h"], "the period is empty"),
+        (["find", "--via", "a", "--id", "10bURay217nnSOgz"], "cannot be combined"),
         (["report", "--since", "500d"], "at most 400 days"),
         (["report", "2999-01-01"], "in the future"),
         (["find", "--client", "192.0.2.0/24"], "write a network with a wildcard"),
     ],
-    ids=range(6),
+    ids=range(7),
 )
 def test_input_past_a_limit_is_refused_with_the_reason(served: Served, words: list[str], reason: str) -> None:
     result = ask(served, *words, "--local")

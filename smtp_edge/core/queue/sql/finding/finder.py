@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from operator import attrgetter
@@ -25,11 +25,11 @@ from smtp_edge.core.queue.refusal_buffer import RefusalBuffer
 from smtp_edge.core.queue.selection import END
 from smtp_edge.core.queue.sql.changes import Call, Change
 from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.finding import index, messages, refusals, tallies
+from smtp_edge.core.queue.sql.finding import index, messages, presence, refusals, tallies
 from smtp_edge.core.queue.sql.finding.index import Span
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
-from smtp_edge.core.queue.sql.rows import split_rows
+from smtp_edge.core.queue.sql.rows import Row, split_rows
 from smtp_edge.core.queue.tally import QUARTER_S, Counts, Quarter, Tally
 from smtp_edge.envelope import RefusedMail
 
@@ -88,6 +88,9 @@ class MailFinder:
         self._reading, self._indexing = asyncio.Lock(), asyncio.Lock()
         self._checked_to, self._doubts_count = "", 0
         """The id up to which `prune` has found the index complete, and how often `doubt_index` has revoked that."""
+        self._present: Mapping[str, str] = {}
+        self._present_at_s = 0
+        """The members that were last recorded as running, and when."""
         self.has_run = False
         """True once `run` was called. Tools that only open a queue do not call it, and write no counts."""
 
@@ -125,7 +128,7 @@ class MailFinder:
             return _cut([item for item in named if query.matches(item.facts)], "", limit)
         found: list[Found] = []
         span, until = whole, asyncio.get_running_loop().time() + SEARCH_S
-        if not query.statuses or Status.REFUSED in query.statuses:
+        if query.attempt is None and (not query.statuses or Status.REFUSED in query.statuses):
             reached = await self._scan(refusals.scan, query, span, found, limit, until)
             span = Span(reached, span.end_id)  # older messages belong on a later page
         if query.statuses != {Status.REFUSED}:
@@ -194,16 +197,30 @@ class MailFinder:
         starts_s = [*self._tally.quarters, *([] if stored_s is None else [stored_s])]
         return datetime.fromtimestamp(min(starts_s), UTC) if starts_s else None
 
+    async def read_presences(self) -> list[Row]:
+        """Return the id, name, start and end of each period in which a member ran, as far back as mail is kept."""
+        kept_s = self._find_kept_s(self._clock())
+        return [(*row[:2], max(row[2], kept_s), row[3]) for row in await self._read(presence.read) if row[3] >= kept_s]
+
+    def _find_kept_s(self, now_at: datetime) -> int:
+        """Return the time, in seconds since 1970, before which neither history nor counts are kept."""
+        return int(now_at.timestamp() - max(self._settings().history_s, self._settings().report_s))
+
     def _name(self, quarter: Quarter) -> tallies.Part:
         return quarter.start_s, f"{self._incarnation}/{quarter.number}"
 
     # -- upkeep --------------------------------------------------------------------------------------------------------
 
-    async def run(self) -> None:
-        """Save the counts and refusals, and extend the index, every `SAVE_S` until this coroutine is cancelled."""
+    async def run(self, own_id: str, list_running: Callable[[], Mapping[str, str]]) -> None:
+        """Save the counts and refusals, and extend the index, every `SAVE_S` until this coroutine is cancelled.
+
+        `list_running` returns the names of the cluster's running members by their ids, among them `own_id`.
+        """
         self.has_run = True
         while True:
             arrived_count = self._tally.arrived_count
+            with contextlib.suppress(StoreError):  # `save` meets the same fault, and that is logged
+                await self.note_running(own_id, list_running())
             await asyncio.sleep(SAVE_S)
             try:
                 await self.save()
@@ -211,6 +228,16 @@ class MailFinder:
                     await self.extend_index(NEW_BLOCKS_MAX)
             except StoreError as error:
                 log.error("queue.search_upkeep_failed", reason=str(error))
+
+    async def note_running(self, own_id: str, names: Mapping[str, str]) -> None:
+        """Record the running members if they have changed, or if the last record is old."""
+        now_s = int(self._clock().timestamp())
+        since_s = now_s - self._present_at_s
+        if self._is_writable() and (names != self._present or not 0 <= since_s < presence.RENEW_S):
+            until_now = self._present if 0 <= since_s < 2 * presence.RENEW_S else {}  # not if this node was frozen
+            kept_s = self._find_kept_s(self._clock())
+            await self._commit(Call(presence.save, own_id, {**until_now, **names}, now_s, kept_s))
+            self._present, self._present_at_s = names, now_s
 
     async def save(self) -> None:
         """Write the counts and refusals that are only in memory, unless the writer has trouble."""

@@ -20,7 +20,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from smtp_edge.core.queue.query import Field, Query, Searchable, Status, list_values
+from router.policy import DIRECT_PREFIX, MX_VIA
+from smtp_edge.core.queue.entry import to_us
+from smtp_edge.core.queue.query import AttemptFilter, Field, Query, Searchable, Status, list_values
 from smtp_edge.core.queue.selection import END
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
@@ -28,6 +30,7 @@ from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, build_containment, 
 from smtp_edge.core.queue.sql.insert import insert_into
 from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, DEFERRED, FINAL_STATES, HELD, QUEUED, RELAYED
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.tally import FAILED_ATTEMPT
 
 BLOCK_ENTRIES = 256
 """The most entries in a block. They are read in about two milliseconds."""
@@ -121,6 +124,10 @@ def _build_block_condition(connection: Connection, query: Query, checked_to: str
         waiting_too = not query.statuses.isdisjoint({Status.WAITING, Status.HELD})
         later = _build_later_test(build_status_test(query.statuses), waiting_too=waiting_too)
         parts.append(f"({' OR '.join([*ended, later])})")
+    if query.attempt is not None:
+        test, more = build_attempt_test(query.attempt)
+        parts.append(f"(SELECT count(*) FROM note n WHERE {_IN_BLOCK} AND {test}) > 0")
+        values += more
     if not parts:
         return "1 = 1", []
     return f"({' AND '.join(parts)} OR b.end_id > ? AND {_IS_OUTDATED})", [*values, checked_to]
@@ -156,6 +163,25 @@ def build_status_test(statuses: Collection[Status]) -> str:
     several = "(attempts > 1 OR instr(recipients, '],[') > 0 OR state != 'relayed' AND attempts > 0)"
     noted = f"(SELECT count(*) FROM note n WHERE n.queue_id = d.queue_id AND event IN ({events})) > 0"
     return f"({test} OR {several} AND {noted})"
+
+
+def build_attempt_test(wanted: AttemptFilter) -> tuple[str, list[Any]]:
+    """Build an SQL condition, with its values, that the history line `n` is about a wanted attempt."""
+    hops = ["lower(n.hop) = ?"] * len(wanted.providers) or ["substr(n.hop, 1, 5) = 'host:'"]
+    hops += [f"substr(n.hop, 1, 3) = '{DIRECT_PREFIX}'"] if MX_VIA in wanted.providers or not wanted.providers else []
+    events = f"'{FAILED_ATTEMPT}'" if wanted.failed else f"'{FAILED_ATTEMPT}', '{RELAYED}'"
+    tests, values = [f"n.event IN ({events}) AND ({' OR '.join(hops)})"], list[Any]()
+    values += [f"host:{name}" for name in wanted.providers]
+    received = "(SELECT received_at FROM entry e WHERE e.queue_id = n.queue_id)"
+    for test, value in (
+        ("n.at >= ?", wanted.since_at and to_us(wanted.since_at)),
+        ("n.at < ?", wanted.until_at and to_us(wanted.until_at)),
+        (f"n.at - {received} > ?", round(wanted.slower_s * 1_000_000)),
+    ):
+        if value:
+            tests.append(test)
+            values.append(value)
+    return " AND ".join(tests), values
 
 
 def decode_searchable(queue_id: str, origin: str, document: str) -> Searchable:

@@ -11,7 +11,13 @@ from pathlib import Path
 from smtp_edge.core.queue.entry import EVENTS_BODY_TYPE, DeliveryState, HistoryNote, QueuedDelivery, QueueEntry
 from smtp_edge.core.queue.query import Query, Searchable
 from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.finding.index import BLOCK_ENTRIES, Span, build_status_test, decode_searchable
+from smtp_edge.core.queue.sql.finding.index import (
+    BLOCK_ENTRIES,
+    Span,
+    build_attempt_test,
+    build_status_test,
+    decode_searchable,
+)
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, fetch, fetch_texts
 from smtp_edge.core.queue.sql.rows import (
     CORRUPT,
@@ -52,6 +58,12 @@ def scan(connection: Connection, query: Query, span: Span, limit: int) -> tuple[
         source = f"delivery d WHERE {IN_SPAN} AND {build_status_test(query.statuses)}"
         possible = {row[0] for row in fetch(connection, "queue_id", source, read)}
         rows = [row for row in rows if row[0] in possible]
+    if query.attempt is not None:
+        test, values = build_attempt_test(query.attempt)
+        tried = {
+            row[0] for row in fetch(connection, "queue_id", f"note n WHERE {IN_SPAN} AND {test}", (*read, *values))
+        }
+        rows = [row for row in rows if row[0] in tried]
     replies = defaultdict[str, tuple[str, ...]](tuple)
     if query.reads_replies:
         for queue_id, reply in fetch_texts(connection, "queue_id, last_reply", f"delivery WHERE {IN_SPAN}", read):

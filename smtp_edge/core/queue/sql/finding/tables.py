@@ -3,6 +3,7 @@
     search_index   the words of each block of consecutive messages (index.py)
     refusal        negative replies to clients (refusals.py)
     tally          counts for each quarter of an hour (tallies.py)
+    presence       when each member of the cluster was running (presence.py)
 
 No delivery depends on these tables. They begin empty, so creating them takes no time, and earlier releases ignore them.
 """
@@ -27,6 +28,9 @@ CREATE TABLE IF NOT EXISTS search_index (
 CREATE TABLE IF NOT EXISTS refusal (queue_id TEXT PRIMARY KEY, words TEXT NOT NULL, document TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS tally (
     start_s INTEGER NOT NULL, part TEXT NOT NULL, document TEXT NOT NULL, PRIMARY KEY (start_s, part)
+);
+CREATE TABLE IF NOT EXISTS presence (
+    node_id TEXT NOT NULL, name TEXT NOT NULL, since_s INTEGER NOT NULL, until_s INTEGER NOT NULL
 )
 """
 IN_SPAN = "queue_id >= ? AND queue_id < ?"

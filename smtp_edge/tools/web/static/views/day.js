@@ -3,7 +3,7 @@
 import { address, get } from "../api.js";
 import { dayChart, dayLegend } from "../drawings.js";
 import { h } from "../dom.js";
-import { duration, number, size } from "../format.js";
+import { bound, number, size } from "../format.js";
 import { card, link, meter, table, tile } from "../widgets.js";
 
 export const title = "Last 24 hours";
@@ -16,13 +16,12 @@ export function show({ data }) {
   if (!data) return null;
   const { total } = data;
   const mail = status => address("search", { status, since: "24h" });
-  const within = seconds => (seconds < 1 ? `${number(seconds)} s` : duration(seconds));
   const search = name => row => link(row.name, "search", { [name]: row.name, since: "24h" });
   return [
     h("div.tiles",
       tile("Accepted", number(total.accepted), `messages, ${size(total.accepted_bytes)}`, mail("")),
       tile("Delivered", number(total.delivered),
-        data.delay_s === null ? "recipients" : `95% within ${within(data.delay_s)}`, mail("delivered")),
+        data.delay_s === null ? "recipients" : `95% within ${bound(data.delay_s)}`, mail("delivered")),
       tile("Deferred", number(total.deferred), "times", address("queue", { state: "deferred" })),
       tile("Bounced", number(total.bounced), "recipients", mail("bounced")),
       tile("Refused", number(total.refused), "replies to clients", mail("refused"))),

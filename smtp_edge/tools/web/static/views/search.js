@@ -2,7 +2,7 @@
 
 import { get } from "../api.js";
 import { h } from "../dom.js";
-import { time } from "../format.js";
+import { duration, latency, time } from "../format.js";
 import { badge, card, choiceField, detail, envelope, filters, link, moment, table, textField } from "../widgets.js";
 
 export const title = "Search";
@@ -22,21 +22,28 @@ export function show({ query, data }) {
       textField(query, "from", "Sender", "address or domain", "wide"),
       textField(query, "to", "Recipient", "address or domain", "wide"),
       textField(query, "subject", "Subject", data?.keeps_subjects === false ? "not kept" : "any part"),
-      textField(query, "since", "Since", "yesterday"),
-      textField(query, "until", "Until", "14:30"),
-      choiceField(query, "status", "Status", STATUSES)),
+      choiceField(query, "status", "Status", STATUSES),
+      h("div.break"),
+      textField(query, "since", "Since", "yesterday", "wide"),
+      textField(query, "until", "Until", "14:30", "wide"),
+      textField(query, "via", "Provider", "name, or mx"),
+      textField(query, "slower", "Slower than (s)", "10"),
+      choiceField(query, "failed", "Attempt", [["", "Any"], ["yes", "Failed"]])),
     data && card(Object.keys(firstPage).length ? "Matching mail" : "Newest mail", describeReach(data),
       table(data.messages, message => message.id, [
         ["To", message => envelope(message.id, message.first), "address"],
         data.keeps_subjects && ["Subject", message => message.first.subject, "text"],
         ["Status", message => [showStatus(message), detail(message.mixed && "for some recipients")], "tight"],
         ["Path", message => [describePath(message), detail(message.outcome?.reply)], "text"],
+        ["Delay", message => showDelay(message.outcome?.delay_s), "number"],
         ["Received", message => moment(message.first.received_at), "number"],
       ], describeNothing(query, data)),
       (before || data.before) && h("footer", before && link("Newest", "search", firstPage),
         data.before && link("Older", "search", { ...firstPage, before: data.before }))),
   ];
 }
+
+const showDelay = seconds => (seconds ? (seconds < 90 ? latency : duration)(seconds) : "");
 
 /** Show the status of a message. One that has only been "passed" is at a relay that has not told its end. */
 export function showStatus({ status, outcome }) {

@@ -12,10 +12,19 @@ import pytest
 from msgspec import structs
 
 from smtp_edge.admin.responses.records import convert_mail, narrow_recipients
-from smtp_edge.core.queue.entry import DeliveryState, NewEntry
-from smtp_edge.core.queue.query import Field, Query, Status, build_condition, build_rough_query, build_word_condition
+from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
+from smtp_edge.core.queue.query import (
+    AttemptFilter,
+    Field,
+    Query,
+    Status,
+    build_condition,
+    build_rough_query,
+    build_word_condition,
+)
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.sql.changes import Call
 from smtp_edge.core.queue.sql.finding import finder, index, messages, refusals
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.envelope import Client, Envelope, MailData, Original, Recipient, RefusedMail
@@ -228,6 +237,59 @@ class FindingContract:
         await store.settle([build_end(claim, reports=(targets,))])
         page = await store.finder.search(by(Field.SUBJECT, "alias"), "", 10)
         assert [item.queue_id for item in page.found] == [targets.entry.queue_id]
+
+    @pytest.mark.usefixtures("small_blocks")
+    @pytest.mark.parametrize("indexed", [False, True])
+    async def test_mail_is_found_by_its_attempts(self, store: DatabaseStore, indexed: bool) -> None:
+        histories = {
+            "quick": [(1, "relayed", "host:B")],
+            "slow": [(20, "relayed", "host:B")],
+            "moved on": [(2, "attempt", "host:B"), (30, "relayed", "host:a")],
+            "direct": [(40, "relayed", "mx:example.net")],
+            "passed": [(50, "attempt", "peer:b"), (50, "relayed", "peer:b")],
+            "other": [(1, "relayed", "host:a")],
+            "held": [(5, "held", "host:B")],
+        }
+        names = {}
+        for second, (name, history) in enumerate(histories.items()):
+            (claim,) = (await store.put(build_mail("s@a.example", second=second))).claims
+            notes = tuple(HistoryNote(AT + timedelta(seconds=after_s), *what) for after_s, *what in history)
+            await store.settle([build_end(claim, hop=notes[-1].hop, notes=notes)])
+            names[claim.entry.queue_id] = name
+        await store.finder.extend_index(10 * indexed)
+        store.finder.record_refusal(build_refused("192.0.2.1"))
+        for wanted, expected in (
+            (AttemptFilter(("b",)), ["moved on", "slow", "quick"]),
+            (AttemptFilter(("b",), failed=True), ["moved on"]),
+            (AttemptFilter(("b", "mx"), slower_s=2), ["direct", "slow"]),
+            (AttemptFilter(slower_s=25), ["direct", "moved on"]),
+            (AttemptFilter(("b",), AT + timedelta(seconds=2), AT + timedelta(seconds=20)), ["moved on"]),
+        ):
+            assert [names[queue_id] for queue_id in await find_all(store, Query(attempt=wanted), 2)] == expected
+
+    async def test_the_periods_in_which_members_ran_are_kept_as_long_as_mail(self, store: DatabaseStore) -> None:
+        async def note(after_s: int, *running: str) -> list[tuple[str, int, int]]:
+            store.finder._clock = lambda: AT + timedelta(seconds=after_s)
+            await store.finder.note_running("A", {name.upper(): name for name in running})
+            rows = await store.finder.read_presences()
+            return sorted((name, since_s - NOW_S, until_s - NOW_S) for _, name, since_s, until_s in rows)
+
+        await note(0, "a", "b")
+        assert await note(100, "a", "b") == [("a", 0, 0), ("b", 0, 0)]
+        assert await note(200, "a") == [("a", 0, 200), ("b", 0, 200)]
+        await note(500, "a")
+        assert await note(900, "a", "b") == [("a", 0, 900), ("b", 0, 200), ("b", 900, 900)]
+        later_s = 8 * 86400 + 500
+        assert await note(later_s, "a") == [("a", 500, 900), ("a", later_s, later_s), ("b", 900, 900)]
+
+    async def test_the_queue_of_an_earlier_release_opens_and_counts_as_complete(self, make_store: MakeStore) -> None:
+        store = await make_store()
+        await finish(store, build_mail("s@a.example", second=0))
+        await store._commit(Call(lambda connection, _: connection.execute("DROP TABLE presence")))
+        await store.close()
+        store = await make_store()
+        await store.finder.note_running("A", {"A": "a", "B": "b"})
+        assert await store.finder.read_presences() == [("A", "a", NOW_S - 8 * 86400, NOW_S), ("B", "b", NOW_S, NOW_S)]
 
     async def test_counts_outlive_a_restart_and_add_up(self, make_store: MakeStore) -> None:
         for second in range(2):

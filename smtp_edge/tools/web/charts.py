@@ -1,0 +1,34 @@
+"""Adds up the nodes' series to what the console's charts show for each provider. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S, find_bucket
+from smtp_edge.tools.web.nodes import Json
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+
+def build_charts(points: Iterable[pb.SeriesPoint], starts_s: range) -> Json:
+    """Return the figures of each provider, in total and for each of the periods that begin at `starts_s`."""
+    by_name = defaultdict[str, list[list[pb.SeriesPoint]]](lambda: [[] for _ in starts_s])
+    for point in points:
+        by_name[point.provider][point.period].append(point)
+    providers = [
+        {"name": name, "total": _add([it for some in periods for it in some]), "periods": list(map(_add, periods))}
+        for name, periods in sorted(by_name.items(), key=lambda item: (not item[0], item[0]))
+    ]
+    return {"starts_s": list(starts_s), "step_s": starts_s.step, "bounds_s": DELAY_BOUNDS_S, "providers": providers}
+
+
+def _add(points: Sequence[pb.SeriesPoint]) -> Json:
+    """Add up points. A percentile is the index of its bucket, or None without any delivery."""
+    counts = [sum(column) for column in zip(*(point.delay_counts for point in points), strict=False)]
+    return {
+        "delivered": sum(counts),
+        "p50": find_bucket(counts, 0.5),
+        "p95": find_bucket(counts, 0.95),
+        "failed": sum(point.failed_attempts for point in points),
+        "bounced": sum(point.bounced for point in points),
+    }

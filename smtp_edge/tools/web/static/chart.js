@@ -1,0 +1,80 @@
+// Defines the element <bar-chart>, which draws bars over time with uPlot, and reads out the period under the pointer.
+//
+// Its property `plot` has:
+//   source         the data from which it was made; the chart is drawn again when that is another object
+//   starts, step   the starts of the periods, and their length, in seconds
+//   series         [CSS variable of the colour, values] for each kind of bar; later ones are drawn in front
+//   top, label     the highest value of the scale, and a function that formats a value for the scale
+//   height         in pixels
+//   describe(n)    optional: the text for the period n, which is shown while the pointer is over it in any chart
+//   open(n)        is called after a click on the period n
+
+import { h, render } from "./dom.js";
+import { period } from "./format.js";
+
+const HOUR = 3600, DAY = 86400;
+const TIME_STEPS = [300, 600, 900, 1800, HOUR, 2 * HOUR, 3 * HOUR, 6 * HOUR, 12 * HOUR, DAY, 2 * DAY];
+const COUNT_STEPS = [...Array(12).keys()].flatMap(power => [1, 2, 5].map(digit => digit * 10 ** power));
+const DARK = matchMedia("(prefers-color-scheme: dark)");
+
+customElements.define("bar-chart", class extends HTMLElement {
+  #plot = null;
+  #chart = null;
+  #readout = Object.assign(document.createElement("div"), { className: "readout" });
+  #draw = () => this.#replaceChart();
+  #sizes = new ResizeObserver(this.#draw);
+
+  set plot(plot) {
+    const isNew = plot.source !== this.#plot?.source; // the view is drawn far more often than its data changes
+    this.#plot = plot;
+    if (isNew && this.#chart) this.#draw();
+  }
+
+  connectedCallback() {
+    this.#sizes.observe(this); // this also draws for the first time
+    DARK.addEventListener("change", this.#draw);
+  }
+
+  disconnectedCallback() {
+    this.#sizes.disconnect();
+    DARK.removeEventListener("change", this.#draw);
+    this.#chart?.destroy();
+    this.#chart = null;
+  }
+
+  #replaceChart() {
+    const { starts, step, series, top, label, height, describe } = this.#plot;
+    const colour = name => getComputedStyle(this).getPropertyValue(name);
+    const axis = { stroke: colour("--dim"), font: `12px ${colour("font-family")}`, ticks: { show: false } };
+    const paths = uPlot.paths.bars({ size: [0.85] });
+    this.#chart?.destroy();
+    this.#chart = new uPlot({
+      width: this.clientWidth, height, padding: [10, 14, 0, 0],
+      legend: { show: false },
+      cursor: { y: false, points: { show: false }, drag: { x: false, y: false }, sync: { key: "charts" } },
+      scales: { x: { range: [starts[0], starts.at(-1) + step] }, y: { range: [0, top] } },
+      axes: [
+        { ...axis, size: 26, space: 52, incrs: TIME_STEPS, grid: { show: false }, values: labelTimes },
+        { ...axis, size: 52, space: 18, incrs: COUNT_STEPS, grid: { stroke: colour("--line"), width: 1 },
+          values: (_, values) => values.map(label) },
+      ],
+      series: [{}, ...series.map(([name]) => ({ fill: colour(name), width: 0, paths, points: { show: false } }))],
+      hooks: { setCursor: [chart => this.#readOut(chart.cursor.idx)] },
+    }, [starts.map(start => start + step / 2), ...series.map(([, values]) => values)], this);
+    this.#chart.over.onclick = event =>
+      this.#plot.open(this.#chart.posToIdx(event.clientX - this.#chart.over.getBoundingClientRect().left));
+    if (describe) this.append(this.#readout);
+  }
+
+  #readOut(index) {
+    const { starts, step, describe } = this.#plot;
+    render(this.#readout, describe && Number.isInteger(index) &&
+      [h("b", period(starts[index], step)), " ", describe(index)]);
+  }
+});
+
+function labelTimes(_chart, times, _axis, _space, step) {
+  const form = step >= DAY ? { weekday: "short", day: "numeric" } : { timeStyle: "short" };
+  const withDay = times.at(-1) - times[0] > DAY && step < DAY && { weekday: "short", hour: "2-digit" };
+  return times.map(at => new Date(1000 * at).toLocaleString("en-GB", withDay || form));
+}

@@ -1,0 +1,80 @@
+// The delay, volume and failures of each provider over an hour, a day or a week. A click on a bar lists its mail.
+
+import { address, get, go } from "../api.js";
+import "../chart.js";
+import { h } from "../dom.js";
+import { bound, count, minute, number, period } from "../format.js";
+import { card, empty, link, tabs } from "../widgets.js";
+
+export const title = "Charts";
+export const refreshSeconds = query => ({ hour: 10, week: 300 })[query.range] ?? 60;
+export const load = query => get("charts", query);
+
+const RANGES = [["hour", "Last hour"], ["day", "Last day"], ["week", "Last week"]];
+const NAMES = new Map([["mx", "MX hosts"], ["", "Counted by an earlier release"]]);
+const BUCKETS_MIN = 4; // the scale of delays reaches at least 3 s, so that quick mail looks quick
+
+export function show({ query, data }) {
+  const current = query.range ?? "day";
+  return [
+    tabs("Range", RANGES.map(([range, text]) => [text, address("charts", { range }), range === current])),
+    data && !data.providers.length && empty(`No provider had mail in the last ${current}.`),
+    data?.providers.length > 0 && [
+      h("p.dim", "The delay counts from acceptance at the first relay. Click a bar to list its mail."),
+      data.providers.map(provider => showProvider(provider, data)),
+    ],
+  ];
+}
+
+function showProvider({ name, total, periods }, data) {
+  const { starts_s: starts, step_s: step, bounds_s: bounds } = data;
+  const limit = bucket => (bucket < bounds.length ? bound(bounds[bucket]) : `> ${bound(bounds.at(-1))}`);
+  const within = bucket => (bucket < bounds.length ? `≤ ${limit(bucket)}` : limit(bucket));
+  const heights = key => periods.map(it => (it[key] === null ? null : it[key] + 1));
+  const most = value => Math.max(...data.providers.flatMap(it => it.periods.map(value))); // all providers share a scale
+  const compact = value => value.toLocaleString("en", { notation: "compact" });
+
+  // The mail of a slow period is what took longer than the provider's p95 in a good period.
+  const buckets = periods.map(it => it.p95).filter(bucket => bucket !== null).sort((a, b) => a - b);
+  const [good, worst] = [buckets[Math.floor(buckets.length / 4)], buckets.at(-1)];
+  const mail = index => ({ via: name, since: minute(starts[index]), until: minute(starts[index] + step - 1) });
+  const slowMail = index => ({ ...mail(index), slower: periods[index].p95 > good && bounds[good] });
+  const slowest = periods.findIndex(it => it.p95 === worst);
+
+  const chart = (heading, legend, plot) => h("figure",
+    h("figcaption", h("b", heading), legend.map(([text, colour]) => h("span.swatch", { class: colour }, text))),
+    h("bar-chart", {
+      role: "img", "aria-label": `${heading} of ${NAMES.get(name) ?? name}`,
+      plot: { source: data, starts, step, label: compact, height: 84, ...plot, open: n => go("search", plot.query(n)) },
+    }));
+
+  const describe = ({ delivered, p50, p95, failed, bounced }) => [
+    `${number(delivered)} delivered`,
+    delivered && `p50 ${within(p50)}, p95 ${within(p95)}`,
+    failed && count(failed, "failed attempt"),
+    bounced && `${number(bounced)} bounced`,
+  ].filter(Boolean).join(" · ");
+  const aside = [
+    describe(total),
+    worst > good + 1 && link(`Slowest: ${period(starts[slowest], step)}`, "search", slowMail(slowest)),
+  ];
+  return card(NAMES.get(name) ?? name, aside, h("div.plots",
+    chart("Delay", [["p50", "c0"], ["p95", "c1"]], {
+      series: [["--c1", heights("p95")], ["--c0", heights("p50")]],
+      top: Math.max(BUCKETS_MIN, most(it => it.p95 + 1)),
+      label: height => (height ? limit(height - 1) : ""),
+      height: 166,
+      describe: n => describe(periods[n]),
+      query: slowMail,
+    }),
+    chart("Volume", [["delivered", "c3"]], {
+      series: [["--c3", periods.map(it => it.delivered)]],
+      top: Math.max(2, 1.1 * most(it => it.delivered)),
+      query: mail,
+    }),
+    chart("Failures", [["attempts", "c5"], ["bounced", "c2"]], {
+      series: [["--c2", periods.map(it => it.failed + it.bounced)], ["--c5", periods.map(it => it.failed)]],
+      top: Math.max(2, 1.1 * most(it => it.failed + it.bounced)),
+      query: n => ({ ...mail(n), ...(periods[n].failed ? { failed: "yes" } : { status: "bounced" }) }),
+    })));
+}
