@@ -20,7 +20,7 @@ from smtp_edge.config.shared_file import KEY_FILE, OWN_KEYS, OWN_SECTIONS, SHARE
 from smtp_edge.config.text_files import read_text
 from smtp_edge.config.toml_text import build_toml, format_key, format_value
 from smtp_edge.config.values.endpoints import Endpoint
-from smtp_edge.setup.new_node.new_configuration import INCLUDE, MACHINE_KEYS
+from smtp_edge.setup.new_node.new_configuration import HEADING, INCLUDE, MACHINE_KEYS
 from smtp_edge.setup.new_node.node_plan import ProvisionError
 from smtp_edge.setup.operator_files import write_file
 
@@ -35,7 +35,8 @@ def split_configuration(config: Path) -> Path:
         raise ProvisionError(f"{config} is split already: it includes {before.sources.shared_path}")
     if taken := [file for file in (path, backup) if file.exists()]:
         raise ProvisionError(f"{taken[0]} exists; move it away first, nothing was changed")
-    own, shared = split_text(read_text(config), is_trial=Endpoint.parse(before.gossip.listen).is_local)
+    text = read_text(config).removeprefix(HEADING)
+    own, shared = split_text(text, is_trial=Endpoint.parse(before.gossip.listen).is_local)
     after = load_sources(Sources(config, tomllib.loads(own), path, tomllib.loads(shared)), files=False)[0]
     if changed := compare(before, after).live:
         raise ProvisionError(

@@ -109,6 +109,35 @@ def test_three_machines_become_a_cluster_by_invitation(machines: Machines, first
         assert "mx3" not in health.stdout, "who has left is not missed"
 
 
+def test_nodes_with_a_shared_file_get_everything_and_report_what_differs(machines: Machines) -> None:
+    def write(name: str, text: str) -> None:
+        (machines.folder / name).write_text(text)
+
+    def list_differences() -> list[str]:
+        found = json.loads(machines.run("health", "--json", "--config", "mx2/node.toml").stdout)
+        return [it["text"] for it in found["findings"] if it["cause"] == "configuration-differs"]
+
+    write("password", "right")
+    login = ("--smart-host", "127.0.0.1:1", "--smart-host-user", "relay", "--smart-host-password-file", "password")
+    assert machines.run("init", "mx1", "--shared", "--address", machines.address(1), *login).returncode == 0
+    _, token = machines.invite("--many", "2")
+    joined = machines.run("join", token, "mx3", "--name", "mx3", "--address", machines.address(3))
+    assert "copy smart-host.password from another node" in joined.stdout
+    _, token = machines.invite("--listen", f"{machines.address(1)}:7901")
+    assert machines.run("join", token, "mx2", "--name", "mx2", "--address", machines.address(2)).returncode == 0
+    for name in ("mx1", "mx2"):
+        machines.serve(name)
+    wait_until(lambda: machines.members("mx2") == ["mx1", "mx2"], 60, "the nodes meet")
+    assert list_differences() == []
+
+    write("mx2/cluster.toml", (machines.folder / "mx1/cluster.toml").read_text() + "[dns]\ntimeout_s = 1\n")
+    assert machines.run("reload", "--config", "mx2/node.toml").returncode == 0
+    differs = ["the section dns of cluster.toml on mx2 differs from that on the other nodes"]
+    wait_until(lambda: list_differences() == differs, 60, "the reload is advertised")
+    write("mx1/cluster.version", "1\n")
+    wait_until(lambda: "mx2 is out of date" in str(list_differences()), 60, "the changed file is advertised")
+
+
 def test_a_used_token_says_what_to_do_and_writes_nothing(machines: Machines, first: str) -> None:
     inviting, token = machines.invite()
     assert machines.run("join", token, "mx2", "--name", "mx2").returncode == 0

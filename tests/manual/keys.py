@@ -18,7 +18,8 @@ from tests.repository.surface import find_models
 
 EXAMPLE = ROOT / "deploy" / "node.example.toml"
 INTRODUCTION = """
-    These are the keys of `node.toml`. [Configuration](configuration.md) shows how they work together, and
+    These are the keys of `node.toml` and of the `cluster.toml` that its key `include` names.
+    [Configuration](configuration.md) shows how they work together, and
     `smtpmesh docs node.example.toml` shows them as a file. A section in double brackets can occur several times. Paths
     are relative to the folder of the file, and keys that end in `_s` are in seconds. `smtpmesh check-config` reports
     all errors. `smtpmesh reload` applies changes, except to keys that need a restart.

@@ -60,8 +60,9 @@ def join_cluster(token: Token, plan: NodePlan, *, wanted_name: str, address: str
     sources = _read_new(plan)
     hosts = sources.merge().get("smart_host", [])
     if sources.shared_path is not None:
-        own = [*sources.own.get("listener", []), *filter(None, [sources.own.get("metrics")])]
-        moved = [f"node.toml moves {it.get('name', 'the metrics')} to {it['listen']}." for it in own]
+        own = {f"the listener {it['name']}": it for it in sources.own.get("listener", [])}
+        own |= {"the metrics": sources.own["metrics"]} if "metrics" in sources.own else {}
+        moved = [f"node.toml sets the address of {name} to {it['listen']}." for name, it in own.items()]
         plan = replace(plan, notes=(*plan.notes, *moved))
     local = [] if is_loopback(plan.address) else [str(h["name"]) for h in hosts if is_loopback(str(h.get("host", "")))]
     node_id = Identity(found.ca, *identities[0]).node_id
