@@ -12,7 +12,7 @@ from smtp_edge.admin.client.connection import AdminClient, CallError
 from tests.unit.smtp_edge.admin.views import Served
 from tests.unit.smtp_edge.cli.test_commands import ask, show
 
-PAGE = (Path(__file__).resolve().parents[5] / "docs" / "routing.md").read_text("utf-8")
+PAGE = (Path(__file__).resolve().parents[5] / "docs" / "automation.md").read_text("utf-8")
 
 
 def test_the_example_of_the_manual_prints_the_distance_of_each_hop(
@@ -20,7 +20,7 @@ def test_the_example_of_the_manual_prints_the_distance_of_each_hop(
 ) -> None:
     (tmp_path / "cluster.json").write_text(show(served, "routes", "--graph", "json"))
     monkeypatch.chdir(tmp_path)
-    (example,) = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+    (example,) = re.findall(r"^```python\n(import json\n.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
     capsys.readouterr()
     exec(example, {})
     assert {"relay-a 0", "a 1.0", "b 1.0", "relay-b 1.0"} <= set(capsys.readouterr().out.splitlines())
