@@ -59,7 +59,7 @@ def run_node(settings: Settings, config_path: Path, worker: Worker = ONLY_WORKER
     try:
         return _run_loop(_serve(settings, config_path, worker))
     except NodeError as error:
-        print(f"smtpmesh: {config_path}: {error}", file=sys.stderr)  # noqa: T201
+        print(f"smtpmesh: {settings.sources}: {error}", file=sys.stderr)  # noqa: T201
         return EXIT_TRY_AGAIN if isinstance(error.__cause__, StoreAway | StoreFull) else EXIT_BAD_CONFIGURATION
     finally:
         flush_logs()

@@ -162,7 +162,7 @@ class Reloader:
         try:
             sessions = await self._node.reconfigure(hold_back(before, wanted))
         except ReloadError as error:
-            return ReloadReport(mistakes=(f"{self._path}: {error}",))
+            return ReloadReport(mistakes=(f"{wanted.sources}: {error}",))
         self._contents = contents
         return ReloadReport(report.applied, report.restart, report.warnings, sessions=sessions)
 

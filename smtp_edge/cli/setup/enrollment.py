@@ -276,6 +276,8 @@ def join(
     click.echo("Next:")
     for file in node.files:
         click.echo(f"  {describe_copy(file, 'another node', node.plan.folder, owner)}")
+    if node.files and node.plan.files:
+        click.echo("  (`smtpmesh apply THIS-MACHINE` on another node brings the files that belong in the folder)")
     for host in node.local_hosts:
         click.echo(f"  check the smart host {host}: its address is that of the inviter's own machine")
     click.echo(f"  {START_COMMAND if owner is not None else _run_command(node.plan.folder)}")
