@@ -299,6 +299,8 @@ class Load:
     """A number that changes every few seconds while `limits` is not empty, so that the record is sent again."""
     full: tuple[str, ...] = ()
     """The hop ids of the node's links that limit the mail which they carry, sorted."""
+    canaries: str = ""
+    """The node's report on test messages, if it has any. Gossip carries it without reading it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -251,6 +251,13 @@ class RoutingEngine:
         """End the operator's drain of a hop. The hop is tested before it gets its full load again."""
         return self._after(self._adjacency.undrain(hop, reason, now), now)
 
+    def set_aside(self, hops: Sequence[Hop], now: float) -> RoutingChanges:
+        """Send no mail to these smart hosts, which accept mail but do not deliver it, and use all others again."""
+        returned = tuple(hop for hop in self.views.set_aside if hop not in hops)
+        self.views.set_aside = tuple(hops)
+        self.views.forget()
+        return RoutingChanges(opened=returned, routes_changed=True, links_changed=True)
+
     def find_pin_fault(self, class_id: str, hop: Hop, now: float) -> str:
         """Return why a class cannot be pinned to a hop, or an empty string if it can."""
         self.views.ensure_class(class_id)
@@ -259,6 +266,8 @@ class RoutingEngine:
         view = self.view(class_id, now)
         if (refusal := view.refused.get(hop)) is not None:
             return f"the route's policy keeps {class_id} from {hop.id}: {refusal}"
+        if hop in view.set_aside:
+            return f"{hop.id} is set aside by its canaries; `smtpmesh host undrain {hop.name}` brings it back"
         exits = [edge.hop.id for edge in view.exits]
         if hop.kind is not HopKind.PEER and hop.id not in exits:
             return f"{hop.id} is no exit of the class {class_id} here; there are: {', '.join(exits) or 'none'}"
@@ -571,9 +580,11 @@ class RoutingEngine:
     def links(self, now: float) -> tuple[LinkState, ...]:
         """Return this node's links for an advertisement, sorted by hop id.
 
-        Classes that an exit refuses are left out.
+        Classes that an exit refuses are left out, and so are all classes of an exit that is set aside.
         """
         links = self.sites.mark_blocked(self._adjacency.links(now), now)
+        if set_aside := {hop.id for hop in self.views.set_aside}:
+            links = tuple(replace(link, classes=()) if link.hop in set_aside else link for link in links)
         exits_of = {name: self.views.find_class(name).exits for name in self.refusals.held_classes}
         return self.refusals.advertise(links, exits_of) if exits_of else links
 

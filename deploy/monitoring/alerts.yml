@@ -90,6 +90,14 @@ groups:
     annotations:
       summary: 'Mail through {{ $labels.exit }} takes more than five minutes'
       description: 'The charts of smtpmesh web show since when, and which mail.'
+  - alert: SmtpmeshCanariesAreSlow
+    # Half of the canaries through a smart host need more than five minutes to come back, although the host accepts them at once.
+    expr: 'histogram_quantile(0.5, sum by (exit, le) (rate(smtpmesh_canary_round_trip_seconds_bucket[30m]))) > 300'
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: 'Canaries through {{ $labels.exit }} take more than five minutes'
+      description: 'The provider or the mailbox delays mail; smtpmesh docs on-call#canary-late says what to do.'
   - alert: SmtpmeshMailIsRefused
     # More than about 5 % of a node's deliveries fail permanently.
     expr: 'rate(smtpmesh_deliveries_failed_total[15m]) > 0.05 * (rate(smtpmesh_deliveries_relayed_total[15m]) + 0.1)'

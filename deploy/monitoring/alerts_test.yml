@@ -124,6 +124,20 @@ tests:
       exp_annotations:
         summary: 'Mail through a takes more than five minutes'
         description: 'The charts of smtpmesh web show since when, and which mail.'
+- name: SmtpmeshCanariesAreSlow
+  interval: 5m
+  input_series:
+  - {series: 'smtpmesh_canary_round_trip_seconds_bucket{exit="a",le="300.0",instance="mx1"}', values: '0x12'}
+  - {series: 'smtpmesh_canary_round_trip_seconds_bucket{exit="a",le="900.0",instance="mx1"}', values: '0+1x12'}
+  - {series: 'smtpmesh_canary_round_trip_seconds_bucket{exit="a",le="+Inf",instance="mx1"}', values: '0+1x12'}
+  alert_rule_test:
+  - eval_time: 50m
+    alertname: SmtpmeshCanariesAreSlow
+    exp_alerts:
+    - exp_labels: {severity: warning, exit: a}
+      exp_annotations:
+        summary: 'Canaries through a take more than five minutes'
+        description: 'The provider or the mailbox delays mail; smtpmesh docs on-call#canary-late says what to do.'
 - name: SmtpmeshMailIsRefused
   interval: 1m
   input_series:
@@ -336,6 +350,7 @@ tests:
   - {eval_time: 14h, alertname: SmtpmeshSmartHostUnreachable, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshAttemptsFail, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshMailIsLate, exp_alerts: []}
+  - {eval_time: 14h, alertname: SmtpmeshCanariesAreSlow, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshMailIsRefused, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshMembersUnreachable, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshSessionsMissing, exp_alerts: []}

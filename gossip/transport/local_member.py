@@ -41,6 +41,8 @@ class Gossip:
     ) -> None:
         self._now, self._wall = now, wall
         self._find_waiting, self._waiting, self._waiting_until = find_waiting, tuple[WaitingMail, ...](), 0.0
+        self.canaries = ""
+        """The report on test messages, which is advertised with the next load."""
 
     # -- this node's records -------------------------------------------------------------------------------------------
 
@@ -64,7 +66,9 @@ class Gossip:
             waiting = tuple(self._find_waiting())
             self._waiting = fit_waiting(waiting)
             self._waiting_until = self._now() + max(WAITING_S, WAITING_PER_CLASS_S * len(waiting))
-        self._publish(Kind.LOAD, [dataclasses.replace(load, waiting=load.waiting or self._waiting)])
+        self._publish(
+            Kind.LOAD, [dataclasses.replace(load, waiting=load.waiting or self._waiting, canaries=self.canaries)]
+        )
 
     def forget(self, name: str) -> MemberStatus:
         """Remove a member that is away and will not return from the lists of all nodes, and return its last status.

@@ -271,6 +271,7 @@ def _encode_load(load: Load) -> pb.LoadPayload:
         limits=map(_encode_limit_use, load.limits),
         beat=load.beat & UINT32_MAX,
         full=load.full,
+        canaries=load.canaries,
     )
 
 
@@ -290,6 +291,7 @@ def _decode_load(message: pb.LoadPayload) -> Load:
         limits=tuple(map(_decode_limit_use, message.limits)),
         beat=message.beat,
         full=tuple(map(_text, message.full[:FULL_MAX])),
+        canaries=message.canaries,
     )
 
 

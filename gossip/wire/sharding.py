@@ -41,6 +41,7 @@ PAYLOAD_BYTES_MAX = 48 * 1024
 """Largest payload of one record. The rest of `codec.BODY_BYTES_MAX` is for the key, the certificate and future fields.
 """
 LINKS_IN_SHARD_MAX = 128
+CANARIES_BYTES_MAX = 32 * 1024
 WAITING_MAX = 16
 """Most classes of waiting mail that a LOAD record lists. Each takes about 30 bytes."""
 
@@ -124,7 +125,10 @@ def _fit_load(load: Load) -> tuple[Load, list[str]]:
     classes: list[ClassLoad] = []
     complaints: list[str] = []
     full = load.full[:FULL_MAX]
-    left_bytes = PAYLOAD_BYTES_MAX - sum(4 + len(hop.encode()) for hop in full)
+    if len(load.canaries.encode()) > CANARIES_BYTES_MAX:
+        complaints.append("load: the report on canaries is too long to be advertised")
+        load = dataclasses.replace(load, canaries="")
+    left_bytes = PAYLOAD_BYTES_MAX - len(load.canaries.encode()) - sum(4 + len(hop.encode()) for hop in full)
     for item in load.classes:
         left_bytes -= 64 + len(item.class_id.encode("utf-8", "replace"))
         if len(classes) == CLASSES_MAX or left_bytes < 0:

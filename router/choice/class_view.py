@@ -38,6 +38,8 @@ class ClassView:
     """This node's exits that are excluded because they refuse the class, with their reply."""
     fallbacks: tuple[MeasuredLink, ...] = ()
     """The smart hosts that take mail for direct delivery when its MX hosts cannot (`router.choice.direct`)."""
+    set_aside: tuple[Hop, ...] = ()
+    """The smart hosts of the route that get only canaries. They are in no tier, so mail neither waits nor overflows."""
 
     def find_ways(self, trace: Trace) -> Sequence[Way]:
         """Return the ways to all tiers for a message that has visited the given relays."""
@@ -45,7 +47,9 @@ class ClassView:
 
     def has_unknown_exit(self) -> bool:
         """Return True if some exits have a cost, and the route names one that no relay is known to reach."""
-        known = {hop.id for hop in self.refused}.union(hop.id for tier in self.tiers for hop in tier.hops)
+        known = {hop.id for hop in (*self.refused, *self.set_aside)}.union(
+            hop.id for tier in self.tiers for hop in tier.hops
+        )
         return any(tier.cost for tier in self.tiers) and not known.issuperset(self.wanted.exits)
 
     def list_working(self) -> list[Tier]:

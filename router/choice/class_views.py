@@ -63,6 +63,8 @@ class ClassViews:
         self.refusals, self.topology = refusals, topology
         self.pins: dict[str, Pin] = {}
         """The operator's orders to send all mail of a class to one hop, by class id. Some may have expired."""
+        self.set_aside: tuple[Hop, ...] = ()
+        """The smart hosts that no mail may use, at any relay. Call `forget` after a change."""
         self._weights: dict[Hop, tuple[float, bool]] = {}
         """The last known weight of each of this node's links and whether it was full, or `CLOSED_WEIGHT`."""
         self._searches: dict[frozenset[str], Search] = {}
@@ -265,7 +267,8 @@ class ClassViews:
         return Ban(tuple(sorted(barred)), words, total=bool(wanted.exits) and not (has_exit or allowed or ordered))
 
     def _exits_elsewhere(self, wanted: DestinationClass) -> list[Arc]:
-        return [arc for arc in self.topology.exits_of(wanted) if arc.origin != self._node_id]
+        arcs = self.topology.exits_of(wanted)
+        return [arc for arc in arcs if arc.origin != self._node_id and arc.hop not in self.set_aside]
 
     def arcs(self, wanted: DestinationClass, now: float) -> Callable[[], Sequence[Arc]]:
         """Return a function that lists the links that may carry mail of a class now. Any thread may call it.
@@ -369,9 +372,11 @@ class ClassViews:
             self.pins.get(class_id),
             _exits_by_relay(elsewhere),
             refusing,
+            set_aside=tuple(hop for hop in self.set_aside if hop.id in (*wanted.exits, *wanted.fallbacks)),
         )
         if wanted.fallbacks:
-            links = filter(None, map(self._adjacency.get, map(Hop.parse, wanted.fallbacks)))
+            hops = (hop for hop in map(Hop.parse, wanted.fallbacks) if hop not in self.set_aside)
+            links = filter(None, map(self._adjacency.get, hops))
             view = replace(view, fallbacks=tuple(it for it in links if wanted.policy.refuse_exit(it.terms) is None))
         self._views[class_id] = view
         return view
@@ -423,7 +428,7 @@ class ClassViews:
                 edge, forgotten = self._adjacency.add_direct(hop.name, now)
                 for gone in forgotten:
                     self._views.pop(gone.id, None)
-            if edge is None:
+            if edge is None or hop in self.set_aside:
                 continue
             refusal = wanted.policy.refuse_exit(edge.terms)
             if refusal is None:

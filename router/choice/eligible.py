@@ -25,6 +25,7 @@ class Exclusion(enum.Enum):
     FAILED = "this message failed there a moment ago"
     SENDER_HELD = "it refuses the mail of this sender"
     MAY_BE_SPAM = "the mail of this sender may have been refused as spam"
+    SET_ASIDE = "it is set aside, because its canaries do not arrive"
     QUOTA = "its quota has no room for the message"
     UNCONFIRMED = "the other relays must first confirm their use of its quota"
     SITE = "its MX hosts take no more connections from this relay now"
@@ -34,7 +35,7 @@ class Exclusion(enum.Enum):
     @property
     def is_everywhere(self) -> bool:
         """Whether the exit would not take the message from another relay either."""
-        return self in (Exclusion.SENDER_HELD, Exclusion.MAY_BE_SPAM, Exclusion.QUOTA)
+        return self in (Exclusion.SENDER_HELD, Exclusion.MAY_BE_SPAM, Exclusion.SET_ASIDE, Exclusion.QUOTA)
 
     @property
     def is_brief(self) -> bool:
@@ -64,7 +65,7 @@ class Eligible:
 def find_eligible(
     query: RouteQuery, view: ClassView, holds: HeldExits, further: Mapping[Hop, Exclusion], now: float
 ) -> Eligible:
-    """Apply the message's own failures, the holds of its sender, the quotas and the `further` exclusions."""
+    """Apply the message's own failures, the holds of its sender, the quotas, the canaries and `further`."""
     excluded = dict.fromkeys(query.avoid, Exclusion.FAILED) | dict(further)
     if held := find_sender_holds(query, view, holds, now):
         if any(run.may_be_spam for run in held.values()):  # a backup must not be spoilt by the same mail
@@ -78,6 +79,8 @@ def find_eligible(
                 excluded[edge.hop] = Exclusion.QUOTA
             elif not limiter.admits(query.recipients, now, urgent=query.urgent):
                 excluded.setdefault(edge.hop, Exclusion.UNCONFIRMED)
+    for hop in view.set_aside:
+        excluded[hop] = Exclusion.SET_ASIDE
     everywhere = [hop for hop, exclusion in excluded.items() if exclusion.is_everywhere]
     return Eligible(query, view, now, excluded, (*query.refused_by, *everywhere))
 

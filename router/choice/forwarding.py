@@ -97,8 +97,8 @@ class ForwardingRule:
     def choose(self, case: Eligible, preferred: MeasuredLink | None) -> Choice:
         """Return the link to use and the rule that chose it, or None and the reason why the message must wait."""
         view, now = case.view, case.now
-        over_quota = preferred is not None and case.excluded.get(preferred.hop) in OF_QUOTAS
-        if preferred is not None and not over_quota and preferred.free_slots(now, repeat=True) > 0:
+        is_barred = preferred is not None and case.excluded.get(preferred.hop) in (*OF_QUOTAS, Exclusion.SET_ASIDE)
+        if preferred is not None and not is_barred and preferred.free_slots(now, repeat=True) > 0:
             return preferred, Rule.IN_DOUBT
         if view.pin is not None and now < view.pin.until:
             return self._choose_pinned(case)
@@ -320,6 +320,8 @@ class ForwardingRule:
         if exits or neighbours:
             return BACKING_OFF
         if not any(way.edge.usable for way in view.find_ways(())):
+            if view.set_aside:
+                return Obstacle(f"hold: {view.set_aside[0].id} is set aside by its canaries", WaitReason.NO_PATH)
             return Obstacle(view.blocked) if view.blocked else NO_PATH
         if len(query.trace) >= self.hops_max:
             return TOO_MANY_HOPS

@@ -143,6 +143,8 @@ def _judge_edge(case: Case, edge: MeasuredLink) -> tuple[CandidateVerdict, str] 
     breaker = edge.breaker
     if (refusal := case.view.refused.get(edge.hop)) is not None:
         return CandidateVerdict.POLICY, str(refusal)
+    if (exclusion := case.excluded.get(edge.hop)) is Exclusion.SET_ASIDE:
+        return CandidateVerdict.REFUSING, exclusion.value
     if (reply := case.view.refusing.get(edge.hop)) is not None:
         return CandidateVerdict.REFUSING, f"refuses mail of class {case.query.class_id}: {reply}"
     if edge.exit and edge not in (*case.view.exits, *case.view.fallbacks):

@@ -25,6 +25,8 @@ LOCAL_KEYS = ("source", "helo", "own_names", "family", "given")
 def digest_sections(settings: Settings, *, direct: bool) -> tuple[str, ...]:
     """Return `SECTION=DIGEST` for each shared section, and for the address, limits and share of each smart host."""
     values = {name: _describe(getattr(settings, name)) for name in SECTIONS + (DIRECT_SECTIONS if direct else ())}
+    if settings.canary.to:
+        values["canary"] = _describe(settings.canary)
     for host in settings.smart_host:
         if host.host and not host.elsewhere:
             same = host.host.lower(), host.port, host.limits, host.messages_per_minute

@@ -16,6 +16,7 @@ from msgspec import Meta, field
 
 from router.policy import OVERFLOW_AFTER_S
 from smtp_edge.config.providers import API_PRESETS, parse_provider
+from smtp_edge.config.sections.canary import CanaryAddress, CanarySettings
 from smtp_edge.config.sections.events import EventSettings
 from smtp_edge.config.sections.listeners import AccessSettings, AuthSettings, LimitsSettings, ListenerSettings
 from smtp_edge.config.sections.replies import ReplySettings
@@ -186,11 +187,20 @@ class SmartHostSettings(Explicit):
     The default applies to each node separately. A value that is set in the file applies to the whole cluster.
     """
     messages_per_connection_max: Annotated[int, Meta(ge=1)] = 1000
+    canary: bool = True
+    """If false, the host gets no test messages of `[canary]`."""
+    canary_from: CanaryAddress = ""
+    """The sender of the host's test messages, in place of `canary.from`."""
 
     @property
     def is_api(self) -> bool:
         """True if mail goes to a provider's HTTP API."""
         return self.protocol in API_PRESETS
+
+    @property
+    def takes_canaries(self) -> bool:
+        """True if the host gets the test messages of `[canary]`. A sink or an LMTP server would only store them."""
+        return self.canary and not self.sink and self.protocol != "lmtp"
 
     @property
     def shares_connections(self) -> bool:
@@ -524,11 +534,17 @@ class Settings(Section):
     mta_sts: MtaStsSettings = MtaStsSettings()
     dsn: DsnSettings = DsnSettings()
     events: EventSettings = EventSettings()
+    canary: CanarySettings = CanarySettings()
     router: RouterSection = RouterSection()
     admin: AdminSettings = AdminSettings()
     metrics: MetricsSettings = MetricsSettings()
     log: LogSettings = LogSettings()
     sink: tuple[SinkSettings, ...] = ()
+
+    def list_canary_hosts(self) -> list[SmartHostSettings]:
+        """Return the smart hosts that get test messages, including those that only other relays reach."""
+        return [host for host in self.smart_host if self.canary.to and host.takes_canaries]
+
     sources: Sources = field(default_factory=Sources)
     """The files from which the settings were loaded, as they are written. This field is not a key of the file."""
 

@@ -20,6 +20,8 @@ class Exit:
     reason: str = ""
     """Why it takes no mail, unless only other relays know that. If it is up, why mail may have to wait for it."""
     advice: str = ""
+    is_set_aside: bool = False
+    """True if it counts as REFUSING because its canaries do not arrive."""
 
 
 @dataclass(frozen=True, slots=True)

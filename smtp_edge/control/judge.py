@@ -138,6 +138,8 @@ def _stop(finding: Finding, route: Route) -> Finding:
 
 
 def _describe_exit(exit_: Exit) -> Finding:
+    if exit_.is_set_aside:  # the canaries' own finding continues this text
+        return _find(Cause.EXIT_SET_ASIDE, exit_.name, f"{exit_.name} is set aside")
     cause, words = EXIT_FAULTS[exit_.state]
     return replace(_find(cause, exit_.name, _add_reason(f"{exit_.name} {words}", [exit_])), advice=exit_.advice)
 

@@ -2,7 +2,7 @@
 
     hook        is asked                                               used by
     listeners   for the sessions of a listener that is not SMTP        HTTP submission
-    admit       before a message is accepted                           sender limits and stops
+    admit       before a message is accepted                           sender limits and stops, canaries
     hold        before a delivery is routed                            sender stops, mail that crashes the node
     exits       for the attempts at an exit that is not SMTP           provider APIs
     settling    before an outcome is stored, to add to its commit      delivery events
@@ -59,7 +59,10 @@ class Admission(Protocol):
         ...
 
     def check(self, message: ReceivedMessage, ticket: Ticket) -> Awaitable[Reply | None] | None:
-        """Fill in `ticket`. Return None if that is done, or else an awaitable whose result is a refusal or None."""
+        """Fill in `ticket`. Return None if that is done, or else an awaitable whose result is None or a reply.
+
+        A message that gets a reply here is not kept.
+        """
         ...
 
 

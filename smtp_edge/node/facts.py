@@ -30,6 +30,7 @@ from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.refusal_watch import SHOWN_S, advise, find_problems
 from smtp_edge.core.queue.entry import ClassBacklog
 from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.features.canary.canaries import Canaries
 from smtp_edge.features.copies.second_copies import SecondCopies
 from smtp_edge.node.takeovers import find_by_queue
 from smtp_edge.node.world import World
@@ -65,6 +66,7 @@ class Parts(Protocol):
     overload: OverloadMonitor
     overrides: Overrides
     copies: SecondCopies
+    canaries: Canaries
     reloader: Reloader
     sinks: SinkChain
 
@@ -87,9 +89,10 @@ def read_facts(node: Parts) -> Facts:
     links = node.engine.edges()
     hosts = [link for link in links if link.hop.kind is HopKind.SMART_HOST]
     troubled = [link for link in hosts if link.breaker.fault or link.deferrals or not link.usable]
-    classes = _choose_classes(node, backlogs, {it.hop.id for it in hosts}.difference(it.hop.id for it in troubled))
+    sound = {it.hop for it in hosts}.difference((it.hop for it in troubled), node.engine.views.set_aside)
+    classes = _choose_classes(node, backlogs, {hop.id for hop in sound})
     routes = [_read_route(node, name, backlogs.get(name), others, records.values()) for name in classes]
-    refusals = find_problems(node.engine.refusals.records(), now)
+    refusals = [*find_problems(node.engine.refusals.records(), now), *node.canaries.list_findings()]
     return Facts(
         name=node.settings.node.name,
         problems=[*node.problems.current(), *refusals, *find_failing_sinks(node.sinks.bindings, now)],
@@ -157,7 +160,8 @@ def _read_route(
     wanted, pin = engine.views.find_class(class_id), engine.views.pins.get(class_id)
     named = [link for hop in wanted.exits if (link := engine.link(Hop.parse(hop))) is not None]
     links = [it for it in named if wanted.policy.refuse_exit(it.terms) is None and (pin is None or it.hop == pin.hop)]
-    exits = [_read_use(node, link, class_id, has_mail=backlog is not None) for link in links]
+    aside = [hop for hop in engine.views.set_aside if hop.id in wanted.exits and (pin is None or hop == pin.hop)]
+    exits = [_read_use(node, it, class_id, has_mail=backlog is not None) for it in links if it.hop not in aside]
     is_relayed, peer = False, pin.hop if pin is not None and pin.hop.kind is PEER else None
     works_here = any(exit_.state is HopState.UP for exit_ in exits)
     if others and (pin is None or peer) and not works_here:
@@ -173,7 +177,7 @@ def _read_route(
         exits = exits or ([] if is_relayed else list(failed.values()))
     route = Route(
         class_id,
-        exits,
+        [*exits, *(Exit(hop.name, HopState.REFUSING, is_set_aside=True) for hop in aside)],
         is_relayed,
         () if works_here or is_relayed or pin else _find_owners(wanted, records),
         is_optional=len(links) < len(named) or wanted.policy.judges_relays or wanted.too_large or pin is not None,

@@ -77,6 +77,7 @@ from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
 from smtp_edge.core.send.dns.own_hosts import OwnHosts, find_own_hosts, list_receiving
+from smtp_edge.features.canary.canaries import Canaries
 from smtp_edge.features.copies.cluster import Cluster
 from smtp_edge.features.copies.record import CopiesRecord, load_record
 from smtp_edge.features.copies.second_copies import SecondCopies
@@ -348,6 +349,9 @@ class Node:
             publish=lambda text: self.events.publish(GossipEvent(EventKind.SENDER, node_id, text)),
             rights_of=lambda member: "change" if member in workers else self.settings.admin.peers,
         )
+        self.canaries: Canaries = Canaries(
+            self.context, self.engine, self.routing, self.gossip, self.outbound, self.world.create_key
+        )
         self._http: HttpOptions | None = None
         self._event_writer: EventWriter | None = None
         self._apis: ApiClient | None = None
@@ -397,6 +401,10 @@ class Node:
                 self.problems,
             )
             self.hooks.settling.attach(self._event_writer.add_to)
+
+    async def _configure_canaries(self) -> None:
+        await self.canaries.configure(self.settings, may_read=self.worker.number == 1)
+        self.canaries.hear(self.gossip.snapshot())
 
     def _configure_apis(self, settings: Settings) -> None:
         """Configure the client for the APIs of providers, or attach it if the settings have the first such exit."""
@@ -500,6 +508,7 @@ class Node:
         )
         self.gossip.revoke(revocations)
         self.copies.start()
+        await self._configure_canaries()
         self._advertise()
         self.gossip.publish_links(self.engine.links(self.world.now()))
         self.routing.on_snapshot(self.gossip.snapshot())
@@ -553,6 +562,7 @@ class Node:
         self.closed_because = "stopping"
         await self.reloader.stop()
         await asyncio.gather(self.inbound.stop(STOP_GRACE_S / 2), self.inbound.stop_mesh(STOP_GRACE_S / 2))
+        await self.canaries.stop()
         await self._finish_deliveries()
         await self._background.stop()
         await self.outbound.close()
@@ -638,6 +648,7 @@ class Node:
         self._advertise()
         self.gossip.revoke(revocations)
         stale = self.inbound.stale_count
+        await self._configure_canaries()
         await self.inbound.finish(change)
         if rerouted:
             await self.overrides.adapt([host.name for host in settings.smart_host])
@@ -753,6 +764,7 @@ class Node:
     def _on_snapshot(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
         self.routing.on_snapshot(snapshot)
+        self.canaries.hear(snapshot)
         for event in self._drain_watch.compare(snapshot):
             self.events.publish(event)
 

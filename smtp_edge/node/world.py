@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -44,6 +45,9 @@ class World:
     """Returns the time on the wall clock."""
     rng: Callable[[], random.Random] = random.Random
     """Returns a new generator of random numbers."""
+
+    create_key: Callable[[], str] = secrets.token_hex
+    """Returns a new secret key."""
 
     config_path: Path = Path("node.toml")
     """The file that a reload reads."""

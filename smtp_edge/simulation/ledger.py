@@ -58,6 +58,10 @@ class Ledger:
     """The largest number of transfers between relays that any one message has made."""
     by_host: dict[str, list[float]] = field(default_factory=dict)
     """The times of the arrivals at each smart host."""
+    canaries: dict[str, list[float]] = field(default_factory=dict)
+    """The times at which each smart host has accepted canaries. They count nowhere else."""
+    swallowed: int = 0
+    late: int = 0
 
     def transferred(self, trace: Sequence[str], to: str) -> None:
         """Record that a relay has accepted a message from the last relay in `trace`."""

@@ -43,6 +43,7 @@ from smtp_edge.config.checks import tiers as tier_checks
 from smtp_edge.config.event_route import add_event_route
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.routes import build_table
+from smtp_edge.config.sections.canary import CanarySettings
 from smtp_edge.config.sections.events import EventSettings
 from smtp_edge.config.sections.senders import SenderLimitSettings
 from smtp_edge.config.sections.sites import SiteSettings
@@ -63,6 +64,7 @@ from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.send.attempt import DeliveryJob
+from smtp_edge.features.canary.post import CANARY_ID
 from smtp_edge.node.node import Node
 from smtp_edge.simulation.clients import DOMAIN, ClientLoad, LoadGenerator, Rate, submit
 from smtp_edge.simulation.faults.audit import Audit, Tally
@@ -83,6 +85,7 @@ from smtp_edge.simulation.settings import QUEUE, adapt
 from smtp_edge.simulation.smtp.host import HostReply, ModelledHost
 from smtp_edge.simulation.smtp.message import build_data, build_message, is_report, read_name, reports_failure
 from smtp_edge.simulation.smtp.mx import ModelledMx
+from smtp_edge.simulation.smtp.onward import Accept, Onward
 from smtp_edge.simulation.smtp.server import REPLY_SPREAD
 from smtp_edge.simulation.topology import MeshError, Topology, check_number
 from smtp_edge.simulation.world import Environment, Strategy
@@ -180,6 +183,8 @@ class Mesh:
         self._seed, self._strategy, self._gossip_delay_s = seed, strategy, gossip_delay_s
         self._plan: list[tuple[float, Callable[[], None]]] = []
         self._runner = Runner(logs=logs)
+        self._onward = Onward(random.Random(f"onward {seed}"), self._runner.spawn, self._list_canary_mx)
+        self._canary_mx: tuple[str, ...] = ()
         self._began, self._commit_s = 0.0, commit_s
         self._history = FaultHistory(lambda: self.now)
         self._audit = Audit(self._topology, self.relays, self.ledger, self._history)
@@ -396,6 +401,17 @@ class Mesh:
         except SectionError as error:
             raise MeshError(f"sender_limit: {error}") from None
 
+    def canary(self, *, interval_s: float = 300.0, timeout_s: float = 300.0, mx: Sequence[str] = ()) -> None:
+        """Add a `[canary]` section to the relays. Hosts deliver each canary to one of the relays `mx`, or of all."""
+        self._check_not_built()
+        keys = {"to": "canary@check.test", "from": "canary@mesh.test", "interval_s": interval_s, "timeout_s": timeout_s}
+        try:
+            self._shared = replace(self._shared, canary=parse_section(CanarySettings, keys))
+        except SectionError as error:
+            raise MeshError(f"canary: {error}") from None
+        self._canary_mx = _names(mx)
+        self._check_when_built(lambda: list(map(self._topology.check_relay, self._canary_mx)))
+
     def way(
         self,
         here: str,
@@ -554,6 +570,24 @@ class Mesh:
             raise MeshError(f"{host!r} is no host: only hosts have replies")
         text = f"{host} answers {', '.join(f'{item.reply} at {item.at}' for item in replies) or 'all mail with 250'}"
         self._at(at, lambda: self._faults.answer(host, replies), text, fails=bool(replies))
+
+    def swallow(self, host: str, *, share: float = 1.0, at: float | None = None) -> None:
+        """Make a smart host answer 250 to a share of its mail, and never deliver it. `share=0` ends that."""
+        self._check_onward(host, share)
+        text = f"{host} swallows {share:.0%} of its mail"
+        self._at(at, lambda: self._onward.swallows.update({host: share}), text, fails=share > 0)
+
+    def deliver_late(self, host: str, delay_s: float, *, share: float = 1.0, at: float | None = None) -> None:
+        """Make a smart host deliver a share of its mail `delay_s` after its 250. A delay of 0 ends that."""
+        self._check_onward(host, share)
+        check_number(delay_s, "delay_s", high=1e9)
+        text = f"{host} delivers {share:.0%} of its mail {delay_s:g} s late"
+        self._at(at, lambda: self._onward.delays.update({host: (share, delay_s)}), text, fails=share * delay_s > 0)
+
+    def _check_onward(self, host: str, share: float) -> None:
+        if host not in self._topology.hosts:
+            raise MeshError(f"{host!r} is no host: only hosts swallow or delay mail")
+        check_number(share, "share", high=1)
 
     def blocklist(self, mx: str, relays: Sequence[str] = (), *, at: float | None = None) -> None:
         """Let the MX hosts `mx` refuse these relays because of their addresses, and accept all others."""
@@ -803,6 +837,16 @@ class Mesh:
         return len(self._find_lost())
 
     @property
+    def swallowed(self) -> int:
+        """The number of messages that a smart host has accepted and will never deliver. `delivered` includes them."""
+        return self.ledger.swallowed
+
+    @property
+    def late(self) -> int:
+        """The number of messages that a smart host has accepted and delivers late. `delivered` includes them."""
+        return self.ledger.late
+
+    @property
     def in_copies(self) -> int:
         """The number of accepted messages that exist only as a second copy, which no relay has taken over yet."""
         return len(self._find_missing() - self._find_lost())
@@ -1002,11 +1046,20 @@ class Mesh:
             topology.configure(adapt(settings, self._endpoint, warn=False))
 
     def _record_arrival(self, host: str, job: DeliveryJob) -> None:
-        name = read_name(job.envelope, job.data)
-        if not is_report(job.envelope):
+        name, delay_s = read_name(job.envelope, job.data), self._onward.draw_delay_s(host)
+        if job.queue_id == CANARY_ID:
+            self.ledger.canaries.setdefault(host, []).append(self.now)
+            self._onward.forward(host, job, delay_s)
+        elif not is_report(job.envelope):
             self.ledger.delivered(name, host, self.now)
+            self.ledger.swallowed += delay_s == math.inf
+            self.ledger.late += 0 < delay_s < math.inf
         elif reports_failure(job.data):
             self.ledger.bounced.setdefault(name, self.now)
+
+    def _list_canary_mx(self, host: str) -> list[Accept]:
+        relays = [it for name in self._canary_mx for it in self._list_workers(name)] or self.relays.values()
+        return [it.accept for it in relays if not it.server.silent and not self._topology.link(it.name, host).blocked]
 
     async def _build(self) -> None:
         plans = self._topology.relays.values()

@@ -51,6 +51,8 @@ class Report:
     lost: int
     destroyed: int
     """The number of lost messages that were on disks which the scenario destroyed. They are included in `lost`."""
+    swallowed: int
+    """The messages that a smart host has accepted and will never deliver. They are included in `delivered`."""
     bounced: int
     """The messages whose senders have received a bounce."""
     doubled: int
@@ -84,6 +86,7 @@ def build_report(mesh: Mesh, window_s: float = WINDOW_S) -> Report:
         queued=mesh.queued,
         lost=mesh.lost,
         destroyed=mesh.destroyed,
+        swallowed=mesh.swallowed,
         bounced=mesh.bounced,
         doubled=mesh.doubled,
         doubled_inside=mesh.doubled_inside,
@@ -152,6 +155,7 @@ def _balance(report: Report) -> list[str]:
         f"refused to clients {report.refused}",
         f"bounced   {report.bounced}",
         f"lost      {report.lost}" + (f", {report.destroyed} of them with a disk" if report.destroyed else ""),
+        *([f"swallowed {report.swallowed} of the delivered ones, by smart hosts"] if report.swallowed else []),
         f"doubled   {report.doubled_inside} inside the mesh, {report.doubled - report.doubled_inside} outside",
         f"delay     median {report.p50_s:.2f} s, 95 % within {report.p95_s:.2f} s; "
         f"{report.transfers} transfers between relays",

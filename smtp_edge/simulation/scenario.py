@@ -167,6 +167,14 @@ class LoadSection(Section):
     """If more than 1, the messages go in turn to this many subdomains of `domain`."""
 
 
+class CanarySection(Section):
+    """[canary]: the relays send test messages. The keys are the arguments of `Mesh.canary`."""
+
+    interval_s: float = 300.0
+    timeout_s: float = 300.0
+    mx: tuple[Name, ...] = ()
+
+
 class MeshFile(Section):
     """The contents of the file that describes a simulated mesh (mesh.toml): hosts, relays, routes, links and load."""
 
@@ -182,6 +190,7 @@ class MeshFile(Section):
     route: tuple[RouteSection, ...] = ()
     way: tuple[WaySection, ...] = ()
     load: tuple[LoadSection, ...] = ()
+    canary: CanarySection | None = None
 
 
 class EventSection(Section):
@@ -197,6 +206,8 @@ class EventSection(Section):
         "freeze",
         "degrade",
         "answer",
+        "swallow",
+        "deliver_late",
         "partition",
         "heal",
         "block",
@@ -217,6 +228,9 @@ class EventSection(Section):
     """How long a pin or a freeze lasts."""
     speed: Share = 0.2
     error_rate: Share = 0.5
+    share: Share = 1.0
+    """For the events `swallow` and `deliver_late`, the part of the host's mail that is affected."""
+    delay_s: Seconds = 3600.0
     every_s: Annotated[float, Meta(gt=0)] | None = None
     """The time between repetitions of the event, if `times` is more than 1."""
     times: Annotated[int, Meta(ge=1, le=100_000)] = 1
@@ -286,6 +300,8 @@ def declare(mesh: Mesh, topology: MeshFile) -> None:
         mesh.node(node.path)
     for route in topology.route:
         mesh.route(**asdict(route))
+    if topology.canary is not None:
+        mesh.canary(**asdict(topology.canary))
     for way in map(asdict, topology.way):
         mesh.way(way.pop("from_"), way.pop("to"), **way)
     for load in topology.load:
@@ -316,6 +332,10 @@ def _plan(mesh: Mesh, event: EventSection) -> None:
             mesh.degrade(event.what, to=event.to, speed=event.speed, error_rate=event.error_rate, at=event.at)
         case "answer":
             mesh.answer(event.what, *_read_replies(event.replies), at=event.at)
+        case "swallow":
+            mesh.swallow(event.what, share=event.share, at=event.at)
+        case "deliver_late":
+            mesh.deliver_late(event.what, event.delay_s, share=event.share, at=event.at)
         case "partition":
             mesh.partition(event.one, event.other, at=event.at)
         case "heal":

@@ -31,6 +31,7 @@ def adapt(settings: Settings, endpoint: Endpoint, *, warn: bool = True) -> Setti
         replace(settings, **{name: getattr(defaults, name) for name in names}),
         node=replace(node, hostname=node.hostname or f"{node.name}.test"),
         listener=(),
+        canary=replace(settings.canary, imap="", user="", password_file=None, oauth="", tls_ca=None),
         mta_sts=MtaStsSettings(enabled=False),
         queue=replace(settings.queue, store="", store_password_file=None),
         smart_host=tuple(host if _is_endpoint(host) else _make_plain(host) for host in settings.smart_host),
@@ -56,6 +57,7 @@ def find_left_out(settings: Settings) -> Iterator[str]:
         "the provider API of [[smart_host]] {}": [host.name for host in hosts if host.is_api],
         "the sink of [[smart_host]] {}": [host.name for host in hosts if host.sink and not _is_endpoint(host)],
         "TLS and the login of [[smart_host]] {}": [it.name for it in hosts if it.user or it.tls not in PLAIN_TLS],
+        "the mailbox {} of [canary]": [settings.canary.imap] if settings.canary.imap else [],
         "{} in [queue] store": ["PostgreSQL"] if settings.queue.store else [],
     }
     yield from (text.format(", ".join(names)) for text, names in parts.items() if names)
@@ -68,4 +70,5 @@ def _is_endpoint(host: SmartHostSettings) -> bool:
 def _make_plain(host: SmartHostSettings) -> SmartHostSettings:
     """Return a smart host that is reached by SMTP without a file, and still promises its level of TLS to the routes."""
     files = dict.fromkeys(("tls_ca", "certificate", "key", "password_file", "aws_credentials_file"))
-    return replace(host, protocol="smtp", sink="", tls="implicit" if host.sink else host.tls, oauth="", **files)
+    tls, canary = "implicit" if host.sink else host.tls, host.takes_canaries
+    return replace(host, protocol="smtp", sink="", tls=tls, oauth="", canary=canary, **files)

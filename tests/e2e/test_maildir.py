@@ -42,7 +42,7 @@ mail_location = maildir:{root}/box.test/%n
 auth_mechanisms = plain
 passdb {{
   driver = static
-  args = nopassword=y
+  args = {login}
 }}
 userdb {{
   driver = static
@@ -84,14 +84,15 @@ via = ["mailbox"]
 
 
 @contextlib.contextmanager
-def dovecot(folder: Path, root: Path) -> Iterator[int]:
+def dovecot(folder: Path, root: Path, password: str = "") -> Iterator[int]:
     """A private instance; its IMAP port."""
     command = find_command("dovecot")
     assert command is not None
     for name in ("run", "state"):
         (folder / name).mkdir(parents=True)
     port = find_port(set())
-    (folder / "dovecot.conf").write_text(DOVECOT.format(folder=folder, root=root, port=port))
+    login = f"password={password}" if password else "nopassword=y"
+    (folder / "dovecot.conf").write_text(DOVECOT.format(folder=folder, root=root, port=port, login=login))
     process = subprocess.Popen([command, "-F", "-c", str(folder / "dovecot.conf")])
     try:
         wait_until(lambda: listens(port), 15, f"dovecot; see {folder}/dovecot.log")

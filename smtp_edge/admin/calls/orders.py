@@ -52,8 +52,9 @@ async def drain_host(node: Node, request: pb.DrainHostRequest, by: str) -> pb.Dr
 
 @changes
 async def undrain_host(node: Node, request: pb.UndrainHostRequest, by: str) -> pb.UndrainHostResponse:
-    """End the drain of a smart host, so that this node sends mail to it again."""
+    """End the drain of a smart host, and bring it back if its canaries have set it aside."""
     changed = await node.overrides.undrain_host(_bare(request.host), by)
+    changed |= node.canaries.release(_bare(request.host), by)
     return pb.UndrainHostResponse(node_name=node.settings.node.name, changed=changed)
 
 

@@ -61,6 +61,9 @@ def build_families(sample: MetricsSample) -> Iterator[Metric]:
     yield from _build_attempts(sample.counters)
     text = "Time from acceptance at the first relay until an exit takes a recipient. Direct delivery is named mx."
     yield _histograms("smtpmesh_delivery_delay_seconds", text, ("route", "exit"), sample.delays.items())
+    text = "Time from sending a canary until this node received it or read it from the mailbox."
+    round_trips = (((name,), histogram) for name, histogram in sample.round_trips.items())
+    yield _histograms("smtpmesh_canary_round_trip_seconds", text, ("exit",), round_trips)
     yield from _build_queue(sample.queue, sample.at)
     yield from _build_hops(sample)
     yield from _build_gossip(sample.gossip)

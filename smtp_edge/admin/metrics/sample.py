@@ -93,6 +93,8 @@ class MetricsSample:
     """The ids of the nodes that were forgotten, or were drained before they stopped."""
     delays: Mapping[tuple[str, str], Histogram] = dataclasses.field(default_factory=dict)
     """The times from first acceptance to delivery, by route and exit."""
+    round_trips: Mapping[str, Histogram] = dataclasses.field(default_factory=dict)
+    """The round trips of canaries, by the name of the smart host."""
 
 
 async def read_sample(node: Node) -> MetricsSample:
@@ -124,6 +126,7 @@ async def read_sample(node: Node) -> MetricsSample:
         ends=node.list_certificate_ends(),
         findings=findings,
         departed=_list_departed(node),
+        round_trips=node.canaries.round_trips,
         delays=node.store.tally.delays,
     )
 

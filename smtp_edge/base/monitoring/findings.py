@@ -65,6 +65,14 @@ class Cause(enum.StrEnum):
     ADDRESS_BLOCKED = "address-blocked"
     MAIL_LOOP = "mail-loop"
 
+    # -- canaries --
+    EXIT_SET_ASIDE = "exit-set-aside"
+    CANARY_MISSING = "canary-missing"
+    CANARY_LATE = "canary-late"
+    CANARY_JUNK = "canary-junk"
+    CANARY_MAILBOX = "canary-mailbox"
+    CANARY_UNPROVEN = "canary-unproven", NOTE
+
     # -- mail in the queue --
     MAIL_WAITS = "mail-waits", NOTE
     QUEUE_LONG = "queue-long"

@@ -158,6 +158,7 @@ def drain_host(name: str, config: Path, admin: str | None, as_json: bool) -> Non
 def undrain_host(name: str, config: Path, admin: str | None, as_json: bool) -> None:
     """Resume sending mail to the smart host NAME, on all nodes.
 
+    This also brings back a host that its canaries have set aside.
     A node that is down now keeps its drain when it returns, so repeat the command then.
     """
     _order_host("UndrainHost", name, config, admin, as_json, _show_host_undrain)

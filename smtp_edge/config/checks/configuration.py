@@ -23,6 +23,7 @@ from smtp_edge.config.checks.workers import MEMORY_BYTES_MIN
 from smtp_edge.config.presets import check_region
 from smtp_edge.config.providers import API_KEYS
 from smtp_edge.config.routes import TRACE_ROOM_BYTES, build_policy, build_table, build_terms
+from smtp_edge.config.sections import canary as canary_settings
 from smtp_edge.config.sections import replies as reply_settings
 from smtp_edge.config.sections import senders as sender_settings
 from smtp_edge.config.sections.sites import find_site_problems
@@ -60,6 +61,8 @@ def find_problems(settings: Settings, *, files: bool) -> Iterator[Problem]:
     yield from sender_settings.find_problems(settings.sender_limit, [listener.name for listener in settings.listener])
     yield from reply_settings.find_problems(settings.reply, [host.name for host in settings.smart_host])
     yield from event_route.find_problems(settings)
+    oauth_names = [section.name for section in settings.oauth]
+    yield from canary_settings.find_problems(settings.canary, len(settings.list_canary_hosts()), oauth_names)
     yield from oauth_checks.find_problems(settings.oauth, settings.smart_host)
     for number, host in enumerate(settings.smart_host):
         yield from _check_smart_host(f"smart_host[{number}]", host)
@@ -471,6 +474,8 @@ def _check_files(settings: Settings) -> Iterator[Problem]:
             yield from _check_file(f"oauth[{number}].{name}", getattr(section, name))
     for number, table in enumerate(settings.tls):
         yield from _check_file(f"tls[{number}].ca", table.ca)
+    for name in ("password_file", "tls_ca"):
+        yield from _check_file(f"canary.{name}", getattr(settings.canary, name))
     yield from _check_file("mta_sts.ca", settings.mta_sts.ca)
     yield from _check_file("queue.store_password_file", settings.queue.store_password_file)
 

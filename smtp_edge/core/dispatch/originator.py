@@ -84,7 +84,7 @@ class Originator:
             verp=mail.verp and bool(mail.sender),
             verp_key=mail.verp_key,
         )
-        entry = self._entry(envelope, _build_data(mail.content), at, at, client)
+        entry = self._entry(envelope, build_data(mail.content), at, at, client)
         return await self._admit(replace(entry, generation=generation), chain, stranger=mail.stranger)
 
     async def finish(self, entries: Sequence[NewEntry]) -> tuple[NewEntry, ...]:
@@ -174,7 +174,8 @@ class Originator:
             yield delivery.but(priority=choose_priority(found, priority), policy=choose_policy(found))
 
 
-def _build_data(content: bytes) -> MailData:
+def build_data(content: bytes) -> MailData:
+    """Return the mail data of a message that is in memory."""
     stuffed = DotStuffing().feed(content)
     end = stuffed.find(b"\r\n\r\n")
     header = stuffed[: end + 4 if end >= 0 else len(stuffed)][:HEADER_KEPT_MAX]

@@ -118,6 +118,7 @@ class Inbound:
             queue=settings.queue,
             limits=settings.limits,
             access=settings.access,
+            canary_address=settings.canary.own_address,
             authenticators=authenticators,
             auth_timeouts={section.name: section.timeout_s for section in settings.auth},
             memory=self._memory,

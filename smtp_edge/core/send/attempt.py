@@ -55,6 +55,8 @@ class DeliveryTarget:
     """The name of the group of MX hosts that the domain shares with other domains; empty if it is not known."""
     site_connections_max: int = 20
     """Most connections, including idle ones, to the MX hosts of `site` for all its domains together."""
+    is_set_aside: bool = False
+    """Whether the smart host may get only canaries."""
 
 
 @value

@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class CredentialFiles:
-    """The content of the files that smart hosts, `[[oauth]]`, `[[tls]]` and `[mta_sts]` name.
+    """The content of the files that smart hosts, `[[oauth]]`, `[[tls]]`, `[mta_sts]` and `[canary]` name.
 
     A file that `configure` has not seen is read each time that it is asked for.
     """
@@ -39,10 +39,10 @@ class CredentialFiles:
         hosts, self._watched = settings.smart_host, {}
         self._certificates = {host.name: (host.certificate, host.key) for host in hosts if host.certificate}
         secrets = [path for item in settings.oauth for path in (item.client_secret_file, item.refresh_token_file)]
-        for path in filter(None, [*secrets, *(host.password_file for host in hosts)]):
+        for path in filter(None, [*secrets, settings.canary.password_file, *(host.password_file for host in hosts)]):
             self.watch(read_password, path)
         authorities = [settings.mta_sts.ca, *(item.ca for item in settings.tls), *(host.tls_ca for host in hosts)]
-        for path in filter(None, authorities):
+        for path in filter(None, [*authorities, settings.canary.tls_ca]):
             self.watch(_read_authorities, path)
         for certificate, key in self._certificates.values():
             self.watch(_read_certificate, certificate, key)

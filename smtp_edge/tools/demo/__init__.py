@@ -1,6 +1,6 @@
 """The demo: it starts a real cluster on loopback, breaks parts of it, and accounts for every message.
 
-    failover        the default scene: a smart host and a relay are killed while mail flows; then comes a burst
+    failover        the default scene: a smart host and a relay are killed, a host swallows mail, and a burst comes
     replication     the second scene: a database table is copied by mail, over `cuttable_links`
     cluster         creates, starts, kills and restarts the processes of relays and smart hosts
     smart_host      an SMTP server, throttled by `service_rate`, that records each message before its 250

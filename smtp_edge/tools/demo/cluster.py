@@ -290,6 +290,9 @@ class Cluster:
 
     def start(self) -> None:
         """Start all processes and wait until they accept mail. Raises ClusterError."""
+        mx = [word for relay in self.relays.values() for word in ("--mx", str(relay.ports["smtp"]))]
+        for host in self.hosts.values():
+            host.server.command = [*host.server.command, *mx]
         for server in [host.server for host in self.hosts.values()] + [relay.server for relay in self.relays.values()]:
             server.spawn()
         self.wait_ready()
@@ -343,6 +346,12 @@ class Cluster:
         if name in self.hosts:
             self.hosts[name].ready.unlink(missing_ok=True)
         return at
+
+    def set_swallowing(self, name: str, swallows: bool) -> None:
+        """Make a smart host stop or resume delivering the canaries that it accepts."""
+        process = self.hosts[name].server.process
+        assert process is not None
+        process.send_signal(signal.SIGUSR1 if swallows else signal.SIGUSR2)
 
     def restart(self, name: str) -> None:
         """Restart a killed relay or smart host with its old ports and files, and wait until it accepts mail."""

@@ -1,9 +1,10 @@
-"""The demo's default scene: it sends real mail through a cluster, breaks it twice, and accounts for every message.
+"""The demo's default scene: it sends real mail through a cluster, breaks parts of it, and accounts for every message.
 
      0 s   three relays and three smart hosts of 20, 40 and 80 msg/s, as separate processes on loopback
     12 s   kill -9 of the fastest smart host under full load; it comes back 8 s later
     25 s   kill -9 of a relay that has mail in its queue; it comes back 4 s later
-    35 s   the clients stop and the queues drain; then one relay gets a burst, and the ledger is printed
+    31 s   a smart host answers 250 and delivers nothing, until its canaries have set it aside
+    then   the clients stop and the queues drain; one relay gets a burst, and the ledger is printed
 
 While the fastest smart host is dead, the demo lowers the load and says so, because the others take only 60 msg/s.
 """
@@ -21,6 +22,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.tools.demo.cluster import Cluster, ClusterError, HostPlan
 from smtp_edge.tools.demo.ledger import Ledger, build_ledger, to_json, to_text
 from smtp_edge.tools.demo.relay_watch import (
@@ -56,7 +58,9 @@ The measurement ends when the first process is killed.
 """
 KILL_HOST_S, SLOW_DOWN_S, HOST_BACK_S, SPEED_UP_S = 12.0, 14.0, 20.0, 22.0
 KILL_RELAY_S, RELAY_BACK_S = 25.0, 29.0
-STOP_S, DRAIN_MAX_S = 35.0, 15.0
+SWALLOWING_HOST, SWALLOW_S, CANARY_WAIT_S = "smart host A", 31.0, 30.0
+CANARY = '[canary]\nto = "canary@check.demo.test"\nfrom = "canary@demo.test"\ninterval_s = 1\ntimeout_s = 2\n'
+DRAIN_MAX_S = 15.0
 BURST_RELAY, BURST_COUNT, BURST_MPS = "relay A", 840, 1000.0
 """The burst at the end, for which the smart hosts together need six seconds."""
 REROUTE_WAIT_S = 5.0
@@ -72,7 +76,7 @@ def run(*, json_output: bool, keep: bool, directory: Path | None) -> int:
     screen = choose_screen(json_output)
     balanced = False
     try:
-        with terminate_as_interrupt(), Cluster(folder, hosts=HOSTS) as cluster:
+        with terminate_as_interrupt(), Cluster(folder, hosts=HOSTS, settings=CANARY) as cluster:
             story = Story(cluster, screen)
             ledger = story.tell()
             balanced = ledger.balanced
@@ -133,6 +137,7 @@ class Story:
             say(f"clients (smtplib) submit {FULL_MPS:.0f} msg/s to all relays in turn; no weights are configured")
             self._host_dies()
             self._relay_dies()
+            self._host_swallows()
             self._burst_arrives()
             return self._account()
         finally:
@@ -176,7 +181,31 @@ class Story:
         self._until(RELAY_BACK_S)
         self._cluster.restart(VICTIM_RELAY)
         say(f"{self._elapsed_s():5.1f} s  {VICTIM_RELAY} is back with its queue, and delivers what it had accepted")
-        self._until(STOP_S)
+
+    def _host_swallows(self) -> None:
+        say = self._screen.say
+        self._until(SWALLOW_S)
+        self._cluster.set_swallowing(SWALLOWING_HOST, True)
+        say(f"{self._elapsed_s():5.1f} s  {SWALLOWING_HOST} answers 250 but delivers nothing; only canaries can tell")
+        finding = self._await_verdict(is_set_aside=True)
+        say(f"{self._elapsed_s():5.1f} s  health: {finding or 'nothing was noticed'}")
+        self._cluster.set_swallowing(SWALLOWING_HOST, False)
+        outcome = "is still set aside" if self._await_verdict(is_set_aside=False) else "delivers and gets mail again"
+        say(f"{self._elapsed_s():5.1f} s  {SWALLOWING_HOST} {outcome}")
+
+    def _await_verdict(self, *, is_set_aside: bool) -> str:
+        """Wait until a smart host is set aside or none is. Return the text of the finding, if there is one."""
+        until_s = self._elapsed_s() + CANARY_WAIT_S
+        while True:
+            answer = self._calls.call(BURST_RELAY, "GetStatus")
+            found = (
+                [it.text for it in answer.findings if it.cause == Cause.EXIT_SET_ASIDE and it.level != "note"]
+                if answer
+                else []
+            )
+            if bool(found) == is_set_aside or self._elapsed_s() > until_s:
+                return "; ".join(found)
+            self._until(self._elapsed_s() + 0.25)
 
     def _burst_arrives(self) -> None:
         say = self._screen.say

@@ -6,6 +6,9 @@ Each message is appended to the ledger file as one JSON line, in a single write 
 accepted is therefore in the file, even after kill -9. As real servers do, it keeps a message whose client vanished
 after the final dot, which is what causes duplicates at an exit (RFC 1047). It shares no code with the relay that it
 checks.
+
+Mail for the local part `canary` is not recorded but delivered to a port of `--mx`. SIGUSR1 makes the host swallow such
+mail, and SIGUSR2 ends that.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import json
 import os
 import re
 import signal
+import smtplib
 import sys
 import time
 from collections import deque
@@ -111,7 +115,9 @@ class SmartHost:
         refuse: Sequence[str] = (),
         greylist: Sequence[str] = (),
         greylist_s: float = GREYLIST_S,
+        mx_ports: Sequence[int] = (),
     ) -> None:
+        self.mx_ports, self.swallows = mx_ports, False
         self._file = os.open(ledger, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         self._pace = ServiceRate(rate_mps, workers, spread) if rate_mps > 0 else None
         self._admitted_at: deque[float] = deque(maxlen=per_second_max)
@@ -188,6 +194,13 @@ class SmartHost:
             return False
         now = time.monotonic()
         return now - self._first_seen.setdefault((sender, recipient), now) < self._greylist_s
+
+    def forward(self, transaction: Transaction, data: bytes) -> None:
+        """Deliver a message to the first MX host that takes it, unless the host swallows mail. This blocks."""
+        for port in () if self.swallows else self.mx_ports:
+            with contextlib.suppress(OSError), smtplib.SMTP("127.0.0.1", port, "smart-host.test", timeout=10) as client:
+                client.sendmail(transaction.sender or "", transaction.recipients, data)
+                return
 
     def record(self, transaction: Transaction, client: str, port: int, data: bytes) -> None:
         """Append a message's line to the ledger file, unbuffered, so that it survives a kill of this process."""
@@ -313,7 +326,10 @@ class SmartHostSession:
             if data is None:
                 self._reply("552 5.3.4 Message too large")
                 return
-            self._host.record(transaction, self._client, self._port, data)
+            if self._host.mx_ports and transaction.recipients[0].startswith("canary@"):
+                asyncio.get_running_loop().run_in_executor(None, self._host.forward, transaction, data)
+            else:
+                self._host.record(transaction, self._client, self._port, data)
             self._reply("250 2.0.0 Ok, written")
         finally:
             self._host.end_turn(ends_at)
@@ -335,7 +351,10 @@ async def run(arguments: argparse.Namespace) -> None:
         per_second_max=arguments.per_second_max,
         refuse=arguments.refuse,
         greylist=arguments.greylist,
+        mx_ports=arguments.mx,
     )
+    for number in (signal.SIGUSR1, signal.SIGUSR2):
+        asyncio.get_running_loop().add_signal_handler(number, setattr, host, "swallows", number == signal.SIGUSR1)
     server = await asyncio.start_server(host.serve, arguments.address, arguments.port, backlog=SESSIONS_MAX)
     port = server.sockets[0].getsockname()[1]
     if arguments.ready_file:
@@ -368,6 +387,7 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--refuse", action="append", default=[], help="local part to answer 550 (repeatable)")
     text = f"local part to answer 451 for {GREYLIST_S:.0f} s (repeatable)"
     parser.add_argument("--greylist", action="append", default=[], help=text)
+    parser.add_argument("--mx", type=int, action="append", default=[], help="port that gets canaries (repeatable)")
     return parser.parse_args(words)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from typing import Protocol
@@ -111,6 +111,7 @@ class DeliveryTargets:
         self._peers: dict[str, DeliveryTarget] = {}
         """The targets of peers, by hop id."""
         self._addresses: dict[NodeId, str] = {}
+        self._set_aside: Collection[Hop] = ()
         self._peer_connections_max = settings.router.window_max
         self.configure(settings)
 
@@ -122,6 +123,12 @@ class DeliveryTargets:
         self._recipients_set = {target.hop.id: host.recipients_max for host, target in own}
         self._mx = settings.mx
         self._domains = {domain.name: domain for domain in settings.domain}
+        self.set_aside(self._set_aside)
+
+    def set_aside(self, hops: Collection[Hop]) -> None:
+        """Mark these smart hosts, and no others, as set aside."""
+        self._set_aside = hops
+        self._hosts = {key: replace(host, is_set_aside=host.hop in hops) for key, host in self._hosts.items()}
 
     def limit_recipients(self, known: Mapping[str, int]) -> None:
         """Apply the limits on recipients per message that smart hosts have revealed, given by hop id."""
@@ -522,6 +529,11 @@ class RoutingShell:
             self._advertiser.publish_links(self._engine.links(now))
 
     # -- acting --------------------------------------------------------------------------------------------------------
+
+    def set_aside(self, hops: Sequence[Hop]) -> None:
+        """Keep all mail from these smart hosts, whoever chooses its hop, and use all others again."""
+        self._targets.set_aside(hops)
+        self.act(self._engine.set_aside(hops, self._now()))
 
     def act(self, changes: RoutingChanges) -> None:
         """Log and advertise the changes that the routing engine has reported, and retry the mail that waits."""

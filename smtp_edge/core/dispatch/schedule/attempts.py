@@ -135,7 +135,8 @@ class Attempts:
     async def _depart(self, attempt: Attempt, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> None:
         """Send a job with the envelope that the `depart` sinks give it."""
         try:
-            answer = await depart(self._context.configuration.sinks, attempt.waiting.claim, job.envelope)
+            failures = attempt.waiting.claim.delivery.wait.sink_failures
+            answer = await depart(self._context.configuration.sinks, job.envelope, failures)
             if isinstance(answer, AttemptResult):
                 on_result(answer)
             else:

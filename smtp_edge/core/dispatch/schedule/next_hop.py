@@ -76,6 +76,8 @@ def choose_free(
         target = target_of(hop.hop)
         if target is None:
             why = f"{hop.hop} is not known here"
+        elif target.is_set_aside:  # the router knows that, but a `route` sink need not
+            why = f"{hop.hop} is set aside by its canaries"
         elif waiting.early and target.hop.kind is not HopKind.PEER:
             why = f"{hop.hop} is no relay, and the next attempt is not due"
         elif count_room(target):

@@ -77,8 +77,11 @@ async def deliver(
         chain.release()
 
 
-async def depart(chain: SinkChain, claim: Claim, envelope: Envelope) -> Envelope | AttemptResult:
-    """Return the envelope with which a delivery leaves, or the result of its attempt if a `depart` sink fails."""
+async def depart(chain: SinkChain, envelope: Envelope, failures: int = 0) -> Envelope | AttemptResult:
+    """Return the envelope with which a delivery leaves, or the result of its attempt if a `depart` sink fails.
+
+    `failures` is how often sinks have failed for this delivery before.
+    """
     chain.hold()
     try:
         for binding in chain.departures:
@@ -86,7 +89,8 @@ async def depart(chain: SinkChain, claim: Claim, envelope: Envelope) -> Envelope
                 answer = await binding.ask("depart", binding.sink.depart(narrowed(envelope, seen)), Envelope)
                 envelope = envelope if answer is None else _readdress(binding, envelope, seen, answer)
     except SinkFailure as failure:  # nothing was sent, so the next hop is neither in doubt nor to blame
-        return replace(_failed(binding, claim, failure), kind=OutcomeKind.MESSAGE_REFUSED, reading=None)
+        result = _failed(binding, envelope.recipients, failures, failure)
+        return replace(result, kind=OutcomeKind.MESSAGE_REFUSED, reading=None)
     finally:
         chain.release()
     return envelope
@@ -124,7 +128,7 @@ async def _deliver(binding: Binding, claim: Claim, recipients_max: int, now: Cal
             said = _spread(binding, batch, await binding.ask("deliver", binding.sink.deliver(seen), (Reply, Sequence)))
         except SinkFailure as failure:
             if all(isinstance(answer, Reply) and answer.transient for answer in answers.said.values()):
-                return _failed(binding, claim, failure)
+                return _failed(binding, claim.delivery.recipients, claim.delivery.wait.sink_failures, failure)
             # Earlier calls have settled some recipients, who must not get the message again.
             answers.said.update(dict.fromkeys(recipients[start:], Reply(451, str(failure), "4.3.0")))
             break
@@ -166,14 +170,14 @@ def _spread(
         raise SinkFailure(f"sink {binding.name} answered nonsense") from error
 
 
-def _failed(binding: Binding, claim: Claim, failure: SinkFailure) -> AttemptResult:
+def _failed(binding: Binding, recipients: Sequence[Recipient], failures: int, failure: SinkFailure) -> AttemptResult:
     """Return the result that defers a delivery after its sink has failed, or holds it if that happened too often."""
     if isinstance(failure, SinkOutage):
         reply = Reply(451, str(failure), "4.3.0")
         return AttemptResult(
             OutcomeKind.MESSAGE_REFUSED, reply=reply, reason=reply.text, remote=binding.name, own_reply=True
         )
-    count = claim.delivery.wait.sink_failures + 1
+    count = failures + 1
     timed_out, last = isinstance(failure, SinkTimeout), count >= SINK_FAILURES_MAX
     reason = f"{failure}, in {count} attempts" if last else str(failure)
     return AttemptResult(
@@ -183,7 +187,7 @@ def _failed(binding: Binding, claim: Claim, failure: SinkFailure) -> AttemptResu
         remote=binding.name,
         own_reply=True,
         sink_failed=True,
-        held=tuple((recipient, reason) for recipient in claim.delivery.recipients) if last else (),
+        held=tuple((recipient, reason) for recipient in recipients) if last else (),
         reading=None if timed_out or last else Reading(About.UNKNOWN, Stage.MAIL),
     )
 

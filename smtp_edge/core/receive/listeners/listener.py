@@ -77,6 +77,7 @@ class SharedListenerOptions:
     """Whether to set SO_REUSEPORT, so that other worker processes can listen on the same addresses."""
     on_refusal: OnRefusal = ignore_refusal
     protocols: Protocols = field(default_factory=dict)
+    canary_address: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +134,7 @@ class Listener(ListenerSocket):
             policy,
             MailDataOptions.from_settings(settings, limits, shared.queue),
             access=access,
+            canary_address=shared.canary_address,
             proxies=Networks(settings.proxy_networks),
             login=None
             if authenticator is None

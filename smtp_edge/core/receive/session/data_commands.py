@@ -198,7 +198,7 @@ class DataReceiver:
             return data
         message.size_bytes = data.size_bytes
         received = self._state.build_message(message.transaction, data, time.monotonic() - message.began)
-        if self.hooks is not None and self.hooks.concerns(received):
+        if self.hooks is not None and not message.transaction.is_canary and self.hooks.concerns(received):
             return self.hooks.data(received, self._acceptor.spool)
         return received
 

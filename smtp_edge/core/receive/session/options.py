@@ -84,6 +84,8 @@ class SessionOptions:
     policy: RelayPolicy
     mail_data: MailDataOptions
     access: AccessRules = field(default_factory=AccessRules)
+    canary_address: str = ""
+    """The address of the cluster's test messages, if listeners take them. No rule or sink is asked about it."""
     starttls: ssl.SSLContext | None = None
     implicit_tls: ssl.SSLContext | None = None
     """The TLS context if connections begin with a TLS handshake."""

@@ -19,6 +19,7 @@ from functools import lru_cache
 import msgspec
 import structlog
 
+from router.addresses import canonical_address
 from router.policy import Submission
 from smtp_edge.base.smtp.address import SyntaxFault, can_exist
 from smtp_edge.base.smtp.loose_path import read_loose_path
@@ -102,6 +103,8 @@ class InboundTransaction(msgspec.Struct):
     recipients: list[Recipient] = msgspec.field(default_factory=list)
     chunked: bool = False
     """True once the client has sent a BDAT command for this message."""
+    is_canary: bool = False
+    """True if the only recipient is the address of the cluster's test messages."""
 
 
 class ProtocolState:
@@ -362,9 +365,14 @@ class ProtocolState:
         recipient = self._parse_recipient(path) if path.parameters else Recipient(path.address)
         if not (path.address.isascii() or self._allow_utf8(transaction)):
             return RECIPIENT_NEEDS_UTF8
-        if len(transaction.recipients) >= self.options.settings.recipients_max:
+        own = self.options.canary_address
+        is_canary = canonical_address(path.address) == own if own else False
+        # A canary needs a transaction of its own, or other recipients would escape the sinks with it.
+        most = 1 if is_canary or transaction.is_canary else self.options.settings.recipients_max
+        if len(transaction.recipients) >= most:
             return TOO_MANY_RECIPIENTS
-        refusal = self._refuse_recipient(transaction, recipient)
+        transaction.is_canary = is_canary
+        refusal = None if is_canary else self._refuse_recipient(transaction, recipient)
         if refusal is not None:
             self._count_refused_recipient()
             return refusal

@@ -51,7 +51,9 @@ class SessionSinks:
         """Return True if a sink could still refuse this command, so that `review` must be called before the reply."""
         if self.hooks is None or verb not in self.hooks.asked or reply.code >= 300:
             return False
-        return verb != b"RCPT" or self.hooks.wants_recipient(self._state.last_recipient)
+        if verb != b"RCPT" or (transaction := self._state.transaction) is None:
+            return True
+        return not transaction.is_canary and self.hooks.wants_recipient(self._state.last_recipient)
 
     async def review(self, verb: bytes, reply: Reply) -> Reply:
         """Ask the sinks about a command that the server has accepted, and return the reply for the client.

@@ -1,0 +1,94 @@
+"""Defines and checks the `[canary]` section of node.toml, which makes the cluster test that smart hosts deliver."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Annotated
+
+from msgspec import Meta, field
+
+from router.addresses import canonical_address
+from smtp_edge.config.values.endpoints import Endpoint, check_host
+from smtp_edge.config.values.extras import advise_extra
+from smtp_edge.config.values.problem import Problem
+from smtp_edge.config.values.section import Section
+from smtp_edge.config.values.types import Word
+
+HOSTS_MAX = 64
+"""Most smart hosts that get canaries. Their records must fit into one record of gossip."""
+_ADDRESS = re.compile(r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~.-]{1,64}@[A-Za-z0-9-]+(?:\.[A-Za-z0-9-]+)+")
+_IMAP_URL = re.compile(r"imap(s?)://([^/@\s]+)/?", re.IGNORECASE)
+
+
+def parse_canary_address(given: str) -> str:
+    """Check and return a plain address in ASCII, or an empty string. Raises ValueError."""
+    address = given.strip()
+    if address and (len(address) > 254 or not _ADDRESS.fullmatch(address)):
+        raise ValueError(f"{given[:80]!r} is not a plain address; write it like canary@example.org, in ASCII")
+    return address
+
+
+def parse_imap_url(url: str) -> tuple[Endpoint, bool]:
+    """Return the server that a URL names, and whether it begins with TLS. Raises ValueError."""
+    found = _IMAP_URL.fullmatch(url)
+    if found is None:  # the value is not shown, as it may hold a password
+        raise ValueError("write imaps://HOST or imap://HOST, with an optional port and without a user or a folder")
+    server = Endpoint.parse(found[2], default_port=993 if found[1] else 143)
+    check_host(server.host)
+    return server, bool(found[1])
+
+
+def _check_imap_url(given: str) -> str:
+    if given:
+        parse_imap_url(given)
+    return given
+
+
+CanaryAddress = Annotated[str, parse_canary_address]
+
+
+class CanarySettings(Section):
+    """[canary]: test messages that show whether the mail which a smart host accepts really arrives."""
+
+    to: CanaryAddress = ""
+    """The address to which canaries are sent. Empty = there are no canaries."""
+    from_: CanaryAddress = field(default="", name="from")
+    interval_s: Annotated[float, Meta(ge=1, le=604_800)] = 300.0
+    timeout_s: Annotated[float, Meta(ge=1, le=86_400)] = 300.0
+    imap: Annotated[str, _check_imap_url] = ""
+    """The server of the mailbox that receives the canaries. Empty = the cluster's own listeners receive them."""
+    user: Word = ""
+    password_file: Path | None = None
+    oauth: str = ""
+    tls_ca: Path | None = None
+
+    @property
+    def own_address(self) -> str:
+        """The address whose mail the listeners take for canaries, in its canonical form; empty if there is none."""
+        return canonical_address(self.to) if self.to and not self.imap else ""
+
+
+def find_problems(canary: CanarySettings, hosts_count: int, oauth_names: Collection[str]) -> Iterator[Problem]:
+    """Yield the errors of a `[canary]` section that would test `hosts_count` smart hosts."""
+    if canary == CanarySettings():
+        return
+    if not canary.to:
+        yield Problem("canary.to", "is required: the address to which the test messages are sent")
+    if not canary.from_:
+        yield Problem("canary.from", "is required: a sender that the smart hosts accept")
+    if hosts_count > HOSTS_MAX:
+        yield Problem("canary", f"at most {HOSTS_MAX} smart hosts can be tested; set canary = false in the others")
+    if not canary.imap:
+        keys = [key for key in ("user", "password_file", "oauth", "tls_ca") if getattr(canary, key)]
+        yield from (Problem(f"canary.{key}", "needs canary.imap, the server of the mailbox") for key in keys)
+        return
+    if (canary.password_file is None) != bool(canary.oauth):
+        yield Problem("canary.imap", "needs either canary.password_file or canary.oauth")
+    if canary.oauth and canary.oauth not in oauth_names:
+        text = f"no [[oauth]] is named {canary.oauth!r}; known names: {', '.join(oauth_names) or 'none'}"
+        yield Problem("canary.oauth", text, depends_on=("oauth",))
+    if find_spec("imapclient") is None:
+        yield Problem("canary.imap", f"needs the library IMAPClient: {advise_extra('imap')}")

@@ -1,0 +1,14 @@
+"""Sends test messages (canaries) through each smart host, and sets aside a host that accepts mail but delivers none.
+
+    record      what the cluster knows about the canaries of each host, which the relays gossip and merge
+    plan        how often a host gets canaries within its quotas
+    watch       when canaries are due, and when missing ones prove that a host swallows mail
+    message     builds a canary, and recognises one that has come back
+    post        sends one canary past the queue
+    mailbox     speaks IMAP with the mailbox that receives canaries
+    reader      visits that mailbox at intervals
+    findings    what `health` says
+    canaries    connects these parts to a node
+
+docs/canaries.md describes the feature for operators.
+"""

@@ -1,0 +1,327 @@
+"""Connects the canaries to a node: its gossip, its router, its listeners and its data folder.
+
+Of the relays that can reach a smart host, the one with the lowest node id sends its canaries. Two relays may do so for
+a moment or during a partition, which costs only a few more messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
+
+import structlog
+from msgspec.structs import replace
+
+from gossip.durable_file import replace_file
+from gossip.linkstate import Snapshot
+from gossip.transport.local_member import Gossip
+from router.addresses import canonical_address
+from router.decision import ACCEPTED, Hop, HopKind
+from router.engine import RoutingEngine
+from router.links.measured_link import MeasuredLink
+from router.policy import Submission
+from smtp_edge.base.monitoring.findings import Cause, Finding
+from smtp_edge.base.monitoring.histogram import Histogram
+from smtp_edge.base.monitoring.problems import tidy_line
+from smtp_edge.base.runtime.background import BackgroundTasks
+from smtp_edge.config.settings import Settings
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
+from smtp_edge.core.hooks import Ticket
+from smtp_edge.core.send.outbound import Outbound
+from smtp_edge.envelope import Client, ReceivedMessage
+from smtp_edge.features.canary.findings import describe_verdict, judge_canaries
+from smtp_edge.features.canary.message import READ_BYTES_MAX, Token, build_canary, read_token
+from smtp_edge.features.canary.plan import build_plan
+from smtp_edge.features.canary.post import Post
+from smtp_edge.features.canary.reader import MailboxReader
+from smtp_edge.features.canary.record import Arrival, Canary, HostRecord, Report, parse_report
+from smtp_edge.features.canary.watch import Watch, find_sight
+from smtp_edge.reply import Reply
+from smtp_edge.sinks.message.message import Content
+
+log = structlog.get_logger()
+
+FILE = "canaries.json"
+TICK_S = 2.0
+"""The longest time between two checks for due and overdue canaries. News by gossip cause a check at once."""
+LISTEN_S = 10.0
+"""A relay sends nothing for this long after its start, or for one interval, to hear the others and be heard."""
+TAKEN = Reply(250, "Ok: this address takes only test messages", "2.0.0")
+NO_CANARY = Reply(451, "this address takes only the relay's own test messages", "4.2.1")
+"""Other mail is not dropped silently. A 5yz reply could put the address on a provider's suppression list."""
+
+
+class Canaries:
+    """The canaries of one node. It does nothing while `[canary]` is not configured. `configure` starts it."""
+
+    def __init__(
+        self,
+        context: Context,
+        engine: RoutingEngine,
+        routing: RoutingShell,
+        gossip: Gossip,
+        outbound: Outbound,
+        create_key: Callable[[], str],
+    ) -> None:
+        self._context, self._engine, self._routing, self._gossip = context, engine, routing, gossip
+        self._post = Post(context, engine, routing)
+        self._reader = MailboxReader(outbound, context.problems, self._note_arrival, context.clock)
+        self._settings: Settings | None = None
+        self._tasks, self._news = BackgroundTasks(), asyncio.Event()
+        self._sending: dict[str, asyncio.Task[None]] = {}
+        self._create_key, self._key, self._sends_from = create_key, "", 0.0
+        self._names: set[str] = set()
+        """The smart hosts of this node's configuration that get canaries, from here or from other relays."""
+        self._records: dict[str, HostRecord] = {}
+        self._watches = defaultdict[str, Watch](Watch)
+        self._reports: dict[str, tuple[str, Report]] = {}
+        """The last report of each other relay, as it was advertised and parsed, by node id."""
+        self._receivers = defaultdict[str, set[str]](set)
+        """For each relay, the smart hosts whose canaries its listeners were seen to take."""
+        self._refusals: dict[str, str] = {}
+        self._set_aside: set[str] = set()
+        self._saved: object = None
+        self.round_trips = defaultdict[str, Histogram](Histogram)
+        """The round trips of the canaries that this relay has received or read, by the name of the smart host."""
+
+    # -- life ----------------------------------------------------------------------------------------------------------
+
+    async def configure(self, settings: Settings, *, may_read: bool) -> None:
+        """Start, change or end the canaries. Only one worker of a machine `may_read` the mailbox."""
+        if self._settings is None and not settings.canary.to:
+            return
+        await self.stop()
+        if self._settings is None:
+            self._key = self._create_key()
+            self._sends_from = self._context.now() + min(LISTEN_S, settings.canary.interval_s)
+            self._records = await asyncio.to_thread(_load, settings.node.data_dir / FILE)
+        self._settings, self._names = settings, {host.name for host in settings.list_canary_hosts()}
+        self._refusals.clear()
+        self._reader.configure(settings if may_read else None)
+        admissions = self._context.hooks.admit
+        admissions.attach(self, when=False)
+        if settings.canary.own_address:
+            admissions.insert(0, self)  # no limit on senders may refuse a canary
+        self._advertise()
+        if settings.canary.to:
+            self._tasks.start("canaries", self._run)
+        if self._reader.can_read:
+            self._tasks.start("canary mailbox", self._reader.run)
+
+    async def stop(self) -> None:
+        """Stop sending and reading canaries."""
+        await self._tasks.stop()
+        sending = list(self._sending.values())
+        for task in sending:
+            task.cancel()
+        await asyncio.gather(*sending, return_exceptions=True)
+
+    async def _run(self) -> None:
+        assert self._settings is not None
+        canary = self._settings.canary
+        while True:
+            self._news.clear()
+            self._review(self._settings)
+            self._advertise()
+            await self._save(self._settings.node.data_dir / FILE)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(TICK_S, canary.interval_s / 4, canary.timeout_s / 4)):
+                    await self._news.wait()
+
+    async def _save(self, path: Path) -> None:
+        """Store the records, so that a host stays set aside and judged when all relays start again."""
+        records = dict(self._records)
+        if records != self._saved:
+            self._saved = records
+            try:
+                await asyncio.to_thread(replace_file, path, Report(records).encode().encode(), mode=0o600)
+                self._context.problems.clear(Cause.STATE_FILE, FILE)
+            except OSError as error:
+                self._context.problems.show(Cause.STATE_FILE, FILE, f"{path} cannot be written: {error.strerror}")
+
+    # -- gossip --------------------------------------------------------------------------------------------------------
+
+    def hear(self, snapshot: Snapshot) -> None:
+        """Merge what the other relays advertise."""
+        if self._settings is None:
+            return
+        before, self._reports = self._reports, {}
+        for node in snapshot.nodes:
+            text, known = node.load.canaries, before.get(node.node_id)
+            if known is not None and known[0] == text:
+                self._reports[node.node_id] = known
+            elif text and node.node_id != self._context.node_id:
+                with contextlib.suppress(ValueError):
+                    self._reports[node.node_id] = text, (report := parse_report(text))
+                    for name, record in report.hosts.items():
+                        self._records[name] = self._records.get(name, record).merge(record)
+                    self._news.set()
+
+    def _advertise(self) -> None:
+        """Tell the router which hosts are set aside, and the other relays all that is known here."""
+        set_aside = {name for name in self._names if self._records.get(name, HostRecord()).is_set_aside}
+        for name in sorted(set_aside ^ self._set_aside):
+            verdict = self._records.get(name, HostRecord()).verdict
+            if name in set_aside and verdict is not None:
+                finding = describe_verdict(name, verdict)
+                log.warning("canary.set_aside", host=name, what=finding.text, advice=finding.advice)
+            else:
+                log.info("canary.returned", host=name)
+        if set_aside != self._set_aside:
+            self._set_aside = set_aside
+            self._routing.set_aside([_hop(name) for name in sorted(set_aside)])
+        report = Report(self._records, self._key, tuple(self._find_links()), self._reader.can_read)
+        self._gossip.canaries = report.encode() if self._settings is not None and self._settings.canary.to else ""
+
+    def _find_links(self) -> dict[str, MeasuredLink]:
+        """Return the links over which this relay can send canaries now, by the name of the smart host."""
+        names = sorted(self._names) if self._context.now() >= self._sends_from else ()
+        links = ((name, self._engine.link(_hop(name))) for name in names)
+        return {name: link for name, link in links if link is not None and link.open}
+
+    # -- sending and judging -------------------------------------------------------------------------------------------
+
+    def _review(self, settings: Settings) -> None:
+        """Take the next steps for every smart host: judge it, and send the canaries that are due."""
+        context, canary, standing = self._context, settings.canary, self._gossip.standing()
+        now, wall_ms, lost = context.now(), self._wall_ms(), standing.away_s.keys() - standing.stopped
+        reports = {node: report for node, (_, report) in self._reports.items() if node in standing.heard_at}
+        ahead = [report for node, report in reports.items() if node < context.node_id]
+        wanted = self._names.union(*(report.sends for report in reports.values()))
+        self._records = records = {name: self._records.get(name, HostRecord()) for name in sorted(wanted)}
+        self._watches = defaultdict(Watch, {name: it for name, it in self._watches.items() if name in self._names})
+        self._reader.is_wanted = not any(report.reads for report in ahead)
+        links, accepted = self._find_links(), self._count_accepted()
+        for name, record in records.items():
+            if record.last is not None and record.last.receiver:
+                self._receivers[record.last.receiver].add(name)
+        for name in sorted(self._names):
+            watch, link = self._watches[name], self._engine.link(_hop(name))
+            quotas = link.limiter.quotas if link is not None and link.limiter is not None else ()
+            plan = build_plan(canary.interval_s, canary.timeout_s, (quota.limit for quota in quotas))
+            others = {other: record for other, record in records.items() if other != name}
+            records[name] = self._count_taken(records[name], watch.count_taken(accepted[name]))
+            if not records[name].count_owed():
+                records[name] = records[name].with_return(wall_ms)
+            watch.hear(records[name], plan, accepted[name], now, wall_ms)
+            records[name] = watch.review(others, plan, find_sight(name, records[name], self._receivers, lost), now)
+            if name not in links or any(name in report.sends for report in ahead):
+                self._refusals.pop(name, None)
+            if name in links and name not in self._sending:
+                is_sender = not any(name in report.sends for report in ahead)
+                if count := watch.count_due(others, plan, now, is_sender=is_sender):
+                    self._begin_sending(settings, links[name], count)
+
+    def _count_accepted(self) -> Counter[str]:
+        """Count the messages that each smart host has accepted from this process."""
+        counts = Counter[str]()
+        for (_, hop, outcome), count in self._context.counters.attempts.items():
+            if outcome == ACCEPTED:
+                counts[hop.removeprefix(f"{HopKind.SMART_HOST}:")] += count
+        return counts
+
+    def _count_taken(self, record: HostRecord, count: int) -> HostRecord:
+        """Return a record whose verdict has this relay's count of the mail that the host may have swallowed."""
+        verdict = record.verdict
+        if verdict is None or verdict.ended_ms or not count:
+            return record
+        return record.merge(HostRecord(verdict=replace(verdict, taken={self._context.node_id[:8]: count})))
+
+    def _begin_sending(self, settings: Settings, link: MeasuredLink, count: int) -> None:
+        name, wall_ms = link.hop.name, self._wall_ms()
+        record = self._records[name]
+        canaries = [Canary(record.sent.number + 1 + at, wall_ms) for at in range(count)]
+        self._records[name] = replace(record, sent=canaries[-1])
+        self._sending[name] = task = asyncio.create_task(self._send(settings, link, canaries))
+        task.add_done_callback(lambda _: self._sending.pop(name))
+        self._news.set()
+
+    async def _send(self, settings: Settings, link: MeasuredLink, canaries: Iterable[Canary]) -> None:
+        name, to = link.hop.name, settings.canary.to
+        sender = next(host.canary_from for host in settings.smart_host if host.name == name) or settings.canary.from_
+        for canary in canaries:
+            content = build_canary(name, replace(canary, sent_ms=self._wall_ms()), self._key, sender, to)
+            reason = await self._post.send(link, sender, to, content)
+            log.info("canary.sent", host=name, number=canary.number, refusal=reason)
+            if reason:
+                self._refusals[name] = tidy_line(reason)
+                return
+            self._refusals.pop(name, None)
+            self._watches[name].note_accepted(canary.number, self._context.now())
+
+    # -- receiving -----------------------------------------------------------------------------------------------------
+
+    def check_recipient(self, client: Client, submission: Submission) -> None:
+        """Refuse nothing. This method and `check` implement the hook `admit`."""
+
+    def check(self, message: ReceivedMessage, ticket: Ticket) -> Awaitable[Reply] | None:
+        """Answer a message to the canaries' address, so that it is neither queued nor relayed. Ignore all others."""
+        assert self._settings is not None
+        recipients, own = message.envelope.recipients, self._settings.canary.own_address
+        if message.client.peer_id or len(recipients) != 1 or canonical_address(recipients[0].address) != own:
+            return None
+        return self._take(message)
+
+    async def _take(self, message: ReceivedMessage) -> Reply:
+        content = b""
+        async with contextlib.aclosing((await Content.load(message.data)).all()) as chunks:
+            async for chunk in chunks:
+                if len(content := content + chunk) >= READ_BYTES_MAX:
+                    break
+        token, is_answer = read_token(content)
+        if token is not None and message.envelope.sender and not is_answer:
+            self._note_arrival(token, False, self._context.node_id)
+        return NO_CANARY if token is None else TAKEN
+
+    def _note_arrival(self, token: Token, is_junk: bool, receiver: str = "") -> None:
+        """Record the arrival of a canary, unless it is forged or has arrived before."""
+        keys = [self._key, *(report.key for _, report in self._reports.values() if report.key)]
+        name = token.find_host(self._records, keys)
+        if name is None or not self._records[name].is_news(token.canary):
+            return
+        took_ms = max(0, self._wall_ms() - token.canary.sent_ms)
+        self._records[name] = self._records[name].with_arrival(Arrival(token.canary, took_ms, receiver, is_junk))
+        self.round_trips[name].add(took_ms / 1000)
+        log.info("canary.arrived", host=name, number=token.canary.number, round_trip_s=took_ms / 1000, junk=is_junk)
+        self._news.set()
+
+    # -- operators -----------------------------------------------------------------------------------------------------
+
+    def release(self, name: str, by: str) -> bool:
+        """Bring back a smart host in the whole cluster, and return True if it was set aside."""
+        if name not in self._set_aside:
+            return False
+        log.warning("order", order="host-undrain", what=f"smart host {name} is no longer set aside", by=by)
+        self._records[name] = self._records[name].with_return(self._wall_ms())
+        self._advertise()
+        self._news.set()
+        return True
+
+    def list_findings(self) -> list[Finding]:
+        """Return the findings about the smart hosts of this node's configuration."""
+        if self._settings is None:
+            return []
+        records, canary = {name: it for name, it in self._records.items() if name in self._names}, self._settings.canary
+        return list(judge_canaries(records, self._refusals, canary.to, canary.timeout_s, self._wall_ms()))
+
+    def _wall_ms(self) -> int:
+        return int(1000 * self._context.clock().timestamp())
+
+
+def _hop(name: str) -> Hop:
+    return Hop(HopKind.SMART_HOST, name)
+
+
+def _load(path: Path) -> dict[str, HostRecord]:
+    """Return the stored records. If the file is unusable, the other relays or new canaries replace them."""
+    try:
+        return parse_report(path.read_bytes()).hosts
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError) as error:
+        log.warning("canary.state_lost", path=str(path), reason=str(error))
+        return {}

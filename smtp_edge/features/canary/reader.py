@@ -1,0 +1,99 @@
+"""Visits the canaries' IMAP mailbox at intervals, for as long as this relay is the one that reads it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING
+
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime.late_import import import_late
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.text_files import TextFileError
+from smtp_edge.core.send.connection.access_tokens import TokenFault
+from smtp_edge.core.send.outbound import Outbound
+from smtp_edge.features.canary.message import Token
+
+if TYPE_CHECKING:
+    from smtp_edge.features.canary.mailbox import Mailbox
+
+VISIT_S = 15.0
+"""The longest time between two visits. The round trip of a canary includes the wait for the next one."""
+KEPT_TIMEOUTS = 2
+"""A canary is deleted from the mailbox when it is this many times as old as `canary.timeout_s`."""
+
+
+class MailboxReader:
+    """Passes the canaries in the mailbox to `on_found`, each with whether it is in the junk folder."""
+
+    def __init__(
+        self,
+        outbound: Outbound,
+        problems: Problems,
+        on_found: Callable[[Token, bool], None],
+        clock: Callable[[], datetime],
+    ) -> None:
+        self._outbound, self._problems, self._on_found, self._clock = outbound, problems, on_found, clock
+        self._settings: Settings | None = None
+        self.is_wanted = False
+        """Whether no relay with a lower node id can read the mailbox."""
+        self.can_read = False
+        """Whether this relay has a mailbox, and its last visit has not failed."""
+
+    def configure(self, settings: Settings | None) -> None:
+        """Set the settings for the next `run`, or None if this process does not read."""
+        self._settings = settings if settings is not None and settings.canary.imap else None
+        self._show("")
+
+    async def run(self) -> None:
+        """Visit the mailbox until cancelled."""
+        settings = self._settings
+        assert settings is not None
+        await import_late("smtp_edge.features.canary.mailbox")
+        from smtp_edge.features.canary.mailbox import Mailbox
+
+        canary, create_context = settings.canary, self._outbound.files.create_context
+        mailbox = Mailbox(canary, partial(create_context, canary.tls_ca))
+        pause_s = min(VISIT_S, canary.interval_s / 4, canary.timeout_s / 10)
+        try:
+            while True:
+                if not self.is_wanted:
+                    mailbox.close()
+                    self._show("")
+                elif not await self._visit(settings, mailbox):
+                    await asyncio.sleep(canary.interval_s)  # more attempts could lock the account
+                await asyncio.sleep(pause_s)
+        finally:
+            mailbox.close()
+
+    async def _visit(self, settings: Settings, mailbox: Mailbox) -> bool:
+        """Make one visit. Return False if the login was refused."""
+        from smtp_edge.features.canary.mailbox import MailboxError
+
+        wall_ms, kept_ms = 1000 * self._clock().timestamp(), 1000 * KEPT_TIMEOUTS * settings.canary.timeout_s
+        try:
+            secret = await self._find_secret(settings)
+            found = await mailbox.visit(secret, lambda token: abs(wall_ms - token.canary.sent_ms) > kept_ms)
+        except (MailboxError, TokenFault, TextFileError, OSError) as error:
+            self._show(f"the canaries' mailbox at {settings.canary.imap} cannot be read: {describe_error(error)}")
+            return not (isinstance(error, MailboxError) and error.is_login)
+        self._show("")
+        for item in found:
+            self._on_found(item.token, item.is_junk)
+        return True
+
+    async def _find_secret(self, settings: Settings) -> str:
+        if settings.canary.password_file is not None:
+            return self._outbound.files.find_password(settings.canary.password_file)
+        return await self._outbound.tokens.get(next(it for it in settings.oauth if it.name == settings.canary.oauth))
+
+    def _show(self, fault: str) -> None:
+        self.can_read = self._settings is not None and not fault
+        if fault:
+            self._problems.show(Cause.CANARY_MAILBOX, "canary", fault)
+        else:
+            self._problems.clear(Cause.CANARY_MAILBOX, "canary")

@@ -1,0 +1,154 @@
+"""Defines what the cluster knows about the canaries of each smart host. This module does no I/O.
+
+Every relay advertises all that it knows, and merges what the others advertise. Merging only moves values forward, so
+the relays agree in whatever order they hear each other, and the knowledge outlives any one of them. The canaries of a
+host are numbered, and decisions compare these numbers instead of times, which come from different clocks.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+ARRIVALS_KEPT = 12
+"""How many numbers of arrived canaries are remembered. Older canaries are ignored, because they could be replays."""
+ARRIVALS_TO_RETURN = 2
+"""A host that is set aside returns when this many canaries have arrived that were sent afterwards."""
+
+Count = Annotated[int, Meta(ge=0, lt=2**44)]
+"""A number of a canary, a count, or a Unix time in milliseconds."""
+Text = Annotated[str, Meta(max_length=200)]
+
+
+class Canary(Struct, frozen=True, order=True, array_like=True):
+    """One test message of a smart host."""
+
+    number: Count = 0
+    sent_ms: Count = 0
+
+
+class Arrival(Struct, frozen=True, order=True, array_like=True):
+    """A canary that has come back."""
+
+    canary: Canary
+    took_ms: Count
+    receiver: Text = ""
+    """The node id of the relay whose listener took the canary; empty if it was read from the mailbox."""
+    is_junk: bool = False
+
+
+class Verdict(Struct, frozen=True, array_like=True):
+    """The decision to set a smart host aside."""
+
+    number: Count
+    """The number of the last canary that had been sent."""
+    good: Canary
+    """The last canary that had arrived."""
+    ended_ms: Count = 0
+    """When the host returned; 0 while it is set aside."""
+    taken: dict[Text, Count] = {}
+    """How many messages the host has accepted since the last good canary, by the node id of the relay."""
+
+
+class HostRecord(Struct, frozen=True, array_like=True):
+    """What is known about the canaries of one smart host."""
+
+    sent: Canary = Canary()
+    """The canary with the highest number."""
+    arrived: Annotated[tuple[Count, ...], Meta(max_length=ARRIVALS_KEPT)] = ()
+    """The highest numbers of the canaries that have arrived, in ascending order."""
+    last: Arrival | None = None
+    """The arrival with the highest number."""
+    missed: Count = 0
+    """The highest number of a canary that the host accepted and that was overdue."""
+    doubts: Count = 0
+    """A counter that grows whenever the other hosts are asked for canaries, to show that the way back works."""
+    verdict: Verdict | None = None
+
+    @property
+    def newest(self) -> int:
+        """The highest number of a canary that has arrived, or 0."""
+        return self.last.canary.number if self.last is not None else 0
+
+    @property
+    def missing(self) -> int:
+        """How many canaries in a row have stayed away."""
+        return max(0, self.missed - self.newest)
+
+    @property
+    def is_set_aside(self) -> bool:
+        """Whether the host may get only canaries."""
+        return self.verdict is not None and not self.verdict.ended_ms
+
+    @property
+    def works(self) -> bool:
+        """Whether the host has delivered a canary, and none has stayed away since."""
+        return self.last is not None and not self.missing
+
+    def is_news(self, canary: Canary) -> bool:
+        """Return True if it is certain that a canary has not arrived before."""
+        is_forgotten = len(self.arrived) == ARRIVALS_KEPT and canary.number < self.arrived[0]
+        return canary.number not in self.arrived and not is_forgotten
+
+    def with_arrival(self, arrival: Arrival) -> HostRecord:
+        """Return the record with the arrival of a canary."""
+        return self.merge(HostRecord(arrival.canary, (arrival.canary.number,), arrival))
+
+    def with_return(self, wall_ms: int) -> HostRecord:
+        """Return the record in which a host that is set aside has returned."""
+        if self.verdict is None or self.verdict.ended_ms:
+            return self
+        return replace(self, verdict=replace(self.verdict, ended_ms=wall_ms))
+
+    def count_owed(self) -> int:
+        """Return how many more canaries must arrive before a host that is set aside returns."""
+        after = self.verdict.number if self.verdict is not None else 0
+        return max(0, ARRIVALS_TO_RETURN - sum(number > after for number in self.arrived))
+
+    def merge(self, other: HostRecord) -> HostRecord:
+        """Return all that either record knows."""
+        return HostRecord(
+            max(self.sent, other.sent),
+            tuple(sorted({*self.arrived, *other.arrived})[-ARRIVALS_KEPT:]),
+            max(filter(None, (self.last, other.last)), default=None),
+            max(self.missed, other.missed),
+            max(self.doubts, other.doubts),
+            _merge_verdicts(self.verdict, other.verdict),
+        )
+
+
+class Report(Struct, frozen=True, array_like=True):
+    """What one relay advertises about canaries. Later releases may add fields at the end of any of these structures."""
+
+    hosts: dict[Text, HostRecord] = {}
+    """The records by the name of the smart host."""
+    key: Text = ""
+    """The random key with which this process authenticates its canaries. Only members of the cluster hear gossip."""
+    sends: tuple[Text, ...] = ()
+    """The smart hosts through which the relay can send canaries now."""
+    reads: bool = False
+    """Whether the relay offers to read the mailbox, and has not failed to."""
+
+    def encode(self) -> str:
+        """Return the report as JSON, for gossip and for the file."""
+        return msgspec.json.encode(self, order="sorted").decode()
+
+
+def parse_report(text: str | bytes) -> Report:
+    """Parse the result of `Report.encode`. Raises ValueError."""
+    try:
+        return msgspec.json.decode(text, type=Report)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ValueError(str(error)) from None
+
+
+def _merge_verdicts(one: Verdict | None, other: Verdict | None) -> Verdict | None:
+    if one is None or other is None:
+        return one or other
+    if (one.number, one.good) != (other.number, other.good):
+        return max(one, other, key=lambda verdict: (verdict.number, verdict.good))
+    taken = {node: max(one.taken.get(node, 0), other.taken.get(node, 0)) for node in one.taken | other.taken}
+    return replace(one, ended_ms=max(one.ended_ms, other.ended_ms), taken=taken)

@@ -1,0 +1,138 @@
+"""Decides when a smart host is due for canaries, and when it is set aside. This module does no I/O.
+
+The relay that has sent a canary waits for it. A host is set aside after these steps:
+
+    1  a canary that the host has accepted is overdue
+    2  a canary that is then sent through another host (a witness) arrives
+    3  several canaries (a volley) are sent at once, and all of them become overdue
+    4  a witness that is then sent arrives too
+
+Any newer canary of the host that arrives ends the inquiry. The witnesses show that the way back worked before the
+volley and after it. Without the first one, a provider that only retries later than another after an outage of the
+mailbox would be set aside. An inquiry is lost with its relay, and the next sender begins anew.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
+
+from smtp_edge.features.canary.plan import WITNESSES, Plan
+from smtp_edge.features.canary.record import HostRecord, Verdict
+
+MARKS_MAX = 1000
+"""Most canaries after the last good one for which the count of the host's messages is remembered."""
+
+
+class Sight(enum.Enum):
+    """How sure a relay can be to hear of a canary that arrives. The value multiplies the size of a volley."""
+
+    CLEAR = 1
+    PARTIAL = 3
+    """A relay that has received canaries is unreachable. If it is only cut off, it may get some of this host's."""
+    BLIND = 0
+    """The relay that received this host's last canary is unreachable, and no other host was seen to deliver there."""
+
+
+def find_sight(name: str, record: HostRecord, receivers: Mapping[str, Collection[str]], lost: Collection[str]) -> Sight:
+    """Judge the sight of a host. `receivers` has the hosts whose canaries each relay took, and `lost` are relays."""
+    receiver = record.last.receiver if record.last is not None else ""
+    if receiver in lost and set(receivers.get(receiver, ())) <= {name}:
+        return Sight.BLIND
+    return Sight.PARTIAL if any(node in lost for node in receivers) else Sight.CLEAR
+
+
+class Watch:
+    """What one relay remembers about the canaries of one smart host. Call `hear` before the other methods."""
+
+    def __init__(self) -> None:
+        self._heard = HostRecord()
+        self._sent_at = self._spent_until = -math.inf
+        """When the cluster sent the last canary, and until when those so far have used up their part of the quotas."""
+        self._marks: dict[int, int] = {}
+        """For the numbers of recent canaries, how many messages the host had accepted from this relay by then."""
+        self._others_doubts: int | None = None
+        self._wanted = 0
+        """How many canaries are to be sent outside the schedule."""
+        self._pending: dict[int, float] = {}
+        """When the host accepted each canary of this relay that is neither overdue nor overtaken."""
+        self._end_inquiry()
+
+    def _end_inquiry(self) -> None:
+        self._misses, self._volley_after = 0, 0
+        """How many canaries have become overdue in this step, and the last number before the volley, if it began."""
+        self._asked: dict[str, int] | None = None
+        """While witnesses are awaited, the last number that each other host had been sent when they were asked for."""
+
+    def hear(self, record: HostRecord, plan: Plan, accepted: int, now: float, wall_ms: int) -> None:
+        """Take in the present record of the host, which has accepted `accepted` messages from this process so far."""
+        before, self._heard = self._heard, record
+        if count := record.sent.number - before.sent.number:
+            count = min(count, plan.reserve + 1) if before.sent.number else 1  # it may have been away for long
+            self._sent_at = now - max(0, wall_ms - record.sent.sent_ms) / 1000
+            self._spent_until = max(self._spent_until, self._sent_at) + count * plan.gap_s
+        if record.newest != before.newest or record.is_set_aside != before.is_set_aside:
+            self._end_inquiry()
+            over = record.newest if record.is_set_aside == before.is_set_aside else record.sent.number
+            self._pending = {number: at for number, at in self._pending.items() if number > over}
+            self._marks = {number: mark for number, mark in self._marks.items() if number >= record.newest}
+            self._wanted = int(record.is_set_aside and record.newest > before.newest)
+        if len(self._marks) < MARKS_MAX:
+            self._marks.setdefault(record.sent.number, accepted)
+
+    def count_taken(self, accepted: int) -> int:
+        """Return how many messages the host has accepted from this process since its last good canary was sent."""
+        return accepted - min(self._marks.values(), default=accepted)
+
+    # -- sending -------------------------------------------------------------------------------------------------------
+
+    def count_due(self, others: Mapping[str, HostRecord], plan: Plan, now: float, *, is_sender: bool) -> int:
+        """Return how many canaries this relay must send now. `is_sender` says that the regular ones are its job."""
+        before, self._others_doubts = self._others_doubts, sum(record.doubts for record in others.values())
+        if before is not None and self._others_doubts > before and is_sender and self._heard.works:
+            self._wanted = max(self._wanted, min(WITNESSES, max(1, plan.reserve // 2)))
+        if not (is_sender or self._volley_after):
+            self._wanted = 0
+        count = self._wanted
+        if plan.gap_s:
+            count = min(count, math.floor(plan.reserve + 1 - max(0.0, self._spent_until - now) / plan.gap_s))
+        if count > 0:
+            self._wanted -= count
+            return count
+        return int(is_sender and now >= max(self._sent_at + plan.interval_s, self._spent_until))
+
+    def note_accepted(self, number: int, now: float) -> None:
+        """Record that the host has accepted a canary of this relay. Only such a canary can be missed."""
+        if number > self._heard.newest:
+            self._pending[number] = now
+
+    # -- judging -------------------------------------------------------------------------------------------------------
+
+    def review(self, others: Mapping[str, HostRecord], plan: Plan, sight: Sight, now: float) -> HostRecord:
+        """Take the next step of the inquiry, if one is due, and return the host's record with its result."""
+        record = self._heard
+        # A host that is known to be slow gets that much more time, or it would be set aside again and again.
+        patience_s = plan.timeout_s + (record.last.took_ms / 1000 if record.last is not None else 0.0)
+        for number in [number for number, at in self._pending.items() if now - at >= patience_s]:
+            del self._pending[number]
+            self._misses += number > self._volley_after
+            record = replace(record, missed=max(record.missed, number))
+        if record.last is None or record.is_set_aside or sight is Sight.BLIND:
+            self._end_inquiry()
+            return record
+        volley = plan.volley * sight.value
+        if self._misses < (volley if self._volley_after else 1):
+            return record
+        if self._asked is None:
+            self._asked = {name: other.sent.number for name, other in others.items()}
+            return replace(record, doubts=record.doubts + 1)
+        if not any(other.newest > self._asked.get(name, 0) for name, other in others.items()):
+            return record
+        if self._volley_after:
+            return replace(record, verdict=Verdict(record.sent.number, record.last.canary))
+        self._end_inquiry()
+        self._volley_after, self._wanted = record.sent.number, volley
+        return record

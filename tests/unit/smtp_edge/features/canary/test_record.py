@@ -1,0 +1,66 @@
+"""Relays agree about canaries in whatever order they hear each other."""
+
+from __future__ import annotations
+
+import contextlib
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gossip.wire.sharding import CANARIES_BYTES_MAX
+from smtp_edge.config.sections.canary import HOSTS_MAX
+from smtp_edge.features.canary.record import Arrival, Canary, HostRecord, Report, Verdict, parse_report
+
+numbers = st.integers(0, 20)
+canaries = st.builds(Canary, numbers, st.integers(0, 2))
+records = st.builds(
+    HostRecord,
+    canaries,
+    st.sets(numbers, max_size=12).map(sorted).map(tuple),
+    st.none() | st.builds(Arrival, canaries, numbers, st.sampled_from(["", "r1"]), st.booleans()),
+    numbers,
+    numbers,
+    st.none()
+    | st.builds(
+        Verdict, st.integers(0, 1), st.just(Canary()), numbers, st.dictionaries(st.sampled_from("ab"), numbers)
+    ),
+)
+
+
+@given(records, records, records)
+def test_merging_depends_on_neither_order_nor_repetition(one, two, three):
+    assert one.merge(two) == two.merge(one)
+    assert one.merge(two).merge(three) == one.merge(two.merge(three))
+    assert one.merge(one) == one
+
+
+@given(records)
+def test_a_report_survives_its_encoding(record):
+    report = Report({"a": record}, "key", ("a",), True)
+    assert parse_report(report.encode()) == report
+
+
+@given(records, st.integers(0, 80), st.text('[]{},:"-0129eaflsnu', max_size=6))
+def test_a_damaged_report_raises_only_value_error(record, at, text):
+    encoded = Report({"a": record}).encode()
+    with contextlib.suppress(ValueError):
+        parse_report(encoded[:at] + text + encoded[at + 2 :])
+
+
+def test_a_report_of_a_later_release_with_further_fields_is_read():
+    assert parse_report('[{"a":[[3,5,"new"],[],null,0,0,null,"new"]},"key",[],false,"new"]').hosts["a"].sent.number == 3
+
+
+def test_a_replayed_canary_is_no_news_even_if_its_number_was_forgotten():
+    record = HostRecord()
+    for number in (*range(1, 20), 21):
+        record = record.with_arrival(Arrival(Canary(number), 10))
+    assert [number for number in range(1, 23) if record.is_news(Canary(number))] == [20, 22]
+
+
+def test_the_report_on_the_most_hosts_fits_into_gossip():
+    canary = Canary(5_000_000, 1_800_000_000_000)
+    verdict = Verdict(canary.number, canary, canary.sent_ms, {f"{node:08}": 100_000 for node in range(6)})
+    record = HostRecord(canary, (canary.number,) * 12, Arrival(canary, 99_000, "0" * 32), canary.number, 9999, verdict)
+    names = [f"{number:024}" for number in range(HOSTS_MAX)]
+    assert len(Report(dict.fromkeys(names, record), "0" * 64, tuple(names)).encode()) < CANARIES_BYTES_MAX

@@ -1,0 +1,142 @@
+"""One relay sends and judges the canaries of several hosts, whose delays a test chooses."""
+
+from __future__ import annotations
+
+import heapq
+import math
+import random
+from bisect import bisect_left
+
+import pytest
+from msgspec.structs import replace
+
+from router.limits.limit import parse_limit
+from smtp_edge.features.canary.plan import build_plan
+from smtp_edge.features.canary.record import Arrival, Canary, HostRecord
+from smtp_edge.features.canary.watch import Sight, Watch, find_sight
+from tests.long_form import FULL
+
+STEP_S, HOUR_S, DAY_S, WEEK_S = 10, 3600, 86_400, 604_800
+
+
+class Sender:
+    """`delay_s(host, now)` says how long a canary takes, and is infinite for one that is lost."""
+
+    def __init__(self, delay_s, hosts="ab", quotas=(), sight=Sight.CLEAR):
+        self.delay_s, self.sight, self.now, self.under_way = delay_s, sight, 0, []
+        self.records = dict.fromkeys(hosts, HostRecord())
+        self.watches = {host: Watch() for host in hosts}
+        self.plans = {host: build_plan(300, 300, map(parse_limit, quotas if host == "a" else ())) for host in hosts}
+        self.sent = {host: [] for host in hosts}
+        self.changes = []
+
+    def run(self, until_s):
+        for now in range(self.now, until_s, STEP_S):
+            self.now = now
+            while self.under_way and self.under_way[0][0] <= now:
+                _, host, canary = heapq.heappop(self.under_way)
+                self.records[host] = self.records[host].with_arrival(Arrival(canary, 1000 * now - canary.sent_ms))
+            for host in self.records:
+                self.step(host)
+        return self
+
+    def step(self, host):
+        watch, plan, now, before = self.watches[host], self.plans[host], self.now, self.records[host]
+        others = {name: record for name, record in self.records.items() if name != host}
+        watch.hear(before if before.count_owed() else before.with_return(1), plan, 0, now, 1000 * now)
+        record = watch.review(others, plan, self.sight, now)
+        for _ in range(watch.count_due(others, plan, now, is_sender=True)):
+            record = replace(record, sent=Canary(record.sent.number + 1, 1000 * now))
+            watch.note_accepted(record.sent.number, now)
+            self.sent[host].append(now)
+            heapq.heappush(self.under_way, (now + self.delay_s(host, now), host, record.sent))
+        if record.is_set_aside != before.is_set_aside:
+            self.changes.append((host, "aside" if record.is_set_aside else "back", now))
+        self.records[host] = record
+
+
+def swallowing(since_s, until_s=math.inf):
+    return lambda host, now: math.inf if host == "a" and since_s <= now < until_s else 1
+
+
+def by_chance(rng, otherwise=lambda host, now: 1):
+    return lambda host, now: max(
+        otherwise(host, now), rng.choices([math.inf, rng.uniform(300, 3600), 1], [2, 5, 93])[0]
+    )
+
+
+def test_each_host_gets_one_canary_in_each_interval():
+    assert Sender(swallowing(math.inf)).run(1000).sent == {"a": [0, 300, 600, 900], "b": [0, 300, 600, 900]}
+
+
+def test_a_swallowing_host_gets_a_volley_is_set_aside_and_returns_after_two_arrivals():
+    sender = Sender(swallowing(100, 2000)).run(3000)
+    assert sender.sent["a"][:9] == [0, 300, 600, *[620] * 6]
+    assert sender.changes == [("a", "aside", 940), ("a", "back", 2140)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(50 if FULL else 1))
+def test_a_week_of_lost_and_late_canaries_sets_no_healthy_host_aside(seed):
+    assert Sender(by_chance(random.Random(seed)), "abc").run(WEEK_S).changes == []
+
+
+@pytest.mark.parametrize("seed", range(500 if FULL else 10))
+def test_among_lost_and_late_canaries_a_swallowing_host_is_set_aside_within_20_minutes(seed):
+    since_s = HOUR_S + 31 * seed
+    sender = Sender(by_chance(random.Random(seed), swallowing(since_s)), "abc").run(since_s + 1200)
+    assert [change[:2] for change in sender.changes] == [("a", "aside")]
+
+
+def test_a_host_that_has_never_delivered_is_not_judged():
+    assert Sender(swallowing(0)).run(DAY_S // 4).changes == []
+
+
+def test_nothing_is_set_aside_while_no_canary_arrives():
+    sender = Sender(lambda host, now: 1 if now < 100 else math.inf).run(DAY_S // 4)
+    assert (sender.changes, len(sender.sent["a"])) == ([], 72)
+
+
+@pytest.mark.parametrize("end_s", range(1000, 1600, 50))
+def test_a_host_that_retries_later_than_another_after_an_outage_of_the_mailbox_stays(end_s):
+    def delay_s(host, now):
+        return end_s - now + {"a": HOUR_S, "b": 1}[host] if 100 < now < end_s else 1
+
+    assert Sender(delay_s).run(2 * HOUR_S).changes == []
+
+
+def test_a_host_that_is_always_late_returns_once_and_stays():
+    sender = Sender(lambda host, now: HOUR_S if host == "a" and now > 100 else 1).run(DAY_S // 2)
+    assert [change[1] for change in sender.changes] == ["aside", "back"]
+
+
+def test_a_canary_from_before_the_verdict_brings_no_host_back():
+    sender = Sender(lambda host, now: 1 if host == "b" or now < 100 else HOUR_S if now < 900 else math.inf)
+    assert [change[1] for change in sender.run(3 * HOUR_S).changes] == ["aside"]
+
+
+@pytest.mark.parametrize(("quota", "most"), [("100/day", 5), ("200/day", 10), ("30/day", 1), ("1000/hour", 50)])
+def test_canaries_use_at_most_a_twentieth_of_a_quota_also_in_trouble(quota, most):
+    period_s = parse_limit(quota).period_s
+    sender = Sender(swallowing(period_s), quotas=[quota]).run(4 * period_s)
+    times = sender.sent["a"]
+    assert max(bisect_left(times, at + period_s) - index for index, at in enumerate(times)) <= most
+    assert [change[:2] for change in sender.changes] == [("a", "aside")]
+
+
+def test_with_partial_sight_the_volley_is_larger_and_without_sight_there_is_no_verdict():
+    assert Sender(swallowing(100), sight=Sight.PARTIAL).run(1000).sent["a"].count(620) == 18
+    assert Sender(swallowing(100), sight=Sight.BLIND).run(HOUR_S).changes == []
+
+
+@pytest.mark.parametrize(
+    ("receivers", "lost", "sight"),
+    [
+        ({"r1": {"a"}, "r2": {"b"}}, {"r3"}, Sight.CLEAR),
+        ({"r1": {"a"}, "r2": {"b"}}, {"r2"}, Sight.PARTIAL),
+        ({"r1": {"a"}, "r2": {"b"}}, {"r1"}, Sight.BLIND),
+        ({"r1": {"a", "b"}, "r2": {"b"}}, {"r1"}, Sight.PARTIAL),
+    ],
+)
+def test_an_unreachable_receiver_limits_the_sight(receivers, lost, sight):
+    assert find_sight("a", HostRecord(last=Arrival(Canary(1), 5, "r1")), receivers, lost) is sight
