@@ -33,7 +33,7 @@ def judge_canaries(
             reason = f": {refusals[name]}" if name in refusals else ""
             text = f"{name} is not judged by canaries, because it has not delivered one yet{reason}"
             yield Finding(Cause.CANARY_UNPROVEN, name, NOTE, text)
-        elif name in refusals:
+        elif name in refusals and record.sent.number - record.newest >= MISSING_MIN:
             yield Finding(Cause.CANARY_MISSING, name, WARNING, f"{name} takes no canaries: {refusals[name]}")
         elif record.is_set_aside or is_silent:
             continue

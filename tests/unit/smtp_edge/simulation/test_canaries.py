@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from router.decision import RouteQuery
-from smtp_edge.simulation import read_mesh
+from smtp_edge.simulation import HostReply, read_mesh
 from tests.long_form import FULL
 
 pytestmark = pytest.mark.slow
@@ -135,6 +135,16 @@ def test_a_host_that_has_never_delivered_is_only_named(mesh):
     mesh.swallow("a")
     run_without_verdict(mesh, 30)
     assert [(it.cause, it.subject, it.level) for it in mesh.health(notes=True)] == [("canary-unproven", "a", 0)]
+
+
+def test_a_host_that_keeps_refusing_canaries_is_reported_and_keeps_its_mail(mesh):
+    build(mesh, {"r1": ["a", "b"]})
+    mesh.answer("a", HostReply(550, recipient="canary@*"), at=5)
+    assert list_causes(mesh.run(8)) == []
+    mesh.load("r1", 2)
+    run_without_verdict(mesh, 25)
+    assert [(it.cause, it.subject) for it in mesh.health()] == [("canary-missing", "a")]
+    assert (mesh.bounced, mesh.ledger.count_of("a", mesh.now - 5) > 0) == (0, True)
 
 
 def test_a_late_host_returns_with_a_warning(mesh):
