@@ -1,4 +1,4 @@
-"""Checks the promises of docs/delivery-guarantees.md from outside the relays: by the network, and by the disks.
+"""Checks the promises of docs/queue-internals.md from outside the relays: by the network, and by the disks.
 
     lost       every recipient that got 250 has reached a host, has bounced, was removed, or is on a disk
     uncopied   with `copies = 2`, waiting mail is on the disks of two machines

@@ -1,4 +1,4 @@
-"""Decides which mail may be lost, arrive twice or be held, as docs/delivery-guarantees.md lists it.
+"""Decides which mail may be lost, arrive twice or be held, as docs/queue-internals.md lists it.
 
 Each excuse needs a setting or a fault that was played, and is granted for single recipients. What is on the disks only
 narrows it down further: a relay that fails to copy or to record something gains no excuse by that.
