@@ -34,6 +34,14 @@ submit; submit
 [ "$(ps -o user= -p "$(pid)")" = smtpmesh ] || failed "it does not run as root"
 passed "installed; accepts mail on port 25 without being root"
 
+renews() { python3 -c 'import socket; socket.create_connection(("127.0.0.1", 7900), 5)' 2>/dev/null; }
+for _ in $(seq 60); do ! renews || break; sleep 1; done
+renews || failed "the authority listens"
+! setpriv --reuid smtpmesh --regid smtpmesh --clear-groups cat /etc/smtpmesh/ca.key >/dev/null 2>&1 ||
+    failed "the relay cannot read ca.key"
+smtpmesh invite --valid 1s 2>&1 | grep -q 'smtpmesh join' || failed "invite works beside the authority"
+passed "a unit of its own renews certificates"
+
 before=$(pid)
 echo 'mistake = 1' >> /etc/smtpmesh/node.toml
 ! systemctl reload smtpmesh 2>/dev/null || failed "a reload with a mistake fails"
@@ -64,7 +72,7 @@ passed "upgraded with mail in the queue"
 
 dpkg -r smtpmesh >/dev/null 2>&1
 [ -e /etc/smtpmesh/node.toml ] || failed "the configuration stays"
-! systemctl is-active -q smtpmesh || failed "a removed package does not run"
+! systemctl is-active -q smtpmesh smtpmesh-authority || failed "a removed package does not run"
 dpkg -i "$package" >/dev/null
 systemctl enable -q --now smtpmesh
 serves

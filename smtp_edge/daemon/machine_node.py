@@ -58,7 +58,12 @@ class MachineNode:
         crashing.begin()
         start("crashing mail", crashing.run)
         await node.start(self._admin)
-        renewal = CertificateRenewal(node.identity, lambda: node.settings.cluster, on_renewed=node.gossip.renewed)
+        renewal = CertificateRenewal(
+            node.identity,
+            lambda: node.settings.cluster,
+            node.gossip.renewed,
+            list_addresses=lambda: [settings.gossip.advertise or settings.gossip.listen, *node.gossip.list_addresses()],
+        )
         start("certificate renewal", renewal.run)
         start("files", FileWatcher(node.list_watched, node.problems).run)
         if self._pickup is not None:

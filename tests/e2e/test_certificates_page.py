@@ -95,7 +95,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 def test_the_commands_of_the_page_renew_revoke_and_replace_the_authority(nodes: Nodes) -> None:
     nodes.wait_members(*NAMES)
-    keep, look, renew, serve, revoke, create, trust, reissue, withdraw = BLOCKS
+    keep, serve, look, renew, revoke, create, trust, reissue, withdraw = BLOCKS
     nodes.run(keep)
     assert nodes.run(look).count("notAfter=") == 2
     before = (nodes.folder / "mx1/node.crt").read_bytes()

@@ -7,10 +7,13 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
+from gossip.pki.identity import certificate_der
+from smtp_edge.setup.new_node.certificates import load_authority
 from tests.e2e.forked import Fork, run_command
 from tests.e2e.scene import wait_until
 
@@ -136,6 +139,44 @@ def test_nodes_with_a_shared_file_get_everything_and_report_what_differs(machine
     wait_until(lambda: list_differences() == differs, 60, "the reload is advertised")
     write("mx1/cluster.version", "1\n")
     wait_until(lambda: "mx2 is out of date" in str(list_differences()), 60, "the changed file is advertised")
+
+
+def test_certificates_renew_themselves_but_not_those_of_a_replaced_machine(machines: Machines, first: str) -> None:
+    def make_due(file: str) -> bytes:
+        path, authority = machines.folder / file, load_authority(machines.folder / first)
+        path.write_bytes(
+            authority.renew(certificate_der(path.read_bytes()), at=datetime.now(UTC) - timedelta(days=700))
+        )
+        return path.read_bytes()
+
+    def join(folder: str, number: int, *words: str) -> None:
+        inviting, token = machines.invite("mx2", *words)
+        assert machines.run("join", token, folder, "--address", machines.address(number)).returncode == 0
+        said = inviting.communicate(timeout=60)[0]
+        assert inviting.returncode == 0, said
+
+    due = make_due("mx1/node.crt")
+    serving = machines.start("authority", "--config", "mx1/node.toml")
+    assert serving.stdout is not None
+    assert "Members renew their certificates" in serving.stdout.readline()
+    machines.serve(first)
+    wait_until(lambda: (machines.folder / "mx1/node.crt").read_bytes() != due, 60, "the first node has renewed")
+
+    join("old", 2)
+    machines.serve("old")
+    wait_until(lambda: machines.members(first) == ["mx1", "mx2"], 60, "mx2 is a member")
+    machines.processes.pop().kill()
+    wait_until(lambda: machines.states(first)["mx2"] == "unreachable", 60, "mx2 is missed")
+    join("new", 3, "--replace")
+    assert machines.states(first) == {"mx1": "this node"}
+
+    due_old, due_new = make_due("old/node.crt"), make_due("new/node.crt")
+    machines.serve("old")
+    machines.serve("new")
+    wait_until(lambda: (machines.folder / "new/node.crt").read_bytes() != due_new, 60, "the new mx2 has renewed")
+    log = machines.folder / "old.log"
+    wait_until(lambda: "another machine has replaced this mx2" in log.read_text(), 60, "the old mx2 is refused")
+    assert (machines.folder / "old/node.crt").read_bytes() == due_old
 
 
 def test_a_used_token_says_what_to_do_and_writes_nothing(machines: Machines, first: str) -> None:

@@ -6,6 +6,7 @@ on the new machine.
 
 from __future__ import annotations
 
+import os
 import secrets
 import shlex
 import socket
@@ -17,13 +18,16 @@ import click
 
 from smtp_edge.cli.operate.drain import drain_node, node_group
 from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, EXIT_TRY_AGAIN, SYSTEM_CONFIG, Duration, fail
+from smtp_edge.config.values.endpoints import AUTHORITY_PORT
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from gossip.pki.identity import Member
     from smtp_edge.setup.enrollment.authority_service import IssuedCertificate
     from smtp_edge.setup.enrollment.inheritance import Inheritance
     from smtp_edge.setup.enrollment.invitation import Invitation, Token
 
-PORT = 7900
 AUTHORITY_FOLDER = click.option(
     "--from",
     "parent",
@@ -33,7 +37,7 @@ AUTHORITY_FOLDER = click.option(
 LISTEN = click.option(
     "--listen",
     metavar="HOST:PORT",
-    help=f"Address on which to listen for nodes. [default: the node's gossip address, port {PORT}]",
+    help=f"Address on which to listen for nodes. [default: the node's gossip address, port {AUTHORITY_PORT}]",
 )
 DAYS = click.option(
     "--days",
@@ -52,7 +56,11 @@ DAYS = click.option(
 @click.option(
     "--many", default=1, show_default=True, type=click.IntRange(1), help="How many nodes may join with this invitation."
 )
-@click.option("--replace", is_flag=True, help="Allow the names of earlier members, for machines that were reinstalled.")
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Replace the earlier member of that name, which is forgotten and gets no new certificate.",
+)
 @click.option(
     "--secrets/--no-secrets",
     "with_secrets",
@@ -111,9 +119,9 @@ def invite(
 def authority(parent: Path | None, listen: str | None, days: int, config: Path) -> None:
     """Renew members' certificates on request, until stopped.
 
-    A member contacts `cluster.authority` when a third of its certificate's lifetime is left, and then every hour. It is
-    therefore enough to run this command for a few hours a year, on the machine that has ca.key. New nodes cannot join
-    through this command; use `invite` for that.
+    Run this on the machine that has ca.key; in a system service, the unit smtpmesh-authority does so. A member asks for
+    a new certificate when a third of its lifetime is left, and then at least every hour. New nodes cannot join through
+    this command; use `invite` for that, which can run at the same time.
     """
     _serve(None, parent, listen, days, config)
 
@@ -131,22 +139,29 @@ def _serve(
     import asyncio
     import dataclasses
 
+    from gossip.transport.state_file import STATE_FILE
+    from smtp_edge.cli.setup.replacement import list_members, replace_member
+    from smtp_edge.cli.shared.endpoints import locate
     from smtp_edge.setup.enrollment.authority_service import AuthorityService, authority_id
     from smtp_edge.setup.enrollment.cluster_part import read_cluster_part, read_operators
     from smtp_edge.setup.enrollment.invitation import Token
     from smtp_edge.setup.enrollment.names import NodeNames
+    from smtp_edge.setup.enrollment.renewal_service import borrow_port, serve_renewals
     from smtp_edge.setup.new_node.certificates import load_authority
 
     folder = parent or config.parent
     at = datetime.now(UTC)
     signer = load_authority(folder)
     needs_node = invitation is not None or not listen  # the machine with ca.key may have no node
-    part, endpoint = read_cluster_part(config if needs_node else None, listen, port=PORT)
+    part, endpoint = read_cluster_part(config if needs_node else None, listen, port=AUTHORITY_PORT)
     part = dataclasses.replace(part, inheritance=inheritance or part.inheritance)
     names = NodeNames(folder)
     if invitation is not None:
-        own, members = _list_names(config)
-        names = NodeNames(folder, own=own, members=members, operators=read_operators(config), replace=replace)
+        node, members = locate(config), list_members(config)
+        own = [node.name, *map(node.name_of, range(1, node.workers + 1))]
+        names = NodeNames(
+            folder, own=own, members=[it.name for it in members], operators=read_operators(config), replace=replace
+        )
 
     def show_signed(signed: IssuedCertificate) -> None:
         if signed.renewed:
@@ -155,9 +170,13 @@ def _serve(
         click.echo(f"{signed.name} has joined from {signed.client}. If that was not you: ", nl=False)
         click.echo(f"smtpmesh revoke {signed.node_id} --from {folder}")
 
-    async def serve() -> bool:
-        service = AuthorityService(
-            signer,
+    def on_joined(name: str, workers: Sequence[Member]) -> None:
+        if replace:  # in a thread, because the new node waits for its answer
+            asyncio.get_running_loop().run_in_executor(None, replace_member, name, workers, names, config)
+
+    def build() -> AuthorityService:
+        return AuthorityService(
+            load_authority(folder),
             invitation,
             part,
             names=names,
@@ -165,14 +184,22 @@ def _serve(
             days=days,
             on_signed=show_signed,
             on_refused=lambda client, reason: click.echo(f"{client} was refused: {reason}", err=True),
+            on_joined=on_joined,
+            gossip_state=locate(config).data_dir / STATE_FILE if os.access(config, os.R_OK) else None,
         )
-        address = await service.start(endpoint)
+
+    async def serve() -> bool:
         if invitation is None:
-            click.echo(f"Members renew their certificates at {address}. Press Ctrl-C to stop.")
-        else:
+            await serve_renewals(
+                folder, endpoint, build, lambda at: click.echo(f"Members renew their certificates at {at}.")
+            )
+            click.echo(f"ca.key or ca.crt is gone from {folder}, so no more certificates are renewed here.")
+            return True
+        service = build()
+        async with borrow_port(service, folder, endpoint) as address:
             token = Token(authority_id(signer), invitation.ends_at, invitation.secret, str(address))
             _show_invitation(token, invitation, at)
-        return await service.run()
+            return await service.run()
 
     try:
         done = asyncio.run(serve())
@@ -180,20 +207,6 @@ def _serve(
         done = invitation is None
     if not done and invitation is not None:
         fail(f"the invitation has ended; {invitation.nodes_joined} of {invitation.nodes_max} joined", EXIT_TRY_AGAIN)
-
-
-def _list_names(config: Path) -> tuple[list[str], list[str]]:
-    """Return the names of this node and its workers, and the names of the members that it knows if it is running."""
-    from smtp_edge.admin.client.connection import CallError, UnreachableError
-    from smtp_edge.cli.shared.endpoints import locate, open_client
-
-    node = locate(config)
-    own = [node.name, *map(node.name_of, range(1, node.workers + 1))]
-    try:
-        with open_client(config, None) as client:
-            return own, [member.name for member in client.call("ListNodes", {}).nodes]
-    except (UnreachableError, CallError):
-        return own, []
 
 
 def _show_invitation(token: Token, invitation: Invitation, at: datetime) -> None:
@@ -307,6 +320,8 @@ def leave(context: click.Context, timeout: float, config: Path) -> None:
         click.echo(f"The node is empty, and its service is stopped and disabled (`{STOP_COMMAND}`).")
     else:
         click.echo("The node is empty. Stop it now (Ctrl-C or SIGTERM): the others learn at once that it has left.")
+    if os.path.exists(config.parent / "ca.key"):
+        click.echo("This machine has ca.key. Move it to another node: `smtpmesh docs certificates#move-the-key`.")
 
 
 def start_service() -> None:

@@ -17,6 +17,8 @@ LOCAL_SOCKET = "unix:admin.sock"
 """The admin socket in node.data_dir, which a node has unless admin.listen names another socket."""
 PORT_MAX = 65535
 DNS_PORT = 53
+AUTHORITY_PORT = 7900
+"""The usual port of `smtpmesh invite` and `smtpmesh authority`."""
 IMPLICIT_TLS_PORT = 465
 """The port on which SMTP begins with a TLS handshake instead of STARTTLS (RFC 8314)."""
 _LABEL = r"[^\x00-\x2c./:-@\[-^`{-\xa0]{1,63}"

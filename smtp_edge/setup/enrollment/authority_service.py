@@ -1,6 +1,6 @@
 """The network service of the certificate authority, which admits invited nodes and renews members' certificates.
 
-The service runs only on the machine that has ca.key, and only for as long as it is needed. Relays never hold the key.
+The service runs only on the machine that has ca.key, in a process of its own. Relays never hold the key.
 Each TLS connection carries one exchange of JSON lines:
 
     authority   {"authority": its certificate}
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import json
 import re
 import ssl
@@ -25,10 +26,12 @@ from pathlib import Path
 from typing import Any
 
 from gossip.linkstate import NodeId
-from gossip.pki.identity import Authority, Identity, IdentityError, node_id_of
+from gossip.pki.identity import Authority, Identity, IdentityError, Member, node_id_of
 from gossip.pki.revocation import Revocation, RevocationError
 from gossip.pki.revocation_files import load_revocations
+from gossip.transport.state_file import load_state
 from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.config.text_files import TextFileError
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.config.values.types import NAME_CHARACTERS_MAX, NAME_PATTERN
 from smtp_edge.config.workers import list_workers
@@ -47,6 +50,10 @@ NODE, AUTHORITY = "node", "authority"
 
 class AuthorityError(ExplainedError):
     """The authority's service cannot start. The message gives the reason."""
+
+
+class PortInUseError(AuthorityError):
+    """Another process listens on the authority's port."""
 
 
 class RefusedError(Exception):
@@ -82,7 +89,8 @@ class IssuedCertificate:
 class AuthorityService:
     """The server that issues certificates to invited nodes and renews those of members.
 
-    If it is given an invitation, it stops when the invitation expires or is used up.
+    If it is given an invitation, it stops when the invitation expires or is used up. `on_joined` gets the name of a new
+    node and its workers. `gossip_state` is the file with the revocations that a node on this machine has heard of.
     """
 
     def __init__(
@@ -96,10 +104,12 @@ class AuthorityService:
         days: int,
         on_signed: Callable[[IssuedCertificate], None],
         on_refused: Callable[[str, str], None],
+        on_joined: Callable[[str, Sequence[Member]], None] = lambda _name, _workers: None,
+        gossip_state: Path | None = None,
         clock: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         self._authority, self._invitation, self._part = authority, invitation, part
-        self._names = names
+        self._names, self._on_joined, self._gossip_state = names, on_joined, gossip_state
         self._revocations, self._days, self._clock = revocations, days, clock
         self._on_signed, self._on_refused = on_signed, on_refused
         certificate, key = authority.issue("invitation", at=clock())
@@ -122,12 +132,12 @@ class AuthorityService:
                 limit=MESSAGE_BYTES_MAX,
             )
         except OSError as error:
-            raise AuthorityError(f"cannot listen on {listen}: {error.strerror or error}") from error
+            kind = PortInUseError if error.errno == errno.EADDRINUSE else AuthorityError
+            raise kind(f"cannot listen on {listen}: {error.strerror or error}") from error
         return listen.with_port(self._server.sockets[0].getsockname()[1])
 
     async def run(self) -> bool:
         """Serve requests. Return True when the invitation is used up, or False when it expires first."""
-        assert self._server is not None
         try:
             if self._invitation is None:
                 await self._used_up.wait()
@@ -137,8 +147,13 @@ class AuthorityService:
         except TimeoutError:
             return False
         finally:
-            self._server.close()
+            self.close()
         return True
+
+    def close(self) -> None:
+        """Stop listening. Exchanges that have begun are completed."""
+        if self._server is not None:
+            self._server.close()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         client = str((writer.get_extra_info("peername") or ("?",))[0])
@@ -153,7 +168,7 @@ class AuthorityService:
                     self._on_refused(client, str(error))
                     answer = {"refused": str(error)}
                 await _write(writer, answer)
-        except (OSError, TimeoutError, ValueError) as error:  # disconnected, too slow, or a line too long
+        except (OSError, TimeoutError, ValueError, RecursionError) as error:  # disconnected, too slow, or a bad line
             self._on_refused(client, str(error) or "it was too slow")
         finally:
             writer.close()
@@ -221,21 +236,31 @@ class AuthorityService:
         self._names.record([name, *names])
         for member in members:
             self._on_signed(IssuedCertificate(member.name, member.node_id, client, False, member.not_after))
+        self._on_joined(name, members)
         return [pem.decode("ascii") for pem in made]
 
     async def _renew(self, certificate: bytes | None, client: str) -> dict[str, Any]:
         """Issue a new certificate for a member's key. The revocations are read each time, as there may be new ones."""
         at = self._clock()
         try:
-            for body, _ in await asyncio.to_thread(load_revocations, self._revocations, self._identity):
-                self._identity.apply_revocation(Revocation.decode(body))
+            for revocation in await asyncio.to_thread(self._read_revocations):
+                self._identity.apply_revocation(revocation)
             member = self._identity.member(certificate or b"", at=at)
+            if await asyncio.to_thread(self._names.is_replaced, member):
+                raise RefusedError(f"another machine has replaced this {member.name} (`smtpmesh invite --replace`)")
             renewed = self._authority.renew(member.certificate_der, at=at, days=self._days)
             fresh = self._authority.trust.member(ssl.PEM_cert_to_DER_cert(renewed.decode()), at=at)
-        except (IdentityError, RevocationError) as error:
+        except (IdentityError, RevocationError, TextFileError) as error:
             raise RefusedError(str(error)) from error
         self._on_signed(IssuedCertificate(member.name, member.node_id, client, True, fresh.not_after))
         return {"payload": json.dumps({"certificates": [renewed.decode("ascii")]})}
+
+    def _read_revocations(self) -> list[Revocation]:
+        found = [Revocation.decode(body) for body, _ in load_revocations(self._revocations, self._identity)]
+        for body, signature in load_state(self._gossip_state).revocations if self._gossip_state is not None else ():
+            with contextlib.suppress(IdentityError, RevocationError):  # it may be of an authority that was replaced
+                found.append(self._identity.check_revocation(body, signature))
+        return found
 
 
 def authority_id(authority: Authority) -> NodeId:

@@ -24,7 +24,7 @@ def read_cluster_part(config: Path | None, listen: str | None, *, port: int) -> 
     `config` is the node.toml of an existing node. It may be None if the authority only renews certificates. The address
     is `listen` if that is given, and otherwise the node's gossip host with `port`. Raises ProvisionError.
     """
-    gossip = _read(config)[0].get("gossip", {}) if config is not None else {}
+    gossip = _read(config, "gossip")[0].get("gossip", {}) if config is not None else {}
     try:
         seed = Endpoint.parse(str(gossip.get("advertise") or gossip.get("listen") or "127.0.0.1:7946"))
     except ValueError as error:
@@ -55,8 +55,11 @@ def read_operators(config: Path) -> list[str]:
     return [str(name) for name in _read(config)[0].get("admin", {}).get("operators", [])]
 
 
-def _read(config: Path) -> tuple[dict[str, Any], Sources]:
-    """Parse a configuration, and return it merged and with its variables expanded, and as it is written."""
+def _read(config: Path, section: str = "") -> tuple[dict[str, Any], Sources]:
+    """Parse a configuration, and return it merged and with its variables expanded, and as it is written.
+
+    With `section`, only the mistakes in that section are refused.
+    """
     try:
         sources = read_sources(config, "; --config names the node whose settings new nodes are given")
     except ConfigurationError as error:
@@ -64,7 +67,7 @@ def _read(config: Path) -> tuple[dict[str, Any], Sources]:
     raw = sources.merge()
     unset = expand_environment(raw, os.environ)  # a secret may be known only to the running node, and is not needed
     # A misspelt restriction would be left out without being recognised as one.
-    if problems := salvage_section(Settings, raw, STAND_INS)[1]:
+    if problems := [it for it in salvage_section(Settings, raw, STAND_INS)[1] if it.key.startswith(section)]:
         cause = next((problem for problem in unset if problem.key == problems[0].key), problems[0])
         raise ProvisionError(str(sources.refuse([cause])))
     return raw, sources

@@ -1,19 +1,27 @@
 """Keeps the names of nodes unique. `admin.operators` grants rights by name, and PostgreSQL stores queues by name.
 
 The names that a certificate authority has given out are recorded in a file beside ca.key, one in each line. Names are
-compared without regard to case.
+compared without regard to case. A second file records the names that have passed to another machine, so that the
+earlier holder gets no new certificate.
 """
 
 from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 from pathlib import Path
 
+from cryptography import x509
+
+from gossip.pki.certificates import BACKDATE
+from gossip.pki.identity import Member
 from smtp_edge.config.text_files import TextFileError, read_text
 
 FILE = "issued-names"
+REPLACED_FILE = "replaced-names"
+"""Each line has a name, the time of its replacement in Unix seconds, and the ids of the new node's workers."""
 _NODE_ID = re.compile(r"[0-9a-f]{32}")
 
 
@@ -65,6 +73,34 @@ class NodeNames:
         self._never |= given
         with contextlib.suppress(OSError), (self._folder / FILE).open("a", encoding="utf-8") as file:
             file.writelines(f"{name}\n" for name in sorted(given))
+
+    def find_replaced(self, name: str, workers: Sequence[Member], machines: Mapping[str, str]) -> set[str]:
+        """Return the names, in lower case, of the members that the new node `name` and its `workers` replace.
+
+        The old node may have had other workers. `machines` has the node of each known member, which tells the worker
+        `relay-1` of `relay` from a node that is called `relay-1`.
+        """
+        known = {member.lower(): machine.lower() for member, machine in machines.items()}
+        name = name.lower()
+        numbered = (it for it in {*known, *_read_names(self._folder)} if re.fullmatch(rf"{re.escape(name)}-\d+", it))
+        return {name, *_fold(it.name for it in workers), *(it for it in numbered if known.get(it, name) == name)}
+
+    def record_replacement(self, replaced: Iterable[str], workers: Sequence[Member], at: datetime) -> None:
+        """Record that `workers` have replaced the holders of these names. Raises OSError."""
+        ids = " ".join(worker.node_id for worker in workers)
+        with (self._folder / REPLACED_FILE).open("a", encoding="utf-8") as file:
+            file.writelines(f"{old} {int(at.timestamp())} {ids}\n" for old in sorted(replaced))
+
+    def is_replaced(self, member: Member) -> bool:
+        """Return True if a member's name has passed to another machine since its certificate was issued.
+
+        Raises OSError or TextFileError if the record cannot be read.
+        """
+        path = self._folder / REPLACED_FILE
+        issued_at = x509.load_der_x509_certificate(member.certificate_der).not_valid_before_utc + BACKDATE
+        lines = (line.split() for line in read_text(path).splitlines()) if path.exists() else ()
+        own = [words for words in lines if words[2:] and words[0] == member.name.lower() and words[1].isdecimal()]
+        return bool(own) and issued_at.timestamp() <= int(own[-1][1]) and member.node_id not in own[-1]
 
 
 def _read_names(folder: Path) -> set[str]:

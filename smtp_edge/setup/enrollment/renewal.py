@@ -1,10 +1,14 @@
-"""Renews the certificate of a running node before it expires, at the authority that `cluster.authority` names."""
+"""Renews the certificate of a running node before it expires, at the cluster's certificate authority.
+
+The node asks at `cluster.authority`, and then at the usual port of its own machine and of those of the other members.
+So it also finds an authority that no setting names, such as that on the first node, or one whose key has moved.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -14,13 +18,16 @@ from cryptography import x509
 from gossip.durable_file import replace_file
 from gossip.pki.identity import Identity, IdentityError
 from smtp_edge.config.settings import ClusterSettings
+from smtp_edge.config.values.endpoints import AUTHORITY_PORT, Endpoint
 from smtp_edge.setup.enrollment import client
 from smtp_edge.setup.enrollment.invitation import InvitationError
 
 log = structlog.get_logger()
 
 CHECK_S = 3600.0
-"""The time between two checks of the certificate, and therefore between two attempts to renew it."""
+"""The time between two checks of the certificate, and the longest time between two attempts to renew it."""
+RETRY_FIRST_S = 10.0
+"""The pause after the first failed attempt, which then doubles. After a boot, the authority may be a moment late."""
 DUE_SHARE = 1 / 3
 """A certificate is renewed when less than this fraction of its lifetime is left."""
 
@@ -43,7 +50,8 @@ def is_due(certificate_pem: bytes, at: datetime) -> bool:
 class CertificateRenewal:
     """Checks a running node's certificate every hour, and renews it when that is due.
 
-    `on_renewed` is called after the new certificate has been written to its file and is in use.
+    `on_renewed` is called after the new certificate has been written to its file and is in use. `list_addresses`
+    returns the gossip addresses of this node and of the other members.
     """
 
     def __init__(
@@ -52,15 +60,20 @@ class CertificateRenewal:
         settings: Callable[[], ClusterSettings],
         on_renewed: Callable[[], None],
         clock: Callable[[], datetime] = lambda: datetime.now(UTC),
+        list_addresses: Callable[[], Iterable[str]] = tuple,
     ) -> None:
+        self._list_addresses = list_addresses
         self._identity, self._settings, self._on_renewed, self._clock = identity, settings, on_renewed, clock
         self._reminded_at: datetime | None = None
 
     async def run(self) -> None:
         """Check and renew the certificate periodically, until cancelled."""
+        retry_s = RETRY_FIRST_S
         while True:
             await self.renew_if_due()
-            await asyncio.sleep(CHECK_S)
+            has_failed = is_due(self._identity.certificate_pem, self._clock())
+            await asyncio.sleep(retry_s if has_failed else CHECK_S)
+            retry_s = min(CHECK_S, 2 * retry_s) if has_failed else RETRY_FIRST_S
 
     async def renew_if_due(self) -> bool:
         """Renew the certificate if that is due, and return True if it was renewed. Failures are logged."""
@@ -69,21 +82,27 @@ class CertificateRenewal:
             return False
         ends_at = find_end(identity.certificate_pem)
         words = {"expires": f"{ends_at:%Y-%m-%d}", "days_left": (ends_at - at) // timedelta(days=1)}
-        if not cluster.authority:
-            if self._reminded_at is not None and at - self._reminded_at < REMINDER:
-                return False
+        usual = (str(found.with_port(AUTHORITY_PORT)) for found in map(Endpoint.find, self._list_addresses()) if found)
+        failures: dict[str, str] = {}
+        for address in dict.fromkeys(filter(None, [cluster.authority, *usual])):
+            try:
+                identity.renew(await asyncio.to_thread(_fetch, identity, address, cluster.certificate, at))
+            except client.UnansweredError:
+                if address == cluster.authority:
+                    failures[address] = "`smtpmesh authority` does not answer there, nor on the machine of a member"
+            except (InvitationError, IdentityError, ssl.SSLError, OSError) as error:
+                failures = {address: str(error)}
+                break
+            else:
+                self._on_renewed()
+                log.info("certificate.renewed", expires=f"{find_end(identity.certificate_pem):%Y-%m-%d}")
+                return True
+        for address, reason in failures.items():
+            log.warning("certificate.not_renewed", authority=address, reason=reason, **words)
+        if not failures and (self._reminded_at is None or at - self._reminded_at >= REMINDER):
             self._reminded_at = at
             log.warning("certificate.renewal_due", reason="cluster.authority is not set: use `smtpmesh renew`", **words)
-            return False
-        try:
-            fresh = await asyncio.to_thread(_fetch, identity, cluster.authority, cluster.certificate, at)
-            identity.renew(fresh)
-        except (InvitationError, IdentityError, ssl.SSLError, OSError) as error:
-            log.warning("certificate.not_renewed", authority=cluster.authority, reason=str(error), **words)
-            return False
-        self._on_renewed()
-        log.info("certificate.renewed", expires=f"{find_end(identity.certificate_pem):%Y-%m-%d}")
-        return True
+        return False
 
 
 def _fetch(identity: Identity, authority: str, file: Path, at: datetime) -> Identity:

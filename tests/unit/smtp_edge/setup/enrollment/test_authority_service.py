@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
+import json
 import socket
 import ssl
 import threading
@@ -11,17 +13,24 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec import structs
 from structlog.testing import capture_logs
 
-from gossip.pki.identity import Authority, Identity, TrustBundle, new_key, node_id_of
+from gossip.pki.identity import Authority, Identity, Member, TrustBundle, certificate_der, new_key, node_id_of
 from gossip.pki.revocation_files import build_text
 from smtp_edge.config.settings import ClusterSettings
 from smtp_edge.config.values.endpoints import Endpoint
-from smtp_edge.setup.enrollment import client
-from smtp_edge.setup.enrollment.authority_service import AuthorityService, ClusterPart, IssuedCertificate, authority_id
+from smtp_edge.setup.enrollment import client, renewal_service
+from smtp_edge.setup.enrollment.authority_service import (
+    AuthorityService,
+    ClusterPart,
+    IssuedCertificate,
+    PortInUseError,
+    authority_id,
+)
 from smtp_edge.setup.enrollment.inheritance import Inheritance
 from smtp_edge.setup.enrollment.invitation import Invitation, InvitationError, Token
 from smtp_edge.setup.enrollment.names import NodeNames
@@ -56,6 +65,7 @@ class Serving:
             days=90,
             on_signed=self.signed.append,
             on_refused=lambda _client, reason: self.refused.append(reason),
+            gossip_state=folder / "gossip.state",
             clock=lambda: self.now,
         )
 
@@ -264,6 +274,77 @@ def test_a_revoked_member_and_a_stranger_get_no_certificate(tmp_path: Path) -> N
     stranger, settings = member(tmp_path, Authority.create("west", at=NOW), days=30)
     assert not renew(tmp_path, serving := Serving(tmp_path, None), 5, stranger, settings)
     assert serving.signed == []
+
+
+def test_a_revocation_that_only_the_local_node_has_heard_of_counts(tmp_path: Path) -> None:
+    identity, settings = member(tmp_path, AUTHORITY, days=30)
+    items = []
+    for authority in (Authority.create("east", at=NOW), AUTHORITY):  # the first one was replaced long ago
+        revocation = authority.revoke(identity.node_id, at=NOW)
+        items.append(
+            [base64.b64encode(it).decode() for it in (revocation.encode(), authority.sign_revocation(revocation))]
+        )
+    (tmp_path / "gossip.state").write_text(json.dumps({"epoch": 1, "records": [], "revocations": items}))
+    assert not renew(tmp_path, serving := Serving(tmp_path, None), 5, identity, settings)
+    assert serving.refused == [f"the node {identity.node_id} was revoked"]
+
+
+def test_a_replaced_node_and_its_workers_are_told_from_their_successors_and_neighbours(tmp_path: Path) -> None:
+    def issue(name: str, at: datetime = NOW) -> Member:
+        return AUTHORITY.trust.member(certificate_der(AUTHORITY.issue(name, at=at)[0]), at=at)
+
+    names, new = NodeNames(tmp_path), issue("Relay")
+    names.record(["relay", "relay-1", "relay-2", "relay-7", "relays"])
+    replaced = names.find_replaced("Relay", [new], {"relay-3": "relay", "relay-7": "relay-7"})
+    assert replaced == {"relay", "relay-1", "relay-2", "relay-3"}
+    names.record_replacement(replaced, [new], NOW)
+    assert [names.is_replaced(issue(name)) for name in ("RELAY", "relay-2", "relay-7")] == [True, True, False]
+    assert not names.is_replaced(new)
+    assert not names.is_replaced(issue("relay-2", NOW + timedelta(seconds=1))), "a worker that was added later"
+    names.record_replacement(["relay"], [issue("relay")], NOW)
+    assert names.is_replaced(new)
+
+
+@pytest.mark.parametrize("named", ["", "127.0.0.1:1"])
+def test_a_member_finds_the_authority_on_another_members_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str
+) -> None:
+    identity, settings = member(tmp_path, AUTHORITY, days=30)
+
+    async def talk(address: str) -> None:
+        monkeypatch.setattr("smtp_edge.setup.enrollment.renewal.AUTHORITY_PORT", Endpoint.parse(address).port)
+        told, at = structs.replace(settings, authority=named), NOW + timedelta(days=25)
+        renewal = CertificateRenewal(identity, lambda: told, lambda: None, lambda: at, lambda: ["127.0.0.1:7946"])
+        assert await renewal.renew_if_due()
+
+    Serving(tmp_path, None).run(talk)
+
+
+async def test_the_lasting_service_lends_its_port_follows_its_files_and_ends_without_its_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(renewal_service, "POLL_S", 0.01)
+    AUTHORITY.save(tmp_path / "ca.crt", tmp_path / "ca.key")
+    starts = asyncio.Queue[Endpoint]()
+    anywhere = Endpoint("127.0.0.1", 0)
+    lasting = asyncio.create_task(
+        renewal_service.serve_renewals(tmp_path, anywhere, lambda: Serving(tmp_path, None).service, starts.put_nowait)
+    )
+    async with asyncio.timeout(30):
+        address, inviting = await starts.get(), Serving(tmp_path, invitation()).service
+        async with renewal_service.borrow_port(inviting, tmp_path, address):
+            assert (await join(token(str(address)))).name == "mx4"
+            with pytest.raises(PortInUseError):
+                async with renewal_service.borrow_port(Serving(tmp_path, invitation()).service, tmp_path, address):
+                    pass
+            await inviting.run()
+        assert await starts.get() == address
+        (tmp_path / "ca.crt").write_bytes(AUTHORITY.trust.pem)
+        assert await starts.get() == address
+        monkeypatch.setattr(renewal_service, "datetime", SimpleNamespace(now=lambda _: NOW + timedelta(days=2)))
+        assert await starts.get() == address
+        (tmp_path / "ca.key").unlink()
+        await lasting
 
 
 def test_without_a_certificate_nothing_is_renewed(tmp_path: Path) -> None:

@@ -1,0 +1,51 @@
+"""The part of `smtpmesh invite --replace` that removes the old member once the new one has joined."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import click
+
+from gossip.pki.identity import Member
+from smtp_edge.admin.client.connection import CallError, UnreachableError
+from smtp_edge.base.monitoring.amounts import count_deliveries
+from smtp_edge.cli.shared.endpoints import open_client
+from smtp_edge.setup.enrollment.names import NodeNames
+
+
+def list_members(config: Path) -> list[Any]:
+    """Return the members that the node of `config` lists, or none if it does not answer."""
+    try:
+        with open_client(config, None) as client:
+            return list(client.call("ListNodes", {"brief": True}).nodes)
+    except (UnreachableError, CallError):
+        return []
+
+
+def replace_member(name: str, workers: Sequence[Member], names: NodeNames, config: Path) -> None:
+    """Deny new certificates to the old node `name` and its workers, and have the cluster forget them."""
+    new = {worker.node_id for worker in workers}
+    members = [member for member in list_members(config) if member.node_id not in new]
+    replaced = names.find_replaced(name, workers, {member.name: member.machine or member.name for member in members})
+    try:
+        names.record_replacement(replaced, workers, datetime.now(UTC))
+    except OSError as error:
+        click.echo(
+            f"{error.filename}: {error.strerror}. Revoke the old {name}, or it can renew its certificate.", err=True
+        )
+    if not members:
+        click.echo(f"The node of {config} does not answer. On a node that runs: smtpmesh node forget {name}", err=True)
+    for old in (member for member in members if member.name.lower() in replaced):
+        try:
+            with open_client(config, None) as client:
+                count = sum(item.count for item in client.call("ForgetNode", {"name": old.node_id}).waiting)
+        except (UnreachableError, CallError) as error:
+            click.echo(
+                f"The old {old.name} stays a member: {error}. Later: smtpmesh node forget {old.node_id}", err=True
+            )
+        else:
+            mail = f", where {count_deliveries(count)} waited," if count else ""
+            click.echo(f"The old {old.name} (node {old.node_id}){mail} is forgotten.")
