@@ -163,7 +163,7 @@ def encode_frame(frame: Frame) -> pb.Frame:
                     target=frame.target,
                     path=frame.path,
                     session=frame.session,
-                    silent_ms=frame.silent_ms,
+                    silent_ms=min(UINT32_MAX, frame.silent_ms),
                 )
             )
         case Revocations():
@@ -240,11 +240,11 @@ def _encode_hello(hello: Hello) -> pb.Hello:
         sequence=hello.sequence,
         heard=hello.heard,
         root=hello.root.to_bytes(ROOT_BYTES, "big"),
-        loop_lag_ms=hello.lag_ms,
+        loop_lag_ms=min(UINT32_MAX, hello.lag_ms),
         wanted=hello.wanted,
         records=hello.records,
         protocol=hello.protocol,
-        held_ms=hello.held_ms,
+        held_ms=min(UINT32_MAX, hello.held_ms),
     )
 
 

@@ -23,7 +23,8 @@ from gossip.linkstate import (
     Version,
     WaitingMail,
 )
-from gossip.wire.codec import BODY_BYTES_MAX, decode_key, decode_record, encode_body, encode_key
+from gossip.wire.codec import BODY_BYTES_MAX, decode_key, decode_record, encode_body, encode_frame, encode_key
+from gossip.wire.frames import Answer, Hello
 from gossip.wire.payloads import WireError
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 
@@ -203,3 +204,10 @@ def test_a_tls_level_of_a_newer_version_is_the_best_that_is_known_here() -> None
 def test_fields_of_a_newer_version_are_passed_on_as_they_came() -> None:
     body = with_tags("eu")[0].SerializeToString() + b"\xfa\x01\x03new"
     assert decode_record(body, b"").body == body
+
+
+def test_the_times_of_a_machine_that_was_suspended_for_months_fit_into_frames() -> None:
+    long_ms, node = 100 * 86_400_000, NodeId("a" * 32)
+    hello = encode_frame(Hello(1, 1, 0, long_ms, held_ms=long_ms)).hello
+    answer = encode_frame(Answer(1, node, (node,), True, long_ms)).answer
+    assert (hello.loop_lag_ms, hello.held_ms, answer.silent_ms) == (2**32 - 1,) * 3
