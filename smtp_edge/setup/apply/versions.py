@@ -84,7 +84,7 @@ def _digest(files: Files) -> str:
 
 def describe_changes(node: NodeState, files: Files) -> Iterator[str]:
     """Yield a line for each file and each setting that `files` would change at a node. No line has a secret."""
-    for name, content in files.items():
+    for name, content in sorted(files.items(), key=lambda item: item[0] == SHARED_FILE):
         before = node.files.get(name)
         if before != content:
             is_edited = node.applied.files.get(name, before) != before
