@@ -94,6 +94,7 @@ def test_all_nodes_change_or_none(folder: Path) -> None:
         done = apply(f"stranger:{b.folder}", c.folder)
         assert (done.returncode, "Host key verification failed" in done.stderr) == (75, True), done
         assert (list_signing(), (b.folder / "dkim-mesh.pem").exists()) == ([True, False, True], False)
+        wait_until(lambda: "out of date" in run_command("health", "--config", b.config).stdout, 60, "a warning at b")
         done = apply(f"mx2:{b.folder}")
         assert (done.returncode, done.stdout.count("has reloaded"), list_signing()) == (0, 3, [True] * 3), done
 

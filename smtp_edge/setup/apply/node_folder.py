@@ -24,7 +24,7 @@ from smtp_edge.config.shared_file import KEY_FILE, SHARED_FILE, VERSION_FILE, So
 from smtp_edge.config.text_files import REPLACING_FILE
 from smtp_edge.config.toml_file import read_toml
 from smtp_edge.setup.apply.targets import TARGETS_FILE
-from smtp_edge.setup.apply.versions import NodeState, Version
+from smtp_edge.setup.apply.versions import EDITED_SUFFIX, NodeState, Version
 from smtp_edge.setup.operator_files import write_file
 
 APPLIED_FILE = ".cluster.applied"
@@ -49,7 +49,7 @@ class NodeFolder:
         self._drafts: dict[Path, Path] = {}
         self._replaced: dict[Path, bytes | None] = {}
         """What each file that changes has contained so far, or None if it is new."""
-        self._was_interrupted = False
+        self._state, self._was_interrupted = NodeState(name, {}, Version()), False
         self._descriptor = os.open(self._folder, os.O_RDONLY)
 
     def open(self) -> NodeState:
@@ -69,7 +69,8 @@ class NodeFolder:
             paths = {name: self._folder / name for name in applied.files if self._folder / name not in self._own}
         paths = {SHARED_FILE: self._shared} | paths
         found = {name: _read(path) for name, path in paths.items() if self._is_inside(path)}
-        return NodeState(self._name, {name: data for name, data in found.items() if data is not None}, applied)
+        self._state = NodeState(self._name, {name: data for name, data in found.items() if data is not None}, applied)
+        return self._state
 
     def stage(self, version: Version) -> list[str]:
         """Write drafts of the files that change, and check the configuration with them. Return the warnings."""
@@ -88,6 +89,9 @@ class NodeFolder:
             for path, draft in self._drafts.items():
                 text = text.replace(str(draft), str(path))
             raise ExplainedError(text) from error
+        for name, content in self._state.files.items():
+            if self._state.has_edited(name) and version.files.get(name, content) != content:
+                self._write_draft(self._folder / f"{name}{EDITED_SUFFIX}", content)
         self._write_draft(self._folder / APPLIED_FILE, msgspec.json.encode(version))
         self._write_draft(self._folder / VERSION_FILE, f"{version.number}\n".encode())
         return warnings + [

@@ -11,14 +11,15 @@ from typing import Any
 from msgspec import Struct, field, json
 
 from smtp_edge.base.monitoring.error_text import ExplainedError
-from smtp_edge.config.shared_file import SHARED_FILE
+from smtp_edge.config.shared_file import KEY_FILE, SHARED_FILE
 from smtp_edge.config.text_files import decode_text
 from smtp_edge.config.toml_text import format_value
 
+EDITED_SUFFIX = ".edited"
 HISTORY_MAX = 100
 """Most versions whose digests a node remembers."""
-_MAYBE_SECRET = re.compile(r"\.with\b|//|=")
-"""Matches the keys and values that can contain a password: a plug-in's settings, URLs and inline tables."""
+_MAYBE_SECRET = re.compile(r"\.with\b|\.user\b|password|//|=")
+"""Matches the keys and values that can contain a secret. At some providers, the user's name is a token."""
 
 Files = dict[str, bytes]
 """The contents of files, by their paths within the folder. The shared file is always called `SHARED_FILE` here."""
@@ -42,6 +43,10 @@ class NodeState(Struct, frozen=True):
     files: Files
     applied: Version
     """Has only a number if the node has not taken part in an `apply` yet."""
+
+    def has_edited(self, name: str) -> bool:
+        """Return True if a file has been edited on this node since the last `apply`."""
+        return name in self.files and self.applied.files.get(name, self.files[name]) != self.files[name]
 
 
 def plan_version(own: NodeState, others: Sequence[NodeState], *, undo: bool, force: bool) -> Version:
@@ -75,6 +80,8 @@ def _is_ahead(other: Version, own: Version) -> bool:
 def _find_unedited(files: Files, others: Sequence[NodeState]) -> Files:
     """Return the files from before a node's first `apply`, which only the other nodes have, if they all agree."""
     found = [node.applied.undo_files if node.applied.files == files else node.files for node in others]
+    # Nodes that were split one by one each have their own key, and an undo need not bring that back.
+    found = [{name: content for name, content in item.items() if name != KEY_FILE} for item in found]
     return found[0] if found and all(item == found[0] for item in found) else {}
 
 
@@ -87,14 +94,13 @@ def describe_changes(node: NodeState, files: Files) -> Iterator[str]:
     for name, content in sorted(files.items(), key=lambda item: item[0] == SHARED_FILE):
         before = node.files.get(name)
         if before != content:
-            is_edited = node.applied.files.get(name, before) != before
-            note = " (its edits since the last apply are lost)" * is_edited
+            note = f" (its edits since the last apply are kept as {name}{EDITED_SUFFIX})" * node.has_edited(name)
             yield f"{name} is new" if before is None else f"{name} changes{note}"
     old, new = (dict(_list_settings(item.get(SHARED_FILE, b""))) for item in (node.files, files))
     for key in {**old, **new}:
         if old.get(key) != new.get(key):
             before_text, after_text = old.get(key, "(absent)"), new.get(key, "(absent)")
-            is_hidden = _MAYBE_SECRET.search(f"{key} {before_text} {after_text}") or "password" in key
+            is_hidden = _MAYBE_SECRET.search(f"{key} {before_text} {after_text}")
             yield f"  {key} changes" if is_hidden else f"  {key}: {before_text} -> {after_text}"
 
 

@@ -133,11 +133,13 @@ def test_all_nodes_get_the_files_and_no_secret_is_shown(scene: Scene) -> None:
 
 def test_settings_that_may_be_secret_are_only_named() -> None:
     new = b'[queue]\nstore = "postgresql://u:hunter2@db/q"\n[[sink]]\nuse = "x"\nwith = { a = { hunter2 = "hunter2" } }'
+    new += b'\n[[smart_host]]\nname = "out"\nuser = "hunter2"'
     assert list(describe_changes(NodeState("b", {}, Version()), {"cluster.toml": new})) == [
         "cluster.toml is new",
         "  queue.store changes",
         '  sink[0].use: (absent) -> "x"',
         "  sink[0].with.a changes",
+        "  smart_host[out].user changes",
     ]
 
 
@@ -222,9 +224,24 @@ def test_undo_returns_to_files_that_were_edited_in_place(scene: Scene) -> None:
         scene.write("a/password", text)
         scene.apply()
     scene.write("b/cluster.toml", "[broken")
-    assert "its edits since the last apply are lost" in scene.apply("--undo", at="b").stdout
+    assert scene.apply("--undo", at="b").exit_code == 0
     assert (scene.read("password"), scene.read("cluster.version")) == (["second"] * 3, ["3"] * 3)
     assert (scene.read("cluster.toml"), scene.read("password.undone")) == ([SHARED.strip()] * 3, ["", "third", ""])
+
+
+def test_the_first_change_after_a_split_can_be_undone(scene: Scene) -> None:
+    for node in "abc":
+        scene.write(f"{node}/cluster.secret", node * 64)
+    scene.write("a/password", "new")
+    assert [scene.apply().exit_code, scene.apply("--undo").exit_code] == [0, 0]
+    assert (scene.read("password"), scene.read("cluster.secret")) == (["old"] * 3, ["a" * 64] * 3)
+
+
+def test_the_edit_of_another_operator_is_kept(scene: Scene) -> None:
+    scene.apply()
+    scene.write("b/password", "edited")
+    assert "are kept as password.edited" in scene.apply().stdout
+    assert (scene.read("password"), scene.read("password.edited")) == (["old"] * 3, ["", "edited", ""])
 
 
 def test_a_node_that_was_away_cannot_take_the_cluster_back(scene: Scene) -> None:
