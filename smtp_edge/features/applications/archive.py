@@ -1,7 +1,8 @@
 """The `archive` sink, which keeps a copy of each message.
 
-The copy goes to an extra recipient, or to a file that is synced to disk before the client gets 250. Mail from or to the
-archive's own address is never copied to that address.
+The copy goes to an extra recipient, to those that Postfix's `sender_bcc_maps` and `recipient_bcc_maps` name, or to a
+file that is synced to disk before the client gets 250. Mail from or to the archive's own address is never copied to
+that address.
 
 Manual: docs/builtin-sinks.md.
 """
@@ -24,6 +25,8 @@ from router.addresses import canonical_address
 from router.patterns import ADDRESSES, NULL_SENDER, PatternSet
 from smtp_edge.base.smtp.address import parse_mailbox
 from smtp_edge.base.storage.spool import sync_directory
+from smtp_edge.base.tables.addresses import AddressMap
+from smtp_edge.base.tables.file import list_watched
 from smtp_edge.sinks.api import Message, Sink
 
 log = structlog.get_logger()
@@ -45,9 +48,15 @@ class Archive(Sink):
         folder: str = "",
         except_from: Sequence[str] = (),
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
+        sender_tables: Sequence[str] = (),
+        recipient_tables: Sequence[str] = (),
+        domains: Sequence[str] = (),
+        plus: str = "",
+        origin: str = "",
     ) -> None:
-        if bool(recipient) == bool(folder):
-            raise ValueError("set either recipient or folder, but not both")
+        """Choose where copies go. `domains`, `plus` and `origin` are those of `AddressMap`, and apply to the tables."""
+        if sum(map(bool, (recipient, folder, sender_tables or recipient_tables))) != 1:
+            raise ValueError("set either recipient or folder, or else sender_tables or recipient_tables")
         if isinstance(except_from, str) or not all(isinstance(pattern, str) and pattern for pattern in except_from):
             raise ValueError('except_from must be a list of addresses or domains, such as ["vault.example.org"]')
         if folder and not os.path.isabs(folder):
@@ -59,6 +68,11 @@ class Archive(Sink):
         self._folder, self._now = Path(folder) if folder else None, now
         own = (canonical_address(self._recipient),) if self._recipient else ()
         self._except_from = PatternSet(ADDRESSES, (*map(ADDRESSES.parse, except_from), *own))
+        self._by_sender, self._by_recipient = (
+            AddressMap(tables, domains, plus, origin, keep_extension=False)
+            for tables in (sender_tables, recipient_tables)
+        )
+        self.watched_files = list_watched(self._by_sender, self._by_recipient)
         self._lanes: tuple[ThreadPoolExecutor, ...] = ()
         self._turn = itertools.count()
 
@@ -75,14 +89,20 @@ class Archive(Sink):
             lane.shutdown(wait=False)
 
     async def data(self, message: Message) -> None:
-        """Archive the message unless its sender is exempt. Raises OSError."""
+        """Archive the message unless its sender is exempt. Raises OSError or LookupFailed."""
         sender = message.envelope.sender.lower() or NULL_SENDER
         if self._except_from.matches(message.envelope.sender):
             log.debug("archive.excepted", sender=sender)
-        elif self._folder is None:
+        elif self._folder is not None:
+            await self._write(message, self._folder)
+        elif self._recipient:
             message.add_recipient(self._recipient)
         else:
-            await self._write(message, self._folder)
+            copies = await self._by_sender.map(message.envelope.sender) if message.envelope.sender else []
+            for recipient in message.envelope.recipients:
+                copies += await self._by_recipient.map(recipient.address)
+            for address in dict.fromkeys(copies):
+                message.add_recipient(address)
 
     async def _write(self, message: Message, folder: Path) -> None:
         at, lane = self._now(), self._lanes[next(self._turn) % LANES]

@@ -174,3 +174,22 @@ async def test_a_folder_that_is_not_there_keeps_the_node_from_starting(tmp_path:
 def test_settings_that_mean_nothing_are_named(settings: dict[str, object], words: str) -> None:
     with pytest.raises(SinkError, match=words):
         load_bindings([parse_section(SinkSettings, {"use": "archive", "with": settings})])
+
+
+@pytest.mark.parametrize(
+    ("sender", "copies"),
+    [
+        ("sue+x@example.net", ("sent@vault.test", "b@own.test")),
+        ("tom@example.net", ("b@own.test",)),
+        ("", ("b@own.test",)),
+    ],
+)
+async def test_tables_name_the_copies_for_the_sender_and_each_recipient(sender: str, copies: tuple[str, ...]) -> None:
+    sink = Archive(
+        sender_tables=["inline:{sue=sent@vault.test}", "regexp:{{/^$/ empty@vault.test}}"],
+        recipient_tables=["inline:{@b.test=b, sent@vault.test=again@vault.test}"],
+        domains=["example.net"],
+        plus="+",
+        origin="own.test",
+    )
+    assert (await keep(sink, sender=sender)).recipients == ("ann@a.test", "bob@b.test", *copies)
