@@ -58,6 +58,7 @@ def test_the_wheel_has_the_manual_and_says_that_it_is_typed(wheel: Path) -> None
     manual = {f"smtp_edge/manual/{page.relative_to(ROOT)}" for page in list_pages(ROOT).values()}
     assert {"smtp_edge/manual/README.md", "smtp_edge/manual/deploy/node.example.toml"} <= manual
     assert "smtp_edge/features/http/openapi.yaml" in names
+    assert {f"smtp_edge/tools/web/static/uplot/{name}" for name in ("LICENSE", "uPlot.iife.min.js")} <= names
     assert manual | {f"{package}/py.typed" for package in ("gossip", "router", "smtp_edge")} <= names
     assert not {name for name in names if name.startswith(("tests", "deploy", "docs"))}
 

@@ -43,8 +43,11 @@ export function time(at) {
 }
 
 /** Format a period that begins and ends at whole minutes, such as "14:15–14:30". */
-export const period = (start, seconds) =>
-  `${time(start).slice(0, -3)}–${toDate(start + seconds).toLocaleTimeString("en-GB", { timeStyle: "short" })}`;
+export function period(start, seconds) {
+  const end = toDate(start + seconds);
+  const day = toDate(start).toDateString() === end.toDateString() ? {} : { day: "numeric", month: "short" };
+  return `${time(start).slice(0, -3)}–${end.toLocaleString("en-GB", { ...day, hour: "2-digit", minute: "2-digit" })}`;
+}
 
 /** Format a minute as a search takes it, such as "2026-12-24 14:15+01:00". The offset keeps it unambiguous. */
 export function minute(at) {

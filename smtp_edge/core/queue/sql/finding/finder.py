@@ -219,7 +219,7 @@ class MailFinder:
         self.has_run = True
         while True:
             arrived_count = self._tally.arrived_count
-            with contextlib.suppress(StoreError):  # `save` meets the same fault, and that is logged
+            with contextlib.suppress(StoreError):  # it is tried again, and the store reports its own trouble
                 await self.note_running(own_id, list_running())
             await asyncio.sleep(SAVE_S)
             try:

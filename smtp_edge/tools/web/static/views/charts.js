@@ -12,7 +12,8 @@ export const load = query => get("charts", query);
 
 const RANGES = [["hour", "Last hour"], ["day", "Last day"], ["week", "Last week"]];
 const NAMES = new Map([["mx", "MX hosts"], ["", "Counted by an earlier release"]]);
-const BUCKETS_MIN = 4; // the scale of delays reaches at least 3 s, so that quick mail looks quick
+const QUICK_BUCKETS = 4; // up to 3 s: the scale always reaches that far, and no such period is called slow
+const RUNS_MAX = 2;
 
 export function show({ query, data }) {
   const current = query.range ?? "day";
@@ -34,12 +35,14 @@ function showProvider({ name, total, periods }, data) {
   const most = value => Math.max(...data.providers.flatMap(it => it.periods.map(value))); // all providers share a scale
   const compact = value => value.toLocaleString("en", { notation: "compact" });
 
-  // The mail of a slow period is what took longer than the provider's p95 in a good period.
+  // Mail is slow if it took longer than the provider's p95 in a good period.
   const buckets = periods.map(it => it.p95).filter(bucket => bucket !== null).sort((a, b) => a - b);
-  const [good, worst] = [buckets[Math.floor(buckets.length / 4)], buckets.at(-1)];
-  const mail = index => ({ via: name, since: minute(starts[index]), until: minute(starts[index] + step - 1) });
-  const slowMail = index => ({ ...mail(index), slower: periods[index].p95 > good && bounds[good] });
-  const slowest = periods.findIndex(it => it.p95 === worst);
+  const good = buckets[Math.floor(buckets.length / 4)];
+  const mail = (first, last = first) =>
+    ({ via: name, since: minute(starts[first]), until: minute(starts[last] + step - 1) });
+  const slowMail = (first, last) => ({ ...mail(first, last), slower: periods[first].p95 > good && bounds[good] });
+  const showSlow = ([first, last]) =>
+    link(`Slow: ${period(starts[first], (last - first + 1) * step)}`, "search", slowMail(first, last));
 
   const chart = (heading, legend, plot) => h("figure",
     h("figcaption", h("b", heading), legend.map(([text, colour]) => h("span.swatch", { class: colour }, text))),
@@ -54,14 +57,11 @@ function showProvider({ name, total, periods }, data) {
     failed && count(failed, "failed attempt"),
     bounced && `${number(bounced)} bounced`,
   ].filter(Boolean).join(" · ");
-  const aside = [
-    describe(total),
-    worst > good + 1 && link(`Slowest: ${period(starts[slowest], step)}`, "search", slowMail(slowest)),
-  ];
+  const aside = [describe(total), findSlowRuns(periods, good).slice(-RUNS_MAX).map(showSlow)];
   return card(NAMES.get(name) ?? name, aside, h("div.plots",
     chart("Delay", [["p50", "c0"], ["p95", "c1"]], {
       series: [["--c1", heights("p95")], ["--c0", heights("p50")]],
-      top: Math.max(BUCKETS_MIN, most(it => it.p95 + 1)),
+      top: Math.max(QUICK_BUCKETS, most(it => it.p95 + 1)),
       label: height => (height ? limit(height - 1) : ""),
       height: 166,
       describe: n => describe(periods[n]),
@@ -77,4 +77,17 @@ function showProvider({ name, total, periods }, data) {
       top: Math.max(2, 1.1 * most(it => it.failed + it.bounced)),
       query: n => ({ ...mail(n), ...(periods[n].failed ? { failed: "yes" } : { status: "bounced" }) }),
     })));
+}
+
+/** Return the first and last index of each run of periods whose p95 is at least two buckets above the bucket `good`. */
+function findSlowRuns(periods, good) {
+  const runs = [];
+  let run = null;
+  periods.forEach(({ p95 }, index) => {
+    if (p95 === null) return; // a period without mail does not end a run
+    if (p95 < Math.max(good + 2, QUICK_BUCKETS)) run = null;
+    else if (run) run[1] = index;
+    else runs.push(run = [index, index]);
+  });
+  return runs;
 }
