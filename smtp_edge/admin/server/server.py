@@ -49,7 +49,7 @@ OPTIONS: list[tuple[str, Any]] = [
     ("grpc.so_reuseport", 0),
     ("grpc.keepalive_time_ms", 60_000),  # end the streams of callers whose machine is gone
     ("grpc.keepalive_timeout_ms", 20_000),
-    ("grpc.http2.min_recv_ping_interval_without_data_ms", 10_000),  # allows the keepalive of the commands' client
+    ("grpc.http2.min_ping_interval_without_data_ms", 10_000),  # allows the keepalive of the commands' client
 ]
 
 

@@ -129,7 +129,9 @@ _STATUS_MEANINGS = {
     404: Meaning.ACCOUNT,
     413: Meaning.TOO_LARGE,
     429: Meaning.LIMIT,
-    **dict.fromkeys((405, 407, 408, 410, 421, 501, 503), Meaning.UNAVAILABLE),
+    507: Meaning.ACCOUNT,  # Graph: the storage quota is used up
+    509: Meaning.LIMIT,  # Graph: too much bandwidth
+    **dict.fromkeys((405, 406, 407, 408, 409, 410, 411, 412, 415, 421, 423, 425, 501, 503), Meaning.UNAVAILABLE),
 }
 
 

@@ -23,7 +23,13 @@ ERRORS = {
     "AccountSuspended": Meaning.ACCOUNT,
     "SendingPaused": Meaning.ACCOUNT,
     "NotFound": Meaning.ACCOUNT,
-    "MailFromDomainNotVerified": Meaning.SENDER,
+    "ConfigurationSetDoesNotExist": Meaning.SETUP,
+    "MailFromDomainNotVerified": Meaning.SETUP,  # SES cannot read that domain's MX record, perhaps only for a moment
+    "RequestAborted": Meaning.IN_DOUBT,
+    "RequestTimeout": Meaning.UNAVAILABLE,  # the request has not arrived in time
+    "InvalidAction": Meaning.UNAVAILABLE,  # the URL is that of another service
+    "MalformedHttpRequest": Meaning.UNAVAILABLE,  # a proxy has damaged the request
+    "NotAuthorized": Meaning.ACCOUNT,
     "LimitExceeded": Meaning.LIMIT,
     "Throttling": Meaning.LIMIT,
     "TooManyRequests": Meaning.LIMIT,
@@ -39,6 +45,7 @@ ERRORS = {
 TEXTS = {
     "^(sending is paused for )?configuration set": Meaning.SETUP,  # a message or its sender selects the set
     "^sending (paused|suspended)": Meaning.ACCOUNT,
+    "^mail from domain is not verified": Meaning.SETUP,
     "not verified|authority to send|not authorized to perform .*:identity/": Meaning.SENDER,
     "not authorized to perform .*:configuration-set/": Meaning.SETUP,
     "^recipient count exceeds": Meaning.TOO_MANY_RECIPIENTS,

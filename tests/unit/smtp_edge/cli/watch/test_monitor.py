@@ -131,7 +131,7 @@ def test_a_monitor_over_the_network_is_a_member(folder: Path) -> None:
 
 def test_a_watcher_asks_no_more_often_than_a_node_permits() -> None:
     asked_ms = dict(client.OPTIONS)["grpc.keepalive_time_ms"]
-    assert asked_ms > dict(server.OPTIONS)["grpc.http2.min_recv_ping_interval_without_data_ms"]
+    assert asked_ms > dict(server.OPTIONS)["grpc.http2.min_ping_interval_without_data_ms"]
 
 
 def test_events_come_as_they_happen(served: Served, stub: pb_grpc.AdminStub) -> None:

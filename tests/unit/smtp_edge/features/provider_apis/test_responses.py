@@ -31,8 +31,23 @@ SES = [
     (429, "TooManyRequestsException", "Too many requests", "454 rate"),
     (400, "AccountSuspendedException", "", "451 account"),
     (400, "SendingPausedException", "", "451 account"),
-    (400, "MailFromDomainNotVerifiedException", "", "550 sender"),
+    (400, "MailFromDomainNotVerifiedException", "", "451 sender"),
+    # The common errors in the API reference. AWS's own libraries retry a timeout whatever its status.
+    (408, "RequestTimeoutException", "", "hop-tempfail"),
+    (400, "RequestTimeoutException", "", "hop-tempfail"),
+    (400, "RequestTimeout", "", "hop-tempfail"),
+    (400, "RequestAbortedException", "", "in-doubt"),
+    (400, "MalformedHttpRequestException", "", "hop-tempfail"),
+    (400, "InvalidAction", "", "hop-tempfail"),
+    (400, "NotAuthorized", "", "451 account"),
+    (403, "OptInRequired", "", "451 account"),
+    (404, "UnknownOperationException", "", "451 account"),
+    (413, "RequestEntityTooLargeException", "", "552 unable"),
+    (500, "InternalFailure", "", "in-doubt"),
+    (503, "ServiceUnavailable", "", "hop-tempfail"),
     # The developer guide, on sending errors and on quotas
+    (400, "MessageRejected", "Mail FROM domain is not verified", "451 sender"),
+    (400, "ConfigurationSetDoesNotExist", "", "451 sender"),
     (400, "ThrottlingException", "Maximum sending rate exceeded.", "454 rate"),
     (400, "ThrottlingException", "Daily message quota exceeded.", "454 rate for a day"),
     (400, "MessageRejected", UNVERIFIED + "app@example.org", "550 sender"),
@@ -92,6 +107,10 @@ MAILGUN = [
     (500, "", "Internal Server Error", "in-doubt"),
 ]
 GRAPH = [
+    # The statuses in Microsoft's page on error responses that say nothing against the message
+    *((status, "notAllowed", "", "hop-tempfail") for status in (405, 406, 409, 410, 411, 412, 415, 423, 501)),
+    (507, "quotaLimitReached", "", "451 account"),
+    (509, "activityLimitReached", "", "454 rate"),
     # O365/python-o365#500, alcionai/corso#3695, OfficeDev/outlook-dev-docs#144
     (429, "ApplicationThrottled", "Application is over its IncomingBytes limit.", "454 rate"),
     (429, "ApplicationThrottled", "Application is over its MailboxConcurrency limit.", "454 rate"),
@@ -128,6 +147,7 @@ GMAIL = [
     (403, "rateLimitExceeded", "Quota exceeded for limit 'Queries per minute per user'", "454 rate"),
     (403, "userRateLimitExceeded", "User Rate Limit Exceeded", "454 rate"),
     (403, "dailyLimitExceeded", "Daily Limit Exceeded", "454 rate for a day"),
+    (403, "domainPolicy", "", "451 account"),
     (401, "authError", "Invalid Credentials", "login-refused"),
     # WPManageNinja/fluent-smtp#152, googleapis/google-api-python-client#2723, home-assistant/core#87920
     (400, "failedPrecondition", "Mail service not enabled", "451 account"),

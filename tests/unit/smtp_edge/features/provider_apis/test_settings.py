@@ -27,7 +27,7 @@ KEYS = "[default]\naws_access_key_id = AKID\naws_secret_access_key = a/b+c=\n"
         (MAILGUN, "api.mailgun.net", 1000),
         (MAILGUN + 'region = "eu"\nrecipients_max = 7', "api.eu.mailgun.net", 7),
         (GRAPH, "graph.microsoft.com", 500),
-        (GRAPH.replace("graph", "gmail"), "gmail.googleapis.com", 100),
+        (GRAPH.replace("graph", "gmail"), "gmail.googleapis.com", 500),
     ],
 )
 def test_the_protocol_fills_in_the_address_and_limits(
