@@ -77,6 +77,7 @@ class PeerStream:
 
 FRAME_BYTES_MAX = 4 * 1024 * 1024
 OPTIONS: list[tuple[str, Any]] = [
+    ("grpc.enable_http_proxy", 0),  # otherwise `https_proxy` would apply to traffic within the cluster
     ("grpc.max_receive_message_length", FRAME_BYTES_MAX),
     ("grpc.so_reuseport", 0),
     ("grpc.use_local_subchannel_pool", 1),
