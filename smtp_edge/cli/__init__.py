@@ -154,4 +154,5 @@ def main() -> None:
         sys.argv[1:1] = words
     if sys.argv[1:2] != ["run"]:  # a running node needs gRPC's log lines about refused handshakes
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+        os.environ.setdefault("GRPC_DNS_RESOLVER", "native")  # gRPC then finds a peer by name as the SMTP client does
     cli(prog_name="smtpmesh")

@@ -15,7 +15,16 @@ from gossip.status import MemberState
 from router.decision import HopState
 from router.policy import DIRECT_PREFIX
 from smtp_edge.base.monitoring.amounts import count_deliveries, duration
-from smtp_edge.base.monitoring.findings import CRITICAL, NOTE, WARNING, Cause, Finding, Level, merge_findings
+from smtp_edge.base.monitoring.findings import (
+    CRITICAL,
+    DNS_SUBJECT,
+    NOTE,
+    WARNING,
+    Cause,
+    Finding,
+    Level,
+    merge_findings,
+)
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION
 from smtp_edge.control.differences import find_differences, find_odd
@@ -149,7 +158,10 @@ def _add_reason(text: str, exits: Sequence[Exit]) -> str:
 
 
 def _describe_domain(domain: Exit, route: Route, facts: Facts) -> Finding:
-    if facts.domains_lost >= DOMAINS_LOST_MIN:
+    all_are_lost = facts.domains_lost >= DOMAINS_LOST_MIN
+    if dns := next((it for it in facts.problems if (it.cause, it.subject) == (Cause.SERVER_OUT, DNS_SUBJECT)), None):
+        finding = replace(dns, level=CRITICAL) if all_are_lost else dns
+    elif all_are_lost:
         finding = _find(Cause.DIRECT_DELIVERY_FAILS, "mx", "no MX host of any domain can be reached")
         finding = replace(finding, advice=tidy_line(f"# For example, {domain.name}: {domain.reason}"))
     else:

@@ -145,7 +145,7 @@ class NameServer(asyncio.DatagramProtocol):
         self._transport = transport
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        response = dns.message.make_response(dns.message.from_wire(data))
+        response = dns.message.make_response(dns.message.from_wire(data), recursion_available=True)
         response.set_rcode(dns.rcode.NXDOMAIN)
         self._transport.sendto(response.to_wire(), addr)
 

@@ -14,6 +14,8 @@ from datetime import datetime
 from typing import Self
 
 TEXT_CHARACTERS_MAX = 400
+DNS_SUBJECT = "the DNS resolver"
+"""The subject of `server-out` when the name servers of the node fail."""
 
 
 class Level(enum.IntEnum):

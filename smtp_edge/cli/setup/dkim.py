@@ -76,8 +76,8 @@ def check(config: Path) -> None:
 
     The exit code is 1 if a record is missing or wrong, and 75 if DNS has not answered.
     """
-    from smtp_edge.core.send.dns.answer import LookupFailed
-    from smtp_edge.core.send.dns.client import DnsClient
+    from smtp_edge.base.dns.answer import LookupFailed
+    from smtp_edge.base.dns.client import DnsClient
     from smtp_edge.setup.dkim import find_record_fault, format_record
 
     settings = load_for_reading(config)
@@ -87,7 +87,7 @@ def check(config: Path) -> None:
     for item in signed:
         name, key = item.record_name, _load_public_key(item)
         try:
-            answer = asyncio.run(DnsClient(settings.dns).lookup(name, "TXT"))
+            answer = asyncio.run(DnsClient(settings.dns.servers, settings.dns.timeout_s).lookup(name, "TXT"))
         except LookupFailed as error:
             codes.add(EXIT_TRY_AGAIN)
             click.echo(f"{name} cannot be checked: {error}")

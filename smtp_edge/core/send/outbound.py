@@ -51,9 +51,9 @@ class Outbound:
         self._clock, self._rng = clock, rng
         self._running = False
         self._closing_tasks: set[asyncio.Task[None]] = set()
-        resolver = self._resolver(settings)
-        self._mta_sts_cache = self._build_cache(settings, resolver)
-        finder = self._build_address_finder(settings, resolver, hostname)
+        self._resolver = Resolver(settings.dns, settings.mx, rng)
+        self._mta_sts_cache = self._build_cache(settings)
+        finder = self._build_address_finder(settings, hostname)
         self.client = DeliveryClient(
             settings, finder, hostname=hostname, identity=identity, tokens=self.tokens, files=self.files, exits=exits
         )
@@ -67,7 +67,7 @@ class Outbound:
             return self._mta_sts_cache
         await import_late("aiohttp")
         await import_late(DNS_CLIENT)
-        cache = self._build_cache(settings, self._resolver(settings))
+        cache = self._build_cache(settings)
         if cache is not None and self._running:
             await cache.start()
         return cache
@@ -78,7 +78,8 @@ class Outbound:
         `cache` is the result of `prepare`. Connections that are already open get no further mail.
         """
         self.files.configure(settings)
-        resolver = self._resolver(settings)
+        self._resolver.close()
+        resolver = self._resolver = Resolver(settings.dns, settings.mx, self._rng)
         if self._mta_sts_cache is not None and not _heeds_policies(settings):
             self._close_in_background(self._mta_sts_cache)
             cache = None
@@ -87,35 +88,31 @@ class Outbound:
             from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher  # loaded together with the cache
 
             cache.configure(settings.mta_sts, resolver, HttpsFetcher(settings.mta_sts, resolver, self.files))
-        self._configure_client(settings, resolver, hostname)
+        self.reconnect(settings, hostname=hostname)
 
     def reconnect(self, settings: Settings, *, hostname: str) -> None:
         """Send further mail on new connections, because a password, certificate or authority has changed."""
-        self._configure_client(settings, self._resolver(settings), hostname)
-
-    def _configure_client(self, settings: Settings, resolver: Resolver, hostname: str) -> None:
         self.tokens.configure(settings.oauth)
-        self.client.configure(settings, self._build_address_finder(settings, resolver, hostname), hostname=hostname)
+        self.client.configure(settings, self._build_address_finder(settings, hostname), hostname=hostname)
 
     def _close_in_background(self, cache: MtaStsCache) -> None:
         task = asyncio.get_running_loop().create_task(cache.close())
         self._closing_tasks.add(task)
         task.add_done_callback(self._closing_tasks.discard)
 
-    def _resolver(self, settings: Settings) -> Resolver:
-        return Resolver(settings.dns, settings.mx, self._rng)
-
-    def _build_cache(self, settings: Settings, resolver: Resolver) -> MtaStsCache | None:
+    def _build_cache(self, settings: Settings) -> MtaStsCache | None:
         if not _heeds_policies(settings):
             return None
         from smtp_edge.core.send.tls.mta_sts_cache import FILE, MtaStsCache  # it needs dnspython and aiohttp
         from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher
 
-        fetcher = HttpsFetcher(settings.mta_sts, resolver, self.files)
-        return MtaStsCache(settings.mta_sts, resolver, fetcher, path=settings.node.data_dir / FILE, clock=self._clock)
+        fetcher = HttpsFetcher(settings.mta_sts, self._resolver, self.files)
+        return MtaStsCache(
+            settings.mta_sts, self._resolver, fetcher, path=settings.node.data_dir / FILE, clock=self._clock
+        )
 
-    def _build_address_finder(self, settings: Settings, resolver: Resolver, hostname: str) -> AddressFinder:
-        cache, own_hosts = self._mta_sts_cache, self._own_hosts
+    def _build_address_finder(self, settings: Settings, hostname: str) -> AddressFinder:
+        resolver, cache, own_hosts = self._resolver, self._mta_sts_cache, self._own_hosts
         return AddressFinder(settings, resolver, hostname=hostname, policies=cache, own_hosts=own_hosts, rng=self._rng)
 
     async def start(self) -> None:
@@ -128,6 +125,7 @@ class Outbound:
         """Close idle connections and save the MTA-STS policies. Attempts that are under way continue."""
         await self.client.close()
         await self.tokens.close()
+        self._resolver.close()
         await asyncio.gather(*self._closing_tasks, return_exceptions=True)
         if self._mta_sts_cache is not None:
             await self._mta_sts_cache.close()

@@ -50,7 +50,7 @@ class StandIns:
 
         class Protocol(asyncio.DatagramProtocol):
             def datagram_received(self, data: bytes, address: Any) -> None:
-                response = dns.message.make_response(dns.message.from_wire(data))
+                response = dns.message.make_response(dns.message.from_wire(data), recursion_available=True)
                 response.set_rcode(dns.rcode.NXDOMAIN)
                 if thawed.is_set() or not response.question[0].name.to_text().endswith(zone):
                     transport.sendto(response.to_wire(), address)

@@ -27,12 +27,12 @@ from router.addresses import canonical_domain
 from router.decision import HopKind
 from router.patterns import DOMAINS, PatternMap
 from router.policy import RouteTable
+from smtp_edge.base.dns.answer import LookupFailed, Tlsa
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings, TlsSettings
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.core.send.connection.connector import ServerAddress
-from smtp_edge.core.send.dns.answer import LookupFailed, Tlsa
 from smtp_edge.core.send.dns.mx import LOOP, NO_ADDRESS, NO_HOST, Exchangers, NoExchanger, find_exchangers
 from smtp_edge.core.send.dns.own_hosts import NO_OWN_HOSTS, OwnHosts
 from smtp_edge.core.send.dns.resolver import ResolvedAddresses, Resolver, interleave
@@ -247,7 +247,7 @@ class AddressFinder:
         wants_policy = self._policies is not None and floor.level is not Level.NONE and not exchangers.literal
         policy = await self._policies.find(domain) if wants_policy and self._policies is not None else None
         left = settings.addresses_max
-        hopeless = True
+        hopeless = exchangers.certain
         async for found in self._resolve_better(exchangers, own, target.port, preferred):
             host = found.host
             hopeless = hopeless and isinstance(found, Unresolved) and found.for_good
@@ -308,7 +308,7 @@ class AddressFinder:
         if found.addresses:
             return found
         why = REFUSED if found.refused else "it has no address"
-        return Unresolved(host, why, for_good=found.certain)
+        return Unresolved(host, why, for_good=True)
 
     async def _plan(
         self,

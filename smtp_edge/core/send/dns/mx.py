@@ -21,7 +21,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 
-from smtp_edge.core.send.dns.answer import LookupFailed, MxRecord
+from smtp_edge.base.dns.answer import LookupFailed, MxRecord
 from smtp_edge.core.send.dns.resolver import Resolver
 from smtp_edge.reply import Reply
 
@@ -59,6 +59,8 @@ class Exchangers:
     """Whether the domain is an address literal such as `[192.0.2.1]`, whose address is then the only host."""
     preferences: Mapping[str, int] = field(default_factory=dict, compare=False)
     """The preference of each host that an MX record names."""
+    certain: bool = True
+    """False if the resolver may be broken, so that the domain may have MX records after all."""
 
 
 def order_exchangers(
@@ -123,12 +125,17 @@ async def find_exchangers(
     except LookupFailed as error:
         raise NoExchanger(str(error)) from error
     if not answer.exists:
-        if answer.certain:
-            raise NoExchanger(f"{domain} does not exist", NO_DOMAIN)
-        raise NoExchanger(f"DNS: {domain} does not exist, says a resolver that does not know the root either")
+        raise NoExchanger(f"{domain} does not exist", NO_DOMAIN)
     records = [record for record in answer.records if isinstance(record, MxRecord)]
     hosts = order_exchangers(
         records, answer.canonical, rng, own_names=own_names, hosts_max=hosts_max, preferred=preferred
     )
     preferences = {host.rstrip(".").lower(): preference for preference, host in sorted(records, reverse=True)}
-    return Exchangers(answer.canonical, tuple(hosts), answer.secure, implicit=not records, preferences=preferences)
+    return Exchangers(
+        answer.canonical,
+        tuple(hosts),
+        answer.secure,
+        implicit=not records,
+        preferences=preferences,
+        certain=answer.certain,
+    )

@@ -1,6 +1,6 @@
 """Looks up DNS records, and the addresses of a host in the order in which to try them.
 
-dnspython is large, and a node that only uses smart hosts never needs it, so `dns.client` is imported on first use.
+dnspython is large, and a node that only uses smart hosts never needs it, so `base.dns.client` is imported on first use.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
+from smtp_edge.base.dns.answer import DOUBTFUL, DnsAnswer, LookupFailed
 from smtp_edge.base.runtime.late_import import import_late
 from smtp_edge.config.settings import DnsSettings, MxSettings
-from smtp_edge.core.send.dns.answer import DnsAnswer, LookupFailed
 
 if TYPE_CHECKING:
-    from smtp_edge.core.send.dns.client import DnsClient
+    from smtp_edge.base.dns.client import DnsClient
 
-DNS_CLIENT = "smtp_edge.core.send.dns.client"
+DNS_CLIENT = "smtp_edge.base.dns.client"
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +33,6 @@ class ResolvedAddresses:
     """Whether DNSSEC authenticates the answers for all address families."""
     refused: int = 0
     """How many addresses were left out because of `refuse_networks`."""
-    certain: bool = True
-    """Whether an empty list of addresses can be trusted, because the resolver is known to work."""
 
 
 class Resolver:
@@ -63,6 +61,9 @@ class Resolver:
         if not found or (fault is not None and not any(answer.records for answer in found)):
             assert fault is not None
             raise fault
+        if self._client and not any(answer.records for answer in found) and not all(answer.certain for answer in found):
+            self._client.server.suspect(DOUBTFUL)
+            raise LookupFailed(f"DNS: {DOUBTFUL} for the addresses of {host}")
         every = [[str(record) for record in answer.records] for answer in found]
         families = [[address for address in family if anywhere or self.permits(address)] for family in every]
         for family in families:
@@ -74,7 +75,6 @@ class Resolver:
             allowed,
             secure=all(answer.secure for answer in found),
             refused=sum(map(len, every)) - len(allowed),
-            certain=all(answer.exists or answer.certain for answer in found),
         )
 
     def permits(self, address: str) -> bool:
@@ -83,14 +83,21 @@ class Resolver:
         mapped = getattr(parsed, "ipv4_mapped", None)
         return not any((mapped or parsed) in network for network in self._refuse)
 
+    def close(self) -> None:
+        """Stop probing the name servers and showing their failure, because this resolver is no longer used."""
+        if self._client is not None:
+            self._client.server.close()
+
     async def _open(self) -> DnsClient:
         try:
             await import_late(DNS_CLIENT)
         except OSError as error:  # no descriptor is free
             raise LookupFailed(f"DNS: {error.strerror}") from error
-        from smtp_edge.core.send.dns.client import DnsClient
+        from smtp_edge.base.dns.client import DnsClient
 
-        self._client = self._client or DnsClient(self._settings)  # another lookup may have created it meanwhile
+        keys = self._settings
+        if self._client is None:  # another lookup may have created it meanwhile
+            self._client = DnsClient(keys.servers, keys.timeout_s, trust_ad=keys.trust_ad, cache_max=keys.cache_max)
         return self._client
 
 

@@ -38,7 +38,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from smtp_edge.core.send.dns.answer import Tlsa
+from smtp_edge.base.dns.answer import Tlsa
 
 DANE_TA, DANE_EE = 2, 3
 FULL_CERTIFICATE, PUBLIC_KEY = 0, 1

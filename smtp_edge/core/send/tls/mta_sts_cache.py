@@ -19,10 +19,10 @@ from pathlib import Path
 import structlog
 
 from gossip.durable_file import replace_file
+from smtp_edge.base.dns.answer import LookupFailed
+from smtp_edge.base.dns.client import parse_name
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.config.settings import MtaStsSettings
-from smtp_edge.core.send.dns.answer import LookupFailed
-from smtp_edge.core.send.dns.client import parse_name
 from smtp_edge.core.send.dns.resolver import Resolver
 from smtp_edge.core.send.tls.mta_sts import (
     ABSENT_S,

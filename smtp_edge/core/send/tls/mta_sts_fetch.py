@@ -8,11 +8,11 @@ import socket
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
+from smtp_edge.base.dns.answer import LookupFailed
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.http_client import read_body
 from smtp_edge.config.settings import MtaStsSettings
 from smtp_edge.core.send.credential_files import CredentialFiles
-from smtp_edge.core.send.dns.answer import LookupFailed
 from smtp_edge.core.send.dns.resolver import Resolver
 from smtp_edge.core.send.tls.mta_sts import POLICY_BYTES_MAX, FetchFailed
 from smtp_edge.reply import clean_text

@@ -36,7 +36,7 @@ import re
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from smtp_edge.core.send.dns.answer import Tlsa
+from smtp_edge.base.dns.answer import Tlsa
 from smtp_edge.core.send.tls.dane import NOT_APPLICABLE, DanePlan, DaneVerdict
 from smtp_edge.core.send.tls.mta_sts import Mode, MtaStsPolicy, permits_host
 from smtp_edge.envelope import Envelope

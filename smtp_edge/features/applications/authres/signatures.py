@@ -17,9 +17,10 @@ import structlog
 from dkim.util import InvalidTagValueList, parse_tag_value
 
 from router.addresses import canonical_domain
+from smtp_edge.base.dns.answer import LookupFailed
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.features.applications.authres.body_hash import BodyDigest, BodyHashParameters
-from smtp_edge.features.applications.authres.lookups import LookupFailed, Lookups
+from smtp_edge.features.applications.authres.lookups import Lookups
 from smtp_edge.features.applications.authres.results import (
     FAIL,
     NEUTRAL,

@@ -10,16 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import random
-import secrets
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Literal
 
 import structlog
 
 from router.addresses import canonical_domain
-from smtp_edge.base.runtime.outside_server import start_thread
 from smtp_edge.config.values.extras import advise_extra
-from smtp_edge.features.applications.authres.lookups import QUESTION_S_MAX, build_resolver
+from smtp_edge.features.applications.authres.lookups import Lookups
 from smtp_edge.features.applications.authres.results import (
     FAIL,
     FIELD,
@@ -31,11 +29,12 @@ from smtp_edge.features.applications.authres.results import (
     is_foreign_version,
     quote,
 )
+from smtp_edge.features.applications.sink_dns import SinkDns
 from smtp_edge.sinks.api import Message, OutsideServer, Reject, ServerOut, Sink, Verdict
 
 if TYPE_CHECKING:
     from smtp_edge.features.applications.authres.verify import AuthenticationVerdict as Dmarc
-    from smtp_edge.features.applications.authres.verify import MessageEvidence, MessageVerifier, Signatures
+    from smtp_edge.features.applications.authres.verify import MessageEvidence, Signatures
 
 log = structlog.get_logger()
 
@@ -76,12 +75,9 @@ class AuthRes(Sink):
             from smtp_edge.features.applications.authres.verify import MessageVerifier
         except ImportError as error:
             raise ValueError(f"{error.name} is not installed; {advise_extra('authres')}") from None
-        self._make_judge: Callable[[str], MessageVerifier] = lambda receiver: MessageVerifier(resolver, receiver)
-        self._resolver = resolver = build_resolver(dns_servers)
-        self._server = OutsideServer(
-            "the DNS resolver of authres", QUESTION_S_MAX, probe=self._probe, threads_max=2 * threads_max + WAITING_MAX
-        )
-        self.outside_servers, self._turns = (self._server,), asyncio.Semaphore(threads_max)
+        self._make_judge, self._dns = MessageVerifier, SinkDns("authres", dns_servers)
+        self._threads = OutsideServer("authres", timeout_s, threads_max=2 * threads_max + WAITING_MAX)
+        self._turns = asyncio.Semaphore(threads_max)
         self._authserv_id, self._timeout_s = authserv_id, timeout_s
         self._enforce, self._trusted, self._chance = enforce, frozenset(map(canonical_domain, arc_trusted)), chance
         self._last, self._fails = header == "last", temperror == "fail"
@@ -92,14 +88,17 @@ class AuthRes(Sink):
         self._authserv_id = self._authserv_id or self.node.hostname
         self._judge = await asyncio.to_thread(self._make_judge, self._authserv_id)
 
+    async def stop(self) -> None:
+        """Stop probing a resolver that has failed."""
+        self._dns.client.server.close()
+
     async def data(self, message: Message) -> Verdict | None:
         """Check the message, remove forged result headers, and add the real results. Raises ServerOut."""
-        found, dmarc, results = await self._check(message, self._judge.begin(message, self._timeout_s))
-        if any(result.result == TEMPERROR for result in results):
-            # The probe decides whether the resolver or the sender's domain is at fault.
-            self._server.suspect("a DNS query that a check needs got no answer")
-            if self._fails:
-                raise ServerOut(self._server.fault)
+        self._dns.follow(self)
+        case = self._judge.begin(message, Lookups(self._dns, asyncio.get_running_loop(), self._timeout_s))
+        found, dmarc, results = await self._check(message, case)
+        if self._fails and any(result.result == TEMPERROR for result in results):
+            raise ServerOut("a DNS query that a check needs got no answer", server=self._dns.client.server)
         left = tuple(one for one in message.fields if not (one.is_named(FIELD) and self._is_forged(one.value)))
         if len(left) < len(message.fields):
             message.fields = left
@@ -110,7 +109,7 @@ class AuthRes(Sink):
         return claims(value, self._authserv_id) or is_foreign_version(value)
 
     async def _check(self, message: Message, case: MessageEvidence) -> tuple[Signatures, Dmarc, list[MethodResult]]:
-        run = self._server.in_thread
+        run = self._threads.in_thread
         async with self._turns:
             if case.wants_body:
                 async for piece in message.body():
@@ -133,8 +132,3 @@ class AuthRes(Sink):
         if self._chance() * 100 >= dmarc.policy.percent:
             return None
         return Reject(f"refused by the DMARC policy of {quote(domain)}", 550, "5.7.1")
-
-    async def _probe(self) -> None:
-        """Wait for any reply to a query that a resolver answers by itself (RFC 6761 section 6.4)."""
-        name = f"{secrets.token_hex(6)}.invalid."
-        await start_thread("authres", lambda: self._resolver.resolve(name, lifetime=2 * QUESTION_S_MAX))

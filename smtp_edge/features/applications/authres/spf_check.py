@@ -1,4 +1,4 @@
-"""Checks SPF (RFC 7208) with the pyspf library, using this sink's own DNS resolver and deadline.
+"""Checks SPF (RFC 7208) with the pyspf library, using this sink's DNS client and deadline.
 
 If the envelope sender is empty, as in a bounce, the HELO domain is checked instead (section 2.4).
 """
@@ -11,8 +11,9 @@ import spf
 import structlog
 
 from router.addresses import canonical_domain
+from smtp_edge.base.dns.answer import LookupFailed, MxRecord
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.features.applications.authres.lookups import LookupFailed, Lookups
+from smtp_edge.features.applications.authres.lookups import Lookups
 from smtp_edge.features.applications.authres.results import (
     FAIL,
     NEUTRAL,
@@ -47,7 +48,7 @@ class SpfQuery(spf.query):  # type: ignore[misc]
         try:
             found = [_as_pyspf(record, qtype) for record in self._lookups.ask(name, qtype)]
         except LookupFailed as error:
-            raise spf.TempError(f"DNS {error}") from None
+            raise spf.TempError(str(error)) from None
         if not found and not ignore_void:
             self.void_lookups += 1
             if self.void_lookups > spf.MAX_VOID_LOOKUPS:
@@ -76,13 +77,7 @@ def check_spf(lookups: Lookups, address: str, sender: str, helo: str, receiver: 
 
 
 def _as_pyspf(record: object, kind: str) -> object:
-    """Convert a dnspython record to the form that pyspf expects."""
-    match kind:
-        case "A" | "AAAA":
-            return record.address  # type: ignore[attr-defined]
-        case "MX":
-            return record.preference, record.exchange.to_text(True)  # type: ignore[attr-defined]
-        case "PTR":
-            return record.target.to_text(True)  # type: ignore[attr-defined]
-        case _:
-            return record.strings  # type: ignore[attr-defined]
+    """Convert a record to the form that pyspf expects."""
+    if isinstance(record, MxRecord):
+        return record.preference, record.host.rstrip(".")
+    return (str(record).encode(),) if kind in ("TXT", "SPF") else str(record).rstrip(".")

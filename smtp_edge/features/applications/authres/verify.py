@@ -5,17 +5,16 @@ The checks block on DNS queries, so the `authres` sink calls them in its own thr
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-import dns.resolver
 from publicsuffixlist import PublicSuffixList
 
 from router.addresses import canonical_domain
+from smtp_edge.base.dns.answer import LookupFailed
 from smtp_edge.features.applications.authres import dmarc
 from smtp_edge.features.applications.authres.body_hash import BodyDigest, BodyHash, BodyHashParameters
-from smtp_edge.features.applications.authres.lookups import LookupFailed, Lookups
+from smtp_edge.features.applications.authres.lookups import Lookups
 from smtp_edge.features.applications.authres.results import (
     FAIL,
     NONE,
@@ -57,16 +56,16 @@ class AuthenticationVerdict:
 class MessageVerifier:
     """Starts the SPF, DKIM and DMARC checks of each message.
 
-    This object holds the DNS resolver and the public suffix list, which all messages share.
+    This object holds the public suffix list, which all messages share.
     """
 
-    def __init__(self, resolver: dns.resolver.Resolver, receiver: str) -> None:
-        self._resolver, self._receiver = resolver, receiver
+    def __init__(self, receiver: str) -> None:
+        self._receiver = receiver
         self._suffixes = PublicSuffixList()
 
-    def begin(self, message: Message, timeout_s: float) -> MessageEvidence:
-        """Start checking a message. All its DNS queries must finish within `timeout_s`."""
-        return MessageEvidence(self, message, Lookups(self._resolver, time.monotonic() + timeout_s))
+    def begin(self, message: Message, lookups: Lookups) -> MessageEvidence:
+        """Start checking a message."""
+        return MessageEvidence(self, message, lookups)
 
     @property
     def receiver(self) -> str:

@@ -8,21 +8,15 @@ import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-import dns.asyncresolver
-import dns.exception
-import dns.name
-import dns.rdataclass
-import dns.rdatatype
-import dns.resolver
-
+from smtp_edge.base.dns.answer import LookupFailed, MxRecord, Records
+from smtp_edge.base.dns.client import PROBE_S, TIMEOUT_S, parse_name
+from smtp_edge.base.runtime.outside_server import find_server
 from smtp_edge.config.values.networks import parse_address
-from smtp_edge.features.applications.authres.lookups import NO_NAME, QUESTION_S_MAX, parse_servers
 from smtp_edge.features.applications.restrictions.dns_lists import DnsList
 from smtp_edge.features.applications.restrictions.names import is_hostname
+from smtp_edge.features.applications.sink_dns import SinkDns
 from smtp_edge.sinks.api import OutsideServer, ServerOut
 
-CACHE_MAX = 10_000
-"""Most answers that are kept for their time to live. The one that was used longest ago is dropped first."""
 NAMES_MAX = 3
 """Most PTR names of a client whose addresses are looked up."""
 
@@ -48,64 +42,43 @@ class ClientNames:
     """True if a query has failed, so that an empty name may exist after all."""
 
 
-class Resolver:
-    """A caching DNS client. Without `servers` it asks those of the system. Raises ValueError for a bad server."""
+class Resolver(SinkDns):
+    """Makes the DNS queries of the restrictions. Raises ValueError for a bad server."""
 
     def __init__(self, servers: Sequence[str]) -> None:
-        self._uses_system = not servers
-        try:
-            self._resolver = dns.asyncresolver.Resolver(configure=self._uses_system)
-        except dns.resolver.NoResolverConfiguration:  # every query then fails, but most restrictions need none
-            self._resolver = dns.asyncresolver.Resolver(configure=False)
-        if servers:
-            self._resolver.nameservers = parse_servers(servers)
-        self._resolver.cache = self._cache = dns.resolver.LRUCache(CACHE_MAX)
-        self._server = OutsideServer("the DNS resolver", QUESTION_S_MAX, probe=self._probe)
+        super().__init__("restrictions", servers)
         self._lists: dict[str, OutsideServer] = {}
 
-    async def ask(self, name: str, kind: str, server: OutsideServer | None = None) -> list[str]:
-        """Return the records of one type for a name, as text. A failure counts against `server`. Raises ServerOut."""
+    async def ask(self, name: str, kind: str, server: OutsideServer | None = None) -> Records:
+        """Return the records of one type for a name. A failure counts against `server`. Raises ServerOut."""
         try:
-            absolute = dns.name.from_text(name)
-        except NO_NAME:
-            return []
-        keys = ((absolute, dns.rdatatype.from_text(each), dns.rdataclass.IN) for each in (kind, "ANY"))
-        if any(self._cache.get(key) is not None for key in keys):  # a cached answer says nothing about the server
-            return await self._query(name, kind)
-        async with (server or self._server).call():
-            return await self._query(name, kind)
+            return await self.find(name, kind, server)
+        except LookupFailed as error:  # its text quotes the name, which may contain a subscriber's key
+            raise ServerOut(f"the DNS query for {kind} has failed", server=find_server(error)) from None
 
     async def ask_list(self, dns_list: DnsList, label: str) -> list[str]:
         """Return the addresses with which a list answers for a label. Raises ServerOut."""
         zone = dns_list.zone
-        if zone not in self._lists:  # the probe asks for a name that no cache has
-            self._lists[zone] = OutsideServer(
-                f"the DNS list {dns_list.public_name}",
-                QUESTION_S_MAX,
-                probe=lambda: self._query(f"{secrets.token_hex(6)}.invalid.{zone}", "A"),
-            )
-        return await self.ask(f"{label}.{zone}", "A", self._lists[zone])
+        if zone not in self._lists:
+            name = f"the DNS list {dns_list.public_name}"
+            self._lists[zone] = OutsideServer(name, TIMEOUT_S, probe=lambda: self._probe_list(zone))
+        blamed = None if self.client.server.fault else self._lists[zone]
+        return list(map(str, await self.ask(f"{label}.{zone}", "A", blamed)))
 
-    async def _query(self, name: str, kind: str) -> list[str]:
+    async def _probe_list(self, zone: str) -> None:
+        """Ask a list for a name that no cache has, unless the resolver itself is silent."""
+        name = f"{secrets.token_hex(6)}.invalid"
         try:
-            answer = await self._resolver.resolve(  # the time limit of the call ends first
-                name, kind, lifetime=2 * QUESTION_S_MAX, raise_on_no_answer=False, search=False
-            )
-        except (dns.resolver.NXDOMAIN, *NO_NAME):
-            return []
-        except (dns.exception.DNSException, OSError) as error:
-            # The library's text quotes the name, which may contain a subscriber's key.
-            raise ServerOut(f"the query for {kind} has failed") from error
-        return [record.to_text() for record in answer.rrset or ()]
-
-    async def _probe(self) -> None:
-        """Wait for any reply to a query that a resolver answers by itself (RFC 6761 section 6.4)."""
-        with contextlib.suppress(ServerOut):
-            await self._query(f"{secrets.token_hex(6)}.invalid", "A")
+            with contextlib.suppress(ServerOut):
+                await self.client.query(parse_name(name), "A", PROBE_S)
+        except OSError:
+            self.client.server.suspect("no answer in time")
+        else:
+            await self.client.query(parse_name(f"{name}.{zone}"), "A", TIMEOUT_S)
 
     async def classify(self, domain: str) -> DomainKind:
         """Find out whether a domain has an MX, A or AAAA record. Raises ServerOut."""
-        hosts = [record.split()[-1] for record in await self.ask(domain, "MX")]
+        hosts = [record.host for record in await self.ask(domain, "MX") if isinstance(record, MxRecord)]
         if hosts:
             return DomainKind.NULL_MX if set(hosts) == {"."} else DomainKind.KNOWN
         known = await self.ask(domain, "A") or await self.ask(domain, "AAAA")
@@ -116,14 +89,15 @@ class Resolver:
         parsed = parse_address(address)
         if parsed is None:
             return ClientNames()
-        if self._uses_system and str(parsed) in ("127.0.0.1", "::1"):  # they are in /etc/hosts, not in the DNS
+        if not self.servers and str(parsed) in ("127.0.0.1", "::1"):  # they are in /etc/hosts, not in the DNS
             return ClientNames("localhost", "localhost")
         reverse = ""
         try:
-            pointers = await self.ask(parsed.reverse_pointer, "PTR")
+            pointers = map(str, await self.ask(parsed.reverse_pointer, "PTR"))
             for name in sorted(name.rstrip(".").lower() for name in pointers if is_hostname(name))[:NAMES_MAX]:
                 reverse = reverse or name
-                if parsed in map(parse_address, await self.ask(name, "A" if parsed.version == 4 else "AAAA")):
+                records = await self.ask(name, "A" if parsed.version == 4 else "AAAA")
+                if any(parse_address(str(record)) == parsed for record in records):
                     return ClientNames(name, name)
         except ServerOut:
             return ClientNames(reverse, failed=True)

@@ -10,12 +10,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
 
 from smtp_edge.base.runtime.outside_server import blame_refusal
 from smtp_edge.base.tables.file import list_watched
 from smtp_edge.features.applications.actions import LOOKUP_FAILED, Refusal
-from smtp_edge.features.applications.authres.lookups import parse_servers
 from smtp_edge.features.applications.restrictions.evaluation import CODES, Evaluation, Request, Setup, Transaction
 from smtp_edge.features.applications.restrictions.lists import Restriction, check_class_name, parse_list
 from smtp_edge.features.applications.restrictions.lookups import Resolver
@@ -66,7 +64,6 @@ class Restrictions(Sink):
             check_class_name(name)
         if not 0 < policy_timeout_s <= TOTAL_S:
             raise ValueError(f"policy_timeout_s must be above 0 and at most {TOTAL_S:g}")
-        parse_servers(dns_servers)
         at_rcpt = {"client": client, "helo": helo, "sender": sender, "relay": relay, "recipient": recipient}
         self._at_rcpt = _parse_lists(at_rcpt, classes)
         self._at_data = _parse_lists({"data": data, "end_of_data": end_of_data}, classes)
@@ -81,9 +78,7 @@ class Restrictions(Sink):
             plus,
             {**CODES, **codes},
         )
-        self._dns_servers, self._fqdn_as_given = dns_servers, fqdn_as_given
-        self._get_resolver = lru_cache(maxsize=1)(Resolver)
-        """Returns the DNS client that all sessions share, or a new one after a reload has changed the servers."""
+        self._resolver, self._fqdn_as_given = Resolver(dns_servers), fqdn_as_given
         self._transaction: Transaction | None = None
         """None until the sink is asked about MAIL or RCPT. Mail from `sendmail` has neither, and is not restricted."""
         lists = (*self._at_rcpt.values(), *self._at_data.values(), *self._setup.classes.values())
@@ -102,6 +97,10 @@ class Restrictions(Sink):
             )
             if word in words and not value
         ]
+
+    async def stop(self) -> None:
+        """Stop probing a resolver that has failed."""
+        self._resolver.client.server.close()
 
     async def mail(self, client: Client, envelope: Envelope) -> None:
         """Begin the transaction, so that the lists at DATA run even if this sink is not asked about a recipient."""
@@ -125,10 +124,10 @@ class Restrictions(Sink):
         return await self._judge(self._at_data, transaction, request) or transaction.effects.apply(message)
 
     async def _judge(self, lists: Lists, transaction: Transaction, request: Request) -> Refusal | None:
-        resolver = self._get_resolver(tuple(self._dns_servers or self.node.dns_servers))
+        self._resolver.follow(self)
         try:
             async with asyncio.timeout(TOTAL_S):
-                return await Evaluation(self._setup, resolver, transaction, request).judge(lists)
+                return await Evaluation(self._setup, self._resolver, transaction, request).judge(lists)
         except (LookupFailed, TimeoutError) as error:
             blame_refusal(error)
             return LOOKUP_FAILED

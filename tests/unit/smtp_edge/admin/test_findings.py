@@ -21,7 +21,7 @@ from smtp_edge.admin.client.cluster import Cluster, Entry
 from smtp_edge.admin.client.health import merge_answers
 from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.admin.metrics.sample import read_sample
-from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause, Finding
+from smtp_edge.base.monitoring.findings import CRITICAL, DNS_SUBJECT, WARNING, Cause, Finding
 from smtp_edge.cli import cli
 from smtp_edge.control.facts import Bounds, Certificate, Exit, Facts, Member, Route
 from smtp_edge.control.judge import judge
@@ -40,6 +40,7 @@ DEAD_DOMAIN = Route("mx:dead.test", [replace(DOWN, name="dead.test")], waiting=1
 REFUSED_MAIL = Finding(Cause.MAIL_REFUSED, "", CRITICAL, "3 wait")
 STRANDED = Finding(Cause.TAKEOVER_BLOCKED, "mx1", CRITICAL, "mail of mx1 is not taken over")
 UNWRITTEN = Finding(Cause.QUEUE_FAILS, "", CRITICAL, "a state cannot be written")
+NO_DNS = Finding(Cause.SERVER_OUT, DNS_SUBJECT, WARNING, "the DNS resolver is out")
 Row = tuple[str, str, str]
 
 
@@ -70,6 +71,7 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     (("no-path", "default", "critical"), route(is_optional=True, waiting=1)),
     (("domain-unreachable", "dead.test", "note"), {"routes": [DEAD_DOMAIN], "domains_lost": 2}),
     (("direct-delivery-fails", "mx", "critical"), {"routes": [DEAD_DOMAIN], "domains_lost": 3}),
+    (("server-out", DNS_SUBJECT, "critical"), {"routes": [DEAD_DOMAIN], "domains_lost": 3, "problems": [NO_DNS]}),
     (("mail-waits", "default", "note"), route(WORKS, waiting=1, oldest_s=60)),
     (("mail-waits", "default", "warning"), route(WORKS, waiting=1, oldest_s=3600)),
     (("damaged-mail", NODE, "warning"), {"damaged": 1}),

@@ -18,9 +18,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.auth.users import read_users, set_user, verify_password
+from smtp_edge.base.dns.answer import DnsAnswer, LookupFailed
+from smtp_edge.base.dns.client import DnsClient
 from smtp_edge.cli import cli
-from smtp_edge.core.send.dns.answer import DnsAnswer, LookupFailed
-from smtp_edge.core.send.dns.client import DnsClient
 from smtp_edge.setup.dkim import find_record_fault
 
 Run = Callable[..., Result]

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from smtp_edge.core.send.dns.answer import Tlsa
+from smtp_edge.base.dns.answer import Tlsa
 
 NOW = datetime.now(UTC)
 DAY = timedelta(days=1)

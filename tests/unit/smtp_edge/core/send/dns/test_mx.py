@@ -7,8 +7,8 @@ from ipaddress import ip_network
 
 import pytest
 
+from smtp_edge.base.dns.answer import LookupFailed
 from smtp_edge.config.settings import DnsSettings, MxSettings
-from smtp_edge.core.send.dns.answer import LookupFailed
 from smtp_edge.core.send.dns.mx import HOSTS_MAX, NoExchanger, find_exchangers, order_exchangers, parse_literal
 from smtp_edge.core.send.dns.resolver import Resolver, interleave
 from tests.unit.smtp_edge.core.send.clients import ANYWHERE
@@ -130,7 +130,10 @@ async def test_a_bare_nxdomain_is_believed_from_a_resolver_that_knows_the_root()
     async with names(Table({**RECORDS, ". NS": ["a.root-servers.net."]})) as resolver:
         assert (await resolver.lookup("doubtful.test", "MX")).certain
     async with names(Table(RECORDS)) as resolver:
-        assert not (await resolver.lookup("doubtful.test", "MX")).certain
+        with pytest.raises(LookupFailed, match="does not know the root"):
+            await resolver.lookup("doubtful.test", "MX")
+        with pytest.raises(LookupFailed, match="does not know the root"):
+            await resolver.addresses("doubtful.test")
 
 
 @pytest.mark.rfc("7672 2.1.1")

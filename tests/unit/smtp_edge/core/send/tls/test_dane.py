@@ -10,7 +10,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.core.send.dns.answer import Tlsa
+from smtp_edge.base.dns.answer import Tlsa
 from smtp_edge.core.send.tls.dane import (
     DaneMismatch,
     DaneVerdict,

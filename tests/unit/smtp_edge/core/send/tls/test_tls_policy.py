@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.dns.answer import Tlsa
 from smtp_edge.config.settings import TlsSettings
 from smtp_edge.core.send.connection.addresses import FloorTable
-from smtp_edge.core.send.dns.answer import Tlsa
 from smtp_edge.core.send.tls.dane import NOT_APPLICABLE, DanePlan, DaneVerdict
 from smtp_edge.core.send.tls.mta_sts import Mode, MtaStsPolicy
 from smtp_edge.core.send.tls.policy import LeftOut, Level, RequestedTls, RequiredTls, TlsDemand, plan_tls, wish_of

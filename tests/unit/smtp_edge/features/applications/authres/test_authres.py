@@ -5,24 +5,25 @@ from __future__ import annotations
 import hashlib
 import re
 import sys
-import time
+from unittest.mock import Mock
 
-import dns.resolver
 import pytest
 from dkim.canonicalization import Relaxed, Simple
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smtp_edge.base.dns.answer import LookupFailed
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.features.applications.authres.body_hash import BodyHash, BodyHashParameters
 from smtp_edge.features.applications.authres.dmarc import BadRecord, DmarcPolicy, find_policy, parse_record
-from smtp_edge.features.applications.authres.lookups import LookupFailed, Lookups
+from smtp_edge.features.applications.authres.lookups import Lookups
 from smtp_edge.features.applications.authres.results import MethodResult, build_value, claims, is_foreign_version
 from smtp_edge.features.applications.authres.signatures import find_body_keys, verify_arc, verify_dkim
 from smtp_edge.features.applications.authres.spf_check import check_spf
 from smtp_edge.features.applications.authres.verify import find_authors
+from smtp_edge.features.applications.sink_dns import SinkDns
 from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkError
 from smtp_edge.sinks.message.fields import Field, make_field, split_header
@@ -171,7 +172,7 @@ def test_authors_are_all_domains_of_all_from_fields() -> None:
 
 
 def nowhere() -> Lookups:
-    return Lookups(dns.resolver.Resolver(configure=False), time.monotonic() - 1)
+    return Lookups(SinkDns("authres", ["127.0.0.1:1"]), Mock(), -1)
 
 
 @pytest.mark.parametrize(

@@ -1,18 +1,14 @@
-"""A sender whose DNS fails or hangs affects no other mail, and a resolver that hangs is shown to the operator."""
+"""A sender whose DNS fails or hangs affects no other mail."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import AsyncIterator
 
-import dns.exception
-import dns.resolver
 import pytest
 
-from smtp_edge.base.monitoring.problems import Problems
-from smtp_edge.base.runtime import outside_server
-from smtp_edge.features.applications.authres import sink as sink_module
+from smtp_edge.base.dns.answer import DnsAnswer, LookupFailed
+from smtp_edge.base.dns.client import DnsClient
 from smtp_edge.features.applications.authres.sink import AuthRes
 from smtp_edge.sinks.engine.chain import BREAK_AFTER, Binding
 from smtp_edge.sinks.testing import ask
@@ -20,22 +16,24 @@ from tests.unit.smtp_edge.core.dispatch.fakes import until
 
 
 class Resolver:
-    """Knows no names. It fails for `broken.test`, and hangs for the names that end in `hanging` until it is thawed."""
+    """Knows no names. It fails for `broken.test`, and hangs for `slow.test` until it is thawed."""
 
     def __init__(self) -> None:
-        self.hanging, self.thawed, self.waiting = "slow.test", threading.Event(), list[str]()
+        self.thawed, self.waiting = asyncio.Event(), list[str]()
 
-    def resolve(self, name: str, *_: object, **__: object) -> None:
-        if name.endswith(self.hanging):
+    async def lookup(self, name: str, *_: object) -> DnsAnswer:
+        if name.endswith("slow.test"):
             self.waiting.append(name)
-            self.thawed.wait(60)
-        raise dns.exception.DNSException if name.endswith("broken.test") else dns.resolver.NXDOMAIN
+            await self.thawed.wait()
+        if name.endswith("broken.test"):
+            raise LookupFailed("SERVFAIL")
+        return DnsAnswer(name, name, exists=False)
 
 
 @pytest.fixture
 async def resolver(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Resolver]:
     made = Resolver()
-    monkeypatch.setattr(sink_module, "build_resolver", lambda _: made)
+    monkeypatch.setattr(DnsClient, "lookup", made.lookup)
     yield made
     made.thawed.set()
 
@@ -61,19 +59,3 @@ async def test_checks_that_wait_for_the_dns_leave_their_turn_to_other_mail(resol
     assert await check(binding, "good.test") == ""
     resolver.thawed.set()
     assert await asyncio.gather(*slow) == [""] * 3
-
-
-async def test_a_resolver_is_shown_while_it_ignores_the_probe(
-    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(outside_server, "PROBE_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(outside_server, "PROBE_S", 0.01)
-    outside_server.show_outages(problems := Problems())
-    sink, resolver.hanging = AuthRes("mx.test"), ".invalid."
-    servers, sink.outside_servers = sink.outside_servers, ()  # otherwise the end of the session would end the probes
-    assert await check(Binding("authres", sink), "broken.test") == ""
-    await until(lambda: bool(problems.current()), limit_s=20)
-    assert [item.text for item in problems.current()] == ["the DNS resolver of authres is out: no answer in time"]
-    resolver.thawed.set()
-    await until(lambda: not problems.current(), limit_s=20)
-    assert [server.fault for server in servers] == [""]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import cast
 
 import dns.rdata
-import dns.rdataclass
-import dns.rdatatype
 import pytest
 
-from smtp_edge.features.applications.authres.lookups import LookupFailed, Lookups
+from smtp_edge.base.dns.answer import LookupFailed, Records
+from smtp_edge.base.dns.client import _read_record
+from smtp_edge.features.applications.authres.lookups import Lookups
 from smtp_edge.features.applications.authres.spf_check import check_spf
 
 MANY = range(11)
@@ -44,11 +44,11 @@ RECORDS += [["mx.test", "MX", f"10 y{number}.test."] for number in MANY]
 
 
 class Zone:
-    def ask(self, name: str, kind: str) -> tuple[dns.rdata.Rdata, ...]:
+    def ask(self, name: str, kind: str) -> Records:
         if name == "broken.test":
             raise LookupFailed("SERVFAIL")
         texts = [text for owner, its_kind, text in RECORDS if (owner, its_kind) == (name.lower(), kind)]
-        return tuple(dns.rdata.from_text(dns.rdataclass.IN, dns.rdatatype.from_text(kind), text) for text in texts)
+        return tuple(_read_record(dns.rdata.from_text("IN", kind, text)) for text in texts)
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+DOUBTFUL = "a denial by a resolver that does not know the root either"
+
 
 class LookupFailed(Exception):
     """The resolver gave no usable answer, and the lookup can be tried again later."""
+
+
+class BadName(LookupFailed):
+    """A text cannot be looked up, because it is not a domain name."""
 
 
 class MxRecord(NamedTuple):
@@ -26,13 +32,13 @@ class DnsAnswer:
     """The name that was queried, without a final dot."""
     canonical: str
     """The name after following CNAME records."""
-    records: tuple[MxRecord | Tlsa | str, ...] = ()
+    records: Records = ()
     """The records of the requested type. Addresses, names and TXT records are given as text."""
     secure: bool = False
     exists: bool = True
     """False if the answer was NXDOMAIN."""
     certain: bool = True
-    """Whether an NXDOMAIN answer can be trusted. It cannot if the resolver may be broken and deny every name."""
+    """Whether the lack of records can be trusted. It cannot if the resolver may be broken and deny every name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,3 +52,6 @@ class Tlsa:
 
     def __str__(self) -> str:
         return f"{self.usage} {self.selector} {self.matching} {self.data.hex()[:16]}..."
+
+
+Records = tuple[MxRecord | Tlsa | str, ...]

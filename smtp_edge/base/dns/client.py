@@ -1,0 +1,227 @@
+"""Asks the name servers in turn, judges their responses, and caches a bounded number of answers for their TTL.
+
+    the response                                          what happens
+    has records                                           they are the answer
+    has none, but a SOA record                            the name or type does not exist (RFC 2308 section 2)
+    has only an alias (CNAME)                             the alias's target is looked up
+    is a referral, or from a server that cannot know      the next server is asked
+    is SERVFAIL, REFUSED, damaged or missing              the next server is asked
+    is otherwise empty, or NXDOMAIN without a SOA         it is certain only if that server can name the root servers
+
+If no server is left, the lookup raises `LookupFailed`, after which mail is retried and never bounced. A probe then
+finds out whether the domain or the resolver is at fault. dnspython's resolver is not used, because it takes a referral
+for an answer. An answer is *secure* if the resolver has validated it (RFC 4035) and `trust_ad` is set.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import secrets
+import time
+from collections import OrderedDict, deque
+from collections.abc import Sequence
+from contextlib import suppress
+
+import dns.asyncquery
+import dns.exception
+import dns.flags
+import dns.message
+import dns.name
+import dns.rcode
+from dns.rdata import Rdata
+from dns.rdatatype import RdataType
+from dns.rdtypes.ANY.MX import MX
+from dns.rdtypes.ANY.TLSA import TLSA
+from dns.rdtypes.ANY.TXT import TXT
+
+from smtp_edge.base.dns.answer import DOUBTFUL, BadName, DnsAnswer, LookupFailed, MxRecord, Tlsa
+from smtp_edge.base.dns.resolv_conf import NameServers, read_resolv_conf
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.monitoring.findings import DNS_SUBJECT
+from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
+from smtp_edge.config.values.endpoints import DNS_PORT, Endpoint
+
+EDNS_PAYLOAD_BYTES = 1232
+"""A UDP payload size that avoids IP fragmentation (DNS flag day 2020)."""
+TIMEOUT_S = 5.0
+TURN_S = 2.0
+"""The longest wait for one server before the next is asked."""
+PROBE_S = 2.5
+"""The time limit of a probe. It is shorter than the time for which `OutsideServer` lets calls wait for one."""
+TTL_MAX_S = 86400
+NEGATIVE_TTL_MAX_S = 3600
+ROOTLESS_S = 30
+"""How long a server that could not name the root servers is not asked for them again."""
+ALIASES_MAX = 8
+
+
+class DnsClient:
+    """A caching stub resolver for one event loop. Without `servers` it follows /etc/resolv.conf.
+
+    `name` is the subject of the finding when the servers fail.
+    """
+
+    def __init__(
+        self,
+        servers: Sequence[str] = (),
+        timeout_s: float = TIMEOUT_S,
+        *,
+        trust_ad: bool = False,
+        cache_max: int = 10_000,
+        name: str = DNS_SUBJECT,
+    ) -> None:
+        self._servers = NameServers(tuple(Endpoint.parse(server, default_port=DNS_PORT) for server in servers))
+        self._follows_system = not servers
+        self._timeout_s, self._trust_ad, self._cache_max = timeout_s, trust_ad, cache_max
+        self._cache: OrderedDict[tuple[str, str], tuple[DnsAnswer, float]] = OrderedDict()
+        """Each answer with the time at which it expires, the one that was used longest ago first."""
+        self._rootless_until: dict[Endpoint, float] = {}
+        self.server = OutsideServer(name, timeout_s + 1, probe=self._probe)  # `query` has the shorter limit
+
+    async def lookup(self, name: str, kind: str, server: OutsideServer | None = None) -> DnsAnswer:
+        """Look up the records of one type for an absolute name. Raises LookupFailed if there is no answer.
+
+        A failure counts against `server`, or else against the resolver.
+        """
+        with suppress(OSError):  # the last known servers remain
+            self._follow_system()
+        key = name.lower(), kind
+        answer, expires = self._cache.pop(key, (None, 0.0))
+        if answer is None or time.monotonic() >= expires:
+            asked = parse_name(name)
+            try:
+                async with (server or self.server).call():
+                    answer, ttl_s = await self.query(asked, kind, self._timeout_s)
+                    if kind == "MX" and not (answer.exists or answer.certain):
+                        raise ServerOut(DOUBTFUL)
+            except ServerOut as error:
+                raise LookupFailed(f"DNS: {describe_error(error.__cause__ or error)} for {kind} of {name}") from error
+            if not answer.records:
+                ttl_s = min(ttl_s, NEGATIVE_TTL_MAX_S if answer.certain else ROOTLESS_S)
+            expires = time.monotonic() + ttl_s
+        self._cache[key] = answer, expires
+        if len(self._cache) > self._cache_max:
+            self._cache.popitem(last=False)
+        return answer
+
+    async def query(self, name: dns.name.Name, kind: str, timeout_s: float) -> tuple[DnsAnswer, int]:
+        """Return an answer and its TTL without using the cache. Raises ServerOut or OSError, such as TimeoutError."""
+        self._follow_system()
+        turn_s = min(TURN_S, timeout_s / len(self._servers.endpoints))
+        target, secure, ttl_s = name, self._trust_ad, TTL_MAX_S
+        async with asyncio.timeout(timeout_s):
+            for _ in range(ALIASES_MAX):
+                server, response, chain = await self._ask_in_turn(target, kind, turn_s)
+                target, ttl_s = chain.canonical_name, min(ttl_s, chain.minimum_ttl)
+                secure = secure and bool(response.flags & dns.flags.AD)
+                records, exists = tuple(map(_read_record, chain.answer or ())), response.rcode() != dns.rcode.NXDOMAIN
+                certain = bool(records) or _has_authority(response, RdataType.SOA)
+                if certain or not chain.cnames:
+                    certain = certain or await self._knows_the_root(server, turn_s / 2)
+                    return DnsAnswer(_text(name), _text(target), records, secure, exists, certain), ttl_s
+        raise ServerOut("too many aliases")
+
+    def _follow_system(self) -> None:
+        if self._follows_system and (servers := read_resolv_conf()) != self._servers:
+            self._servers = servers
+            self._cache.clear()
+
+    async def _ask_in_turn(
+        self, name: dns.name.Name, kind: str, turn_s: float
+    ) -> tuple[Endpoint, dns.message.Message, dns.message.ChainingResult]:
+        """Return the first usable response. Silent servers are asked again until the caller's time limit ends."""
+        servers, faults = deque(self._servers.endpoints), list[str]()
+        if self._servers.rotate:
+            servers.rotate(random.randrange(len(servers)))
+        while servers:
+            server = servers.popleft()
+            try:
+                return server, *await self._ask(server, name, kind, turn_s)
+            except dns.exception.Timeout:
+                servers.append(server)
+            except (ServerOut, dns.exception.DNSException, OSError, EOFError) as error:
+                faults.append(str(error) if isinstance(error, ServerOut) else f"{server.host}: {describe_error(error)}")
+        raise ServerOut(", ".join(dict.fromkeys(faults)))
+
+    async def _ask(
+        self, server: Endpoint, name: dns.name.Name, kind: str, timeout_s: float
+    ) -> tuple[dns.message.Message, dns.message.ChainingResult]:
+        query = dns.message.make_query(name, kind)
+        if self._trust_ad:
+            query.use_edns(0, dns.flags.DO, EDNS_PAYLOAD_BYTES)
+            query.flags |= dns.flags.AD
+        if self._servers.use_tcp:
+            response = await dns.asyncquery.tcp(query, server.host, timeout_s, server.port)
+        else:
+            response, _ = await dns.asyncquery.udp_with_fallback(
+                query, server.host, timeout_s, server.port, ignore_unexpected=True, ignore_errors=True
+            )
+        if response.rcode() == dns.rcode.SERVFAIL:
+            raise ServerOut("the resolver could not find out (SERVFAIL)")
+        if response.rcode() not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
+            raise ServerOut(f"{server.host} answers {dns.rcode.to_text(response.rcode())}")
+        if _is_referral(response):
+            raise ServerOut(f"{server.host} does not recurse")
+        assert isinstance(response, dns.message.QueryMessage)
+        return response, response.resolve_chaining()
+
+    async def _knows_the_root(self, server: Endpoint, timeout_s: float) -> bool:
+        """Return True if a server can name the root servers now. A broken one may deny every name."""
+        if time.monotonic() >= self._rootless_until.get(server, 0.0):
+            with suppress(ServerOut, dns.exception.DNSException, OSError, EOFError):
+                if (await self._ask(server, dns.name.root, "NS", timeout_s))[1].answer:
+                    return True
+            self._rootless_until[server] = time.monotonic() + ROOTLESS_S
+        return False
+
+    async def _probe(self) -> None:
+        """Ask for two names that no cache has. A resolver answers the first by itself (RFC 6761 section 6.4).
+
+        Only a resolver that is silent about both counts as hanging, and is avoided. One that cannot reach the Internet
+        may still know the company's own domains.
+        """
+        names = (parse_name(f"{secrets.token_hex(6)}.{zone}") for zone in ("invalid", "example.com"))
+        queries = (self.query(name, "A", min(PROBE_S, self._timeout_s)) for name in names)
+        near, far = await asyncio.gather(*queries, return_exceptions=True)
+        if isinstance(far, BaseException):
+            raise far if isinstance(near, TimeoutError) else ServerOut(describe_error(far))
+        if not far[0].certain:
+            raise ServerOut(DOUBTFUL)
+
+
+def parse_name(text: str) -> dns.name.Name:
+    """Parse an absolute domain name, using IDNA 2008 beyond ASCII. Raises BadName if it is invalid."""
+    try:
+        codec = dns.name.IDNA_2008_Practical if not text.isascii() else None
+        return dns.name.from_text(text, dns.name.root, codec)
+    except (dns.exception.DNSException, UnicodeError) as error:
+        raise BadName(f"DNS: {text!r} is no domain name") from error
+
+
+def _read_record(record: Rdata) -> MxRecord | Tlsa | str:
+    match record:
+        case MX():
+            return MxRecord(record.preference, record.exchange.to_text())
+        case TLSA():
+            return Tlsa(int(record.usage), int(record.selector), int(record.mtype), record.cert)
+        case TXT():
+            return b"".join(record.strings).decode("utf-8", "replace")
+        case _:
+            return record.to_text()
+
+
+def _is_referral(response: dns.message.Message) -> bool:
+    """Return True if a response says nothing about the name (RFC 2308 section 2.2)."""
+    if response.answer or _has_authority(response, RdataType.SOA):
+        return False
+    refers = response.rcode() == dns.rcode.NOERROR and _has_authority(response, RdataType.NS)
+    return refers or not response.flags & (dns.flags.AA | dns.flags.RA)
+
+
+def _has_authority(response: dns.message.Message, kind: RdataType) -> bool:
+    return any(rrset.rdtype == kind for rrset in response.authority)
+
+
+def _text(name: dns.name.Name) -> str:
+    return name.to_text(omit_final_dot=True).lower()

@@ -1,0 +1,50 @@
+"""Finds the name servers in /etc/resolv.conf as the C library does (resolv.conf(5)).
+
+Lines and options that are not understood are ignored. `search` and `ndots` do not apply, because the names that mail
+needs are absolute. dnspython's own parser refuses the whole file for one odd line.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import NamedTuple
+
+from smtp_edge.config.values.endpoints import DNS_PORT, Endpoint
+
+RESOLV_CONF = Path("/etc/resolv.conf")
+THIS_MACHINE = "127.0.0.1"
+SERVERS_MAX = 3
+"""The C library ignores further `nameserver` lines (MAXNS)."""
+
+
+class NameServers(NamedTuple):
+    """The servers to ask, and the options of resolv.conf that say how."""
+
+    endpoints: tuple[Endpoint, ...]
+    rotate: bool = False
+    use_tcp: bool = False
+
+
+def read_resolv_conf() -> NameServers:
+    """Read the file as it is now. Raises OSError for a passing fault, such as a lack of descriptors."""
+    try:
+        return parse_resolv_conf(RESOLV_CONF.read_bytes())
+    except (FileNotFoundError, PermissionError, IsADirectoryError):
+        return parse_resolv_conf(b"")
+
+
+@lru_cache(maxsize=1)
+def parse_resolv_conf(content: bytes) -> NameServers:
+    """Return the servers that the content names, or else the one on this machine."""
+    text, addresses = content.decode("utf-8-sig", "replace"), list[str]()
+    for word in re.findall(r"(?m)^nameserver[ \t]+([^\s#;]+)", text):
+        with suppress(OSError, ValueError):  # this also reads `127.1` and `fe80::1%eth0`
+            address = socket.getaddrinfo(word.encode(), None, flags=socket.AI_NUMERICHOST)[0][4][0]
+            addresses.append(word if ":" in word else str(address) if address != "0.0.0.0" else THIS_MACHINE)
+    options = " ".join(re.findall(r"(?m)^options[ \t](.*)", text)).split()
+    endpoints = tuple(Endpoint(address, DNS_PORT) for address in addresses[:SERVERS_MAX] or [THIS_MACHINE])
+    return NameServers(endpoints, "rotate" in options, "use-vc" in options)
