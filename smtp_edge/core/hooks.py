@@ -49,6 +49,8 @@ class Ticket:
     holds: tuple[Hold, ...] = ()
     undo: tuple[Callable[[], None], ...] = ()
     """Functions that give back what was reserved for the message. They are called if it is certainly not kept."""
+    is_taken: bool = False
+    """Whether a feature answers the message itself, so that no later one is asked about it."""
 
 
 class Admission(Protocol):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
@@ -35,7 +36,7 @@ class Ledger:
     deliveries: dict[str, int] = field(default_factory=dict)
     """How many times each message has reached a smart host."""
     arrived: dict[str, float] = field(default_factory=dict)
-    """When each message first reached a smart host."""
+    """When each message first reached a smart host, plus the time by which that host delays it."""
     bounced: dict[str, float] = field(default_factory=dict)
     """When the sender of each failed message got its bounce."""
     destroyed: set[str] = field(default_factory=set)
@@ -76,14 +77,16 @@ class Ledger:
             self.revisits += 1
         self.repeats += (sender, to) in pairwise(trace)
 
-    def delivered(self, name: str, host: str, now: float) -> None:
-        """Record that a smart host has accepted a message."""
+    def delivered(self, name: str, host: str, now: float, delay_s: float = 0.0) -> None:
+        """Record that a smart host has accepted a message, which it delivers after `delay_s`, or never."""
+        self.swallowed += delay_s == math.inf
+        self.late += 0 < delay_s < math.inf
         self.deliveries[name] = self.deliveries.get(name, 0) + 1
         self.by_host.setdefault(host, []).append(now)
-        if self.deliveries[name] == 1:
-            self.arrived[name] = now
+        if name not in self.arrived and delay_s < math.inf:
+            self.arrived[name] = now + delay_s
             if name in self.accepted:
-                self.delays_s.append(now - self.accepted[name])
+                self.delays_s.append(now + delay_s - self.accepted[name])
 
     @property
     def doubled_inside(self) -> int:

@@ -874,7 +874,8 @@ class Mesh:
     def delay_s(self, percent: float = 50, since: float = 0.0, until: float | None = None) -> float:
         """Return the time within which `percent` of the mail submitted in [since, until) reached a smart host.
 
-        A message that has not arrived counts with its age. Bounced messages are left out.
+        The delay of `deliver_late` is added. A message that has not arrived or was swallowed counts with its age.
+        Bounced messages are left out.
         """
         check_number(percent, "percent", high=100)
         since, end = self._check_span(since, until)
@@ -1051,9 +1052,7 @@ class Mesh:
             self.ledger.canaries.setdefault(host, []).append(self.now)
             self._onward.forward(host, job, delay_s)
         elif not is_report(job.envelope):
-            self.ledger.delivered(name, host, self.now)
-            self.ledger.swallowed += delay_s == math.inf
-            self.ledger.late += 0 < delay_s < math.inf
+            self.ledger.delivered(name, host, self.now, delay_s)
         elif reports_failure(job.data):
             self.ledger.bounced.setdefault(name, self.now)
 

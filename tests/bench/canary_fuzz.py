@@ -20,6 +20,7 @@ PARTS = (
 
 def one_input(data: bytes) -> None:
     """Check that no message raises or forges a canary, and that any report can be merged and judged."""
+    from smtp_edge.config.sections.canary import CanarySettings
     from smtp_edge.features.canary.findings import judge_canaries
     from smtp_edge.features.canary.message import read_token
     from smtp_edge.features.canary.record import Canary, parse_report
@@ -31,7 +32,7 @@ def one_input(data: bytes) -> None:
     except ValueError:
         return
     assert parse_report(report.encode()) == report
-    list(judge_canaries({name: it.merge(it) for name, it in report.hosts.items()}, {}, "c@example.org", 300, 0))
+    list(judge_canaries({name: it.merge(it) for name, it in report.hosts.items()}, CanarySettings(), 0, refusals={}))
 
 
 def seeds(folder: Path) -> int:

@@ -136,7 +136,7 @@ def test_canaries_come_back_through_a_listener_and_only_real_ones_count(folder, 
         assert (providers["a"].mail, list_arrivals(cluster).count("a")) == (["lost@example.test"], arrivals)
 
         providers["a"].swallows = False
-        wait_until(lambda: list_findings(calls, relay.name)["exit-set-aside", "a"].level == "note", WAIT_S, "a is back")
+        wait_until(lambda: ("canary-outage", "a") in list_findings(calls, relay.name), WAIT_S, "a is back")
 
 
 @pytest.mark.peer("dovecot", "imap")
@@ -157,7 +157,7 @@ def test_canaries_are_read_from_a_mailbox_which_is_kept_tidy(folder, providers):
             cluster.start()
             calls, relay = admin_calls(cluster), cluster.relays["relay A"]
             wait_until(lambda: ("canary-mailbox", "canary") in list_findings(calls, relay.name), WAIT_S, "a finding")
-            assert "the login was refused" in list_findings(calls, relay.name)["canary-mailbox", "canary"].text
+            assert "the login was refused: [AUTH" in list_findings(calls, relay.name)["canary-mailbox", "canary"].text
             (folder / "password").write_text("right\n")
             wait_judged(calls, cluster)
 

@@ -69,6 +69,7 @@ class Cause(enum.StrEnum):
 
     # -- canaries --
     EXIT_SET_ASIDE = "exit-set-aside"
+    CANARY_OUTAGE = "canary-outage", NOTE
     CANARY_MISSING = "canary-missing"
     CANARY_LATE = "canary-late"
     CANARY_JUNK = "canary-junk"

@@ -74,7 +74,7 @@ _DAY = re.compile(r"today|yesterday|\d{4}-\d\d-\d\d", re.IGNORECASE)
     "--limit",
     default=100,
     show_default=True,
-    type=click.IntRange(1, 10_000),
+    type=click.IntRange(1, 1_000_000),
     help="Show at most this many of the newest messages.",
 )
 @CALL_MANY

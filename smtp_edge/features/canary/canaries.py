@@ -33,7 +33,7 @@ from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
 from smtp_edge.core.hooks import Ticket
 from smtp_edge.core.send.outbound import Outbound
 from smtp_edge.envelope import Client, ReceivedMessage
-from smtp_edge.features.canary.findings import describe_verdict, judge_canaries
+from smtp_edge.features.canary.findings import build_command, judge_canaries
 from smtp_edge.features.canary.message import READ_BYTES_MAX, Token, build_canary, read_token
 from smtp_edge.features.canary.plan import build_plan
 from smtp_edge.features.canary.post import Post
@@ -105,7 +105,7 @@ class Canaries:
         admissions = self._context.hooks.admit
         admissions.attach(self, when=False)
         if settings.canary.own_address:
-            admissions.insert(0, self)  # no limit on senders may refuse a canary
+            admissions.insert(0, self)  # no limit on senders may count a canary
         self._advertise()
         if settings.canary.to:
             self._tasks.start("canaries", self._run)
@@ -166,11 +166,11 @@ class Canaries:
         set_aside = {name for name in self._names if self._records.get(name, HostRecord()).is_set_aside}
         for name in sorted(set_aside ^ self._set_aside):
             verdict = self._records.get(name, HostRecord()).verdict
-            if name in set_aside and verdict is not None:
-                finding = describe_verdict(name, verdict)
-                log.warning("canary.set_aside", host=name, what=finding.text, advice=finding.advice)
+            command = build_command(name, verdict.good.sent_ms, verdict.ended_ms) if verdict is not None else ""
+            if name in set_aside:
+                log.warning("canary.set_aside", host=name, command=command)
             else:
-                log.info("canary.returned", host=name)
+                log.info("canary.returned", host=name, command=command)
         if set_aside != self._set_aside:
             self._set_aside = set_aside
             self._routing.set_aside([_hop(name) for name in sorted(set_aside)])
@@ -179,8 +179,7 @@ class Canaries:
 
     def _find_links(self) -> dict[str, MeasuredLink]:
         """Return the links over which this relay can send canaries now, by the name of the smart host."""
-        names = sorted(self._names) if self._context.now() >= self._sends_from else ()
-        links = ((name, self._engine.link(_hop(name))) for name in names)
+        links = ((name, self._engine.link(_hop(name))) for name in sorted(self._names))
         return {name: link for name, link in links if link is not None and link.open}
 
     # -- sending and judging -------------------------------------------------------------------------------------------
@@ -191,7 +190,8 @@ class Canaries:
         now, wall_ms, lost = context.now(), self._wall_ms(), standing.away_s.keys() - standing.stopped
         reports = {node: report for node, (_, report) in self._reports.items() if node in standing.heard_at}
         ahead = [report for node, report in reports.items() if node < context.node_id]
-        wanted = self._names.union(*(report.sends for report in reports.values()))
+        known = self._records.keys() & {host.name for host in settings.smart_host}  # also those left out for now
+        wanted = self._names.union(known, *(report.sends for report in reports.values()))
         self._records = records = {name: self._records.get(name, HostRecord()) for name in sorted(wanted)}
         self._watches = defaultdict(Watch, {name: it for name, it in self._watches.items() if name in self._names})
         self._reader.is_wanted = not any(report.reads for report in ahead)
@@ -211,7 +211,7 @@ class Canaries:
             records[name] = watch.review(others, plan, find_sight(name, records[name], self._receivers, lost), now)
             if name not in links or any(name in report.sends for report in ahead):
                 self._refusals.pop(name, None)
-            if name in links and name not in self._sending:
+            if name in links and name not in self._sending and now >= self._sends_from:
                 is_sender = not any(name in report.sends for report in ahead)
                 if count := watch.count_due(others, plan, now, is_sender=is_sender):
                     self._begin_sending(settings, links[name], count)
@@ -264,6 +264,7 @@ class Canaries:
         recipients, own = message.envelope.recipients, self._settings.canary.own_address
         if message.client.peer_id or len(recipients) != 1 or canonical_address(recipients[0].address) != own:
             return None
+        ticket.is_taken = True
         return self._take(message)
 
     async def _take(self, message: ReceivedMessage) -> Reply:
@@ -305,8 +306,12 @@ class Canaries:
         """Return the findings about the smart hosts of this node's configuration."""
         if self._settings is None:
             return []
-        records, canary = {name: it for name, it in self._records.items() if name in self._names}, self._settings.canary
-        return list(judge_canaries(records, self._refusals, canary.to, canary.timeout_s, self._wall_ms()))
+        records = {name: record for name, record in self._records.items() if name in self._names}
+        others = self._gossip.standing().heard_at.keys() - self._reports.keys() if self._set_aside else ()
+        unaware = sorted(map(self._gossip.name_of, others))
+        return list(
+            judge_canaries(records, self._settings.canary, self._wall_ms(), refusals=self._refusals, unaware=unaware)
+        )
 
     def _wall_ms(self) -> int:
         return int(1000 * self._context.clock().timestamp())

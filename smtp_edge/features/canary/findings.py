@@ -2,33 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding
-from smtp_edge.features.canary.record import HostRecord, Verdict
+from smtp_edge.config.sections.canary import CanarySettings
+from smtp_edge.features.canary.record import REMEMBERED_MS, HostRecord, Verdict
 
 MISSING_MIN = 3
 """Canaries are reported as missing when this many in a row have stayed away. Single ones get lost by chance."""
-REMEMBERED_MS = 86_400_000
-"""For this long after a host has returned, a note still says which mail it may have swallowed."""
 CAUSES = "its account may be under review, its queue may be stuck, or it may suppress mail to the canaries' address"
+RESEND = "# This lists the mail that may have to be sent again:"
 
 
 def judge_canaries(
-    records: Mapping[str, HostRecord], refusals: Mapping[str, str], recipient: str, timeout_s: float, wall_ms: int
+    records: Mapping[str, HostRecord],
+    settings: CanarySettings,
+    wall_ms: int,
+    *,
+    refusals: Mapping[str, str],
+    unaware: Sequence[str] = (),
 ) -> Iterator[Finding]:
-    """Yield the findings about hosts. `refusals` says why this relay's last canary was not accepted by some."""
-    in_use = [record for record in records.values() if not record.is_set_aside]
-    is_silent = any(record.missing >= MISSING_MIN for record in in_use) and not any(it.works for it in in_use)
+    """Yield the findings about hosts.
+
+    `refusals` says why some hosts have not accepted this relay's last canary. `unaware` are the nodes without canaries.
+    """
+    in_use = {name: record for name, record in records.items() if not record.is_set_aside}
+    missing = {name: record.last for name, record in in_use.items() if record.missing >= MISSING_MIN}
+    commands = {name: build_command(name, last.canary.sent_ms) for name, last in missing.items() if last is not None}
+    is_silent = bool(missing) and not any(record.works for record in in_use.values())
     if is_silent:
-        text = f"no canary reaches {recipient} through any smart host, so the way back may be at fault"
-        yield Finding(Cause.CANARY_MISSING, "canary", WARNING, f"{text}; routing stays as it is")
+        text = f"no canary reaches {settings.to} through any smart host, so the way back may be at fault"
+        advice = "\n".join([RESEND, *commands.values()]) if commands else ""
+        yield Finding(Cause.CANARY_MISSING, "canary", WARNING, f"{text}; routing stays as it is", advice)
     for name, record in records.items():
-        verdict, last = record.verdict, record.last
-        if verdict is not None and (record.is_set_aside or wall_ms < verdict.ended_ms + REMEMBERED_MS):
-            yield describe_verdict(name, verdict)
+        last = record.last
+        if record.verdict is not None:
+            yield from _describe_verdict(name, record.verdict, wall_ms, unaware)
         if last is None:
             reason = f": {refusals[name]}" if name in refusals else ""
             text = f"{name} is not judged by canaries, because it has not delivered one yet{reason}"
@@ -37,28 +48,37 @@ def judge_canaries(
             yield Finding(Cause.CANARY_MISSING, name, WARNING, f"{name} takes no canaries: {refusals[name]}")
         elif record.is_set_aside or is_silent:
             continue
-        elif record.missing >= MISSING_MIN:
+        elif name in missing:
             text = f"no canary through {name} has arrived since {_show_time(last.canary.sent_ms)}; it is still in use"
-            yield Finding(Cause.CANARY_MISSING, name, WARNING, text)
-        elif last.took_ms > 1000 * timeout_s:
+            yield Finding(Cause.CANARY_MISSING, name, WARNING, text, f"{RESEND}\n{commands[name]}")
+        elif last.took_ms > 1000 * settings.timeout_s:
             text = f"{name} delivers late: its last canary took {duration(last.took_ms / 1000)}"
             yield Finding(Cause.CANARY_LATE, name, WARNING, text)
         if last is not None and last.is_junk:
             yield Finding(Cause.CANARY_JUNK, name, WARNING, f"the last canary through {name} went to the junk folder")
 
 
-def describe_verdict(name: str, verdict: Verdict) -> Finding:
-    """Return the finding that says which mail a host may have swallowed, with the command that lists that mail."""
-    since, count = _show_time(verdict.good.sent_ms), sum(verdict.taken.values())
-    taken = f"at least {count} message{'s' * (count != 1)}"
-    command = f"smtpmesh find --via {name} --status delivered --since {since}"
-    if verdict.ended_ms:
-        until = _show_time(verdict.ended_ms)
-        text = f"{name} was set aside until {until}; it had taken {taken} after its last good canary of {since}"
-        return Finding(Cause.EXIT_SET_ASIDE, name, NOTE, text, f"{command} --until {until}")
-    text = f"{name} is set aside, as it accepts mail but delivers no canaries; it has taken {taken} since its last good"
-    advice = f"# Ask the provider: {CAUSES}.\n# This lists the mail that may have to be sent again:\n{command}"
-    return Finding(Cause.EXIT_SET_ASIDE, name, WARNING, f"{text} canary of {since}", advice)
+def build_command(name: str, since_ms: int, until_ms: int = 0) -> str:
+    """Return the command that lists the mail which a host has accepted in a period."""
+    until = f" --until {_show_time(until_ms)}" if until_ms else ""
+    return f"smtpmesh find --via {name} --status delivered --limit 1000000 --since {_show_time(since_ms)}{until}"
+
+
+def _describe_verdict(name: str, verdict: Verdict, wall_ms: int, unaware: Sequence[str]) -> Iterator[Finding]:
+    since_ms, until_ms = verdict.past_ms
+    if until_ms and wall_ms < until_ms + REMEMBERED_MS:
+        text = f"{name} may have swallowed mail between {_show_time(since_ms)} and {_show_time(until_ms)}"
+        yield Finding(Cause.CANARY_OUTAGE, name, NOTE, text, f"{RESEND}\n{build_command(name, since_ms, until_ms)}")
+    if not verdict.ended_ms:
+        count = sum(verdict.taken.values())
+        text = (
+            f"{name} is set aside, as it accepts mail but delivers no canaries; it has taken at least {count} "
+            f"message{'s' * (count != 1)} since its last good canary of {_show_time(verdict.good.sent_ms)}"
+        )
+        if unaware:
+            text += f"; nodes without [canary] use it until you drain it: {', '.join(unaware)}"
+        advice = f"# Ask the provider: {CAUSES}.\n{RESEND}\n{build_command(name, verdict.good.sent_ms)}"
+        yield Finding(Cause.EXIT_SET_ASIDE, name, WARNING, text, advice)
 
 
 def _show_time(wall_ms: int) -> str:

@@ -84,7 +84,8 @@ class Mailbox:
                 return self._visit(secret, is_old)
             reason = describe_error(error).replace(secret, "...")
             if isinstance(error, LoginError):
-                raise MailboxError(f"the login was refused: {reason}", is_login=True) from None
+                reply = reason.removeprefix("b'").removesuffix("'")  # the library quotes it as a bytes object
+                raise MailboxError(f"the login was refused: {reply}", is_login=True) from None
             raise MailboxError(reason) from None
 
     def _log_in(self, secret: str) -> IMAPClient:

@@ -17,6 +17,8 @@ ARRIVALS_KEPT = 12
 """How many numbers of arrived canaries are remembered. Older canaries are ignored, because they could be replays."""
 ARRIVALS_TO_RETURN = 2
 """A host that is set aside returns when this many canaries have arrived that were sent afterwards."""
+REMEMBERED_MS = 86_400_000
+"""For this long after a host has returned, operators are still told which mail it may have swallowed."""
 
 Count = Annotated[int, Meta(ge=0, lt=2**44)]
 """A number of a canary, a count, or a Unix time in milliseconds."""
@@ -51,6 +53,13 @@ class Verdict(Struct, frozen=True, array_like=True):
     """When the host returned; 0 while it is set aside."""
     taken: dict[Text, Count] = {}
     """How many messages the host has accepted since the last good canary, by the node id of the relay."""
+    earlier_ms: tuple[Count, Count] = (0, 0)
+    """The beginning and the end of the outages that came shortly before this one, taken together."""
+
+    @property
+    def past_ms(self) -> tuple[int, int]:
+        """The beginning and the end of the recent outages that are over; zeros if there are none."""
+        return (self.earlier_ms[0] or self.good.sent_ms, self.ended_ms) if self.ended_ms else self.earlier_ms
 
 
 class HostRecord(Struct, frozen=True, array_like=True):
@@ -96,6 +105,12 @@ class HostRecord(Struct, frozen=True, array_like=True):
     def with_arrival(self, arrival: Arrival) -> HostRecord:
         """Return the record with the arrival of a canary."""
         return self.merge(HostRecord(arrival.canary, (arrival.canary.number,), arrival))
+
+    def with_verdict(self, good: Canary) -> HostRecord:
+        """Return the record in which the host is set aside, after `good` was its last canary to arrive."""
+        past_ms = self.verdict.past_ms if self.verdict is not None else (0, 0)
+        earlier_ms = past_ms if self.sent.sent_ms < past_ms[1] + REMEMBERED_MS else (0, 0)
+        return replace(self, verdict=Verdict(self.sent.number, good, earlier_ms=earlier_ms))
 
     def with_return(self, wall_ms: int) -> HostRecord:
         """Return the record in which a host that is set aside has returned."""
@@ -151,4 +166,6 @@ def _merge_verdicts(one: Verdict | None, other: Verdict | None) -> Verdict | Non
     if (one.number, one.good) != (other.number, other.good):
         return max(one, other, key=lambda verdict: (verdict.number, verdict.good))
     taken = {node: max(one.taken.get(node, 0), other.taken.get(node, 0)) for node in one.taken | other.taken}
-    return replace(one, ended_ms=max(one.ended_ms, other.ended_ms), taken=taken)
+    return Verdict(
+        one.number, one.good, max(one.ended_ms, other.ended_ms), taken, max(one.earlier_ms, other.earlier_ms)
+    )

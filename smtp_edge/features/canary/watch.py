@@ -21,7 +21,7 @@ from collections.abc import Collection, Mapping
 from msgspec.structs import replace
 
 from smtp_edge.features.canary.plan import WITNESSES, Plan
-from smtp_edge.features.canary.record import HostRecord, Verdict
+from smtp_edge.features.canary.record import HostRecord
 
 MARKS_MAX = 1000
 """Most canaries after the last good one for which the count of the host's messages is remembered."""
@@ -132,7 +132,7 @@ class Watch:
         if not any(other.newest > self._asked.get(name, 0) for name, other in others.items()):
             return record
         if self._volley_after:
-            return replace(record, verdict=Verdict(record.sent.number, record.last.canary))
+            return record.with_verdict(record.last.canary)
         self._end_inquiry()
         self._volley_after, self._wanted = record.sent.number, volley
         return record

@@ -192,7 +192,9 @@ class QueueAcceptor:
         verdicts = []
         for admission in self._admissions:
             if (verdict := admission.check(message, ticket)) is not None:
-                verdicts.append(verdict)  # noqa: PERF401  (a comprehension is a call, also for an empty hook)
+                verdicts.append(verdict)
+            if ticket.is_taken:
+                break
         if verdicts or ticket.holds:
             work = self._keep_after(verdicts, message, ticket, groups, submission, record, classifier)
             self._answer_later(work, on_reply)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from router.decision import RouteQuery
+from smtp_edge.config.sections.canary import CanarySettings
 from smtp_edge.simulation import HostReply, read_mesh
 from tests.long_form import FULL
 
@@ -58,14 +60,14 @@ def test_a_swallowing_host_gets_only_canaries_until_they_arrive_again(mesh, layo
     mesh.run(15)
     assert mesh.ledger.count_of("a", mesh.now - 5) >= 3
     assert mesh.health() == []
-    assert [it.cause for it in mesh.health(notes=True)] == ["exit-set-aside"]
+    assert [it.cause for it in mesh.health(notes=True)] == ["canary-outage"]
     assert (mesh.lost, mesh.bounced) == (0, 0)
 
 
 def test_the_cluster_sends_one_canary_for_each_host_also_with_workers_and_to_a_backup(mesh):
     build(mesh, {"r1": ["a", "b"], "r2": ["a", "b"]}, workers=4, backup=True)
     mesh.run(36)
-    assert {host: sum(at >= 6 for at in times) in (9, 10) for host, times in mesh.ledger.canaries.items()} == {
+    assert {host: len(times) in (11, 12) for host, times in mesh.ledger.canaries.items()} == {
         "a": True,
         "b": True,
     }
@@ -128,6 +130,8 @@ def test_routing_stays_and_health_warns_when_no_canary_arrives(mesh):
     mesh.kill("r3", at=10)
     run_without_verdict(mesh, 40)
     assert list_causes(mesh, "r1") == list_causes(mesh, "r2") == [("canary-missing", "canary", 1)]
+    (finding,) = (it for it in mesh.health("r1") if it.cause == "canary-missing")
+    assert finding.advice.count("smtpmesh find --via") == 2
 
 
 def test_a_host_that_has_never_delivered_is_only_named(mesh):
@@ -145,6 +149,42 @@ def test_a_host_that_keeps_refusing_canaries_is_reported_and_keeps_its_mail(mesh
     run_without_verdict(mesh, 25)
     assert [(it.cause, it.subject) for it in mesh.health()] == [("canary-missing", "a")]
     assert (mesh.bounced, mesh.ledger.count_of("a", mesh.now - 5) > 0) == (0, True)
+
+
+def test_a_second_outage_does_not_hide_the_first(mesh):
+    build(mesh, {"r1": ["a", "b"]})
+    for at, share in ((6, 1), (26, 0), (36, 1)):
+        mesh.swallow("a", share=share, at=at)
+    (note,) = mesh.run(35).health(notes=True)
+    assert [it.advice == note.advice for it in mesh.run(NOTICED_S).health(notes=True)] == [False, True]
+
+
+def test_a_host_that_is_left_out_for_a_while_is_used_and_then_set_aside_as_before(mesh):
+    build(mesh, {"r1": ["a", "b"]})
+    mesh.swallow("a", at=6)
+    relay = mesh.run(6 + NOTICED_S).relays["r1"]
+    settings = relay.settings
+    relay.reload(replace(settings, smart_host=tuple(replace(it, canary=it.name != "a") for it in settings.smart_host)))
+    assert list_aside(mesh.run(3)) == set()
+    relay.reload(settings)
+    assert list_aside(mesh.run(1)) == {"a"}
+
+
+def test_the_finding_names_a_node_without_canaries(mesh):
+    build(mesh)
+    relay = mesh.run(1).relays["r3"]
+    relay.reload(replace(relay.settings, canary=CanarySettings()))
+    mesh._canary_mx = ("r1",)
+    mesh.swallow("a", at=8)
+    (finding,) = (it for it in mesh.run(8 + NOTICED_S).health("r1") if it.cause == "exit-set-aside")
+    assert finding.text.endswith("until you drain it: r3")
+
+
+def test_returning_canaries_count_towards_no_limit_on_senders(mesh):
+    build(mesh, {"r1": ["a", "b"]})
+    mesh.sender_limit("1/hour", by="sender", action="refuse")
+    assert mesh.run(15).health(notes=True) == []
+    assert not mesh.relays["r1"].node.counters.above_limit
 
 
 def test_a_late_host_returns_with_a_warning(mesh):
@@ -177,3 +217,4 @@ def test_files_describe_canaries_and_both_faults(tmp_path):
         mesh.run(25)
         assert list_aside(mesh) == {"a"}
         assert 0 < mesh.swallowed < mesh.late
+        assert 1 < mesh.delay_s(50, 20, 24) < 1.5
