@@ -89,6 +89,7 @@ def test_mail_waits_rather_than_take_a_host_that_is_set_aside_even_after_all_rel
     relay = mesh.relays["r1"]
     decision = relay.engine.decide(RouteQuery("default"), relay.now())
     assert "set aside" in next(it.reason for it in decision.candidates if it.hop.name == "a")
+    assert [hop.name for tier in decision.tiers for hop in tier.exits] == ["b"]
     mesh.swallow("a", share=0)
     assert mesh.run_until(lambda: mesh.delivered == mesh.accepted > 0, 10)
 

@@ -108,6 +108,7 @@ def test_a_host_that_retries_later_than_another_after_an_outage_of_the_mailbox_s
 def test_a_host_that_is_always_late_returns_once_and_stays():
     sender = Sender(lambda host, now: HOUR_S if host == "a" and now > 100 else 1).run(DAY_S // 2)
     assert [change[1] for change in sender.changes] == ["aside", "back"]
+    assert sender.records["a"].missing == 0
 
 
 def test_a_canary_from_before_the_verdict_brings_no_host_back():
