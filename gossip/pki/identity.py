@@ -505,9 +505,12 @@ def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 def _read(path: Path) -> bytes:
     try:
-        return path.read_bytes()
+        content = path.read_bytes()
     except OSError as error:
         raise IdentityError(f"{path}: {error.strerror}; `smtpmesh init` makes the files of a node") from error
+    if "-----BEGIN".encode("utf-16-le") in content:  # big-endian text contains these bytes too
+        raise IdentityError(f"{path} is saved as UTF-16; save it as UTF-8")
+    return content
 
 
 def _check_names(certificate: x509.Certificate, cluster: str) -> NodeId:

@@ -70,7 +70,9 @@ API_PRESETS = {
     ),
     # Graph takes requests of 4 MB, in which the message is encoded in base64.
     "graph": ApiPreset("m365", "https://graph.microsoft.com", {"size_bytes_max": 2_900_000, "connections_max": 4}),
-    "gmail": ApiPreset("gmail", "https://gmail.googleapis.com", {"size_bytes_max": 35 * MEGABYTE, "recipients_max": 500}),
+    "gmail": ApiPreset(
+        "gmail", "https://gmail.googleapis.com", {"size_bytes_max": 35 * MEGABYTE, "recipients_max": 500}
+    ),
 }
 API_KEYS = ("url", "domain", "aws_credentials", "aws_credentials_file", "other_recipients")
 """The keys of [[smart_host]] that only APIs have."""

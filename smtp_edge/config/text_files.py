@@ -108,12 +108,14 @@ def find_encoding(raw: bytes) -> str:
 
 
 def explain_pem(path: Path) -> str:
-    """Return why OpenSSL cannot read a PEM file if the cause is how it was saved, else an empty string."""
+    """Return why a PEM file cannot be used if the cause is how it was saved, else an empty string."""
     try:
         raw = path.read_bytes()
         text = decode_text(raw)
-    except (OSError, TextFileError):
-        return ""
+    except OSError as error:
+        return f"cannot be read: {error.strerror}"
+    except TextFileError:
+        return "is binary (DER or PKCS #12); convert it to PEM with openssl" if raw.startswith(b"\x30\x82") else ""
     encoding = find_encoding(raw)
     if "-----BEGIN " in text and encoding not in ("utf-8", "utf-8-sig"):
         return f"is saved as {encoding[:6].upper()}; {SAVE_AS}"
@@ -121,6 +123,8 @@ def explain_pem(path: Path) -> str:
         return "has line ends that OpenSSL does not know (CR); save it with LF or CRLF"
     if "-----BEGIN " in text and not any(line.startswith("-----BEGIN ") for line in text.split("\n")):
         return 'has blanks before "-----BEGIN"; remove them'
+    if "BEGIN ENCRYPTED" in text or "Proc-Type: 4,ENCRYPTED" in text:
+        return "has an encrypted key; remove its password with `openssl pkey`"
     return ""
 
 

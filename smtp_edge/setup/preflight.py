@@ -23,16 +23,16 @@ from smtp_edge.auth.api import AuthError
 from smtp_edge.auth.backends import load_authenticator
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import UsersFile
+from smtp_edge.base.runtime.tls_context import TlsFileError, add_certificate, create_client_context
 from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.sections.listeners import SENDMAIL, ListenerSettings
 from smtp_edge.config.settings import OutboundSettings, QueueSettings, Settings, SmartHostSettings
-from smtp_edge.config.text_files import TextFileError, explain_blanks, explain_pem, read_password
+from smtp_edge.config.text_files import TextFileError, explain_blanks, read_password
 from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.workers import list_workers
 from smtp_edge.core.receive.policy.access_rules import open_lists
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
-from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.tls.contexts import apply_bounds
 from smtp_edge.setup.retired_workers import find_stranded
 from smtp_edge.sinks.engine.bindings import check_alone, check_exits, load_bindings
@@ -163,9 +163,9 @@ def _find(settings: Settings, warnings: list[str]) -> Iterator[Problem]:
 def _check_listener(key: str, listener: ListenerSettings, warnings: list[str]) -> Iterator[Problem]:
     if listener.certificate is not None:
         try:
-            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(listener.certificate, listener.key)
-        except (OSError, ssl.SSLError) as error:
-            yield Problem(f"{key}.certificate", _explain_pair(listener.certificate, listener.key, error))
+            add_certificate(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), listener.certificate, listener.key)
+        except TlsFileError as error:
+            yield Problem(f"{key}.certificate", str(error))
     for name, load in (("auth_users", UsersFile), ("senders", SenderMap.load)):
         if (path := getattr(listener, name)) is not None:
             try:
@@ -177,17 +177,6 @@ def _check_listener(key: str, listener: ListenerSettings, warnings: list[str]) -
             warnings += RelayPolicy(listener).list_file_warnings()
         except (ValueError, OSError) as error:
             yield Problem(key, str(error))
-
-
-def _explain_pair(certificate: Path, key: Path | None, error: OSError) -> str:
-    if getattr(error, "reason", "") == "KEY_VALUES_MISMATCH":
-        return f"{key or certificate} is not the key of {certificate}"
-    for path in (certificate, key or certificate):
-        if cause := explain_pem(path):
-            return f"{path} {cause}"
-    if key is None:
-        return f"{certificate} does not hold a PEM certificate and its key; name the key's file in `key`"
-    return f"{certificate} and {key} are not a PEM certificate and its unencrypted key"
 
 
 def _check_smart_host(key: str, host: SmartHostSettings) -> Iterator[Problem]:
@@ -205,9 +194,9 @@ def _check_smart_host(key: str, host: SmartHostSettings) -> Iterator[Problem]:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         apply_bounds(context, OutboundSettings(), host.tls_version_min or "")
         try:
-            CredentialFiles().add_certificate(context, host.certificate, host.key)
-        except OSError as error:
-            yield Problem(f"{key}.certificate", _explain_pair(host.certificate, host.key, error))
+            add_certificate(context, host.certificate, host.key)
+        except TlsFileError as error:
+            yield Problem(f"{key}.certificate", str(error))
     yield from _check_authority(f"{key}.tls_ca", host.tls_ca)
 
 
@@ -231,9 +220,9 @@ def _check_password(key: str, path: Path | None) -> Iterator[Problem]:
 def _check_authority(key: str, ca: Path | None) -> Iterator[Problem]:
     if ca is not None:
         try:
-            ssl.create_default_context(cafile=str(ca))
-        except (OSError, ssl.SSLError):
-            yield Problem(key, f"{ca} {explain_pem(ca) or 'holds no PEM certificate'}")
+            create_client_context(ca)
+        except TlsFileError as error:
+            yield Problem(key, str(error))
 
 
 def _check_ciphers(settings: Settings) -> Iterator[Problem]:

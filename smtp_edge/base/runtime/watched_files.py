@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import ssl
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -103,7 +102,7 @@ class Watched(Generic[T]):
             self._loaded = await asyncio.to_thread(self.find_version)
             value = await asyncio.to_thread(self._load)
         except Exception as error:  # the `load` of a user's sink may raise anything
-            reason = _describe(error.__cause__ if isinstance(error.__cause__, OSError) else error)
+            reason = _describe(error)
             if reason != self.fault:
                 log.error(f"{self._kind}.not_read", path=str(self), reason=reason)
             self.fault, self._failed_at = reason, time.monotonic()
@@ -155,10 +154,7 @@ def _is_just_emptied(version: tuple[int, ...]) -> bool:
 
 
 def _describe(error: BaseException) -> str:
-    if isinstance(error, OSError) and error.filename:
-        return f"{error.filename}: {error.strerror}"
-    if getattr(error, "reason", None) in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
-        return "the key does not belong to the certificate"
-    if isinstance(error, ssl.SSLError):
-        return "a certificate or key is missing, incomplete or encrypted"
+    for cause in (error.__cause__, error):
+        if isinstance(cause, OSError) and cause.filename:
+            return f"{cause.filename}: {cause.strerror}"
     return str(error) or "the content is not valid"

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
+from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
 from smtp_edge.base.tables.cf_file import CfFile, fill, has_placeholder
 from smtp_edge.base.tables.database import Database, DatabaseTable, import_library
 from smtp_edge.base.tables.servers import LAST_TIMEOUT_S, SERVER_TIMEOUT_S
@@ -56,17 +57,27 @@ class _Directory(Database):
         user, password = settings.text("bind_dn"), settings.text("bind_pw")
         self._login = (user, password.encode()) if binds and user else ()  # ldap3 would normalise a text
         self._starts_tls = settings.flag("start_tls")
-        self._tls = {
-            "validate": ssl.CERT_REQUIRED if settings.flag("tls_require_cert") else ssl.CERT_NONE,
-            "local_private_key_file": settings.text("tls_key") or None,
-            "local_certificate_file": settings.text("tls_cert") or None,
-            "ca_certs_file": settings.text("tls_ca_cert_file") or None,
-            "ca_certs_path": settings.text("tls_ca_cert_dir") or None,
-        }
+        self._verifies = settings.flag("tls_require_cert")
+        self._tls_files = [
+            settings.text(f"tls_{name}") or None for name in ("ca_cert_file", "ca_cert_dir", "cert", "key")
+        ]
+
+    def _secure(self, connection: Any, do_handshake: bool = False) -> None:
+        """Take the place of `ldap3.Tls.wrap_socket`, which accepts no context and trusts what Python's default does."""
+        ca, folder, own, key = self._tls_files
+        context = create_client_context(ca, folder=folder)
+        if not self._verifies:
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        if own:
+            add_certificate(context, own, key)
+        connection.socket = context.wrap_socket(
+            connection.socket, server_hostname=connection.server.host, do_handshake_on_connect=do_handshake
+        )
 
     def connect(self, position: int) -> Any:
         library, url = self._library, self.server_names[position]
-        tls = library.Tls(**self._tls) if self._starts_tls or url.startswith("ldaps:") else None
+        tls = library.Tls()
+        tls.wrap_socket = self._secure
         connection = library.Connection(
             library.Server(url, tls=tls, get_info=library.NONE, connect_timeout=self.silence_s),
             *self._login,

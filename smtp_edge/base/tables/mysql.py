@@ -8,6 +8,7 @@ import ssl
 from pathlib import Path
 from typing import Any
 
+from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
 from smtp_edge.base.tables.cf_file import CfFile
 from smtp_edge.base.tables.database import DatabaseTable, import_library
 from smtp_edge.base.tables.sql import SqlDatabase, parse_host
@@ -68,12 +69,11 @@ class _Mysql(SqlDatabase):
         ca, folder, own, key, ciphers = (self._options.get(f"ssl-{name}") or None for name in names)
         if not (ca or folder or own or ciphers or self._verifies_name):
             return None
-        context = ssl.create_default_context(cafile=ca, capath=folder)
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the certificates that MySQL makes for itself would fail
+        context = create_client_context(ca, folder=folder)
         context.check_hostname = self._verifies_name
         context.verify_mode = ssl.CERT_REQUIRED if ca or folder or self._verifies_name else ssl.CERT_NONE
         if own:
-            context.load_cert_chain(own, key)
+            add_certificate(context, own, key)
         if ciphers:
             context.set_ciphers(ciphers)
         return context

@@ -17,6 +17,7 @@ from typing import Any
 
 import aiosmtplib
 
+from smtp_edge.base.runtime.tls_context import TlsFileError, create_client_context
 from smtp_edge.config.values.endpoints import Endpoint
 
 TIMEOUT_S = 30.0
@@ -143,7 +144,7 @@ def find_submission_endpoint(settings: Any, server: str | None, tls: str | None)
             named = Endpoint.parse(server)
         except ValueError as error:
             raise EndpointError(str(error)) from None
-        return SubmissionEndpoint(named.host, named.port, tls or "none", ssl.create_default_context())
+        return SubmissionEndpoint(named.host, named.port, tls or "none", create_client_context())
     listener = next((item for item in settings.listener if item.protocol == "smtp"), None)
     if listener is None:
         raise EndpointError("the configuration has no [[listener]] for SMTP; add --server HOST:PORT")
@@ -155,10 +156,11 @@ def _trust(certificate: Path | None) -> ssl.SSLContext | None:
     """Build a TLS context that trusts only the given certificate, whatever its issuer and name."""
     if certificate is None:
         return None
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        context = create_client_context(certificate)
+    except TlsFileError as error:
+        raise EndpointError(str(error)) from None
     context.check_hostname = False
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    context.load_verify_locations(certificate)
     return context
 
 

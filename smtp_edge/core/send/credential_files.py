@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from gossip.pki.expiry import CertificateEnd, CertificateKind, read_end
 from gossip.pki.identity import as_file
+from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import TextFileError, read_password
@@ -58,11 +59,11 @@ class CredentialFiles:
 
     def create_context(self, ca: Path | None) -> ssl.SSLContext:
         """Create a TLS context that trusts the authorities in `ca`, or else those of the system. Raises OSError."""
-        return _trust(self.find(_read_authorities, ca)) if ca else ssl.create_default_context()
+        return _trust(ca, self.find(_read_authorities, ca)) if ca else create_client_context()
 
     def add_certificate(self, context: ssl.SSLContext, certificate: Path, key: Path | None) -> None:
         """Make a context present a client certificate. Raises OSError, also if the key is encrypted."""
-        _present(context, self.find(_read_certificate, certificate, key))
+        _present(context, certificate, key, self.find(_read_certificate, certificate, key))
 
     def list_ends(self) -> Iterator[CertificateEnd]:
         """Yield the expiry of each client certificate that is in use."""
@@ -86,21 +87,21 @@ class CredentialFiles:
 
 def _read_authorities(path: Path) -> bytes:
     pem = path.read_bytes()
-    _trust(pem)
+    _trust(path, pem)
     return pem
 
 
 def _read_certificate(certificate: Path, key: Path | None) -> bytes:
     pem = certificate.read_bytes() + (b"\n" + key.read_bytes() if key else b"")
-    _present(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), pem)
+    _present(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), certificate, key, pem)
     return pem
 
 
-def _trust(pem: bytes) -> ssl.SSLContext:
-    with as_file(pem) as path:
-        return ssl.create_default_context(cafile=path)
+def _trust(ca: Path, pem: bytes) -> ssl.SSLContext:
+    with as_file(pem) as copy:
+        return create_client_context(ca, copy=copy)
 
 
-def _present(context: ssl.SSLContext, pem: bytes) -> None:
-    with as_file(pem) as path:
-        context.load_cert_chain(path, password="")  # without a password, OpenSSL would ask on the terminal
+def _present(context: ssl.SSLContext, certificate: Path, key: Path | None, pem: bytes) -> None:
+    with as_file(pem) as copy:
+        add_certificate(context, certificate, key, copy=copy)

@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from router.addresses import canonical_domain
+from smtp_edge.config.text_files import explain_pem
 from smtp_edge.features.applications.authres.body_hash import BodyHash, BodyHashParameters
 from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.message.fields import Field
@@ -138,7 +139,7 @@ def load_key(path: Path) -> RSAPrivateKey | Ed25519PrivateKey:
     try:
         key = load_pem_private_key(path.read_bytes(), password=None)
     except (ValueError, TypeError) as error:
-        raise ValueError(f"{path} is not an unencrypted private key in PEM format: {error}") from None
+        raise ValueError(f"{path} {explain_pem(path) or 'is not an unencrypted private key in PEM format'}") from error
     if not isinstance(key, RSAPrivateKey | Ed25519PrivateKey):
         raise ValueError(f"{path} is neither an RSA nor an Ed25519 key")
     if isinstance(key, RSAPrivateKey) and key.key_size < RSA_BITS_MIN:

@@ -14,7 +14,6 @@ import codecs
 import json
 import math
 import re
-import ssl
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -22,6 +21,7 @@ from typing import Any
 import aiohttp
 
 from smtp_edge.base.runtime.http_client import open_session, read_body
+from smtp_edge.base.runtime.tls_context import create_client_context
 from smtp_edge.features.applications.http_url import parse_http_url
 from smtp_edge.features.applications.milter.edits import apply_body
 from smtp_edge.features.applications.secret import load_password
@@ -81,7 +81,7 @@ class MTAHooks(Sink):
         self._url, self._contents = parse_http_url(url, instead_of_password="write them into auth_file"), contents
         self.events = ["helo" if stage == "ehlo" else stage for stage in stages]
         self._header = self.watch_files(lambda: _build_header(auth_file), auth_file)
-        self._tls = self.watch_files(lambda: ssl.create_default_context(cafile=ca_file or None), ca_file)
+        self._tls = self.watch_files(lambda: create_client_context(ca_file), ca_file)
         self._session: aiohttp.ClientSession | None = None
         name, errors = f"the MTA hook at {self._url.origin()}", (aiohttp.ClientError, HookError)
         self._server = OutsideServer(name, math.inf, probe=self._probe, errors=errors)

@@ -14,7 +14,6 @@ import hashlib
 import hmac
 import json
 import secrets
-import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
@@ -27,6 +26,7 @@ import structlog
 from yarl import URL
 
 from smtp_edge.base.runtime.http_client import open_session, parse_retry_after
+from smtp_edge.base.runtime.tls_context import create_client_context
 from smtp_edge.features.applications.http_url import parse_http_url
 from smtp_edge.features.applications.secret import is_standard_webhook_secret, load_webhook_secrets
 from smtp_edge.sinks.api import Delivery, OutsideServer, Quarantine, Recipient, Reply, ServerOut, Sink
@@ -98,7 +98,7 @@ class Webhook(Sink):
                 f"the Standard Webhooks libraries cannot verify requests with the secret in {secret_file}, because "
                 "they decode every secret as base64; write whsec_ followed by at least 16 random bytes in base64",
             )
-        self._tls = self.watch_files(lambda: ssl.create_default_context(cafile=ca_file or None), ca_file)
+        self._tls = self.watch_files(lambda: create_client_context(ca_file), ca_file)
         self._refused, self._now = refused, now
         # There is no probe, because the router avoids an exit that does not answer.
         errors = aiohttp.ClientError, ValueError

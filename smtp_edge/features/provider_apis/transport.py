@@ -141,7 +141,7 @@ class Transport:
             try:
                 context = self._files.create_context(target.settings.tls_ca)
             except OSError as error:
-                raise NoResponse(OutcomeKind.TLS_FAILED, f"TLS: authority {target.settings.tls_ca}: {error}") from error
+                raise NoResponse(OutcomeKind.TLS_FAILED, f"TLS: {describe_error(error)}") from error
             apply_bounds(context, self._outbound, target.settings.tls_version_min or "")
             self._contexts[key] = context
         return self._contexts[key]

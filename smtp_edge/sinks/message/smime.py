@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from cryptography.hazmat.primitives.serialization.pkcs7 import PKCS7Options, PKCS7SignatureBuilder, pkcs7_decrypt_der
 from cryptography.x509 import Certificate, load_pem_x509_certificates
 
+from smtp_edge.config.text_files import explain_pem
 from smtp_edge.sinks.message.protection import ProtectedError
 
 
@@ -38,11 +39,14 @@ class SmimeIdentity:
         try:
             own, *chain = load_pem_x509_certificates(certificate.read_bytes())
         except ValueError as error:
-            raise ValueError(f"certificate = {certificate} is not a PEM certificate: {error}") from None
+            cause = explain_pem(certificate) or "is not a PEM certificate"
+            raise ValueError(f"certificate = {certificate} {cause}") from error
         try:
             secret = load_pem_private_key(key.read_bytes(), password=None)
         except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-            raise ValueError(f"key = {key} is not a PEM private key without a password: {error}") from None
+            raise ValueError(
+                f"key = {key} {explain_pem(key) or 'is not a PEM private key without a password'}"
+            ) from error
         if not isinstance(secret, RSAPrivateKey | EllipticCurvePrivateKey):
             raise ValueError(f"key = {key} is neither an RSA nor an EC key")
         form = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)

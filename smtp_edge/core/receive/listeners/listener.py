@@ -20,6 +20,7 @@ from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.auth.backends import load_for
 from smtp_edge.auth.guard import Guard
 from smtp_edge.auth.senders import SenderMap
+from smtp_edge.base.runtime.tls_context import TlsFileError, add_certificate
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.sections.listeners import AccessSettings, LimitsSettings, ListenerSettings
 from smtp_edge.config.settings import QueueSettings
@@ -234,7 +235,7 @@ def load_context(settings: ListenerSettings, *, legacy: bool = False) -> ssl.SSL
     if legacy:
         context.set_ciphers(LEGACY_CIPHERS)
     try:
-        context.load_cert_chain(certificate, key, password="")  # otherwise OpenSSL would ask on the terminal
-    except (OSError, ssl.SSLError) as error:
-        raise ListenerError(f"certificate {certificate} with key {key or certificate}: {error}") from error
+        add_certificate(context, certificate, key)
+    except TlsFileError as error:
+        raise ListenerError(str(error)) from error
     return context

@@ -15,6 +15,7 @@ from typing import Any, cast
 from cryptography import x509
 
 from gossip.pki.identity import Identity, IdentityError
+from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.config.settings import OutboundSettings
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.tls.dane import DaneMismatch, dns_names, name_matches, verify_chain
@@ -61,14 +62,11 @@ class TlsContexts:
     def _build(self, demand: TlsDemand, by_authority: bool, ca: Path | None) -> ssl.SSLContext:
         try:
             context = self._files.create_context(ca)
-        except (OSError, ssl.SSLError) as error:
-            raise TlsRefused(f"authority {ca}: {error}") from error
-        apply_bounds(context, self._settings, demand.version_min)
-        if demand.certificate is not None:
-            try:
+            apply_bounds(context, self._settings, demand.version_min)
+            if demand.certificate is not None:
                 self._files.add_certificate(context, demand.certificate, demand.key)
-            except OSError as error:
-                raise TlsRefused(f"client certificate {demand.certificate}: {error}") from error
+        except OSError as error:
+            raise TlsRefused(describe_error(error)) from error
         context.sslobject_class = ResumingTls
         context.hostname_checks_common_name = False
         if not by_authority or demand.names:

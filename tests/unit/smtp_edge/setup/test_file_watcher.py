@@ -89,7 +89,7 @@ async def test_a_listener_keeps_its_certificate_until_the_new_key_is_there_too(t
 
     certificate.write_bytes(new.pem)
     (warning,) = await settle(listener)
-    assert warning.endswith(f"{certificate} and {key}: the key does not belong to the certificate")
+    assert warning.endswith(f"{key} is not the key of {certificate}")
     assert listener.session_options.starttls is before
 
     write_key(new, key)

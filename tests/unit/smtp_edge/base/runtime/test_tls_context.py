@@ -1,0 +1,77 @@
+"""A private authority is trusted alike under every Python, and a file that cannot be used is named with the cause."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
+
+from gossip.pki.identity import IdentityError, TrustBundle
+from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
+from smtp_edge.core.send.credential_files import CredentialFiles
+from smtp_edge.features.applications.dkim import load_key
+from smtp_edge.features.applications.mtahooks import MTAHooks
+from smtp_edge.sinks.message.smime import SmimeIdentity
+from tests.repository.test_monitoring import ROOT
+from tests.unit.smtp_edge.core.send.certificates import issue, server_context
+
+
+@pytest.mark.parametrize(("trusted", "accepted"), [("root", True), ("issuing", True), ("other", False)])
+async def test_any_authority_of_the_chain_can_be_trusted(tmp_path: Path, trusted: str, accepted: bool) -> None:
+    root = issue("root", ca=True, key_usage=False)  # Python 3.13 demands a key usage by default
+    pairs = {"root": root, "issuing": issue("issuing", root, ca=True), "other": issue("issuing", root, ca=True)}
+    own = issue("host", pairs["issuing"], addresses=("127.0.0.1",)).write(tmp_path / "host.pem", pairs["issuing"])
+    (ca := tmp_path / "ca.pem").write_bytes(pairs[trusted].pem)
+    async with await asyncio.start_server(lambda _, it: it.close(), "127.0.0.1", 0, ssl=server_context(own)) as server:
+        try:
+            _, writer = await asyncio.open_connection(*server.sockets[0].getsockname(), ssl=create_client_context(ca))
+        except ssl.SSLCertVerificationError:
+            assert not accepted
+        else:
+            writer.close()
+            assert accepted
+
+
+READERS: dict[str, Callable[[Path], object]] = {
+    "authority": lambda path: CredentialFiles().create_context(path),
+    "client": lambda path: CredentialFiles().add_certificate(create_client_context(), path, None),
+    "sink": lambda path: MTAHooks("https://hooks.test", ca_file=str(path)),
+    "cluster": TrustBundle.load,
+    "dkim": load_key,
+    "smime": lambda path: SmimeIdentity.load(path, path),
+}
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be"])
+@pytest.mark.parametrize("reader", READERS)
+def test_every_reader_of_pem_names_utf_16(tmp_path: Path, reader: str, encoding: str) -> None:
+    path = issue("host").write(tmp_path / "host.pem")
+    path.write_text(path.read_text(), encoding)
+    with pytest.raises((OSError, ValueError, IdentityError), match=re.escape(f"{path} is saved as UTF-16")):
+        READERS[reader](path)
+
+
+@pytest.mark.parametrize("cause", ["has an encrypted key", "is binary", "is not the key of", "cannot be read"])
+def test_a_key_that_cannot_be_used_is_named(tmp_path: Path, cause: str) -> None:
+    pair, key = issue("host"), tmp_path / "host.key"
+    contents = {
+        "has an encrypted key": pair.key.private_bytes(
+            Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x")
+        ),
+        "is binary": pair.der,
+        "is not the key of": issue("other").write(tmp_path / "other.pem").read_bytes(),
+    }
+    if cause in contents:
+        key.write_bytes(contents[cause])
+    with pytest.raises(OSError, match=re.escape(f"{key} {cause}")):
+        add_certificate(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pair.write(tmp_path / "host.pem"), key)
+
+
+def test_no_other_module_relies_on_the_defaults_of_python() -> None:
+    calls = re.compile(r"create_default_context\(|load_cert_chain\(")
+    assert [it.name for it in (ROOT / "smtp_edge").rglob("*.py") if calls.search(it.read_text())] == ["tls_context.py"]
