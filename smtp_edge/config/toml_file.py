@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import re
+import sys
 import tomllib
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from smtp_edge.config.text_files import TextFileError, find_typographic, read_text
 from smtp_edge.config.values.problem import Problem
 
+NESTING_MAX = 100
+"""Most levels of lists and tables. Code that walks a configuration can then be recursive."""
 _PLACE = re.compile(r"at line (\d+)")
 
 
@@ -32,14 +36,28 @@ def read_toml(path: Path, remedy: str = "") -> dict[str, Any]:
     except TextFileError as error:
         raise ConfigurationError(path, [Problem("", str(error))]) from None
     try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+        return parse_toml(text)
+    except ValueError as error:
         raise ConfigurationError(
             path, [Problem("", f"is not valid TOML: {error}{_explain_toml(text, error)}")]
         ) from None
 
 
-def _explain_toml(text: str, error: tomllib.TOMLDecodeError) -> str:
+def parse_toml(text: str) -> dict[str, Any]:
+    """Parse TOML text. Raises ValueError, also for values that are too deep or too long for Python to handle."""
+    with suppress(RecursionError):
+        level: list[Any] = [table := tomllib.loads(text)]
+        for _ in range(NESTING_MAX):
+            if any(isinstance(value, int) and abs(value) > sys.float_info.max for value in level):
+                raise ValueError("a number has too many digits")
+            nested = [value for value in level if isinstance(value, dict | list)]
+            level = [item for value in nested for item in (value.values() if isinstance(value, dict) else value)]
+        if not level:
+            return table
+    raise ValueError(f"lists and tables are nested more than {NESTING_MAX} levels deep")
+
+
+def _explain_toml(text: str, error: ValueError) -> str:
     """Return a hint if the line of a TOML error has a typographic character, else an empty string."""
     place = _PLACE.search(str(error))
     lines = text.split("\n")

@@ -236,7 +236,7 @@ def test_a_sink_of_the_users_own_comes_and_goes(cluster: Cluster) -> None:
     edit(relay, ('with = { host = "a" }', "with = {}"))
     done = smtpmesh(relay, "reload")
     assert done.returncode == 78
-    assert "the settings in `with` do not fit" in done.stderr
+    assert "with.host: is required" in done.stderr
     assert send("three") == {"smart host A"}
     relay.config.write_text(good)
     assert reload(relay)["applied"] == ["sink"]

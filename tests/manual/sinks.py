@@ -7,7 +7,8 @@ import re
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, get_origin
+from types import UnionType
+from typing import Any, get_args, get_origin
 
 from smtp_edge.features.applications.lists.addresses import MailingList
 from smtp_edge.sinks.engine.bindings import BUILT_IN, find_class
@@ -61,4 +62,6 @@ def describe_settings(settings: Mapping[str, inspect.Parameter], descriptions: M
 
 def describe_type(kind: Any) -> str:
     """Return the words for the TOML type that an annotation accepts."""
+    if get_origin(kind) is UnionType:
+        return " or ".join(map(describe_type, get_args(kind)))
     return {Sequence: "list", Mapping: "table"}.get(get_origin(kind)) or keys.describe_type(kind)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from smtp_edge.cli.shared.common import (
     load_for_reading,
     warnings_only,
 )
+from smtp_edge.config.toml_file import parse_toml
 
 
 @click.group("sinks")
@@ -159,8 +159,8 @@ def _find_bindings(name: str, given: tuple[str, ...], sections: Sequence[Any]) -
         if not separator:
             fail(f"--with {item!r} is not of the form KEY=VALUE", EXIT_NOT_DONE)
         try:
-            settings[key] = tomllib.loads(f"value = {value}")["value"]
-        except tomllib.TOMLDecodeError:
+            settings[key] = parse_toml(f"value = {value}")["value"]
+        except ValueError:
             settings[key] = value
     return load_bindings([SinkSettings(use=name, with_=settings)])
 

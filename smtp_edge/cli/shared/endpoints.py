@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import re
 import socket
-import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ import click
 from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, WORKER_KEY, fail
 from smtp_edge.config.environment import expand_environment
 from smtp_edge.config.text_files import TextFileError, read_text
+from smtp_edge.config.toml_file import parse_toml
 from smtp_edge.config.values.endpoints import LOCAL_SOCKET, UNIX, ClusterFiles, Endpoint, find_fault, needs_certificates
 from smtp_edge.config.worker_files import find_folders, move_port, number_file, worker_folder
 
@@ -115,8 +115,8 @@ def read_location(config: Path) -> NodeLocation:
 
 def _read_sections(text: str) -> dict[str, Any]:
     """Parse TOML text. If it has errors, return the keys from the lines that are valid on their own."""
-    with suppress(tomllib.TOMLDecodeError):
-        return tomllib.loads(text)
+    with suppress(ValueError):
+        return parse_toml(text)
     found: dict[str, Any] = {}
     section = ""
     for line in text.splitlines():
@@ -124,8 +124,8 @@ def _read_sections(text: str) -> dict[str, Any]:
             match = _HEADING.fullmatch(line)
             section = match[1] if match is not None else ""
             continue
-        with suppress(tomllib.TOMLDecodeError):
-            found.setdefault(section, {}).update(tomllib.loads(line))
+        with suppress(ValueError):
+            found.setdefault(section, {}).update(parse_toml(line))
     return found
 
 

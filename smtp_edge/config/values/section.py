@@ -90,13 +90,15 @@ def salvage_section(
     Invalid values are replaced by their defaults. A required key gets its value from `stand_ins`, and if it has none
     there, its whole section counts as invalid.
     """
-    parser = _Parser(stand_ins)
+    parser = Parser(stand_ins)
     section = parser.parse(kind, table, "")
     return None if section is _WRONG else section, parser.problems
 
 
 @dataclass(frozen=True, slots=True)
-class _Parser:
+class Parser:
+    """Converts values to annotated types, and collects the mistakes in `problems`."""
+
     stand_ins: Mapping[str, Any]
     problems: list[Problem] = field(default_factory=list)
 
@@ -106,36 +108,38 @@ class _Parser:
         `place` is the value's name in the file, such as `listener[0].tls`.
         """
         try:
-            return self._convert(kind, value, place)
+            return self.convert(kind, value, place)
         except ValueError as error:
             self.problems.append(Problem(place, str(error)))
             return _WRONG
 
-    def _convert(self, kind: Any, value: object, place: str) -> Any:
+    def convert(self, kind: Any, value: object, place: str) -> Any:
+        """Do the work of `parse`, but raise ValueError for a mistake in the value itself."""
         origin, arguments = get_origin(kind), get_args(kind)
         if origin is Annotated:
-            converted = self._convert(arguments[0], value, place)
+            converted = self.convert(arguments[0], value, place)
             return converted if converted is _WRONG else _apply_rules(arguments[1:], converted, value)
         if origin in (Union, UnionType):  # an optional key, or several types that a parser function converts
-            return self._convert(arguments[0], value, place) if NoneType in arguments and value is not None else value
+            return self.convert(arguments[0], value, place) if NoneType in arguments and value is not None else value
         if origin is tuple:
-            return self._convert_list(arguments[0], value, place)
+            return self.convert_list(arguments[0], value, place)
         if _is_section(kind):
             return self._convert_table(kind, value, place)
-        return _convert_plain(kind, value)
+        return convert_plain(kind, value)
 
-    def _convert_list(self, kind: Any, value: object, place: str) -> Any:
+    def convert_list(self, kind: Any, value: object, place: str) -> Any:
+        """Convert a list to a tuple whose items have the type `kind`."""
         if not isinstance(value, list | tuple):
             key = place.rpartition(".")[2]
             if _is_section(kind):
                 raise ValueError(f"must be written [[{key}]], because there can be several, not [{key}]")
-            raise _must_be('a list: ["...", "..."]', value)
+            raise must_be('a list: ["...", "..."]', value)
         items = tuple(self.parse(kind, item, f"{place}[{number}]") for number, item in enumerate(value))
         return _WRONG if any(item is _WRONG for item in items) else items
 
     def _convert_table(self, kind: type[Section], table: object, place: str) -> Any:
         if not isinstance(table, Mapping):
-            raise _must_be("a table", table)
+            raise must_be("a table", table)
         keys, prefix = list_keys(kind), f"{place}." if place else ""
         values = {item.name: self._find_value(item, table, prefix + key) for key, item in keys.items()}
         self.problems.extend(Problem(prefix + key, _explain_unknown(key, keys)) for key in table if key not in keys)
@@ -167,10 +171,11 @@ def _explain_unknown(key: str, keys: Mapping[str, FieldInfo]) -> str:
 # -- single values: ValueError says what one must be -------------------------------------------------------------------
 
 
-def _convert_plain(kind: Any, value: object) -> Any:
+def convert_plain(kind: Any, value: object) -> Any:
+    """Convert a value to a type that has no parts. Text, as variables give it, may stand for a number or for true."""
     if get_origin(kind) is Literal:
         *others, last = map(repr, get_args(kind))
-        return _demand(value, value in get_args(kind), f"one of {', '.join(others)} or {last}")
+        return _demand(value, value in get_args(kind), f"one of {', '.join(others)} or {last}" if others else last)
     if get_origin(kind) is dict:
         return _demand(value, isinstance(value, dict), "a table")
     if kind is Path:
@@ -184,7 +189,7 @@ def convert_like(default: object, value: object) -> object:
     """Convert text, as variables give it, to a number or truth value if `default` is one. Leave all else unchanged."""
     if isinstance(value, str) and isinstance(default, bool | int | float):
         with contextlib.suppress(ValueError):
-            return _convert_plain(type(default), value)
+            return convert_plain(type(default), value)
     return value
 
 
@@ -200,16 +205,16 @@ def _convert_int(value: object) -> int:
     try:
         return int(_ZEROS.sub("", value.strip()) if isinstance(value, str) else "")
     except ValueError:
-        raise _must_be("a whole number", value) from None
+        raise must_be("a whole number", value) from None
 
 
 def _convert_float(value: Any) -> float:
     try:
         number = float(value)
     except (ValueError, TypeError, OverflowError):
-        raise _must_be("a number", value) from None
+        raise must_be("a number", value) from None
     if not math.isfinite(number):
-        raise _must_be("a finite number", value)
+        raise must_be("a finite number", value)
     return number
 
 
@@ -226,16 +231,17 @@ def _check_bounds(bounds: Meta, value: Any, written: object) -> Any:
         if bounds.max_length is not None:
             raise ValueError(f"must have at most {bounds.max_length} items, not {len(value)}") from None
         words = [f"{text} {limit}" for name, text in _BOUNDS.items() if (limit := getattr(bounds, name)) is not None]
-        raise _must_be(" and ".join(words), written) from None
+        raise must_be(" and ".join(words), written) from None
 
 
 def _demand(value: object, fits: bool, wanted: str) -> Any:
     if not fits:
-        raise _must_be(wanted, value)
+        raise must_be(wanted, value)
     return value
 
 
-def _must_be(wanted: str, value: object) -> ValueError:
+def must_be(wanted: str, value: object) -> ValueError:
+    """Return the error for a value that is not what `wanted` describes."""
     return ValueError(f"must be {wanted}, not {show_value(value)}")
 
 

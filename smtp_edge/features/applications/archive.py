@@ -57,7 +57,7 @@ class Archive(Sink):
         """Choose where copies go. `domains`, `plus` and `origin` are those of `AddressMap`, and apply to the tables."""
         if sum(map(bool, (recipient, folder, sender_tables or recipient_tables))) != 1:
             raise ValueError("set either recipient or folder, or else sender_tables or recipient_tables")
-        if isinstance(except_from, str) or not all(isinstance(pattern, str) and pattern for pattern in except_from):
+        if not all(except_from):
             raise ValueError('except_from must be a list of addresses or domains, such as ["vault.example.org"]')
         if folder and not os.path.isabs(folder):
             raise ValueError(f"folder must be an absolute path, not {folder!r}")

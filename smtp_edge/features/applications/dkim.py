@@ -68,8 +68,6 @@ class DKIM(Sink):
         now: Callable[[], float] = time.time,
         convert: bool = True,
     ) -> None:
-        if mail not in tuple(MAIL):
-            raise ValueError(f"mail = {mail!r} must be one of: {', '.join(MAIL)}")
         self.events, self._for_strangers = MAIL[mail], mail != "own"
         self._domains = sorted(parse_domains(domain), key=len, reverse=True)  # a subdomain comes before its parent
         self._selector, self._now, self._convert = parse_selector(selector), now, convert

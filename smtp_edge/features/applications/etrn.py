@@ -121,6 +121,6 @@ def _answer(node: str, count: int | None) -> Reply:
 
 
 def _parse(network: str, domains: Sequence[str]) -> tuple[Networks, PatternSet]:
-    if isinstance(domains, str) or not domains:
+    if not domains:
         raise ValueError(f'allow: {network} needs a list of domains, such as ["example.org"]')
     return Networks([parse_network(network)]), PatternSet.parse(DOMAINS, domains)

@@ -36,7 +36,7 @@ class Exec(Sink):
     """A sink that lets an external program filter each message. Raises ValueError for invalid settings."""
 
     def __init__(self, command: Sequence[str], processes_max: int = 10) -> None:
-        if isinstance(command, str) or not command or not all(isinstance(word, str) for word in command):
+        if not command:
             raise ValueError('command must be a list of strings, such as ["/usr/local/bin/judge", "--strict"]')
         if not os.path.isabs(command[0]):
             raise ValueError(f"command must begin with an absolute path, not {command[0]!r}")

@@ -53,14 +53,12 @@ class HeaderChecks(Sink):
 
     def __init__(
         self,
-        tables: Sequence[str] = (),
-        mime_tables: Sequence[str] = (),
+        tables: str | Sequence[str] = (),
+        mime_tables: str | Sequence[str] = (),
         remove: Sequence[str] = (),
         own_mail: bool = False,
     ) -> None:
         self.takes_own_mail = own_mail
-        if not isinstance(remove, list | tuple) or not all(isinstance(name, str) for name in remove):
-            raise ValueError('remove must be a list of names of header fields, such as ["X-Originating-IP"]')
         self._tables, self._mime_tables = Tables(tables), Tables(mime_tables)
         self.watched_files = (*self._tables.watched_files, *self._mime_tables.watched_files)
         self._removed = frozenset(name.lower().removesuffix(":") for name in remove)

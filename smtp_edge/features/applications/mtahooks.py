@@ -16,7 +16,7 @@ import math
 import re
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 import aiohttp
 
@@ -42,14 +42,12 @@ from smtp_edge.sinks.api import (
 )
 from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, Field, make_field
 
-STAGES = ("connect", "ehlo", "auth", "mail", "rcpt", "data")
 ANSWER_BYTES_MAX = 1024 * 1024
 MODIFICATIONS_MAX = 1000
 TEXT_MAX = 400
 REPLACE = "replaceContents"
 BASE64_BYTES = 57 * 1024
 """The unit in which a message is base64-encoded. It is a multiple of 3, so that pieces join without padding."""
-REFUSE = "refuse"
 _LINE_BREAK = re.compile(r"[\r\n]+")
 _FOLDED_LINE = re.compile(r".{1,200}(?=[ \t]+[^ \t]|\Z)|.{1,200}")
 """Matches the next line of a long header value. 200 characters fit into 998 bytes, even in UTF-8 with a field name."""
@@ -65,19 +63,15 @@ class MTAHooks(Sink):
     def __init__(
         self,
         url: str,
-        stages: Sequence[str] = ("data",),
+        stages: Sequence[Literal["connect", "ehlo", "auth", "mail", "rcpt", "data"]] = ("data",),
         auth_file: str = "",
         ca_file: str = "",
         contents: bool = True,
-        signed: str = REFUSE,
+        signed: Literal["refuse", "strip", "annotate", "resign"] = "refuse",
     ) -> None:
-        choices = [REFUSE, *(choice.value for choice in Signed)]
-        if signed not in choices:
-            raise ValueError(f"signed = {signed!r} must be one of: {', '.join(choices)}")
-        self._signed = None if signed == REFUSE else Signed(signed)
-        unknown = [stage for stage in stages if stage not in STAGES]
-        if isinstance(stages, str) or unknown or not stages:
-            raise ValueError(f"stages must be a list of: {', '.join(STAGES)}")
+        self._signed = None if signed == "refuse" else Signed(signed)
+        if not stages:
+            raise ValueError("stages must not be empty")
         self._url, self._contents = parse_http_url(url, instead_of_password="write them into auth_file"), contents
         self.events = ["helo" if stage == "ehlo" else stage for stage in stages]
         self._header = self.watch_files(lambda: _build_header(auth_file), auth_file)

@@ -19,8 +19,6 @@ from smtp_edge.sinks.api import Client, Envelope, Recipient, Sink, TempFail, Ver
 
 log = structlog.get_logger()
 
-KEYS = ("user", "sender", "sender domain", "client")
-
 
 class RateLimit(Sink):
     """A sink that throttles senders with temporary refusals. Raises ValueError for invalid settings."""
@@ -36,8 +34,6 @@ class RateLimit(Sink):
 
         `by` says whether they apply to each user, each sender or each client. A limit of 0 means unlimited.
         """
-        if by not in KEYS:
-            raise ValueError(f"by = {by!r} must be one of: {', '.join(KEYS)}")
         if messages < 0 or recipients < 0 or not messages + recipients:
             raise ValueError("set a positive limit for messages, recipients or both")
         if per_s <= 0:

@@ -115,7 +115,7 @@ class Recipients(Sink):
         ask: str = "",
         lmtp: bool = False,
         plus: str = "",
-        tables: Sequence[str] = (),
+        tables: str | Sequence[str] = (),
         domains: Sequence[str] = (),
         local_domains: Sequence[str] = (),
         senders: bool = False,

@@ -98,7 +98,7 @@ class Rewrite(Sink):
         self,
         path: str = "",
         masquerade: Sequence[str] = (),
-        tables: Sequence[str] = (),
+        tables: str | Sequence[str] = (),
         addresses: Sequence[str] = ADDRESS_CLASSES[:2],
         recursive: bool = True,
         domains: Sequence[str] = (),
@@ -117,8 +117,6 @@ class Rewrite(Sink):
         """
         if not (path or masquerade or tables):
             raise ValueError("tables, path or masquerade is required")
-        if isinstance(masquerade, str):
-            raise ValueError('masquerade must be a list of domains, such as ["example.org"]')
         if not addresses or not set(addresses) <= set(ADDRESS_CLASSES):
             raise ValueError(f"addresses must be a list with some of {', '.join(ADDRESS_CLASSES)}")
         self._file = watch_table(self, path, lambda text: RewriteTable(text, masquerade)) if path else None

@@ -70,8 +70,6 @@ class Sql(Sink):
         timeout_s: float = 10.0,
         connections_max: int = 5,
     ) -> None:
-        if mailboxes not in ("listed", "any"):
-            raise ValueError(f"mailboxes = {mailboxes!r} must be one of: any, listed")
         if size_bytes_max < 0 or timeout_s <= 0 or connections_max < 1:
             raise ValueError("size_bytes_max must be at least 0, timeout_s more than 0, connections_max at least 1")
         self._listed, self._size_bytes_max, self._timeout_s = mailboxes == "listed", size_bytes_max, timeout_s

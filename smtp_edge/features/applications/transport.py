@@ -64,10 +64,10 @@ class Transport(Sink):
 
     def __init__(
         self,
-        tables: Sequence[str] = (),
-        sender_tables: Sequence[str] = (),
+        tables: str | Sequence[str] = (),
+        sender_tables: str | Sequence[str] = (),
         hosts: Mapping[str, str] = {},
-        aliases: Sequence[str] = (),
+        aliases: str | Sequence[str] = (),
         domains: Sequence[str] = (),
         plus: str = "",
         parent_matches: bool = False,
@@ -83,8 +83,6 @@ class Transport(Sink):
         self._tables, self._senders, self._aliases = Tables(tables), Tables(sender_tables), Tables(aliases)
         if not (self._tables or self._senders):
             raise ValueError("tables or sender_tables is required")
-        if not isinstance(hosts, Mapping):
-            raise ValueError('hosts must be a table, such as { "[mail.example.org]:587" = "uplink" }')
         self._hosts = {_fold_next_hop(value): name for value, name in hosts.items()}
         self._local, self._plus, self._parent_matches = MatchList(domains, "domains"), plus, parent_matches
         self.events = ("rcpt", "route") if self._tables else ("route",)

@@ -87,8 +87,6 @@ class Webhook(Sink):
         ca_file: str = "",
         now: Callable[[], float] = time.time,
     ) -> None:
-        if refused not in ("quarantine", "bounce"):
-            raise ValueError(f"refused = {refused!r} is neither quarantine nor bounce")
         if timeout_s <= 0:
             raise ValueError("timeout_s must be a number of seconds above 0")
         self._url = parse_url(url)

@@ -68,7 +68,7 @@ class XClient(Sink):
     """A sink that offers XCLIENT and XFORWARD to trusted networks. Raises ValueError for invalid settings."""
 
     def __init__(self, networks: Sequence[str]) -> None:
-        if isinstance(networks, str) or not networks:
+        if not networks:
             raise ValueError('networks must be a list of the filters\' networks, such as ["192.0.2.10/32"]')
         parsed = [parse_network(text) for text in networks]
         if any(network.prefixlen == 0 for network in parsed):

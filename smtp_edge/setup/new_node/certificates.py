@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import tomllib
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -16,6 +15,7 @@ from gossip.pki.identity import Authority, IdentityError, TrustBundle, certifica
 from gossip.pki.revocation import Revocation, RevocationError
 from gossip.pki.revocation_files import SUFFIX, build_text
 from smtp_edge.config.text_files import read_text
+from smtp_edge.config.toml_file import parse_toml
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import Worker
 from smtp_edge.setup.new_node.file_owner import for_owner_of
@@ -116,7 +116,7 @@ def set_workers(config: Path, parent: Path | None, count: int, *, at: datetime) 
 def _read_configuration(config: Path) -> tuple[str, dict[str, Any]]:
     try:
         text = read_text(config)
-        return text, tomllib.loads(text)
+        return text, parse_toml(text)
     except OSError as error:
         raise ProvisionError(f"{config}: {error.strerror}; --config names the node's file") from error
     except ValueError as error:
@@ -139,7 +139,7 @@ def _with_workers(text: str, raw: dict[str, Any], count: int, config: Path) -> s
     changed = text[: head.end()] + before + wanted + after + text[head.end() + len(section) :]
     expected = raw | {"node": raw.get("node", {}) | {"workers": count}}
     try:
-        sound = tomllib.loads(changed) == expected
+        sound = parse_toml(changed) == expected
     except ValueError:
         sound = False
     if not sound:
@@ -231,7 +231,7 @@ def _cluster_file(folder: Path, key: str, usual: str) -> Path:
     this machine's own node, or to nothing, and the file of that name in `folder` is returned instead.
     """
     try:
-        cluster = tomllib.loads(read_text(folder / "node.toml")).get("cluster", {})
+        cluster = parse_toml(read_text(folder / "node.toml")).get("cluster", {})
     except (OSError, ValueError):
         return folder / usual
     path = folder / str(cluster.get(key, usual) if isinstance(cluster, dict) else usual)

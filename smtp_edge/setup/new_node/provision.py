@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import errno
 import shlex
-import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -23,7 +22,7 @@ from gossip.pki.identity import Authority, write_new
 from smtp_edge.config.own_address import complete_address
 from smtp_edge.config.shared_file import KEY_FILE, SHARED_FILE, VERSION_FILE, make_key, read_sources
 from smtp_edge.config.text_files import decode_text, read_text
-from smtp_edge.config.toml_file import ConfigurationError
+from smtp_edge.config.toml_file import ConfigurationError, parse_toml
 from smtp_edge.config.values.endpoints import PORT_MAX, Endpoint, is_loopback, needs_certificates
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import list_workers
@@ -104,7 +103,7 @@ def _find_authority(plan: NodePlan, at: datetime) -> Authority:
 def find_seed(parent: Path) -> str:
     """Return the gossip address of the node in a folder, or "" if there is none."""
     try:
-        gossip = tomllib.loads(read_text(parent / "node.toml")).get("gossip", {})
+        gossip = parse_toml(read_text(parent / "node.toml")).get("gossip", {})
     except (OSError, ValueError):
         return ""
     return str(gossip.get("advertise") or gossip.get("listen") or "")
@@ -132,7 +131,7 @@ def find_free_ports(plan: NodePlan) -> dict[str, int]:
 
 def _move_listeners(plan: NodePlan, ports: Mapping[str, int]) -> dict[str, Any]:
     """Return the sections that override those addresses in the shared file at which this node cannot listen."""
-    shared = tomllib.loads(decode_text(plan.files[SHARED_FILE]))
+    shared = parse_toml(decode_text(plan.files[SHARED_FILE]))
     taken = _ports_of_siblings(plan) | {ports[name] + n for name in ("gossip", "mesh") for n in range(plan.workers)}
     is_here = plan.parent is None or is_loopback(plan.address)  # `init --from` prepares nodes for other machines
 

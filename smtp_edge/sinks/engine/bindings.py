@@ -14,9 +14,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.async_methods import check_async
 from smtp_edge.base.runtime.late_import import import_named
 from smtp_edge.config.settings import SinkSettings, SmartHostSettings, sink_names
+from smtp_edge.config.values.arguments import parse_arguments
 from smtp_edge.config.values.section import convert_like
 from smtp_edge.sinks.api import BEFORE_250, EVENTS, Sink
 from smtp_edge.sinks.engine.aiosmtpd_handler import HandlerSink, is_handler
@@ -129,22 +131,9 @@ def _check_signers(bindings: Sequence[Binding]) -> None:
 def _load(number: int, section: SinkSettings, name: str) -> Binding:
     where = f"sink[{number}] ({name})"
     try:
-        factory = find_class(section.use)
-    except SinkError as error:
-        raise SinkError(f"{where}: {error}") from None
-    try:
-        if issubclass(factory, Sink):
-            check_async(factory, ("start", "stop", *EVENTS))
-        sink = (
-            factory(**_convert_settings(factory, section.with_))
-            if issubclass(factory, Sink)
-            else HandlerSink(factory, section.with_)
-        )
-    except (TypeError, AttributeError) as error:  # the second is the usual result of a value of another type
-        accepted = ", ".join(inspect.signature(factory).parameters) or "nothing"
-        raise SinkError(f"{where}: the settings in `with` do not fit: {error}; it takes: {accepted}") from None
-    except (ValueError, OSError) as error:
-        raise SinkError(f"{where}: {error}") from None
+        sink = _create(find_class(section.use), section.with_)
+    except Exception as error:  # a sink's module and its constructor may raise anything
+        raise SinkError(f"{where}: {describe_error(error)}") from None
     bare = Binding(name, sink)
     events = [event for event in EVENTS if bare.handles(event)]
     if not events:
@@ -164,10 +153,36 @@ def _load(number: int, section: SinkSettings, name: str) -> Binding:
     return Binding(name, sink, rule, section.priority, timeout_s, section.on_failure)
 
 
-def _convert_settings(factory: type[Sink], settings: dict[str, Any]) -> dict[str, Any]:
-    """Give a value such as `"${LIMIT}"`, which is text, the type of the constructor's default for that setting."""
+def _create(factory: type[Any], given: dict[str, Any]) -> Sink:
+    """Create a sink, after checking its settings against the annotations of its constructor.
+
+    Python does not enforce annotations, so a user's sink may work with values that contradict them. Such a value
+    causes only a warning, unless the constructor fails.
+    """
+    if not issubclass(factory, Sink):
+        return HandlerSink(factory, given)
+    check_async(factory, ("start", "stop", *EVENTS))
+    arguments, problems = parse_arguments(factory, given)
+    mistakes = [f"with.{problem}" for problem in problems]
+    if not getattr(factory.__init__, "__module__", "").startswith(PACKAGE):
+        arguments = _convert_text(factory, given, arguments)
+    elif mistakes:
+        raise SinkError("; ".join(mistakes))
+    try:
+        sink = factory(**arguments)
+    except Exception as error:
+        raise SinkError("; ".join([*mistakes, describe_error(error)])) from None
+    if mistakes:
+        sink.setting_warnings = (*sink.setting_warnings, *mistakes)
+    return sink
+
+
+def _convert_text(factory: type[Sink], given: dict[str, Any], parsed: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings as written, except for text where the default or the annotation is a number or a bool."""
     defaults = {name: parameter.default for name, parameter in inspect.signature(factory).parameters.items()}
-    return {name: convert_like(defaults.get(name), value) for name, value in settings.items()}
+    texts = (name for name, value in given.items() if isinstance(value, str) and value)
+    numbers = {name: parsed[name] for name in texts if isinstance(parsed[name], int | float)}
+    return {name: convert_like(defaults.get(name), value) for name, value in (given | numbers).items()}
 
 
 def _check_commands(where: str, sink: Sink, section: SinkSettings, *, answers: bool) -> None:

@@ -146,7 +146,7 @@ class Aliases(Sink):
         path: str = "",
         domains: Sequence[str] = (),
         plus: str = "",
-        tables: Sequence[str] = (),
+        tables: str | Sequence[str] = (),
         origin: str = "",
         keep_extension: bool = True,
     ) -> None:
@@ -158,8 +158,6 @@ class Aliases(Sink):
         """
         if bool(path) == bool(tables) or (origin and path):
             raise ValueError("either path or tables is required, and origin needs tables")
-        if isinstance(domains, str) or not all(isinstance(item, str) for item in domains):
-            raise ValueError('domains must be a list of domains, such as ["example.org"]')
         if plus and path and (len(plus) != 1 or plus.isalnum() or not _is_mailbox(f"{plus}@domain")):
             raise ValueError(f'plus must be one character, such as "+", not {plus!r}')
         self._path, self._domains, self._plus = path, tuple(domains), plus

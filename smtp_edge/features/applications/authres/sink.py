@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-CHOICES = {"temperror": ("label", "fail"), "header": ("first", "last"), "remove": ("ours", "all")}
 TURN_S = 0.2
 """A check that takes longer probably waits for a name server that the sender has chosen, so it gives up its turn."""
 WAITING_MAX = 500
@@ -61,12 +60,6 @@ class AuthRes(Sink):
         threads_max: int = 16,
         chance: Callable[[], float] = random.random,
     ) -> None:
-        for name, value in (("temperror", temperror), ("header", header), ("remove", remove)):
-            if value not in CHOICES[name]:
-                raise ValueError(f"{name} = {value!r} must be one of: {', '.join(CHOICES[name])}")
-        for name, listed in (("dns_servers", dns_servers), ("arc_trusted", arc_trusted)):
-            if isinstance(listed, str) or not all(isinstance(item, str) for item in listed):
-                raise ValueError(f"{name} must be a list of strings")
         if not 0 < timeout_s <= 120 or threads_max < 1:
             raise ValueError("timeout_s must be above 0 and at most 120, and threads_max at least 1")
         if any(character in authserv_id for character in ' \t\r\n"();'):

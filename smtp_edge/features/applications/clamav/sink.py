@@ -24,8 +24,6 @@ STREAM_BYTES_MAX = 100 * 1024 * 1024
 """The default size limit for scanning, which is clamd's StreamMaxLength in Debian."""
 CHECK_S = 3.0
 """The timeout of the test scan that shows whether clamd reports content that it could not scan completely."""
-INFECTED = {"reject", "quarantine", "discard"}
-UNSCANNED = {"accept", "tempfail", "reject", "quarantine"}
 _OPAQUE = ("multipart/encrypted", "application/pgp-encrypted")
 _PKCS7 = ("application/pkcs7-mime", "application/x-pkcs7-mime")
 
@@ -42,9 +40,6 @@ class ClamAV(Sink):
         stream_bytes_max: int = STREAM_BYTES_MAX,
     ) -> None:
         """Check the settings. Messages above `stream_bytes_max` (clamd's StreamMaxLength) are not sent to clamd."""
-        for name, value, known in (("infected", infected, INFECTED), ("unscanned", unscanned, UNSCANNED)):
-            if value not in known:
-                raise ValueError(f"{name} = {value!r} must be one of: {', '.join(sorted(known))}")
         make_field(header, "Clean")
         self._address = parse_address(address)
         self._server = OutsideServer(f"clamd at {address}", math.inf, probe=self._probe, errors=(ClamdError,))

@@ -12,6 +12,7 @@ import secrets
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from pathlib import Path
+from typing import Literal
 
 import structlog
 
@@ -32,7 +33,6 @@ from smtp_edge.sinks.message.smime import SmimeIdentity
 
 log = structlog.get_logger()
 
-SKIP = "skip"
 LEFT_ALONE = ("multipart/report", "multipart/encrypted")
 
 
@@ -43,16 +43,20 @@ class NothingToAppendTo(Exception):
 class Disclaimer(Sink):
     """A sink that appends a footer. Raises ValueError for invalid settings, or OSError for an unreadable key."""
 
-    def __init__(self, text: str, html: str = "", signed: str = SKIP, certificate: str = "", key: str = "") -> None:
+    def __init__(
+        self,
+        text: str,
+        html: str = "",
+        signed: Literal["skip", "strip", "annotate", "resign"] = "skip",
+        certificate: str = "",
+        key: str = "",
+    ) -> None:
         if not text.strip():
             raise ValueError("text is empty: there is nothing to append")
-        choices = [SKIP, *(choice.value for choice in Signed)]
-        if signed not in choices:
-            raise ValueError(f"signed = {signed!r} must be one of: {', '.join(choices)}")
         if bool(certificate) != bool(key) or (key and signed != Signed.RESIGN.value):
             raise ValueError('certificate and key must be set together, and need signed = "resign"')
         self._footer = Footer.build(text, html)
-        self._choice = None if signed == SKIP else Signed(signed)
+        self._choice = None if signed == "skip" else Signed(signed)
         self._key = self.watch_files(
             lambda: SmimeIdentity.load(Path(certificate), Path(key)) if key else None, certificate, key
         )

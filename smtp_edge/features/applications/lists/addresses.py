@@ -11,13 +11,14 @@ talk-bounces@ talk-bounces+TAG@              reverse-path of a list's mail; the 
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Literal
 
 from router.addresses import canonical_address, canonical_domain
 from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
+from smtp_edge.config.values.arguments import parse_arguments
 from smtp_edge.sinks.message.fields import make_field
 
 NAME_MAX = 32
@@ -41,11 +42,6 @@ SUFFIXES = {role.value: role for role in Role if role is not Role.POST} | {
     "unsubscribe": Role.LEAVE,
 }
 _DETAILED = (Role.CONFIRM, Role.BOUNCES)
-_CHOICES = {
-    "posts": ("anyone", "members", "owners"),
-    "others": ("hold", "refuse"),
-    "joins": ("open", "closed"),
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +52,11 @@ class MailingList:
     owners: tuple[str, ...]
     title: str = ""
     """The list's display name. If it is empty, the local part of the list's address is used."""
-    posts: str = "members"
+    posts: Literal["anyone", "members", "owners"] = "members"
     """Who can post without approval: `anyone`, `members` or `owners`. Owners always can."""
-    others: str = "hold"
+    others: Literal["hold", "refuse"] = "hold"
     """What happens to posts from senders who may not post: `hold` them for approval, or `refuse` them."""
-    joins: str = "open"
+    joins: Literal["open", "closed"] = "open"
     """Who can join: anyone if `open`, or only those whom an owner approves if `closed`."""
     unsubscribe_url: str = ""
     """An `https:` page where members can unsubscribe. It appears in the List-Unsubscribe header."""
@@ -71,14 +67,11 @@ class MailingList:
     """
 
     def __post_init__(self) -> None:
-        for name, known in _CHOICES.items():
-            if getattr(self, name) not in known:
-                raise ValueError(f"{name} = {getattr(self, name)!r} must be one of: {', '.join(known)}")
         if not self.owners:
             raise ValueError("owners must not be empty")
         for owner in self.owners:
             _check_address("owners", owner)
-        if not isinstance(self.bounces_max, int) or self.bounces_max < 1:
+        if self.bounces_max < 1:
             raise ValueError("bounces_max must be at least 1")
         url = self.unsubscribe_url
         if url and not (url.startswith("https://") and url.isascii() and not set(url) & set(" <>,\r\n")):
@@ -133,7 +126,7 @@ class ListDirectory:
 
     def __init__(self, lists: Mapping[str, Mapping[str, object]]) -> None:
         """Parse the settings of each list, given by address. Raises ValueError, which names the faulty list."""
-        if not isinstance(lists, Mapping) or not lists:
+        if not lists:
             raise ValueError("lists must not be empty")
         self._lists = {canonical_address(address): _parse_list(address, found) for address, found in lists.items()}
         self.domains = frozenset(canonical_domain(one.domain) for one in self._lists.values())
@@ -166,25 +159,17 @@ def _parse_list(address: str, found: Mapping[str, object]) -> MailingList:
         local = address.rpartition("@")[0]
         if "+" in local or '"' in local or len(local.encode()) > NAME_MAX:
             raise ValueError(f"a list's name must have no + or quotation marks, and at most {NAME_MAX} bytes")
-        known = [field.name for field in dataclasses.fields(MailingList)][1:]
-        unknown = sorted(set(found) - set(known))
-        if unknown:
-            raise ValueError(f"{unknown[0]} is not a setting of a list; the settings are: {', '.join(known)}")
-        owners = found.get("owners", ())
-        if not isinstance(owners, list | tuple):
-            raise ValueError('owners must be a list of addresses, such as ["ann@example.org"]')
-        for name in ("title", "posts", "others", "joins", "unsubscribe_url"):
-            if not isinstance(found.get(name, ""), str):
-                raise ValueError(f"{name} must be a string")
-        settings = {**found, "owners": tuple(owners)}
-        return MailingList(address=address, **settings)  # type: ignore[arg-type]
+        settings, problems = parse_arguments(MailingList, {**found, "address": address})
+        if problems or "address" in found:
+            raise ValueError("; ".join(map(str, problems)) or "address is not a setting of a list")
+        return MailingList(**settings)
     except ValueError as error:
         raise ValueError(f"lists: {address}: {error}") from None
 
 
-def _check_address(name: str, address: object) -> None:
+def _check_address(name: str, address: str) -> None:
     try:
-        whole = isinstance(address, str) and "@" in parse_mailbox(address)
+        whole = "@" in parse_mailbox(address)
     except SyntaxFault:
         whole = False
     if not whole:

@@ -84,8 +84,6 @@ class Lists(Sink):
 
         `unknown` says whether to refuse or pass other recipients in the lists' domains.
         """
-        if unknown not in ("refuse", "pass"):
-            raise ValueError(f"unknown = {unknown!r} must be one of: refuse, pass")
         self._book, self._refuses = ListDirectory(lists), unknown == "refuse"
         self.clock: Callable[[], float] = time.time
         self._tidied_at = 0.0

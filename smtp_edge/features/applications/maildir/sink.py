@@ -40,7 +40,6 @@ log = structlog.get_logger()
 
 WRITE_BYTES = 256 * 1024
 """The approximate number of bytes that are written to a file at once."""
-MODES = {"0600": 0o600, "0640": 0o640, "0660": 0o660}
 STORED = Reply(250, "stored", "2.0.0")
 UNKNOWN = Reject("no such mailbox", 550, "5.1.1")
 FULL_FOR_NOW = Reply(452, "the mailbox is full", "4.2.2")
@@ -70,19 +69,15 @@ class Maildir(Sink):
         create_folders: bool = False,
         quota_bytes: int = 0,
         over_quota: Literal["tempfail", "reject"] = "tempfail",
-        mode: str = "0600",
+        mode: Literal["0600", "0640", "0660"] = "0600",
         threads_max: int = 4,
     ) -> None:
         if not Path(root).is_absolute():
             raise ValueError(f"root = {root!r} is not an absolute path")
         if quota_bytes < 0 or threads_max < 1:
             raise ValueError("quota_bytes must be at least 0, threads_max at least 1")
-        if over_quota not in ("tempfail", "reject"):
-            raise ValueError(f"over_quota = {over_quota!r} must be one of: reject, tempfail")
-        if mode not in MODES:
-            raise ValueError(f"mode = {mode!r} must be one of: {', '.join(MODES)}")
         self._root, self._layout = Path(root), MailboxLayout.parse(layout, delimiter)
-        self._create_folders, self._mode = create_folders, MODES[mode]
+        self._create_folders, self._mode = create_folders, int(mode, 8)
         self._quota_bytes, self._full = quota_bytes, FULL if over_quota == "reject" else FULL_FOR_NOW
         self._threads = ThreadPoolExecutor(threads_max, "maildir")
 

@@ -23,7 +23,7 @@ import secrets
 import tempfile
 from collections.abc import AsyncIterable, AsyncIterator, Mapping, Sequence
 from functools import partial
-from typing import IO
+from typing import IO, Literal
 
 import structlog
 
@@ -54,7 +54,6 @@ from smtp_edge.sinks.message.fields import make_field
 
 log = structlog.get_logger()
 
-REFUSE = "refuse"
 MEMORY_BYTES_MAX = 256 * 1024
 """The largest replacement body that is kept in memory. A larger one goes to a temporary file."""
 
@@ -62,19 +61,20 @@ MEMORY_BYTES_MAX = 256 * 1024
 class Milter(Sink):
     """A sink that passes each message to a milter. Raises ValueError for invalid settings."""
 
-    def __init__(self, address: str, signs: bool = False, owns: Sequence[str] = (), signed: str = REFUSE) -> None:
-        choices = [REFUSE, *(choice.value for choice in Signed)]
-        if signed not in choices:
-            raise ValueError(f"signed = {signed!r} must be one of: {', '.join(choices)}")
-        if isinstance(owns, str):
-            raise ValueError(f'owns = {owns!r} must be a list, such as ["{owns}"]')
+    def __init__(
+        self,
+        address: str,
+        signs: bool = False,
+        owns: Sequence[str] = (),
+        signed: Literal["refuse", "strip", "annotate", "resign"] = "refuse",
+    ) -> None:
         for name in owns:
             make_field(name, "")
         self._address = parse_address(address)
         self._server = OutsideServer(f"the milter at {address}", math.inf, probe=self._probe, errors=(MilterError,))
         self.outside_servers = (self._server,)
         self.signs, self.owns = signs, tuple(owns)
-        self._choice = None if signed == REFUSE else Signed(signed)
+        self._choice = None if signed == "refuse" else Signed(signed)
 
     async def data(self, message: Message) -> Verdict | None:
         """Send the message to the filter, apply its changes, and return its verdict.

@@ -53,7 +53,7 @@ class Applier(Sink):
         password_file: str = "",
         secret_file: str = "",
         statement_timeout_s: float = 10,
-        remember_days: int = 30,
+        remember_days: float = 30,
     ) -> None:
         if remember_days < 1:
             raise ValueError("remember_days must be at least 1, and longer than mail stays in a queue")

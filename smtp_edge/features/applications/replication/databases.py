@@ -72,7 +72,7 @@ class Database(Protocol):
         """
         ...
 
-    async def forget(self, days: int) -> None:
+    async def forget(self, days: float) -> None:
         """Delete the rows of `smtpmesh_applied`, and the sent rows of `smtpmesh_outbox`, that are older than `days`."""
         ...
 

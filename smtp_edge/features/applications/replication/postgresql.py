@@ -198,11 +198,11 @@ class PostgreSQL:
         table, delete = self._effects[change.table]
         await connection.execute(delete if change.op == "delete" else _upsert(table, change), dump_row(change.row))
 
-    async def forget(self, days: int) -> None:
+    async def forget(self, days: float) -> None:
         async with self._transaction() as connection:
             for table, column in (("smtpmesh_applied", "applied_at"), ("smtpmesh_outbox", "sent_at")):
                 await connection.execute(
-                    f"DELETE FROM {table} WHERE {column} < now() - make_interval(days => $1)", days
+                    f"DELETE FROM {table} WHERE {column} < now() - make_interval(secs => $1)", days * 86400
                 )
 
     async def install(self, tables: Sequence[ReplicatedTable]) -> None:

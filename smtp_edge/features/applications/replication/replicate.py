@@ -56,7 +56,7 @@ class Replicate(Sink):
         batch_max: int = 100,
         poll_s: float = 0.5,
         statement_timeout_s: float = 10,
-        keep_days: int = 7,
+        keep_days: float = 7,
     ) -> None:
         for name, address in (("to", to), ("sender", sender)):
             if address.count("@") != 1 or not address.isascii() or not address.isprintable() or " " in address:

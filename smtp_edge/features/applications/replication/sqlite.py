@@ -127,7 +127,7 @@ class SQLite:
             connection.execute(_upsert(table, change), [_value(table, *item) for item in sorted(change.row.items())])
         return True
 
-    async def forget(self, days: int) -> None:
+    async def forget(self, days: float) -> None:
 
         def work(connection: sqlite3.Connection) -> None:
             for table, column in (("smtpmesh_applied", "applied_at"), ("smtpmesh_outbox", "sent_at")):

@@ -74,16 +74,16 @@ class RowChange:
     """The values by column, including the key. For a `delete` it holds only the key."""
 
 
-def parse_tables(given: object) -> dict[str, ReplicatedTable]:
+def parse_tables(given: Mapping[str, object]) -> dict[str, ReplicatedTable]:
     """Parse and validate the setting `tables`. Raises ValueError."""
-    if not isinstance(given, Mapping) or not given:
+    if not given:
         raise ValueError('tables must not be empty: { parts = { key = "id", columns = { id = "integer" } } }')
     return {name: _parse_table(name, table) for name, table in given.items()}
 
 
-def _parse_table(name: object, given: object) -> ReplicatedTable:
+def _parse_table(name: str, given: object) -> ReplicatedTable:
     where = f"tables.{name}"
-    if not isinstance(name, str) or not all(map(_NAME.fullmatch, name.split("."))) or name.count(".") > 1:
+    if not all(map(_NAME.fullmatch, name.split("."))) or name.count(".") > 1:
         raise ValueError(
             f"{where}: a table's name is letters, digits and _, after its schema and a dot if it needs one"
         )
@@ -95,7 +95,7 @@ def _parse_table(name: object, given: object) -> ReplicatedTable:
     if not isinstance(columns, Mapping) or not columns:
         raise ValueError(f"{where}.columns must not be empty")
     for column, kind in columns.items():
-        if not isinstance(column, str) or not _NAME.fullmatch(column):
+        if not _NAME.fullmatch(column):
             raise ValueError(f"{where}.columns: {column!r} is not a column name: use letters, digits and _")
         if kind not in KINDS:
             raise ValueError(f"{where}.columns.{column} = {kind!r} must be one of: {', '.join(KINDS)}")

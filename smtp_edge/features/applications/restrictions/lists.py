@@ -76,8 +76,6 @@ def parse_list(items: Sequence[str], classes: Collection[str], implied: str = ""
 
     `implied` is the restriction for a table that is named without one, such as `check_sender_access`.
     """
-    if not isinstance(items, list | tuple) or not all(isinstance(item, str) for item in items):
-        raise ValueError('expected a list of restrictions, such as ["permit_mynetworks", "reject"]')
     return tuple(_parse_words(iter([word for item in items for word in split_names(item)]), classes, implied))
 
 

@@ -49,7 +49,7 @@ class Restrictions(Sink):
         classes: Mapping[str, Sequence[str]] = {},
         networks: Sequence[str] = (),
         domains: Sequence[str] = (),
-        sender_logins: Sequence[str] = (),
+        sender_logins: str | Sequence[str] = (),
         parent_matches: bool = True,
         plus: str = "",
         codes: Mapping[str, int] = {},
@@ -58,8 +58,6 @@ class Restrictions(Sink):
         fqdn_as_given: bool = False,
     ) -> None:
         _check_codes(codes)
-        if not isinstance(classes, Mapping):
-            raise ValueError('classes must be a table, such as { strict = ["reject_unknown_client_hostname"] }')
         for name in classes:
             check_class_name(name)
         if not 0 < policy_timeout_s <= TOTAL_S:
@@ -145,9 +143,9 @@ def _parse_lists(lists: Mapping[str, Sequence[str]], classes: Mapping[str, objec
 
 
 def _check_codes(codes: Mapping[str, int]) -> None:
-    if not isinstance(codes, Mapping) or not codes.keys() <= CODES.keys():
+    if not codes.keys() <= CODES.keys():
         raise ValueError(f"codes must be a table with some of these keys: {', '.join(CODES)}")
     for name, code in codes.items():
         highest = 499 if "defer" in name else 599
-        if not isinstance(code, int) or not 400 <= code <= highest:
+        if not 400 <= code <= highest:
             raise ValueError(f"codes.{name} must be a reply code from 400 to {highest}")

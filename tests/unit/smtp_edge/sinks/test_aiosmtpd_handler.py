@@ -324,7 +324,7 @@ class Mechanism(Says):
         ("Mechanism", {"status": ""}, "auth_NTLM would never be called, because the listener checks passwords"),
         ("aiosmtpd.handlers:Message", {}, "Message is abstract: use a subclass that has handle_message"),
         ("aiosmtpd.handlers:Sink", {}, "nor an aiosmtpd handler with handle_HELO"),
-        ("aiosmtpd.handlers:Mailbox", {"folder": "x"}, "do not fit: .*; it takes: mail_dir, message_class"),
+        ("aiosmtpd.handlers:Mailbox", {"folder": "x"}, "missing a required argument: 'mail_dir'"),
         ("Rewrites", {"final_delivery": True}, "final_delivery needs a handler with handle_DATA"),
         ("Rewrites", {"decode_data": "yes"}, "decode_data is true or false"),
         ("Rewrites", {"from_cli": []}, "from_cli is a list of words"),

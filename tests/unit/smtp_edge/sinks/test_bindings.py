@@ -191,7 +191,7 @@ def test_a_binding_is_loaded_by_module_and_class_with_its_settings() -> None:
         ({"use": "nonsense"}, "no such sink"),
         ({"use": f"{HERE}:Nobody"}, "no such sink"),
         ({"use": f"{HERE}:RouteRequest"}, "not a class derived from"),
-        ({"use": f"{HERE}:Static", "with": {"port": 1}}, "it takes: host"),
+        ({"use": f"{HERE}:Static", "with": {"port": 1}}, "with.port: unknown key"),
         ({"use": f"{HERE}:Nothing"}, "it handles no event; there are: connect, helo"),
         ({"use": f"{HERE}:Silent", "on_failure": "accept"}, "when one after it fails, the mail waits"),
         ({"use": f"{HERE}:Silent", "timeout": "soon"}, "not a duration"),

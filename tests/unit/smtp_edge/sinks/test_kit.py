@@ -56,7 +56,7 @@ def test_try_shows_what_becomes_of_a_message(greeting: Path) -> None:
     assert run("sinks", "try", "greeting:Greeting", "--eml", "bad.eml") == "0\n550 5.6.0 a subject is required here\n"
     said = run("sinks", "try", "greeting:Greeting", "--eml", "good.eml", "--with", "text=hey", "--to", "ann@b.test")
     assert said == "0\naccepted  ann@b.test\nchanged; its header is now:\nX-Greeting: hey\nSubject: x\n"
-    assert "it takes: text" in run("sinks", "try", "greeting:Greeting", "--eml", "good.eml", "--with", "colour=1")
+    assert "known keys: text" in run("sinks", "try", "greeting:Greeting", "--eml", "good.eml", "--with", "colour=1")
     assert "not of the form KEY=VALUE" in run("sinks", "try", "greeting:Greeting", "--eml", "good.eml", "--with", "x")
     assert "no such sink" in run("sinks", "try", "nobody", "--eml", "good.eml")
 

@@ -166,9 +166,9 @@ def test_encrypted_mail_is_known_by_its_type(content_type: str, encrypted: bool)
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({}, "it takes: address, infected"),
+        ({}, "address: is required"),
         ({"address": "nowhere"}, "neither unix:/path nor host:port"),
-        ({"address": "a:1", "infected": "burn"}, "must be one of: discard, quarantine, reject"),
+        ({"address": "a:1", "infected": "burn"}, "infected: must be one of"),
         ({"address": "a:1", "header": "no good"}, "not a valid name for a header field"),
     ],
 )

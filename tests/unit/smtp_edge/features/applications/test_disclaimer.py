@@ -291,11 +291,11 @@ async def test_mail_with_dkim_by_choice(dkim_key: tuple) -> None:  # type: ignor
 def test_settings_that_mean_nothing_are_named(tmp_path: object) -> None:
     for given_, reason in (
         ({"text": " \n"}, "text is empty"),
-        ({"text": "x", "signed": "maybe"}, "signed = 'maybe' must be one of: skip, strip, annotate, resign"),
+        ({"text": "x", "signed": "maybe"}, "signed: must be one of 'skip', 'strip', 'annotate' or"),
         ({"text": "x", "key": "/a"}, "certificate and key must be set together"),
         ({"text": "x", "signed": "strip", "key": "/a", "certificate": "/b"}, "must be set together"),
         ({"text": "x", "signed": "resign", "key": "/nowhere/a", "certificate": "/nowhere/b"}, "No such file"),
-        ({"txt": "x"}, "it takes: text, html, signed, certificate, key"),
+        ({"txt": "x"}, "did you mean text"),
     ):
         with pytest.raises(SinkError, match=reason):
             load_bindings([parse_section(SinkSettings, {"use": "disclaimer", "with": given_})])

@@ -129,7 +129,6 @@ async def test_a_domain_is_flushed_now_and_then_only(monkeypatch: pytest.MonkeyP
     ("allow", "pause_s", "words"),
     [
         ({}, 0, "allow is empty"),
-        ({"192.0.2.0/24": "example.org"}, 0, "needs a list"),
         ({"here": ["a.test"]}, 0, "here"),
         (ALLOW, -1, "pause_s"),
     ],

@@ -102,7 +102,6 @@ def _runs(pid: int) -> bool:
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"command": "judge"}, "list of strings"),
         ({"command": []}, "list of strings"),
         ({"command": ["judge"]}, "absolute path"),
         ({"command": ["/bin/true"], "processes_max": 0}, "at least 1"),

@@ -283,8 +283,7 @@ def test_a_rule_may_use_what_the_stages_know() -> None:
         ({"url": "http://filter.example.org/"}, "http is for loopback only"),
         ({"url": "ftp://localhost/"}, "must have the form https://host/path"),
         ({"url": "https://a:b@localhost/"}, "write them into auth_file"),
-        ({"url": "https://localhost/", "stages": ["dinner"]}, "stages must be a list of: connect"),
-        ({"url": "https://localhost/", "stages": "data"}, "stages must be a list of: connect"),
+        ({"url": "https://localhost/", "stages": []}, "stages must not be empty"),
     ],
 )
 def test_settings_that_mean_nothing(settings: dict[str, Any], words: str) -> None:

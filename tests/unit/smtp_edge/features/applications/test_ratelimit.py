@@ -68,7 +68,6 @@ async def test_recipients_beyond_it_are_refused_one_by_one_and_who_has_no_key_is
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"by": "colour", "messages": 1}, "must be one of"),
         ({"by": "user"}, "set a positive limit"),
         ({"messages": -1}, "set a positive limit"),
         ({"messages": 1, "per_s": 0}, "above 0"),

@@ -329,7 +329,6 @@ async def test_a_permit_does_not_relay_and_sessions_keep_their_actions_apart(tmp
     ("settings", "message"),
     [
         ({}, "a list of restrictions is required"),
-        ({"client": "reject"}, "client: expected a list"),
         (
             {"helo": ["permit_mynetwork"]},
             "helo: unknown restriction 'permit_mynetwork'; did you mean permit_mynetworks",

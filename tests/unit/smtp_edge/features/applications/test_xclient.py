@@ -92,7 +92,6 @@ def test_no_control_character_gets_through(text: str, key: str) -> None:
     ("networks", "words"),
     [
         ([], "networks must be a list"),
-        ("127.0.0.1/32", "networks must be a list"),
         (["x"], "is not a network"),
         (["0.0.0.0/0"], "any client could impersonate another"),
         (["10.0.0.0/8", "::/0"], "any client could impersonate another"),

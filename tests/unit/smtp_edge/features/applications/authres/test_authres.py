@@ -256,12 +256,12 @@ def test_any_signatures_have_results(fields: list[tuple[bytes, bytes]]) -> None:
     [
         ({"dns_servers": ["nowhere"]}, "dns_servers: 'nowhere' is not an IP address"),
         ({"dns_servers": ["127.0.0.1:0"]}, "is not an IP address"),
-        ({"dns_servers": "127.0.0.1"}, "dns_servers must be a list"),
-        ({"temperror": "burn"}, "temperror = 'burn' must be one of: label, fail"),
-        ({"header": "middle"}, "header = 'middle' must be one of"),
+        ({"dns_servers": "127.0.0.1"}, "dns_servers: must be a list"),
+        ({"temperror": "burn"}, "temperror: must be one of 'label' or 'fail'"),
+        ({"header": "middle"}, "header: must be one of"),
         ({"authserv_id": "a b"}, "authserv_id = 'a b' is not a valid name"),
         ({"timeout_s": 0}, "timeout_s must be above 0"),
-        ({"nonsense": 1}, "it takes: authserv_id"),
+        ({"nonsense": 1}, "nonsense: unknown key"),
     ],
 )
 def test_settings_that_mean_nothing_are_named(settings: dict[str, object], words: str) -> None:

@@ -106,12 +106,8 @@ def test_what_is_wrong_in_a_file_is_named_with_its_line(tmp_path: Path, text: st
 
 def test_settings_that_mean_nothing_are_named(tmp_path: Path) -> None:
     path = write(tmp_path, "a@a.test: b@b.test\n")
-    for settings, words in (
-        ({"domains": "a.test"}, "domains must be a list"),
-        ({"plus": "ab"}, "plus must be one character"),
-    ):
-        with pytest.raises(ValueError, match=words):
-            Aliases(path, **settings)  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="plus must be one character"):
+        Aliases(path, plus="ab")
     with pytest.raises(ValueError, match="a has no domain"):
         Aliases(write(tmp_path, "a: b\n"))
     with pytest.raises(OSError, match="No such file"):

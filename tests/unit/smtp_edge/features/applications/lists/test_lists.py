@@ -393,13 +393,13 @@ def test_the_addresses_of_a_list() -> None:
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({}, "owners must not be empty"),
+        ({"owners": []}, "owners must not be empty"),
         ({"owners": ["nobody"]}, "'nobody' is not an address"),
-        ({"owners": "a@b.test"}, "owners must be a list of addresses"),
-        ({"owners": [OWNER], "posts": "robots"}, "posts = 'robots' must be one of"),
+        ({"owners": "a@b.test"}, "owners: must be a list"),
+        ({"owners": [OWNER], "posts": "robots"}, "posts: must be one of"),
         ({"owners": [OWNER], "unsubscribe_url": "http://x"}, "must be an https URL"),
         ({"owners": [OWNER], "bounces_max": 0}, "bounces_max must be at least 1"),
-        ({"owners": [OWNER], "colour": "red"}, "colour is not a setting of a list"),
+        ({"owners": [OWNER], "colour": "red"}, "colour: unknown key"),
     ],
 )
 def test_settings_that_mean_nothing(settings: dict[str, object], words: str) -> None:

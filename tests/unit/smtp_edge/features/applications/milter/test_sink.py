@@ -304,8 +304,8 @@ def test_addresses_are_as_filters_and_postfix_have_them(text: str, address: obje
         *(({"address": text}, "address") for text in ("", "inet:8891", "unix:x", "inet:0@x", "inet:65536@x", "/x")),
         ({"address": "unix:/x", "owns": ["a b"]}, "a b"),
         ({"address": "unix:/x", "owns": "X-Spam"}, "must be a list"),
-        ({"address": "unix:/x", "signed": "yes"}, "signed = 'yes' must be one of: refuse, strip, annotate, resign"),
-        ({"adress": "unix:/x"}, "it takes: address, signs, owns, signed"),
+        ({"address": "unix:/x", "signed": "yes"}, "signed: must be one of 'refuse', 'strip', 'annotate' or"),
+        ({"adress": "unix:/x"}, "did you mean address"),
     ],
 )
 def test_settings_that_mean_nothing_are_refused(settings: dict[str, object], words: str) -> None:

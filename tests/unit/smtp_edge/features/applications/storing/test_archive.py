@@ -167,7 +167,7 @@ async def test_a_folder_that_is_not_there_keeps_the_node_from_starting(tmp_path:
         ({"recipient": VAULT, "folder": "/x"}, "set either recipient or folder"),
         ({"recipient": "not an address"}, "recipient = 'not an address' is not an address"),
         ({"folder": "here"}, "folder must be an absolute path"),
-        ({"recipient": VAULT, "except_from": "vault.test"}, "except_from must be a list"),
+        ({"recipient": VAULT, "except_from": "vault.test"}, "except_from: must be a list"),
         ({"recipient": VAULT, "except_from": [""]}, "except_from must be a list"),
     ],
 )

@@ -160,10 +160,8 @@ def test_no_address_leads_out_of_the_root(address: str, layout: str) -> None:
         ({"layout": "{local"}, "must be a relative path"),
         ({"delimiter": "/"}, "delimiter = '/' is not a valid folder delimiter"),
         ({"delimiter": "++"}, "delimiter = '++' is not a valid folder delimiter"),
-        ({"mode": "0644"}, "mode = '0644' must be one of: 0600, 0640, 0660"),
         ({"quota_bytes": -1}, "quota_bytes must be at least 0"),
         ({"threads_max": 0}, "threads_max at least 1"),
-        ({"over_quota": "maybe"}, "over_quota = 'maybe' must be one of: reject, tempfail"),
     ],
 )
 def test_settings_that_mean_nothing_are_named(settings: dict[str, object], error: str) -> None:

@@ -128,7 +128,6 @@ def test_a_kill_at_any_step_leaves_exactly_one_copy_when_it_is_asked_again(tmp_p
         ("mysql://here/db", {}, "url must be one of"),
         ("nonsense", {}, "url must be one of"),
         ("postgresql+asyncpg://u:secret@here/db", {}, "url must not contain a password"),
-        ("sqlite+aiosqlite://", {"mailboxes": "some"}, "mailboxes = 'some'"),
         ("sqlite+aiosqlite://", {"timeout_s": 0}, "timeout_s more than 0"),
     ],
 )

@@ -257,7 +257,6 @@ def test_a_url_that_is_not(url: str, reason: str) -> None:
     [
         (b"short", {}, "has 5 bytes; it needs at least 16"),
         (b"whsec_***", {}, "the text after whsec_ in .* is not base64"),
-        (SECRET, {"refused": "drop"}, "refused = 'drop' is neither quarantine nor bounce"),
         (SECRET, {"timeout_s": 0}, "timeout_s must be a number"),
     ],
 )

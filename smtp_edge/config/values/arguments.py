@@ -1,0 +1,75 @@
+"""Checks a table of settings, such as a sink's `with`, against the annotations of the constructor that receives it.
+
+The parser and its messages are those of `section`. A setting without an annotation, or with one that TOML cannot
+express or that cannot be evaluated, takes any value.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections import abc
+from pathlib import Path
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+
+from smtp_edge.config.values.problem import Problem, suggest
+from smtp_edge.config.values.section import Parser, convert_plain, must_be
+
+_LISTS = (list, tuple, set, frozenset, abc.Sequence, abc.Collection, abc.Iterable, abc.Set)
+_TABLES = (dict, abc.Mapping)
+
+
+def parse_arguments(kind: type, given: abc.Mapping[str, Any]) -> tuple[dict[str, Any], list[Problem]]:
+    """Return the settings converted to the annotated types, and all mistakes. Use no value that has a mistake."""
+    parser, parameters = _ArgumentParser({}), inspect.signature(kind).parameters.values()
+    named = {item.name: item for item in parameters if item.kind not in (item.VAR_POSITIONAL, item.VAR_KEYWORD)}
+    takes_others = any(item.kind is item.VAR_KEYWORD for item in parameters)
+    arguments = dict(given)
+    for name, value in given.items():
+        if name in named:
+            arguments[name] = parser.parse(_evaluate(kind, named[name]), value, name)
+        elif not takes_others:
+            parser.problems.append(Problem(name, f"unknown key; {suggest(name, named, 'keys')}"))
+    missing = (name for name, item in named.items() if item.default is item.empty and name not in given)
+    return arguments, [*parser.problems, *(Problem(name, "is required") for name in missing)]
+
+
+def _evaluate(kind: Any, parameter: inspect.Parameter) -> Any:
+    """Evaluate one annotation alone, because another one may use a name that only a type checker imports."""
+    holder = SimpleNamespace(__annotations__={"it": parameter.annotation})
+    try:
+        return get_type_hints(holder, getattr(inspect.unwrap(kind.__init__), "__globals__", {}))["it"]
+    except Exception:  # an annotation may be any expression
+        return Any
+
+
+class _ArgumentParser(Parser):
+    def convert(self, kind: Any, value: Any, place: str) -> Any:
+        origin, arguments = get_origin(kind) or kind, get_args(kind)
+        if origin in (Union, UnionType):
+            return self._convert_union([item for item in arguments if item is not NoneType], value, place)
+        if origin is abc.Callable:
+            raise ValueError("cannot be set in a configuration")
+        if not value and origin in (str, bool, *_LISTS, *_TABLES):  # an empty variable or `false` turns a setting off
+            return origin() if origin in (str, bool) else {} if origin in _TABLES else ()
+        if origin in _LISTS:
+            is_uniform = len(arguments) == 1 or arguments[1:] == (...,)
+            return self.convert_list(arguments[0] if is_uniform else Any, value, place)
+        if origin in _TABLES:
+            if not isinstance(value, dict):
+                raise must_be("a table", value)
+            item_kind = arguments[-1] if arguments else Any
+            return {key: self.parse(item_kind, item, f"{place}.{key}") for key, item in value.items()}
+        if origin in (int, float) and value == math.inf:  # which means "no limit"
+            return value
+        return convert_plain(kind, value) if origin in (Literal, str, bool, int, float, Path) else value
+
+    def _convert_union(self, kinds: list[Any], value: Any, place: str) -> Any:
+        """Convert a value to its own type if that is allowed, or else to the first that fits, or else to the last."""
+        for kind in sorted(kinds, key=lambda kind: kind is not type(value)):
+            trial = _ArgumentParser({})
+            converted = trial.parse(kind, value, place)
+            if not trial.problems:
+                return converted
+        return self.convert(kinds[-1], value, place)
