@@ -41,6 +41,7 @@ def add_event_route(settings: Settings) -> Settings:
         return settings
     files = {"secret_file": str(events.secret_file), "ca_file": str(events.ca_file or "")}
     options = {"client": CLIENT, "url": events.url, "timeout_s": events.timeout_s, **files}
+    options |= {"proxy": True} if events.proxy else {}  # otherwise the digest stays that of earlier releases
     sink = SinkSettings(use=SINK, name=EVENTS_CLASS, timeout=f"{2 * events.timeout_s:f}s", with_=options)
     host = SmartHostSettings(
         name=EVENTS_CLASS, sink=EVENTS_CLASS, connections_max=events.connections_max, recipients_max=1

@@ -1,13 +1,17 @@
 """Describes exceptions in words for operators, without secrets, class names, error numbers or source lines of Python.
 
 Libraries quote URLs and connection strings in their errors. The log, `health` and the errors of commands therefore pass
-their texts through `tidy_error_text`, which is the only place that removes secrets.
+their texts through `tidy_error_text`, which recognises secrets by their form. Code that has sent a secret passes the
+other side's answer through `hide_secrets`, because servers repeat what they do not understand.
 """
 
 from __future__ import annotations
 
 import re
+from urllib.parse import quote_plus
 
+SECRET_CHARACTERS_MIN = 6
+"""A shorter secret is not looked for in a text, because it would match ordinary words."""
 _PYTHON_PARTS = re.compile(r"\[Errno -?\d+\] |\[(?:SSL|X509)(?:: \w+)?\] (?=\S)| \(_ssl\.c:\d+\)|_ssl\.c:\d+: ")
 """Matches what Python adds to the texts of the operating system and of OpenSSL."""
 _SECRET = re.compile(
@@ -43,3 +47,11 @@ def describe_error(error: BaseException) -> str:
 def tidy_error_text(text: str) -> str:
     """Remove passwords, tokens and parts such as `[Errno 2]` from a text that may quote an exception."""
     return _SECRET.sub(lambda found: f"{found[found.lastindex or 0]}***", _PYTHON_PARTS.sub("", text))
+
+
+def hide_secrets(text: str, *secrets: str) -> str:
+    """Remove these secrets from a text, also where they are encoded as in a form."""
+    for secret in sorted(secrets, key=len, reverse=True):
+        if len(secret) >= SECRET_CHARACTERS_MIN:
+            text = text.replace(secret, "***").replace(quote_plus(secret, errors="replace"), "***")
+    return text

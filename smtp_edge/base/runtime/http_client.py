@@ -3,29 +3,88 @@
 from __future__ import annotations
 
 import asyncio
+import os
+from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote_to_bytes
+
+from smtp_edge.config.values.endpoints import check_host, is_loopback
 
 if TYPE_CHECKING:
     import aiohttp
+    from aiohttp.abc import AbstractResolver
+    from yarl import URL
 
 KEEPALIVE_S = 2.0
 """How long an idle connection is reused. It is short, so that no request is sent just as the server closes it."""
 RETRY_AFTER_MAX_S = 86400.0
 
 
-def open_session() -> aiohttp.ClientSession:
+class ProxyFailed(OSError):
+    """The proxy cannot be used, cannot be reached, or refuses a request. The message contains no secret."""
+
+    def __init__(self, text: str, status: int = 0) -> None:
+        super().__init__(text)
+        self.status = status
+        """The status with which the proxy has refused the request, or 0."""
+
+
+def open_session(resolver: AbstractResolver | None = None) -> aiohttp.ClientSession:
     """Create a client without cookies, compression, proxies, or limits on connections and time."""
     import aiohttp
 
     return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEPALIVE_S),
+        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEPALIVE_S, resolver=resolver),
         timeout=aiohttp.ClientTimeout(total=None),
         cookie_jar=aiohttp.DummyCookieJar(),
         headers={"User-Agent": "smtpmesh", "Accept-Encoding": "identity"},
         auto_decompress=False,
     )
+
+
+@contextmanager
+def use_proxy(url: URL) -> Iterator[dict[str, Any]]:
+    """Yield the arguments that send a request through the proxy in `https_proxy`, or none. Raises ProxyFailed.
+
+    The login goes into a header, because aiohttp quotes the proxy's URL in its errors. aiohttp's `trust_env` is not
+    used: it has no exception for loopback, and obeys `http_proxy` and `.netrc`.
+    """
+    from urllib.request import getproxies, proxy_bypass
+
+    import aiohttp
+
+    value = getproxies().get("https", "").strip()
+    if not value or url.scheme != "https" or is_loopback(url.host or "") or proxy_bypass(f"{url.raw_host}:{url.port}"):
+        yield {}
+        return
+    proxy, login = _parse_proxy(value)
+    name = f"the proxy at {proxy.host}:{proxy.port}"
+    try:
+        yield {"proxy": proxy, "proxy_headers": {"Proxy-Authorization": f"Basic {login}"} if login else {}}
+    except aiohttp.ClientHttpProxyError as error:
+        raise ProxyFailed(f"{name} answers {error.status}", error.status) from error
+    except aiohttp.ClientConnectorError as error:
+        if (error.host, error.port) != (proxy.raw_host, proxy.port):
+            raise
+        raise ProxyFailed(f"{name} cannot be reached: {error.strerror or error.os_error}") from error
+
+
+def _parse_proxy(value: str) -> tuple[URL, str]:
+    """Return the URL in `[SCHEME://][USER:PASSWORD@]HOST:PORT` without the login, and the login in base64."""
+    from yarl import URL
+
+    scheme, rest = value.split("://", 1) if "://" in value else ("http", value)
+    login, _, place = rest.rpartition("@")
+    with suppress(ValueError):
+        proxy = URL(f"{scheme}://{place}").origin()
+        check_host(proxy.raw_host or "")
+        if proxy.scheme in ("http", "https"):
+            return proxy, b64encode(unquote_to_bytes(os.fsencode(login))).decode()
+    raise ProxyFailed("https_proxy must have the form http://HOST:PORT or http://USER:PASSWORD@HOST:PORT")
 
 
 async def read_body(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from urllib.parse import urlsplit
 
 from smtp_edge.config.settings import OAuthSettings, SmartHostSettings
-from smtp_edge.config.values.endpoints import is_loopback
+from smtp_edge.config.values.endpoints import check_host, is_loopback
 from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.values.types import TOKEN_MECHANISMS
 
@@ -56,7 +56,9 @@ def find_url_fault(url: str) -> str:
     """Return why secrets cannot be sent to a URL, or an empty string if they can."""
     try:
         address = urlsplit(url)
-    except ValueError as error:
-        return f"{url!r} is not a URL: {error}"
+        check_host(address.hostname or "localhost")
+        _ = address.port
+    except ValueError:  # neither the URL nor the error is shown, because they may contain a secret
+        return "is not a URL; it must have the form https://host/path"
     safe = address.scheme == "https" or (address.scheme == "http" and is_loopback(address.hostname or ""))
     return "" if safe else "must begin with https://, because secrets are sent there"

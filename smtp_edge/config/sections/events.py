@@ -28,6 +28,8 @@ class EventSettings(Section):
     """The file with the signing secret, `whsec_` and base64. With several lines, events are signed with each."""
     ca_file: Path | None = None
     """The authorities that may sign the endpoint's certificate. The default is those of the system."""
+    proxy: bool = False
+    """Whether requests go through the proxy in `https_proxy`."""
     types: Annotated[tuple[EventType, ...], Meta(min_length=1)] = get_args(EventType)
     timeout_s: Annotated[float, Meta(gt=0, le=120)] = 15.0
     connections_max: Annotated[int, Meta(ge=1, le=1000)] = 20

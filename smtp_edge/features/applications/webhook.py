@@ -16,16 +16,18 @@ import json
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 
 import aiohttp
 import structlog
 from yarl import URL
 
-from smtp_edge.base.runtime.http_client import open_session, parse_retry_after
+from smtp_edge.base.monitoring.error_text import hide_secrets
+from smtp_edge.base.runtime.http_client import open_session, parse_retry_after, use_proxy
 from smtp_edge.base.runtime.tls_context import create_client_context
 from smtp_edge.features.applications.http_url import parse_http_url
 from smtp_edge.features.applications.secret import is_standard_webhook_secret, load_webhook_secrets
@@ -86,6 +88,7 @@ class Webhook(Sink):
         timeout_s: float = 30,
         ca_file: str = "",
         now: Callable[[], float] = time.time,
+        proxy: bool = False,
     ) -> None:
         if timeout_s <= 0:
             raise ValueError("timeout_s must be a number of seconds above 0")
@@ -97,7 +100,7 @@ class Webhook(Sink):
                 "they decode every secret as base64; write whsec_ followed by at least 16 random bytes in base64",
             )
         self._tls = self.watch_files(lambda: create_client_context(ca_file), ca_file)
-        self._refused, self._now = refused, now
+        self._refused, self._now, self._proxy = refused, now, proxy
         # There is no probe, because the router avoids an exit that does not answer.
         errors = aiohttp.ClientError, ValueError
         self._server = OutsideServer(f"the endpoint at {self._url.origin()}", timeout_s, errors=errors)
@@ -162,16 +165,16 @@ class Webhook(Sink):
             "Webhook-Timestamp": at,
             "Webhook-Signature": " ".join(f"v1,{base64.b64encode(one.digest()).decode()}" for one in signatures),
         }
-        async with (
-            self._server.call(),
-            self._session.post(
-                self._url, data=body(), headers=header, allow_redirects=False, ssl=self._tls.value
-            ) as answer,
-        ):
-            text = (await answer.content.read(ANSWER_BYTES_MAX)).decode("utf-8", "replace").partition("\n")[0]
-            pause = answer.headers.get("Retry-After")
-            wait_s = parse_retry_after(pause, datetime.fromtimestamp(self._now(), UTC)) if pause else 0.0
-            return WebhookAnswer(answer.status, "".join(filter(str.isprintable, text))[:TEXT_MAX].strip(), wait_s)
+        url, tls = self._url, self._tls.value
+        async with self._server.call():
+            with use_proxy(url) if self._proxy else nullcontext(dict[str, Any]()) as proxy:
+                post = self._session.post(url, data=body(), headers=header, allow_redirects=False, ssl=tls, **proxy)
+                async with post as answer:
+                    text = (await answer.content.read(ANSWER_BYTES_MAX)).decode("utf-8", "replace").partition("\n")[0]
+        text = hide_secrets(text, url.raw_path_qs, url.path, *url.query.values())  # a page for 404 often quotes them
+        pause = answer.headers.get("Retry-After")
+        wait_s = parse_retry_after(pause, datetime.fromtimestamp(self._now(), UTC)) if pause else 0.0
+        return WebhookAnswer(answer.status, "".join(filter(str.isprintable, text))[:TEXT_MAX].strip(), wait_s)
 
 
 class EventWebhook(Webhook):
@@ -184,8 +187,10 @@ class EventWebhook(Webhook):
     _is_gone = False
     """True once the endpoint has answered 410, after which the specification tells senders to stop."""
 
-    def __init__(self, client: str, url: str, secret_file: str, timeout_s: float, ca_file: str) -> None:
-        super().__init__(url, secret_file, timeout_s=timeout_s, ca_file=ca_file)
+    def __init__(
+        self, client: str, url: str, secret_file: str, timeout_s: float, ca_file: str, proxy: bool = False
+    ) -> None:
+        super().__init__(url, secret_file, timeout_s=timeout_s, ca_file=ca_file, proxy=proxy)
         self._client = client
 
     async def _deliver(self, delivery: Delivery, recipient: Recipient) -> Reply:

@@ -13,16 +13,14 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.request import getproxies, proxy_bypass
 
 import aiohttp
 from yarl import URL
 
 from router.decision import Hop, OutcomeKind
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.runtime.http_client import open_session
+from smtp_edge.base.runtime.http_client import ProxyFailed, open_session, use_proxy
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.values.endpoints import is_loopback
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.tls.contexts import apply_bounds
@@ -79,7 +77,6 @@ class Transport:
         """Use these timeouts and TLS settings, and the current certificate authorities, for new requests."""
         self._queue, self._outbound = settings.queue, settings.outbound
         self._contexts: dict[tuple[Path | None, str | None], ssl.SSLContext] = {}
-        self._proxies: dict[str, str | None] = {}
 
     async def fetch(
         self, target: DeliveryTarget, request: Request, is_own: Callable[[], bool] = lambda: True
@@ -104,23 +101,24 @@ class Transport:
     ) -> Response:
         self._session = self._session or open_session()
         secure, length = target.tls != "none", {"content-length": str(len(request.body))} if request.body else {}
-        async with self._session.request(
-            request.method,
-            URL(request.url, encoded=True),
-            headers={**request.headers, **length},
-            data=self._stream(request.body, exchange, is_own) if request.body else None,
-            allow_redirects=False,
-            auto_decompress=True,  # an unreadable success would cause a duplicate
-            ssl=self._find_context(target) if secure else True,
-            proxy=self._find_proxy(target.host),
-            timeout=aiohttp.ClientTimeout(connect=self._queue.connect_timeout_s),
-        ) as response:
-            body = b""
-            with suppress(aiohttp.ClientError):  # the status may be enough
-                while len(body) < RESPONSE_BYTES_MAX and (more := await response.content.readany()):
-                    body += more
-            headers = {name.lower(): value for name, value in response.headers.items()}
-            return Response(response.status, headers, body[:RESPONSE_BYTES_MAX])
+        with use_proxy(url := URL(request.url, encoded=True)) as proxy:
+            async with self._session.request(
+                request.method,
+                url,
+                headers={**request.headers, **length},
+                data=self._stream(request.body, exchange, is_own) if request.body else None,
+                allow_redirects=False,
+                auto_decompress=True,  # an unreadable success would cause a duplicate
+                ssl=self._find_context(target) if secure else True,
+                timeout=aiohttp.ClientTimeout(connect=self._queue.connect_timeout_s),
+                **proxy,
+            ) as response:
+                body = b""
+                with suppress(aiohttp.ClientError):  # the status may be enough
+                    while len(body) < RESPONSE_BYTES_MAX and (more := await response.content.readany()):
+                        body += more
+                headers = {name.lower(): value for name, value in response.headers.items()}
+                return Response(response.status, headers, body[:RESPONSE_BYTES_MAX])
 
     async def _stream(self, body: bytes, exchange: _Exchange, is_own: Callable[[], bool]) -> AsyncIterator[bytes]:
         """Yield the body of a request in pieces, with the last byte alone. Each piece renews the timeout."""
@@ -145,13 +143,6 @@ class Transport:
             apply_bounds(context, self._outbound, target.settings.tls_version_min or "")
             self._contexts[key] = context
         return self._contexts[key]
-
-    def _find_proxy(self, host: str) -> str | None:
-        """Return the proxy that `https_proxy` and `no_proxy` select. aiohttp's `trust_env` would also obey `.netrc`."""
-        if host not in self._proxies:
-            proxy = None if is_loopback(host) or proxy_bypass(host) else getproxies().get("https")
-            self._proxies[host] = f"http://{proxy}" if proxy and "://" not in proxy else proxy  # as curl reads it
-        return self._proxies[host]
 
     @property
     def awaits_verdicts(self) -> bool:
@@ -180,9 +171,6 @@ class Transport:
 def _explain(error: Exception, exchange: _Exchange) -> NoResponse:
     """Translate an exception of the HTTP library into the outcome of the attempt."""
     timed_out = isinstance(error, TimeoutError)
-    # The text of an error about a URL or a response would include the URL of a proxy, with its password.
-    if isinstance(error, aiohttp.InvalidURL):
-        return NoResponse(OutcomeKind.CONNECT_FAILED, "connect: the URL of the exit or of https_proxy is not valid")
     detail = f"{error.status} {error.message}" if isinstance(error, aiohttp.ClientResponseError) else str(error)
     reason = exchange.broken_off or detail or ("timed out" if timed_out else describe_error(error))
     if exchange.sent:
@@ -191,6 +179,8 @@ def _explain(error: Exception, exchange: _Exchange) -> NoResponse:
         return NoResponse(OutcomeKind.CANCELLED, "another relay may have taken the message over")
     if isinstance(error, aiohttp.ClientSSLError):
         return NoResponse(OutcomeKind.TLS_FAILED, f"TLS: {reason}")
-    if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | aiohttp.ClientHttpProxyError):
+    if isinstance(
+        error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | aiohttp.InvalidURL | ProxyFailed
+    ):
         return NoResponse(OutcomeKind.CONNECT_FAILED, f"connect: {reason}")
     return NoResponse(OutcomeKind.TIMEOUT if timed_out else OutcomeKind.DISCONNECTED, f"request: {reason}")

@@ -24,10 +24,11 @@ from typing import Any
 import structlog
 
 from router.decision import OutcomeKind
-from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.runtime.http_client import parse_retry_after, read_body
+from smtp_edge.base.monitoring.error_text import describe_error, hide_secrets
+from smtp_edge.base.runtime.http_client import open_session, parse_retry_after, read_body, use_proxy
 from smtp_edge.base.runtime.late_import import import_late
 from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
+from smtp_edge.base.runtime.tls_context import create_client_context
 from smtp_edge.config.settings import OAuthSettings
 from smtp_edge.config.text_files import TextFileError
 from smtp_edge.core.send.connection.refresh_tokens import RefreshTokens
@@ -48,6 +49,8 @@ RETRY_S = 10.0
 """The shortest pause after a failed request for a token. Some providers lock accounts that ask more often."""
 PATIENCE_S = 1.0
 """How long a new connection waits for the renewal of a token that is still valid."""
+BUSY_STATUSES, BUSY_ERRORS = (408, 429), ("temporarily_unavailable", "server_error")
+"""The answers below 500 that say nothing about the login (RFC 6749 section 4.1.2.1)."""
 
 
 class TokenFault(Exception):
@@ -202,10 +205,12 @@ async def _ask_endpoint(
         form |= {"grant_type": "refresh_token", "refresh_token": refresh_tokens.find(settings.name, original)}
     status, retry_after, body = await _post_form(settings.token_url, form)
     answer = _parse(body)
-    if status != 200:
-        words = f"{answer.get('error', '')} {answer.get('error_description', '')}".split()  # without any line breaks
+    if status != 200 or answer.get("error") in BUSY_ERRORS:
+        sent = form.get("client_secret", ""), form.get("refresh_token", "")
+        words = hide_secrets(f"{answer.get('error', '')} {answer.get('error_description', '')}", *sent).split()
         reason = f"the token endpoint answers {status} {' '.join(words)[:300]}"
-        raise (TokenOutage if status >= 500 else TokenFault)(reason, parse_retry_after(retry_after, datetime.now(UTC)))
+        is_out = status >= 500 or status in BUSY_STATUSES or answer.get("error") in BUSY_ERRORS
+        raise (TokenOutage if is_out else TokenFault)(reason, parse_retry_after(retry_after, datetime.now(UTC)))
     fresh = answer.get("refresh_token")
     if original and isinstance(fresh, str) and _is_token(fresh) and fresh != form["refresh_token"]:
         await asyncio.to_thread(refresh_tokens.keep, settings.name, original, fresh)
@@ -229,14 +234,19 @@ async def _post_form(url: str, form: dict[str, str]) -> tuple[int, str, bytes]:
     """Post a form. Return the HTTP status, the `Retry-After` field and the beginning of the body. Raises OSError."""
     await import_late("aiohttp")  # it is large, so it is imported for the first token
     import aiohttp
+    from yarl import URL
 
     try:
-        async with (
-            aiohttp.ClientSession(trust_env=True) as session,
-            session.post(url, data=form, allow_redirects=False) as response,
-        ):
-            body = await read_body(response, RESPONSE_BYTES_MAX)
-            return response.status, response.headers.get("Retry-After", ""), body
+        context = await asyncio.to_thread(create_client_context) if URL(url).scheme == "https" else True
+        with use_proxy(URL(url)) as proxy:
+            async with (
+                open_session() as session,
+                session.post(url, data=form, allow_redirects=False, ssl=context, **proxy) as response,
+            ):
+                body = await read_body(response, RESPONSE_BYTES_MAX)
+                return response.status, response.headers.get("Retry-After", ""), body
+    except aiohttp.InvalidURL:  # its text would quote the URL
+        raise TokenFault("token_url is not a valid URL") from None
     except aiohttp.ClientError as error:
         raise OSError(describe_error(error)) from error
 

@@ -18,11 +18,13 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from itertools import islice
 
 import aiosmtplib
 from aiosmtplib.auth import auth_login_encode
 
+from smtp_edge.base.monitoring.error_text import hide_secrets
 from smtp_edge.config.values.types import PASSWORD_MECHANISMS, TOKEN_MECHANISMS
 from smtp_edge.core.send.connection.reply_stream import HELLO_TEXT_MAX, ReplyStream, as_transport
 from smtp_edge.reply import TEXT_MAX, Reply
@@ -54,6 +56,8 @@ class Handshake(aiosmtplib.SMTP):
 
     stream: ReplyStream
     _last_reply: Reply
+    _secrets: tuple[str, ...] = ()
+    """The password or token, and the encoded forms that were sent. A server may quote them in its refusal."""
 
     async def open(self) -> str:
         """Connect and return the text of the greeting. Raises aiosmtplib's exceptions."""
@@ -64,7 +68,13 @@ class Handshake(aiosmtplib.SMTP):
     async def execute_command(self, *args: bytes, timeout: object = None) -> aiosmtplib.SMTPResponse:
         """Send a command and return its reply. The caller limits the time. Raises ConnectionLost."""
         self.stream.write(b" ".join(args) + b"\r\n")
-        self._last_reply = reply = await self.stream.read_reply()
+        reply = await self.stream.read_reply()
+        if self._secrets:
+            words = b" ".join(args).decode("ascii", "replace").split()
+            self._secrets += tuple(words[2:] or words[:1])  # not the name of the mechanism
+            if reply.code >= 400:
+                reply = replace(reply, text=hide_secrets(reply.text, *self._secrets))
+        self._last_reply = reply
         return aiosmtplib.SMTPResponse(reply.code, reply.text)
 
     async def say_hello(self, hostname: str, *, lmtp: bool, extended: bool = True) -> dict[str, str]:
@@ -104,6 +114,7 @@ class Handshake(aiosmtplib.SMTP):
             "LOGIN": lambda: self._answer_challenges(b"AUTH LOGIN", *auth_login_encode(user, password)),
             "CRAM-MD5": lambda: self.auth_crammd5(user, password),
         }
+        self._secrets = (password,)
         await self._try_mechanisms({name: ways[name] for name in mechanisms or PASSWORD_MECHANISMS})
 
     async def log_in_by_token(
@@ -118,6 +129,7 @@ class Handshake(aiosmtplib.SMTP):
             # A server explains a refusal in a challenge, and sends the 535 only after an answer to it.
             "OAUTHBEARER": lambda: self._answer_challenges(b"AUTH OAUTHBEARER " + bearer, b64encode(b"\1")),
         }
+        self._secrets = (token,)
         await self._try_mechanisms({name: ways[name] for name in mechanisms or TOKEN_MECHANISMS})
 
     async def _try_mechanisms(self, ways: dict[str, Callable[[], Awaitable[object]]]) -> None:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
+from yarl import URL
 
 from smtp_edge.base.dns.answer import LookupFailed
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.runtime.http_client import read_body
+from smtp_edge.base.runtime.http_client import ProxyFailed, open_session, read_body, use_proxy
+from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
 from smtp_edge.config.settings import MtaStsSettings
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.dns.resolver import Resolver
@@ -18,7 +21,7 @@ from smtp_edge.core.send.tls.mta_sts import POLICY_BYTES_MAX, FetchFailed
 from smtp_edge.reply import clean_text
 
 PATH = "/.well-known/mta-sts.txt"
-HEADERS = {"User-Agent": "smtpmesh", "Accept": "text/plain", "Accept-Encoding": "identity"}
+HEADERS = {"Accept": "text/plain"}
 
 
 class HttpsFetcher:
@@ -29,23 +32,30 @@ class HttpsFetcher:
 
     def __init__(self, settings: MtaStsSettings, resolver: Resolver, files: CredentialFiles) -> None:
         self._settings, self._resolver, self._files = settings, _Addresses(resolver), files
+        self._proxy = OutsideServer("the way to MTA-STS policies", math.inf)
 
     async def fetch(self, domain: str) -> bytes:
         """Fetch the policy file of a domain. Raises FetchFailed."""
-        port = self._settings.port
-        url = f"https://mta-sts.{domain}{f':{port}' if port != 443 else ''}{PATH}"
         try:
+            async with self._proxy.call():
+                return await self._fetch(domain)
+        except ServerOut as error:
+            raise FetchFailed(describe_error(error.__cause__ or error)) from error
+
+    async def _fetch(self, domain: str) -> bytes:
+        try:
+            url = URL(f"https://mta-sts.{domain}:{self._settings.port}{PATH}")
             context = self._files.create_context(self._settings.ca)
-            connector = aiohttp.TCPConnector(resolver=self._resolver, ssl=context, use_dns_cache=False)
-            limit = aiohttp.ClientTimeout(total=self._settings.timeout_s)
-            async with (
-                aiohttp.ClientSession(
-                    connector=connector, timeout=limit, headers=HEADERS, auto_decompress=False, trust_env=False
-                ) as session,
-                session.get(url, allow_redirects=False) as response,
-            ):
-                return await _read(response)
-        except (aiohttp.ClientError, OSError, ValueError, TimeoutError, LookupFailed) as error:
+            with use_proxy(url) as proxy:
+                async with (
+                    asyncio.timeout(self._settings.timeout_s),
+                    open_session(None if proxy else self._resolver) as session,  # the proxy may be in /etc/hosts
+                    session.get(url, headers=HEADERS, allow_redirects=False, ssl=context, **proxy) as response,
+                ):
+                    return await _read(response)
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            if isinstance(error, ProxyFailed) and error.status < 500:  # a 5xx is about the policy host
+                raise
             raise FetchFailed(clean_text(describe_error(error))) from error
 
 

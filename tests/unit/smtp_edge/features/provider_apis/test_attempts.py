@@ -132,10 +132,11 @@ async def test_https_proxy_needs_no_scheme_and_its_password_is_never_shown(
     async with await asyncio.start_server(refuse, "127.0.0.1", 0) as proxy, open_exit(tmp_path, sections) as api:
         monkeypatch.setenv("https_proxy", form.format(f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"))
         monkeypatch.setenv("no_proxy", "")
-        monkeypatch.setattr("smtp_edge.features.provider_apis.transport.is_loopback", lambda _: False)
+        monkeypatch.setattr("smtp_edge.base.runtime.http_client.is_loopback", lambda _: False)
         result = await api.send(MAIL, ANN)
-    reason = "the URL of the exit or of https_proxy is not valid" if form.endswith("x") else "407 Who are you"
-    assert (result.kind, result.reason) == (OutcomeKind.CONNECT_FAILED, f"connect: {reason}")
+    assert result.kind is OutcomeKind.CONNECT_FAILED
+    assert result.reason.endswith("USER:PASSWORD@HOST:PORT" if form.endswith("x") else " answers 407")
+    assert "hunter2" not in result.reason
 
 
 @pytest.mark.parametrize(

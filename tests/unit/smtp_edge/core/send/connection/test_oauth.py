@@ -134,7 +134,7 @@ async def test_a_refresh_token_is_kept_although_the_disk_fails_and_the_attempt_i
 
 
 async def test_a_failed_token_request_is_a_refused_login_without_a_session(endpoint: Endpoint) -> None:
-    endpoint.status, endpoint.headers = 429, {"Retry-After": "600"}
+    endpoint.status, endpoint.headers = 401, {"Retry-After": "600"}
     clock = Clock()
     tokens = AccessTokens(clock)
     client = build_client(hostname="a.test", connect_timeout_s=5, attempt_timeout_s=5, tokens=tokens)
@@ -229,3 +229,21 @@ async def test_a_revoked_token_is_replaced_once(endpoint: Endpoint, tmp_path: Pa
         assert len(endpoint.forms) == 3
         assert not any("t3" in str(part) for part in (result.reason, result.reply))
     await client.close()
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "kind"),
+    [
+        (408, "", OutcomeKind.CONNECT_FAILED),
+        (429, "", OutcomeKind.CONNECT_FAILED),
+        (400, "temporarily_unavailable", OutcomeKind.CONNECT_FAILED),
+        (400, "invalid_client", OutcomeKind.LOGIN_REFUSED),
+    ],
+)
+async def test_a_busy_endpoint_has_not_refused_the_login(
+    endpoint: Endpoint, status: int, error: str, kind: OutcomeKind
+) -> None:
+    endpoint.status, endpoint.answer = status, {"error": error}
+    with pytest.raises(TokenFault) as caught:
+        await AccessTokens(Clock()).get(endpoint.settings)
+    assert caught.value.kind is kind
