@@ -316,7 +316,7 @@ def _compare_members(members: Sequence[Member], facts: Facts) -> Iterator[Findin
             drained = ", ".join(it.name for it in members if it.drains.get(host))
             text = f"smart host {host} is drained on {drained} but in use on {using}"
             yield _find(Cause.DRAINS_DIFFER, host, text, level)
-    software = {member.name: member.software for member in members}
+    software = {member.name: member.software for member in members if member.software}
     if odd := find_odd(software.items()):
         runs = ", ".join(f"{name} runs {software[name]}" for name in odd)
         yield _find(Cause.VERSIONS_DIFFER, "version", f"{runs}, unlike the other nodes")

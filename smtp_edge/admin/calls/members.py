@@ -35,11 +35,12 @@ async def list_nodes(node: Node, request: pb.ListNodesRequest) -> pb.ListNodesRe
             at=at,
             queue=queue if record.node_id == node.identity.node_id else None,
         )
-        for record in sorted(snapshot.nodes, key=lambda record: record.info.name)
+        for record in snapshot.nodes
         if record.node_id in members  # leaves out nodes that an operator removed with `node forget`
     ]
     known = {record.node_id for record in snapshot.nodes}
     nodes += [convert.convert_lost(member, at) for member in members.values() if member.node_id not in known]
+    nodes.sort(key=lambda shown: shown.name)
     copies = node.copies.status()
     for shown in nodes:
         convert.show_heirs(shown, node.find_heirs())

@@ -92,18 +92,14 @@ def test_an_order_covers_a_run_of_the_member_that_its_giver_has_missed() -> None
     assert states(world, dead) == {None}
 
 
-def test_a_member_that_was_forgotten_while_cut_off_is_missed_when_it_dies_later() -> None:
-    world = build(12)  # some nodes have no session with it
-    cut, *others = world.nodes
-    world.partition([cut], others)
+def test_a_member_that_was_forgotten_while_it_ran_is_missed_when_it_dies_later() -> None:
+    world = build(12)
+    run(world, 30)
+    member, *others = world.nodes
+    forget(world, member, at=next(node for node in others if node not in world.by_id[member].machine.peers()))
+    world.kill(member)
     run(world, 20)
-    forget(world, cut, at=others[0])
-    assert states(world, cut) == {None}
-    world.heal()
-    run(world, 60)
-    world.kill(cut)
-    run(world, 20)
-    assert states(world, cut) == {MemberState.UNREACHABLE}
+    assert states(world, member) == {MemberState.UNREACHABLE}
 
 
 def test_a_member_with_a_slow_clock_ends_the_order_by_its_return() -> None:

@@ -198,6 +198,7 @@ def test_the_alerts_name_only_causes_that_exist_and_each_reported_cause_is_in_th
         route(is_relayed=True, pinned_peer="mx2", is_pin_busy=True, waiting=900, oldest_s=30),
         three(),
         three(MemberState.LEFT, software="0", sections={"reply": "2"}, drains={"out": True}),
+        three(software=""),  # it has a session again, but its records have not arrived yet
         three(sections={}),
     ],
 )
