@@ -260,6 +260,8 @@ class Settlement:
     """Lines for the history of the message, which are stored in the same commit."""
     reports: tuple[NewEntry, ...] = ()
     """Bounces and other delivery status notifications, which are stored in the same commit."""
+    told: tuple[RecipientResult, ...] = ()
+    """The results from which the notification in `reports` was built. The store does not read this."""
     class_id: str = ""
     """The new class of the delivery, or an empty string to keep the class."""
     policy: RoutePolicy = ANY_WAY

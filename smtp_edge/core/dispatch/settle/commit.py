@@ -33,6 +33,7 @@ from smtp_edge.core.dispatch.settle.faults import (
     plan_fault,
     summarise_error,
 )
+from smtp_edge.core.dispatch.settle.joint_bounces import JointBounces
 from smtp_edge.core.dispatch.settle.settlement import UNTOLD, plan_parking
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import (
@@ -107,6 +108,7 @@ class ClaimCommitter:
         self._woken_at: dict[str, float] = {}
         """For each class id, the monotonic time at which its deferred mail was last made due early."""
         self._gathered: Gathered | None = None
+        self._bounces = JointBounces(context)
 
     def settle(self, settled: Sequence[tuple[Attempt, Settlement]]) -> None:
         """Store the outcomes of finished attempts.
@@ -123,7 +125,7 @@ class ClaimCommitter:
                 if (not additions or attempt.hop.kind is PEER) and self._context.store.settle_relayed(settlement):
                     passed.append((waiting, settlement))
                 else:
-                    work = self.write(waiting, settlement, classifier)
+                    work = self._write_outcome(waiting, settlement, classifier)
                     self.run_for(waiting, work, attempt, reads_mail=bool(settlement.reports))
             except Exception as error:
                 self.fail(waiting, error, attempt)
@@ -243,7 +245,15 @@ class ClaimCommitter:
         return len(lanes) == len(reports) and self._active.admits(lanes)
 
     async def _park(self, waiting: WaitingDelivery, answer: Unreachable, asked_at: float) -> None:
-        await self.write(waiting, self._plan_parking(waiting, answer, asked_at))
+        classifier = self._context.configuration.classifier
+        await self._write_outcome(waiting, self._plan_parking(waiting, answer, asked_at), classifier)
+
+    def _write_outcome(
+        self, waiting: WaitingDelivery, ending: Settlement | Reclassification, classifier: Classifier
+    ) -> Coroutine[None, None, None]:
+        if isinstance(ending, Settlement) and ending.reports:
+            return self._bounces.write(waiting.claim, ending, lambda joint: self.write(waiting, joint, classifier))
+        return self.write(waiting, ending, classifier)
 
     def _plan_parking(
         self, waiting: WaitingDelivery, answer: Unreachable, asked_at: float

@@ -146,6 +146,7 @@ def plan_settlement(
             *report_notes,
         ),
         reports=reports,
+        told=tuple(told),
         fates=fates,
         delivered=result.delivered,
     )
@@ -287,6 +288,7 @@ def plan_parking(
         delayed = _delay_due(claim, reporting, at)
     reports: tuple[NewEntry, ...] = ()
     report_notes: tuple[HistoryNote, ...] = ()
+    told = []
     if state is not DeliveryState.DEFERRED or delayed:
         told = [RecipientResult(recipient, action, reply) for recipient in claim.delivery.recipients]
         reports, report_notes = _report(claim, told, reporting, at)
@@ -308,6 +310,7 @@ def plan_parking(
         delay_notified=claim.delivery.delay_notified or delayed,
         notes=(*notes, HistoryNote(at, event, reply=wait.summary if wait.holds else reason), *report_notes),
         reports=reports,
+        told=tuple(told),
     )
 
 

@@ -1,0 +1,59 @@
+"""The parts into which route sinks divide a message share one bounce, and no failure goes untold."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from smtp_edge.core.dispatch.settle import joint_bounces
+from smtp_edge.features.applications.transport import Transport
+from tests.unit.smtp_edge.core.dispatch.expand.test_expansion import idle
+from tests.unit.smtp_edge.core.dispatch.expand.test_own_mail import GONE, ROOT, alias, bench_of
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, message
+
+UNKNOWN = "a@relay.test", "b@relay.test"
+
+
+@pytest.fixture
+async def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bench:
+    monkeypatch.setattr(joint_bounces, "PAUSE_S", 0.02)
+    monkeypatch.setattr(joint_bounces, "PAUSES_MAX", 1000)
+    return bench_of(tmp_path, alias(GONE), Transport(["inline:{relay.test=error:unknown}"]))
+
+
+def list_bounces(bench: Bench) -> list[list[str]]:
+    """Return the recipients that each bounce names."""
+    bounces = (job.data.inline or b"" for _, job in bench.client.attempts if not job.envelope.sender)
+    return sorted(sorted(re.findall(r"Final-Recipient: rfc822; (\S+)", text.decode())) for text in bounces)
+
+
+@pytest.mark.parametrize("other", [GONE, ROOT])
+async def test_unknown_names_wait_for_the_refusal_of_a_slow_host(bench: Bench, other: str) -> None:
+    bench.client.gate = asyncio.Event()
+    async with bench:
+        await bench.acceptor.accept(message(*UNKNOWN, other))
+        asyncio.get_running_loop().call_later(0.1, bench.client.gate.set)
+        await idle(bench)
+    assert list_bounces(bench) == [[*UNKNOWN, other]]
+
+
+async def test_each_message_has_its_own_bounce(bench: Bench) -> None:
+    async with bench:
+        await asyncio.gather(*(bench.acceptor.accept(message(*UNKNOWN, "ok@example.org")) for _ in range(2)))
+        await idle(bench)
+    assert list_bounces(bench) == [list(UNKNOWN)] * 2
+
+
+async def test_a_part_keeps_its_bounce_if_the_joint_one_was_not_stored(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    combine = joint_bounces.JointBounces._combine
+    monkeypatch.setattr(joint_bounces.JointBounces, "_combine", lambda *given: replace(combine(*given), reports=()))
+    async with bench:
+        await bench.acceptor.accept(message(*UNKNOWN))
+        await idle(bench)
+    assert list_bounces(bench) in ([[UNKNOWN[0]]], [[UNKNOWN[1]]])
