@@ -10,7 +10,7 @@ trap 'rm -rf "$stage"' EXIT
 
 install -d -m 755 "$stage" "$stage/DEBIAN" "$stage/usr" "$stage/usr/bin" "$stage/usr/lib" "$stage/usr/sbin"
 install -m 755 "$here/sendmail" "$stage/usr/sbin/sendmail"
-for link in lib/sendmail bin/mailq bin/newaliases; do
+for link in lib/sendmail bin/mailq bin/newaliases sbin/postqueue; do
     ln -s ../sbin/sendmail "$stage/usr/$link"
 done
 install -m 755 "$here/mta.postinst" "$stage/DEBIAN/postinst"
@@ -25,7 +25,7 @@ Conflicts: mail-transport-agent
 Replaces: mail-transport-agent
 Section: mail
 Priority: optional
-Description: sendmail, mailq and newaliases for smtpmesh
+Description: sendmail, mailq, postqueue and newaliases for smtpmesh
  Lets cron, PHP and scripts send their mail through the smtpmesh node of this
  machine. This package replaces Postfix or Exim.
 CONTROL

@@ -86,5 +86,5 @@ systemctl start smtpmesh
 serves
 for _ in $(seq 30); do [ "$(waiting)" != 3 ] || break; sleep 1; done
 [ "$(waiting)" = 3 ] || failed "the node takes mail that sendmail accepted while it was stopped"
-mailq >/dev/null && newaliases || failed "mailq and newaliases work"
+mailq >/dev/null && postqueue -j >/dev/null && newaliases || failed "mailq, postqueue and newaliases work"
 passed "sendmail: an ordinary user's mail waited for the node"

@@ -77,7 +77,12 @@ COMMANDS = {
 A command needs no entry if it has a module of the same name. It is then listed last for the task of its folder.
 """
 
-LINK_NAMES = {"sendmail": ["sendmail"], "mailq": ["sendmail", "-bp"], "newaliases": ["sendmail", "-bi"]}
+LINK_NAMES = {
+    "sendmail": ["sendmail"],
+    "mailq": ["sendmail", "-bp"],
+    "newaliases": ["sendmail", "-bi"],
+    "postqueue": ["postqueue"],
+}
 """The arguments that the program implies when it is called through a link with one of these names."""
 
 

@@ -5,6 +5,7 @@ caller -> sendmail -> drop folder -> relay A (two workers) -> keeper
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -60,7 +61,7 @@ class Machine:
 @pytest.fixture(scope="module")
 def machine(module_folder: Path) -> Iterator[Machine]:
     """A relay that has started after twenty messages were sent."""
-    for name in ("sendmail", "mailq", "newaliases"):
+    for name in ("sendmail", "mailq", "newaliases", "postqueue"):
         (module_folder / name).symlink_to(PROGRAM)
     prepare_folder(str(module_folder / "drop"))
     with pytest.MonkeyPatch.context() as patch, Keeper() as keeper:
@@ -111,11 +112,8 @@ def test_one_refused_recipient_is_bounced(machine: Machine) -> None:
 def test_deferred_mail_stays_and_is_shown(machine: Machine) -> None:
     machine.call("sendmail", "ann@demo.test", given=b"Subject: later\n")
     wait_until(lambda: b"not now" in machine.call(str(PROGRAM), "health").stdout, 30, "a finding of health")
-    shown = machine.call("mailq")
-    assert (shown.returncode, shown.stdout.splitlines()[0]) == (
-        0,
-        b"Not yet taken from %s/drop: 1" % bytes(machine.folder),
-    )
+    wait_until(lambda: machine.call("mailq").stdout.endswith(b"-- 0 Kbytes in 1 Request.\n"), 30, "only this message")
+    assert json.loads(machine.call("postqueue", "-j").stdout)["queue_name"] == "maildrop"
     assert machine.call("newaliases").returncode == 0
     (file,) = (machine.folder / "drop").iterdir()
     file.unlink()

@@ -26,5 +26,5 @@ def test_the_second_package_is_the_mail_transport_agent(tmp_path: Path) -> None:
     fields = run("dpkg-deb", "--field", "smtpmesh-mta_1.2_all.deb", "Depends", "Provides", "Conflicts")
     assert fields == "Depends: smtpmesh (>= 1.2)\nProvides: mail-transport-agent\nConflicts: mail-transport-agent\n"
     run("dpkg-deb", "--extract", "smtpmesh-mta_1.2_all.deb", "root")
-    for command in ("sbin/sendmail", "lib/sendmail", "bin/mailq", "bin/newaliases"):
+    for command in ("sbin/sendmail", "lib/sendmail", "bin/mailq", "bin/newaliases", "sbin/postqueue"):
         assert (tmp_path / "root/usr" / command).read_text() == (DEBIAN / "sendmail").read_text()

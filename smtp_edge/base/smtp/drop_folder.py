@@ -98,8 +98,8 @@ def prepare_folder(folder: str) -> None:
         raise PermissionError(f"the folder must have the mode {FOLDER_MODE:o}")
 
 
-def open_dropped(folder: str, name: str) -> Dropped:
-    """Open and lock a file, never through a link. The caller closes it.
+def open_dropped(folder: str, name: str, *, lock: bool = True) -> Dropped:
+    """Open a file, never through a link, and with `lock` keep other processes from taking it. The caller closes it.
 
     Raises NotMail, BlockingIOError if another process has locked the file, or another OSError.
     """
@@ -107,7 +107,8 @@ def open_dropped(folder: str, name: str) -> Dropped:
     _check_file(os.lstat(path), group)
     with contextlib.ExitStack() as stack:
         file = stack.enter_context(open(path, "rb", opener=_open_plain))
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if lock:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         status = os.fstat(file.fileno())
         _check_file(status, group)  # the entry may have been exchanged, or removed by the previous holder of the lock
         dropped = Dropped(parse_envelope(file.readline(ENVELOPE_BYTES_MAX), name), status.st_uid, file)

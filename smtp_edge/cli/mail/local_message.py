@@ -42,6 +42,15 @@ def find_user() -> str:
         return str(os.getuid())
 
 
+def find_full_name() -> str:
+    """Return the calling user's full name: $NAME, or else the first part of the comment in passwd(5)."""
+    try:
+        account = pwd.getpwuid(os.getuid())
+    except KeyError:
+        return os.environ.get("NAME", "")
+    return os.environ.get("NAME") or re.split("[,;%]", account.pw_gecos)[0].replace("&", account.pw_name.capitalize())
+
+
 def check_address(address: str, domain: str) -> str:
     """Return an address with `domain` added if it has none; an empty `domain` adds nothing. Raises Failure."""
     bare = "@" not in address.rpartition('"')[2]

@@ -24,6 +24,7 @@ from smtp_edge.cli.mail.local_message import (
     Failure,
     UsageFault,
     check_address,
+    find_full_name,
     find_user,
     prepare_message,
 )
@@ -93,7 +94,7 @@ def _set_value(options: SendmailOptions, letter: str, value: str) -> None:
         case "b" if value in MODES:
             options.mode = value
         case "b":
-            raise UsageFault(f"-b{value} is not supported")
+            raise UsageFault(f"-b{value} is not supported" + "; use `smtpmesh explain`" * (value == "v"))
         case "f" | "r":
             options.sender = next((found.address for found in find_addresses(value)), "")
         case "F":
@@ -181,7 +182,8 @@ def _send(options: SendmailOptions, destination: Destination) -> None:
     user = check_address(find_user(), domain)
     sender = user if options.sender is None else options.sender and check_address(options.sender, domain)
     text = _read_input(dot_ends=options.dot_ends)
-    content, named = prepare_message(text, sender or user, options.name, domain or os.uname().nodename)
+    name = options.name or (find_full_name() if sender else "")
+    content, named = prepare_message(text, sender or user, name, domain or os.uname().nodename)
     recipients, faults = [], []
     for address in (*options.recipients, *(named if options.from_header else ())):
         try:
@@ -210,13 +212,6 @@ def _read_input(*, dot_ends: bool) -> bytes:
     return bytes(given)
 
 
-def _show_queue(destination: Destination) -> None:
-    """Count the files in the drop folder, if this user may list them, and then run `smtpmesh queue`."""
-    if destination.folder and os.access(destination.folder, os.R_OK) and (names := os.listdir(destination.folder)):
-        click.echo(f"Not yet taken from {destination.folder}: {len(names)}")
-    _run_command("queue")
-
-
 def _run_command(*words: str) -> None:
     os.execv(sys.executable, [sys.executable, "-I" if sys.flags.isolated else "-P", "-m", "smtp_edge.cli", *words])
 
@@ -234,7 +229,7 @@ def run(words: Sequence[str]) -> int:
 
                 serve_standard_input(destination.find_domain(), destination.hand_over)
             case "p":
-                _show_queue(destination)
+                _run_command("postqueue", "-p")
             case "q":
                 _run_command("queue", "retry", "--all")
     except Failure as failure:

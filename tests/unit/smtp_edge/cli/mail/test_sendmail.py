@@ -78,13 +78,31 @@ def call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Call:
     return call
 
 
+@pytest.mark.parametrize(
+    ("comment", "variable", "author"),
+    [
+        ("Ann Lee,Room 1,,", "", b"Ann Lee <ann>"),
+        ("& Lee", "", b"Ann Lee <ann>"),
+        ("Ann Lee", "Backup: job", b'"Backup: job" <ann>'),
+        (",,,", "", b"ann"),
+    ],
+)
+def test_a_missing_author_gets_the_full_name_of_the_account(
+    call: Call, monkeypatch: pytest.MonkeyPatch, comment: str, variable: str, author: bytes
+) -> None:
+    monkeypatch.setattr(pwd, "getpwuid", lambda _: pwd.struct_passwd(("ann", "x", 1000, 1000, comment, "/", "")))
+    monkeypatch.setenv("NAME", variable)
+    _, [(_, content)] = call(["bob"], b"Subject: x\n")
+    assert content.startswith(b"From: %s\r\n" % author)
+
+
 def test_recipients_come_from_the_header_and_bcc_is_removed(call: Call) -> None:
     given = b"To: Ann <ann@example.org>, bob\nBcc: eve@example.net,\n carl@example.net\nSubject: x\n\nhi\n.\nthere\n"
-    _, [(envelope, content)] = call(["-ti", "-froot@web1.example.org"], given)
+    _, [(envelope, content)] = call(["-ti", "-froot@web1.example.org", "-FWeb"], given)
     assert envelope.recipients == ("ann@example.org", "bob", "eve@example.net", "carl@example.net")
     assert b"Bcc" not in content
     assert b"carl" not in content
-    assert b"From: root@web1.example.org\r\n" in content
+    assert b"From: Web <root@web1.example.org>\r\n" in content
     assert content.endswith(b"Subject: x\r\n\r\nhi\r\n.\r\nthere\r\n")
     _, [(_, content)] = call(["-t"], given)
     assert content.endswith(b"\r\n\r\nhi\r\n")
