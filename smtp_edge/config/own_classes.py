@@ -1,4 +1,4 @@
-"""Names the destination classes that a node defines itself, beside those of its routes.
+"""Names the destination classes that a node defines itself, and the smart host that an import defines.
 
 This module imports nothing, because every command needs it and has to start quickly.
 """
@@ -11,3 +11,5 @@ OWN_CLASSES = frozenset({EXPANSION, REFUSED})
 """The ids of the destination classes that are not sent to a next hop, but expanded or bounced by this node."""
 EVENTS_CLASS = "delivery-events"
 """The class of queued delivery events. Their route, smart host and sink have this name, too."""
+NOT_IMPORTED = "not-imported"
+"""The smart host of an imported node for mail whose destination has no translation. No relay has it, so mail waits."""

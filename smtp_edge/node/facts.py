@@ -20,7 +20,7 @@ from router.reading import About
 from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.descriptors import count_open, find_client_limit
-from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.config.own_classes import EVENTS_CLASS, NOT_IMPORTED
 from smtp_edge.config.settings import Settings
 from smtp_edge.control.differences import SINKS
 from smtp_edge.control.facts import Certificate, Exit, Facts, Member, Route
@@ -175,12 +175,13 @@ def _read_route(
             ends - deferring - failed.keys() for edge, ends in ways if edge.open and peer in (None, edge.hop)
         )
         exits = exits or ([] if is_relayed else list(failed.values()))
+    is_limited = len(links) < len(named) or wanted.policy.judges_relays or wanted.too_large or pin is not None
     route = Route(
         class_id,
         [*exits, *(Exit(hop.name, HopState.REFUSING, is_set_aside=True) for hop in aside)],
         is_relayed,
         () if works_here or is_relayed or pin else _find_owners(wanted, records),
-        is_optional=len(links) < len(named) or wanted.policy.judges_relays or wanted.too_large or pin is not None,
+        is_optional=is_limited or wanted.exits == (f"host:{NOT_IMPORTED}",),
         pinned_peer=engine.describe(peer).partition(":")[2] if peer is not None else "",
         is_pin_busy=peer is not None and (pinned := engine.link(peer)) is not None and pinned.free_slots(now) <= 0,
     )

@@ -32,7 +32,7 @@ def main() -> None:
     folder = Path(tempfile.mkdtemp(prefix="sm-"))
     folder.chmod(0o755)
     faults, notes = [], []
-    print(f"{'site':18}{'exit':>5}{'messages':>9}{'delivered':>10}{'bounces':>8}{'equal':>7}{'faults':>8}")
+    print(f"{'site':18}{'exit':>5}{'messages':>9}{'delivered':>10}{'bounces':>8}{'equal':>7}{'health':>7}{'faults':>8}")
     for path, trial in run_trials(names, folder).items():
         name, site, report = Path(path).name, find_site(path), trial["report"]
         pairs, found = list(zip(trial["postfix"], trial["node"], strict=True)), find_faults(site, trial)
@@ -42,7 +42,9 @@ def main() -> None:
         delivered = sum(bool(theirs["deliveries"]) for theirs, _ in pairs)
         bounces = sum(item["sender"] == "<>" for theirs, _ in pairs for item in theirs["deliveries"])
         equal = sum(summarise(theirs) == summarise(ours) for theirs, ours in pairs)
-        print(f"{name:18}{trial['exit_code']:5}{len(pairs):9}{delivered:10}{bounces:8}{equal:7}{len(found):8}")
+        print(
+            f"{name:18}{trial['exit_code']:5}{len(pairs):9}{delivered:10}{bounces:8}{equal:7}{trial['health'][0]:7}{len(found):8}"
+        )
         faults += [f"{name}: {fault}" for fault in found]
     print(*notes, sep="\n")
     if faults:

@@ -5,11 +5,10 @@ The addresses, names and servers that they use are those of `postfix_trial.py`.
 
 from __future__ import annotations
 
-import pwd
 from dataclasses import replace
 from pathlib import Path
 
-from tests.e2e.postfix_trial import INSIDE, RELAY, STRANGER, Probe, Site
+from tests.e2e.postfix_trial import INSIDE, RELAY, SENDMAIL, STRANGER, Probe, Site
 
 LOCAL = "127.0.0.1"
 RELAY_ONLY = "compatibility_level = 3.6\nmydestination =\nmynetworks = 127.0.0.0/8, 10.1.0.0/16\n"
@@ -270,7 +269,6 @@ local_header_rewrite_clients = static:all
         "aliases": "postmaster: root\nroot: admin@far.test\nteam: ann@far.test,\n  bob@other.test\n",
         "generic": "app@corp.test noreply@far.test\nold@far.test new@far.test\n",
     },
-    not_taken=("mydestination",),
 )
 
 SATELLITE = Site(
@@ -291,10 +289,7 @@ recipient_delimiter = +
         Probe(INSIDE, "a@far.test", "root@localhost"),
         Probe(INSIDE, "a@far.test", "left@relay.corp.test"),
     ),
-    {
-        "aliases": "postmaster: root\nroot: admin@far.test\nleft: unknown\n"
-        + "".join(f"{account.pw_name}: root\n" for account in pwd.getpwall() if account.pw_name != "root")
-    },
+    {"aliases": "postmaster: root\nroot: admin@far.test\nleft: unknown\ndaemon: root\n"},
 )
 
 FORWARDER = Site(
@@ -383,7 +378,6 @@ relayhost = [hop1.test]
 relay_domains = corp.test
 smtpd_relay_restrictions = permit_mynetworks, check_sender_access inline:{friend@far.test=OK}, reject_unauth_destination
 smtpd_recipient_restrictions = permit_mynetworks, check_sender_mx_access cidr:{ {198.51.100.5 REJECT} }
-sender_bcc_maps = inline:{boss@corp.test=copy@far.test}
 """,
     (
         *ATTEMPTS,
@@ -391,13 +385,12 @@ sender_bcc_maps = inline:{boss@corp.test=copy@far.test}
         Probe(STRANGER, "friend@far.test", "b@other.test", differs="smtpd_relay_restrictions"),
         Probe(STRANGER, "a@far.test", "b@corp.test", differs="smtpd_recipient_restrictions"),
         Probe(STRANGER, "a@other.test", "b@corp.test", differs="smtpd_recipient_restrictions"),
-        Probe(INSIDE, "boss@corp.test", "b@far.test", differs="sender_bcc_maps"),
         Probe(INSIDE, "a@corp.test", "b@far.test", port=2525, differs="master.cf strict/unix -o body_checks"),
     ),
     master="2525 inet n - n - - smtpd -o cleanup_service_name=strict\n"
     "strict unix n - n - 0 cleanup -o { body_checks = regexp:{ {/virus/ REJECT} } }\n",
     not_taken=(
-        *("smtpd_relay_restrictions", "smtpd_recipient_restrictions", "sender_bcc_maps"),
+        *("smtpd_relay_restrictions", "smtpd_recipient_restrictions"),
         "master.cf strict/unix -o body_checks",
     ),
 )
@@ -449,7 +442,152 @@ transport_maps = regexp:$config_directory/transport
     {"outgoing": "/^Received:.*with ESMTP/ IGNORE\n/^X-Mailer:/ IGNORE\n", "transport": "/^direct@/ smtp:\n"},
 )
 
+DEBIAN = """\
+smtpd_banner = $myhostname ESMTP $mail_name (Debian/GNU)
+biff = no
+append_dot_mydomain = no
+readme_directory = no
+compatibility_level = 3.6
+smtpd_tls_cert_file = $config_directory/../hop.pem
+smtpd_tls_key_file = $config_directory/../hop.pem
+smtpd_tls_security_level = may
+smtp_tls_CApath = /etc/ssl/certs
+smtp_tls_security_level = may
+smtp_tls_session_cache_database = btree:${data_directory}/smtp_scache
+smtpd_relay_restrictions = permit_mynetworks permit_sasl_authenticated defer_unauth_destination
+alias_maps = hash:$config_directory/aliases
+alias_database = hash:$config_directory/aliases
+mydestination = $myhostname, relay.corp.test, localhost.corp.test, , localhost
+relayhost =
+mynetworks = 127.0.0.0/8 [::ffff:127.0.0.0]/104 [::1]/128
+mailbox_size_limit = 0
+recipient_delimiter = +
+inet_interfaces = loopback-only
+"""
+RHEL = """\
+compatibility_level = 2
+mail_owner = postfix
+inet_interfaces = localhost
+mydestination = $myhostname, localhost.$mydomain, localhost
+unknown_local_recipient_reject_code = 550
+alias_maps = hash:$config_directory/aliases
+alias_database = hash:$config_directory/aliases
+debug_peer_level = 2
+debugger_command = PATH=/bin:/usr/bin ddd $daemon_directory/$process_name $process_id & sleep 5
+sendmail_path = /usr/sbin/sendmail.postfix
+mailq_path = /usr/bin/mailq.postfix
+setgid_group = postdrop
+html_directory = no
+sample_directory = /usr/share/doc/postfix/samples
+smtpd_tls_cert_file = $config_directory/../hop.pem
+smtpd_tls_key_file = $config_directory/../hop.pem
+smtpd_tls_security_level = may
+smtp_tls_CApath = /etc/pki/tls/certs
+smtp_tls_security_level = may
+"""
+LOGIN = """\
+smtp_sasl_auth_enable = yes
+smtp_sasl_security_options = noanonymous
+smtp_sasl_password_maps = hash:$config_directory/passwords
+smtp_tls_security_level = encrypt
+"""
+OWN_CA = "smtp_tls_CApath =\nsmtp_tls_CAfile = $config_directory/../hop.pem\n"
+FOR_ALL_SENDERS = "sender_canonical_maps = regexp:{ {/.+/ app@corp.test} }\n"
+
+
+def ordinary(
+    main: str, relayhost: str = "", *more: Probe, bounces_differ: str = "", people: tuple[str, ...] = (), **files: str
+) -> Site:
+    """Return a distribution's default with what a provider's guide adds, and everyday mail by SMTP and `sendmail`."""
+    probes = (
+        Probe(STRANGER, "a@other.test", "b@far.test"),
+        Probe(STRANGER, "a@other.test", "postmaster@relay.corp.test nosuch@relay.corp.test"),
+        Probe(LOCAL, "a@other.test", "b@far.test c@other.test", "Bcc: c@other.test"),
+        Probe(LOCAL, "root", "root", "From: root"),
+        Probe(LOCAL, "a@other.test", "nobody@localhost", differs="mydestination"),
+        Probe(LOCAL, "root", "missing@far.test b@far.test", differs=bounces_differ),
+        Probe(SENDMAIL, "", "root b@far.test"),
+        Probe(SENDMAIL, "a@other.test", "nosuch other@localhost missing@far.test b@far.test", differs=bounces_differ),
+        *more,
+    )
+    files = {"aliases": "postmaster: root\nroot: admin@far.test\n", "passwords": f"{relayhost} ann:secret\n", **files}
+    probes = tuple(replace(probe, server=LOCAL) for probe in probes)
+    not_taken = ["mydestination"] if people else []
+    main += f"relayhost = {relayhost}\n"
+    return Site(main, probes, files, not_taken=not_taken, people=people, is_ordinary=not people)
+
+
+ORDINARY = {
+    "debian": ordinary(DEBIAN),
+    "debian-smarthost": ordinary(DEBIAN + 'mailbox_command = procmail -a "$EXTENSION"\n', "[hop1.test]"),
+    "rhel": ordinary(RHEL, aliases="mailer-daemon: postmaster\npostmaster: root\nbin: root\nroot: admin@far.test\n"),
+    "rhel-smarthost": ordinary(RHEL + "smtp_use_tls = yes\nsmtp_tls_enforce_peername = no\n", "provider.test"),
+    "ses": ordinary(
+        DEBIAN + LOGIN + "smtp_use_tls = yes\nsmtp_tls_note_starttls_offer = yes\n",
+        "[email-smtp.eu-west-1.amazonaws.com]:587",
+    ),
+    "ses-secure": ordinary(RHEL + LOGIN + OWN_CA + "smtp_tls_security_level = secure\n", "[hop2.test]:587"),
+    "ses-rate": ordinary(
+        DEBIAN + LOGIN + "smtp_destination_concurrency_limit = 2\nsmtp_extra_recipient_limit = 10\n"
+        "maximal_queue_lifetime = 2d\nbounce_queue_lifetime = 1d\n",
+        "[email-smtp.us-east-1.amazonaws.com]:25",
+    ),
+    "sendgrid": ordinary(
+        DEBIAN + LOGIN + "smtp_sasl_tls_security_options = noanonymous\nheader_size_limit = 4096000\n",
+        "[smtp.sendgrid.net]:587",
+    ),
+    "sendgrid-static": ordinary(
+        RHEL + LOGIN + "smtp_sasl_password_maps = static:apikey:SG.key\nsmtp_tls_security_level = may\n",
+        "[smtp.sendgrid.net]:587",
+    ),
+    "gmail": ordinary(
+        DEBIAN + LOGIN + "smtp_sasl_security_options =\nsmtp_sasl_mechanism_filter = plain\n"
+        "smtp_tls_policy_maps = hash:$config_directory/tls\nsmtp_tls_security_level = may\n",
+        "[smtp.gmail.com]:587",
+        tls="[smtp.gmail.com]:587 encrypt\n",
+    ),
+    "gmail-465": ordinary(DEBIAN + LOGIN + OWN_CA + "smtp_tls_wrappermode = yes\n", "[hop2.test]:465"),
+    "gmail-relay": ordinary(
+        DEBIAN + "sender_bcc_maps = inline:{boss@corp.test=sent@far.test}\n"
+        "recipient_bcc_maps = inline:{@lab.corp.test=seen@far.test}\n"
+        "sender_canonical_maps = inline:{chief@corp.test=boss@corp.test}\n",
+        "[smtp-relay.gmail.com]:587",
+        Probe(LOCAL, "boss+x@corp.test", "b@far.test b@lab.corp.test"),
+        Probe(SENDMAIL, "chief@corp.test", "b@far.test"),
+    ),
+    "m365": ordinary(
+        DEBIAN + LOGIN + "smtp_always_send_ehlo = yes\nsmtp_generic_maps = hash:$config_directory/generic\n",
+        "[smtp.office365.com]:587",
+        generic="root@relay.corp.test app@corp.test\n",
+    ),
+    "m365-one-sender": ordinary(
+        DEBIAN + LOGIN + FOR_ALL_SENDERS + "sender_canonical_classes = envelope_sender, header_sender\n"
+        "smtp_header_checks = regexp:{ {/^From:.*/ REPLACE From: app@corp.test} }\n",
+        "[smtp.office365.com]:587",
+        bounces_differ="sender_canonical_maps",
+    ),
+    "m365-connector": (
+        ordinary(
+            RHEL + "smtp_tls_security_level = encrypt\nvirtual_alias_domains = shop.test\n"
+            "virtual_alias_maps = inline:{sales@shop.test=ann@far.test}\n",
+            "[corp-test.mail.protection.outlook.com]:25",
+            Probe(SENDMAIL, "a@other.test", "sales@shop.test nosuch@shop.test nosuch"),
+        )
+    ),
+}
+"""Set-ups that must import with exit code 0, and leave `health` OK."""
+
+MAILBOXES = ordinary(
+    DEBIAN,
+    "[hop1.test]",
+    Probe(SENDMAIL, "a@other.test", "ann ann+x nosuch"),
+    Probe(SENDMAIL, "a@other.test", "root nosuch missing@far.test"),
+    people=("ann",),
+)
+
 SITES = {
+    **ORDINARY,
+    "mailboxes": MAILBOXES,
     "provider": PROVIDER,
     "gateway": GATEWAY,
     "patterns": PATTERNS,

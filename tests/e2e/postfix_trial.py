@@ -19,6 +19,7 @@ import email
 import email.utils
 import json
 import logging
+import os
 import re
 import shutil
 import smtplib
@@ -42,12 +43,15 @@ import dns.rrset
 from aiosmtpd.lmtp import LMTP
 from aiosmtpd.smtp import SMTP, AuthResult
 
+from smtp_edge.base.smtp.drop_folder import prepare_folder
 from tests.conftest import find_command
 from tests.e2e.postfix import MASTER, missing
 from tests.e2e.scene import wait_until
 
 RELAY = "192.0.2.1"
 INSIDE, STRANGER = "10.1.0.5", "203.0.113.9"
+SENDMAIL = "sendmail"
+"""In place of a client's address: root gives the message to the `sendmail` command."""
 TIMEOUT_S = 60
 RECORDS = {
     (".", "NS"): "hop1.test.",  # the node does not believe a resolver that denies the root
@@ -77,8 +81,9 @@ alias_maps =
 """
 SERVICES = MASTER.replace("127.0.0.1:{port}", "smtp") + (
     "lmtp unix - - n - - lmtp\nlocal unix - n n - - local\ndiscard unix - - n - - discard\nflush unix n - n - 0 flush\n"
+    "pickup unix n - n 60 1 pickup\n"
 )
-QUEUES = "incoming active deferred hold bounce defer trace corrupt flush saved private public pid"
+QUEUES = "incoming active deferred hold bounce defer trace corrupt flush saved private public pid maildrop"
 OWN_FIELDS = ("received", "delivered-to")
 """The header fields that each relay writes in its own way."""
 
@@ -115,6 +120,10 @@ class Site:
     master: str = ""
     not_taken: Sequence[str] = ()
     """The findings that the import must list as not taken. It must list no others."""
+    people: Sequence[str] = ()
+    """The accounts that the machine has beside its system accounts."""
+    is_ordinary: bool = False
+    """True if `health` must be OK after the messages."""
     is_foreign: bool = False
     """True if `main` and `master` are whole files of somebody else, whose mail may stay in the queue."""
 
@@ -143,10 +152,15 @@ def find_faults(site: Site, trial: Mapping[str, Any]) -> list[str]:
         faults.append(f"not taken: {report['not_taken']}, problems: {report['problems']}")
     if trial["exit_code"] != bool(site.not_taken):
         faults.append(f"the exit code is {trial['exit_code']}")
+    if site.is_ordinary and trial["health"][0]:
+        faults.append(f"health says: {trial['health'][1]}")
+    if trial["is_critical_at_first"]:
+        faults.append("health is critical before any mail")
+    named = [*site.not_taken, *(text.partition(":")[0] for text in report["on_purpose"])]
     for probe, theirs, ours in zip(site.probes, trial["postfix"], trial["node"], strict=True):
         is_equal = summarise(theirs) == summarise(ours)
         is_more_open = any(a // 100 != 2 and b // 100 == 2 for a, b in zip(theirs["codes"], ours["codes"], strict=True))
-        if is_more_open or is_equal == bool(probe.differs) or (probe.differs and probe.differs not in site.not_taken):
+        if is_more_open or is_equal == bool(probe.differs) or (probe.differs and probe.differs not in named):
             faults.append(f"{probe}\n   Postfix: {theirs}\n   node:    {ours}")
     return faults
 
@@ -281,7 +295,7 @@ async def _serve_table(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
             writer.write(b"200 SRS0=hash=AA=far.test=%s@corp.test\n" % found[1] if found else b"500 unknown\n")
 
 
-def _send(number: int, probe: Probe) -> list[int]:
+def _send(number: int, probe: Probe, sendmail: Sequence[str]) -> list[int]:
     """Send a probe. Return the first refusal or else the last reply for each recipient."""
     recipients = probe.recipients.split()
     fields = [
@@ -289,6 +303,10 @@ def _send(number: int, probe: Probe) -> list[int]:
         "Date: Mon, 1 Jan 2024 00:00:00 +0000",
         *probe.header.splitlines(),
     ]
+    if probe.client == SENDMAIL:
+        command = [*sendmail, *(["-f", probe.sender] if probe.sender else []), *recipients]
+        subprocess.run(command, input="\n".join([*fields, "To: b@far.test", "", "text\n"]).encode(), check=True)
+        return [250] * len(recipients)
     fields += [line for line in ("From: a@far.test", "To: b@far.test") if line.split()[0] not in probe.header.split()]
     content = "\r\n".join([*fields, "", "text", ".a dot, and a blank ", *["x" * 70] * (probe.size_bytes // 72), ""])
     try:
@@ -304,10 +322,13 @@ def _send(number: int, probe: Probe) -> list[int]:
     return [final if code == 250 else code for code in codes]
 
 
-def _send_all(site: Site, world: World, is_idle: Any) -> list[dict[str, Any]]:
+def _send_all(site: Site, world: World, is_idle: Any, sendmail: Sequence[str]) -> list[dict[str, Any]]:
     world.deliveries.clear()
-    codes = [_send(number, probe) for number, probe in enumerate(site.probes)]
+    codes = [_send(number, probe, sendmail) for number, probe in enumerate(site.probes)]
     wait_until(is_idle, TIMEOUT_S, "an empty queue")
+    for number, delivery in world.deliveries:
+        if site.probes[number].client == SENDMAIL:  # Postfix adds the missing From field last, and the node first
+            delivery["content"] = sorted(delivery["content"], key=lambda item: not str(item).startswith("From: "))
     return [
         {"codes": replies, "deliveries": sorted((item for at, item in world.deliveries if at == number), key=str)}
         for number, replies in enumerate(codes)
@@ -320,10 +341,20 @@ def _is_listening(site: Site) -> bool:
     return all(any(f"{place} 00000000:0000 0A" in line for line in lines) for place in places)
 
 
+def _is_person(account: str) -> bool:
+    return 1000 <= int(account.split(":")[2]) <= 60_000
+
+
 def _write_site(site: Site, folder: Path) -> None:
     for name in QUEUES.split():
         (folder / "queue" / name).mkdir(parents=True)
         shutil.chown(folder / "queue" / name, user="root" if name == "pid" else "postfix")
+    shutil.chown(folder / "queue/maildrop", group="postdrop")
+    shutil.chown(folder / "queue/public", group="postdrop")
+    (folder / "queue/maildrop").chmod(0o1730)
+    accounts = [line for line in Path("/etc/passwd").read_text().splitlines() if not _is_person(line)]
+    accounts += [f"{name}:x:{2000 + at}:100::{folder.parent}/home:/bin/sh" for at, name in enumerate(site.people)]
+    (folder.parent / "passwd").write_text("\n".join([*accounts, ""]))  # it is mounted on /etc/passwd
     (folder / "data").mkdir()
     shutil.chown(folder / "data", user="postfix")
     # Each daemon warns of a repeated parameter, and ten early warnings fill the log's socket and block Postfix.
@@ -359,17 +390,19 @@ def _try_site(site: Site, folder: Path, world: World) -> dict[str, Any]:
     from smtp_edge.tools.demo.relay_watch import AdminCalls
 
     def is_postfix_idle() -> bool:
-        queues = [folder / "queue" / name for name in ("incoming", "active") * 2]  # mail moves between them
+        queues = [folder / "queue" / name for name in ("maildrop", "incoming", "active") * 2]  # mail moves between them
         return not any(file.is_file() for queue in queues for file in queue.iterdir())
 
     def is_node_idle() -> bool:
+        if any((folder.parent / "drop").iterdir()):
+            return False
         queue = calls.call("node", "GetQueue", limit=1000)
         return queue is not None and all(_is_parked(item, site) for item in queue.deliveries)
 
     _write_site(site, folder)
     daemons = subprocess.run(["postconf", "-dh", "daemon_directory"], capture_output=True, text=True, check=True).stdout
     with _running([Path(daemons.strip()) / "master", "-c", folder], folder / "master.log", site):
-        theirs = _send_all(site, world, is_postfix_idle)
+        theirs = _send_all(site, world, is_postfix_idle, [find_command("sendmail") or "", "-C", str(folder)])
     node = folder / "node"
     imported = CliRunner().invoke(cli, ["import", "postfix", "--instance", str(folder), "--to", str(node), "--json"])
     assert imported.stdout, (imported.output, imported.exception)
@@ -378,14 +411,22 @@ def _try_site(site: Site, folder: Path, world: World) -> dict[str, Any]:
         _running(run, folder / "node.log", site),
         contextlib.closing(AdminCalls({"node": f"unix:{node}/data/admin.sock"})) as calls,
     ):
-        ours = _send_all(site, world, is_node_idle)
-    return {"report": json.loads(imported.stdout), "exit_code": imported.exit_code, "postfix": theirs, "node": ours}
+        check = partial(CliRunner().invoke, cli, ["health", "--config", str(node / "node.toml")])
+        wait_until(is_node_idle, TIMEOUT_S, "the admin service")
+        is_critical = check().exit_code == 2
+        ours = _send_all(site, world, is_node_idle, [sys.executable, "-m", "smtp_edge.cli", "sendmail"])
+        health = check()
+    result = {"report": json.loads(imported.stdout), "exit_code": imported.exit_code, "postfix": theirs, "node": ours}
+    return result | {"health": (health.exit_code, health.output), "is_critical_at_first": is_critical}
 
 
 def _is_parked(delivery: Any, site: Site) -> bool:
     """Return True if a delivery stays in the node's queue: it is held, or waits for local delivery."""
+    kept = [*site.people, *(f"{name}+x" for name in site.people)]
     return (
-        delivery.state == "held" or delivery.class_id == "local" or (site.is_foreign and delivery.state == "deferred")
+        delivery.state == "held"
+        or (delivery.class_id == "local" and all(it.partition("@")[0] in kept for it in delivery.recipients))
+        or (site.is_foreign and (delivery.state == "deferred" or delivery.class_id == "local"))
     )
 
 
@@ -400,6 +441,8 @@ def enter_world(folder: Path) -> World:
     (folder / "passwd").write_text("".join(":".join([*row[:5], f"{folder}/home", row[6]]) + "\n" for row in accounts))
     for source, target in (("resolv.conf", "/etc/resolv.conf"), ("passwd", "/etc/passwd"), ("home", "/var/mail")):
         subprocess.run(["mount", "--bind", folder / source, target], check=True)
+    os.environ["SMTPMESH_DROP"] = str(folder / "drop")
+    prepare_folder(str(folder / "drop"))
     logging.getLogger("mail.log").setLevel(logging.ERROR)
     return World(folder)
 

@@ -13,7 +13,7 @@ import pytest
 from tests.e2e.postfix_sites import SITES
 from tests.e2e.postfix_trial import find_faults, run_trials, unavailable
 
-NAMES = ("provider", "gateway", "sanity", "forwarder", "own-mail", "untranslatable")
+NAMES = ("provider", "gateway", "sanity", "forwarder", "own-mail", "untranslatable", "m365-connector", "mailboxes")
 
 pytestmark = pytest.mark.peer("postfix", "unshare", "ip", "openssl")
 

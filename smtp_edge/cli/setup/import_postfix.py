@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import tempfile
@@ -10,6 +11,13 @@ from pathlib import Path
 import click
 
 from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, EXIT_NOT_DONE, JSON, fail, to_json_object
+
+
+def _parse_address(text: str) -> str:
+    """Return an address that can be the target of an alias, and is neither a program nor a file."""
+    if not re.fullmatch(r"\w[\w.+='-]*@[\w-]+(\.[\w-]+)*", text.strip()):
+        raise click.BadParameter(f"{text!r} is not an address such as you@example.org")
+    return text.strip()
 
 
 @click.group("import")
@@ -35,8 +43,21 @@ def import_group() -> None:
     is_flag=True,
     help="Import into a node that `init` or `join` has made. It stays in its cluster, and old files are kept.",
 )
+@click.option(
+    "--root-alias",
+    metavar="ADDRESS",
+    type=_parse_address,
+    help="Send the mail for root and the system accounts here, if root has no alias. At a terminal you are asked.",
+)
 @JSON
-def postfix(copies: Path | None, folder: Path | None, instance: Path | None, replace: bool, as_json: bool) -> None:
+def postfix(
+    copies: Path | None,
+    folder: Path | None,
+    instance: Path | None,
+    replace: bool,
+    root_alias: str | None,
+    as_json: bool,
+) -> None:
     """Translate the configuration of Postfix, and list what became of each parameter.
 
     Reads the Postfix of this machine through postconf, or COPIES: a folder with main.cf, master.cf and the maps.
@@ -46,7 +67,7 @@ def postfix(copies: Path | None, folder: Path | None, instance: Path | None, rep
     from smtp_edge.tools.postfix_import.node_folder import check_import, write_import
     from smtp_edge.tools.postfix_import.reading.machine import read_copies, read_installation
     from smtp_edge.tools.postfix_import.reading.syntax import PostfixError
-    from smtp_edge.tools.postfix_import.report import ON_PURPOSE, Outcome
+    from smtp_edge.tools.postfix_import.report import Outcome
     from smtp_edge.tools.postfix_import.service_access import check_service_access
     from smtp_edge.tools.postfix_import.translate import translate
 
@@ -57,10 +78,14 @@ def postfix(copies: Path | None, folder: Path | None, instance: Path | None, rep
     with tempfile.TemporaryDirectory() as scratch:  # a trial writes the node too, in order to check it
         try:
             machine = read_installation(instance) if copies is None else read_copies(copies)
-            draft, report = translate(machine, (folder or Path(scratch) / "node").absolute())
+            draft, report = translate(machine, (folder or Path(scratch) / "node").absolute(), root_alias or "")
+            if draft.needs_root_alias and folder and not as_json and _is_interactive():
+                question = "Root has no alias. Which address gets its mail? (Leave it empty to decide later.)"
+                answer = click.prompt(question, "", show_default=False, value_proc=lambda it: it and _parse_address(it))
+                draft, report = translate(machine, draft.folder, answer)
             check_service_access(draft, report)
             name = re.sub(r"[^A-Za-z0-9_-]|^[_-]+", "", draft.select("node")[0].values["hostname"].partition(".")[0])
-            config = write_import(draft, report, name[:63] or "relay", replace=replace)
+            config, changes = write_import(draft, report, name[:63] or "relay", replace=replace)
         except PostfixError as error:
             fail(str(error), EXIT_BAD_CONFIGURATION)
         problems, warnings = check_import(config)
@@ -68,16 +93,22 @@ def postfix(copies: Path | None, folder: Path | None, instance: Path | None, rep
     if as_json:
         result = {
             **{kind.name.lower(): {found.name: found.reason for found in report.select(kind)} for kind in Outcome},
-            "on_purpose": list(ON_PURPOSE),
+            "on_purpose": report.on_purpose,
             "config": str(config) if folder else None,
             "problems": problems,
-            "warnings": warnings,
+            "warnings": [*warnings, *changes],
         }
         click.echo(to_json_object(result))
     else:
         click.echo(report.format())
         _print_conclusion(config if folder else None, len(missed), problems, warnings)
+        for change in changes:
+            click.echo(f"\nWarning: {change}")
     raise SystemExit(EXIT_NOT_DONE if missed or problems else 0)
+
+
+def _is_interactive() -> bool:
+    return os.isatty(0) and os.isatty(1)
 
 
 def _print_conclusion(config: Path | None, missed_count: int, problems: list[str], warnings: list[str]) -> None:

@@ -47,6 +47,8 @@ class Draft:
     sections: list[Section] = field(default_factory=list)
     files: dict[str, str] = field(default_factory=dict)
     """Passwords and generated tables, by file name. Only the node's user may read them."""
+    needs_root_alias: bool = False
+    """True if the mail for root has nowhere to go until the operator names an address."""
 
     def add(self, kind: str, comment: str, values: Mapping[str, Any]) -> Section:
         """Append a section. Keys whose value is None are left out."""

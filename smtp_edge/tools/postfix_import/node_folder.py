@@ -10,7 +10,7 @@ from typing import Any
 
 from gossip.pki.identity import write_new
 from smtp_edge.config.load import ConfigurationError, load_configuration
-from smtp_edge.config.shared_file import read_sources
+from smtp_edge.config.shared_file import Sources, read_sources
 from smtp_edge.setup.new_node.file_owner import for_owner_of
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 from smtp_edge.setup.new_node.provision import create_node
@@ -21,14 +21,18 @@ from smtp_edge.tools.postfix_import.report import Outcome, Report
 BACKUP_SUFFIX = ".before-import"
 KEPT_SECTIONS = ("node", "cluster", "gossip", "mesh", "queue", "dns", "router", "admin", "metrics", "log")
 """The sections of an existing node.toml that say who the node is and where it keeps mail. The import adds to these."""
+UNSHARED = (
+    "node.toml no longer includes {}, so `smtpmesh apply` does not change this node. To share the imported settings, "
+    "move that file away and run `smtpmesh split-config`."
+)
 HEADING = (
     "A smtpmesh node, imported from Postfix. `smtpmesh docs postfix` explains how to switch to it.",
     "`smtpmesh check-config` reports every mistake. Paths are relative to this file, except in a sink's `with`.",
 )
 
 
-def write_import(draft: Draft, report: Report, name: str, *, replace: bool) -> Path:
-    """Write node.toml and the files beside it, and return its path. Raises ProvisionError.
+def write_import(draft: Draft, report: Report, name: str, *, replace: bool) -> tuple[Path, list[str]]:
+    """Write node.toml and the files beside it, and return its path and warnings. Raises ProvisionError.
 
     A folder without a node.toml becomes the first node of a new cluster, called `name`. Existing files are an error
     unless `replace` is set, and are then kept with `BACKUP_SUFFIX`.
@@ -42,7 +46,8 @@ def write_import(draft: Draft, report: Report, name: str, *, replace: bool) -> P
         with for_owner_of(folder):
             if config not in existing:
                 create_node(NodePlan(folder, name, "mesh", "127.0.0.1"), at=datetime.now(UTC))
-            _keep_sections(_read_sections(config), draft)
+            sources = _read_sources(config)
+            _keep_sections(sources.merge(), draft)
             model = config.stat()
             for path in existing:
                 path.rename(_choose_backup(path))
@@ -51,7 +56,7 @@ def write_import(draft: Draft, report: Report, name: str, *, replace: bool) -> P
                 _write_private(folder / file, text, model)
     except OSError as error:
         raise ProvisionError(f"{error.filename or folder}: {error.strerror}") from error
-    return config
+    return config, [UNSHARED.format(sources.shared_path)] if sources.shared_path and config in existing else []
 
 
 def check_import(config: Path) -> tuple[list[str], list[str]]:
@@ -74,9 +79,9 @@ def _write_private(path: Path, text: str, model: os.stat_result) -> None:
         path.chmod(0o640)
 
 
-def _read_sections(config: Path) -> dict[str, Any]:
+def _read_sources(config: Path) -> Sources:
     try:
-        return read_sources(config).merge()
+        return read_sources(config)
     except ConfigurationError as error:
         raise ProvisionError(f"{config} cannot be read, and nothing was changed: {error}") from error
 

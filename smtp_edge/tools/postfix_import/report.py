@@ -21,8 +21,8 @@ ON_PURPOSE = (
     "that is not ASCII. Other clients need not, even with smtpd_helo_required.",
     "A final dot ends a message only between two CRLF, or if a client that may relay has ended DATA in LF too.",
     "Clients log in with PLAIN or LOGIN. CRAM-MD5 is not offered, because it needs passwords in the clear.",
-    "Header addresses are completed, From, Date and Message-ID are added, and Bcc is removed for all clients that may "
-    "relay, and for no others. Return-Path and Content-Length stay.",
+    "Header addresses are completed, From, Date and Message-ID are added at the top, and Bcc is removed for all "
+    "clients that may relay, and for no others. Return-Path and Content-Length stay.",
     "An address to which several recipients of a message are forwarded may get one copy where Postfix sent several. "
     "Aliases add no Delivered-To field.",
     "A smart host with a password gets no mail unless it offers AUTH, where Postfix sent the mail without a login.",
@@ -60,6 +60,13 @@ class Report:
 
     def __init__(self) -> None:
         self._findings: dict[str, Finding] = {}
+        self.on_purpose = list(ON_PURPOSE)
+        """The differences that need no decision: those of every import, and then those of this one."""
+
+    def differ(self, name: str, how: str) -> None:
+        """Record that the node differs on purpose from what a parameter says."""
+        if (text := f"{name}: {how}") not in self.on_purpose:
+            self.on_purpose.append(text)
 
     def record(self, name: str, outcome: Outcome, reason: str) -> None:
         """Add a finding, unless the name already has one with a more important outcome."""
@@ -85,8 +92,8 @@ class Report:
         lines = []
         for outcome in (Outcome.NOT_NEEDED, Outcome.TAKEN):
             lines += [f"{outcome.value}:", *_format_findings(self.select(outcome)), ""]
-        lines.append("different on purpose, in every import:")
-        for text in ON_PURPOSE:
+        lines.append("different on purpose:")
+        for text in self.on_purpose:
             lines += textwrap.wrap(text, WIDTH, initial_indent="  - ", subsequent_indent="    ")
         return "\n".join([*lines, "", "not taken:", *_format_findings(self.select(Outcome.NOT_TAKEN))])
 

@@ -5,6 +5,7 @@ The import runs as root, so its own check of the result succeeds even if the ser
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pwd
 import re
@@ -16,6 +17,8 @@ from smtp_edge.setup.new_node.system_service import ACCOUNT, CONFIGURATION, ROOT
 from smtp_edge.tools.postfix_import.draft import Draft
 from smtp_edge.tools.postfix_import.report import Outcome, Report
 
+PACKAGE_KEYS = ("/etc/ssl/private/ssl-cert-snakeoil.key", "/etc/pki/tls/private/postfix.key")
+"""The keys that Debian and RHEL make when Postfix is installed. Nothing renews them, so the node can use a copy."""
 _PATH = re.compile(r"(?:^|(?<=[\w!]:)|(?<=!))/[^\s,{}:]+")
 """Matches an absolute path that stands alone, or after the type of a table or socket."""
 
@@ -29,6 +32,7 @@ def check_service_access(draft: Draft, report: Report) -> None:
     except KeyError:
         return
     groups = os.getgrouplist(ACCOUNT, account.pw_gid)
+    _copy_package_keys(draft)
     for path in set(_list_paths([section.values for section in draft.sections])):
         is_private = path.parent.name == "private" and not path.is_file()  # the socket may not exist yet
         if not (is_private or os.path.exists(path)):
@@ -42,6 +46,13 @@ def check_service_access(draft: Draft, report: Report) -> None:
                 else "cannot reach this socket; let its server open another one for this user, and name that"
             )
             report.record(str(path), Outcome.NOT_TAKEN, f"the user {ACCOUNT} {advice}")
+
+
+def _copy_package_keys(draft: Draft) -> None:
+    for listener in draft.select("listener"):
+        if listener.values.get("key") in PACKAGE_KEYS:
+            with contextlib.suppress(OSError, ValueError):  # then the key is reported like any other file
+                listener.values["key"] = draft.add_file("self-signed.key", Path(listener.values["key"]).read_text())
 
 
 def _list_paths(value: object) -> Iterator[Path]:

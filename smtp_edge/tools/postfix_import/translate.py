@@ -12,13 +12,17 @@ from smtp_edge.tools.postfix_import.topics.addresses import Addresses
 from smtp_edge.tools.postfix_import.topics.domains import OwnDomains
 from smtp_edge.tools.postfix_import.topics.filters import add_filters, find_content_filters
 from smtp_edge.tools.postfix_import.topics.listeners import add_listeners
+from smtp_edge.tools.postfix_import.topics.mailboxes import Mailboxes
 from smtp_edge.tools.postfix_import.topics.queue import add_queue
 from smtp_edge.tools.postfix_import.topics.remainder import account_for_rest
 from smtp_edge.tools.postfix_import.topics.routes import Routes
 
 
-def translate(machine: Machine, folder: Path) -> tuple[Draft, Report]:
-    """Translate the configuration for a node in `folder`. Raises PostfixError if Postfix would not start with it."""
+def translate(machine: Machine, folder: Path, root_alias: str = "") -> tuple[Draft, Report]:
+    """Translate the configuration for a node in `folder`. Raises PostfixError if Postfix would not start with it.
+
+    `root_alias` is the address that gets the mail for root, unless Postfix has an alias for root.
+    """
     draft, report = Draft(folder), Report()
     main = Parameters(machine, report)
     draft.update("node", hostname=main["myhostname"])
@@ -27,7 +31,7 @@ def translate(machine: Machine, folder: Path) -> tuple[Draft, Report]:
         main.miss("myhostname", f"the copies do not say the server's name, so {main['myhostname']} is assumed")
     own = OwnDomains.read(main, draft)
     entrances = add_listeners(main, own, draft)
-    routes = Routes(main, own, draft)
+    routes = Routes(main, own, Mailboxes(main, own, root_alias), draft)
     routes.add_all(find_content_filters(entrances))
     Addresses(main, own, routes, draft).add_all(entrances)
     add_filters(main, entrances, draft)

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import codecs
 import pwd
+import re
 import shutil
 import socket
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from smtp_edge.config.text_files import TextFileError, decode_commented_text
 from smtp_edge.tools.postfix_import.reading.defaults import DEFAULTS, STANDARD_SERVICES
@@ -23,6 +25,13 @@ FILE_BYTES_MAX = 64 * 1024 * 1024
 COMMAND_TIMEOUT_S = 60
 _COMMAND_FOLDERS = "/usr/sbin:/usr/local/sbin"
 """Where the commands of Postfix usually are. Ordinary users do not have these folders in their PATH."""
+
+
+class Account(NamedTuple):
+    """An entry of /etc/passwd."""
+
+    user_id: int
+    home: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,15 +73,16 @@ class Machine:
         times = [file.stat().st_mtime for end in ("db", "lmdb", "cdb") if _exists(file := Path(f"{path}.{end}"))]
         return bool(times) and max(times) + 1 < Path(path).stat().st_mtime
 
-    def list_accounts(self) -> dict[str, str]:
-        """Return the home folder of each account, by its name in lower case. Empty if the copies lack /etc/passwd."""
+    def list_accounts(self) -> dict[str, Account]:
+        """Return the accounts by their names in lower case. There are none if the copies lack /etc/passwd."""
         if self.copies is None:
-            return {account.pw_name.lower(): account.pw_dir for account in pwd.getpwall()}
+            return {entry.pw_name.lower(): Account(entry.pw_uid, entry.pw_dir) for entry in pwd.getpwall()}
         try:
             rows = [line.split(":") for line in self.read("/etc/passwd").split("\n")]
         except PostfixError:
             return {}
-        return {row[0].lower(): row[5] for row in rows if len(row) > 5}
+        valid = (row for row in rows if len(row) > 5 and re.fullmatch(r"[0-9]{1,10}", row[2]))
+        return {row[0].lower(): Account(int(row[2]), row[5]) for row in valid}
 
     def resolve(self, name: str) -> list[str]:
         """Return the IP addresses of a host name. For copies nothing is looked up, since this is another machine."""

@@ -105,6 +105,11 @@ class Parameters:
         """Record that the node will behave differently than a parameter says, even if that is only its default."""
         self.report.record(self._label(name) + ("" if self.is_set(name) else " (default)"), Outcome.NOT_TAKEN, why)
 
+    def differ(self, name: str, how: str) -> None:
+        """Record that the node differs on purpose from what a parameter says, which needs no decision."""
+        self.take(name, "it differs on purpose; see below")
+        self.report.differ(self._label(name), f"{how}.")
+
     def is_recorded(self, name: str) -> bool:
         """Return True if the report has a finding for a parameter."""
         return self._label(name) in self.report

@@ -15,11 +15,13 @@ from smtp_edge.tools.postfix_import.reading.lists import LOOPBACK, Domains, pars
 from smtp_edge.tools.postfix_import.reading.parameters import Parameters
 from smtp_edge.tools.postfix_import.reading.tables import FAILING, Table, TableFinder, Unusable, find_value
 from smtp_edge.tools.postfix_import.topics.domains import OwnDomains
+from smtp_edge.tools.postfix_import.topics.filters import list_actions, open_tables
 from smtp_edge.tools.postfix_import.topics.listeners import Entrance
 from smtp_edge.tools.postfix_import.topics.routes import Routes
 
 BLIND_COPY_PRIORITY = 50
 """The copy is added before any check, so that it is held or discarded together with the message."""
+BLIND_COPY_TABLES = {"sender_bcc_maps": "sender_tables", "recipient_bcc_maps": "recipient_tables"}
 RECIPIENTS_PRIORITY = 300
 VIRTUAL_PRIORITY, LOCAL_PRIORITY = 310, 320
 """These are below the priority of the `transport` sink, so that aliases are expanded before anything is discarded."""
@@ -49,21 +51,19 @@ class Addresses:
                 self._add_checks(entrance, entrance.restrictions.elsewhere)
             if not entrance.omits("no_address_mappings"):
                 self._add_canonical(entrance)
-                self._add_blind_copy(entrance)
+                self._add_blind_copies(entrance)
             else:
                 names = " ".join(f"{kind}_maps {kind}_classes" for kind in CANONICAL_KINDS)
-                entrance.cleanup.skip(f"{names} masquerade_domains always_bcc", "no_address_mappings switches it off")
+                entrance.cleanup.skip(f"{names} masquerade_domains", "no_address_mappings switches it off")
+                entrance.cleanup.skip(
+                    f"always_bcc {' '.join(BLIND_COPY_TABLES)}", "no_address_mappings switches it off"
+                )
         self._add_virtual(entrances)
         self._add_local()
         self._add_generic()
 
     def _list_tables(self, parameters: Parameters, name: str, listeners: Sequence[str] = ()) -> list[str]:
-        try:
-            return [table.name for table in TableFinder(parameters, name, self._draft).open_all()]
-        except Unusable as error:
-            parameters.miss(name, f"{error}, so all mail is deferred")
-            self._draft.close(name, listeners)
-            return []
+        return [table.name for table in open_tables(parameters, name, listeners, self._draft)]
 
     def _describe_map(self, tables: list[str]) -> dict[str, Any]:
         return {"tables": tables, "domains": self._own.named, "plus": self._plus, "origin": self._own.origin}
@@ -82,7 +82,7 @@ class Addresses:
                 settings = self._describe_map(tables)
                 opened = TableFinder(cleanup, name, self._draft).open_all()
                 if "envelope_sender" in cleanup.words(f"{kind}_classes") and find_value(opened, NULL_SENDER_KEY):
-                    cleanup.miss(name, "Postfix also rewrote the empty sender of bounces, which stays empty here")
+                    cleanup.differ(name, "the sender of a bounce stays empty, so that bounces cannot cause a loop")
                 if self._plus and "canonical" not in cleanup.words("propagate_unmatched_extensions"):
                     cleanup.miss("propagate_unmatched_extensions", "canonical addresses always keep the extension")
             else:
@@ -119,12 +119,25 @@ class Addresses:
         if headers and "permit_sasl_authenticated" in clients:
             yield f"auth=*; client!={listed}" if listed else "auth=*", headers
 
-    def _add_blind_copy(self, entrance: Entrance) -> None:
-        if mailbox := entrance.cleanup["always_bcc"]:
+    def _add_blind_copies(self, entrance: Entrance) -> None:
+        cleanup = entrance.cleanup
+        if mailbox := cleanup["always_bcc"]:
             settings = {"recipient": mailbox if "@" in mailbox else f"{mailbox}@{self._own.origin}"}
             values = {"use": "archive", "priority": BLIND_COPY_PRIORITY, "with": settings}
             self._draft.add_sink("From always_bcc.", values, entrance.names)
-            entrance.cleanup.take("always_bcc", "the archive sink")
+            cleanup.take("always_bcc", "the archive sink")
+        rewrites = any(cleanup[f"{kind}_maps"] for kind in CANONICAL_KINDS) or cleanup["masquerade_domains"]
+        tables = {key: self._list_tables(cleanup, name, entrance.names) for name, key in BLIND_COPY_TABLES.items()}
+        for name in filter(cleanup.words, BLIND_COPY_TABLES):
+            cleanup.take(name, "the archive sink")
+            if rewrites:
+                cleanup.differ(name, "the addresses of the copies are not rewritten by canonical tables")
+            if rewrites and "HOLD" in list_actions(open_tables(cleanup, "header_checks", entrance.names, self._draft)):
+                cleanup.miss(name, "if header_checks hold a message, its copy is sent nevertheless")
+        if any(tables.values()):
+            priority = CANONICAL_PRIORITY + 10 if rewrites else BLIND_COPY_PRIORITY  # keys are rewritten addresses
+            values = {"use": "archive", "name": "bcc", "priority": priority, "with": self._describe_map([]) | tables}
+            self._draft.add_sink("From sender_bcc_maps and recipient_bcc_maps.", values, entrance.names)
 
     def _add_virtual(self, entrances: Sequence[Entrance]) -> None:
         main, name = self._main, "virtual_alias_maps"
@@ -162,11 +175,13 @@ class Addresses:
         main, local = self._main, self._own.local
         domains = [domain for domain in local.names if not self._routes.is_mapped(domain)]
         main.skip("alias_maps", "no mail is delivered with local(8)")
-        if not (self._routes.uses_local and domains and (opened := self._open_aliases())):
+        opened = self._open_aliases().values() if self._routes.uses_local and domains else ()
+        tables = [*(table.name if table else FAILING for table in opened), *self._routes.mailboxes.added_tables]
+        if not tables:
             return
         main.take("alias_maps", "an aliases sink")
         settings = {
-            **self._describe_map([table.name if table else FAILING for table in opened.values()]),
+            **self._describe_map(tables),
             "domains": domains,
             "keep_extension": None if "alias" in main.words("propagate_unmatched_extensions") else False,
         }
@@ -246,6 +261,8 @@ class Addresses:
         aliases = self._open_aliases() if name == "local_recipient_maps" else {}
         finder, tables = TableFinder(smtpd, name, self._draft), [ALWAYS_KNOWN] * (name == "local_recipient_maps")
         for word in smtpd.words(name):
+            if name == "local_recipient_maps" and word.endswith("unix:passwd.byname"):
+                tables += self._routes.mailboxes.added_tables
             if word in aliases:
                 tables.append(found.name if (found := aliases[word]) else FAILING)
             elif word != "nis:mail.aliases":

@@ -72,7 +72,8 @@ class ClientTls:
             if tls == "dane":
                 raise Unusable(f"the node cannot use DANE with implicit TLS for {host}")
             if tls != "starttls":
-                client.miss(f"{prefix}_tls_wrappermode", f"the node also verifies the certificate of {host}")
+                why = f"the node also verifies the certificate of {host}; name a private authority in tls_ca"
+                client.differ(f"{prefix}_tls_wrappermode", why)
             tls = "implicit"
         certificate, key = find_certificate(client, prefix) if tls != "none" else (None, None)
         if certificate and not (client.machine.locate(certificate) and client.machine.locate(key or certificate)):

@@ -90,7 +90,8 @@ def _is_empty(parameters: Parameters, name: str) -> bool:
         return False
 
 
-def _open(parameters: Parameters, name: str, listeners: Sequence[str], draft: Draft) -> list[Table]:
+def open_tables(parameters: Parameters, name: str, listeners: Sequence[str], draft: Draft) -> list[Table]:
+    """Open the tables of a parameter. If one cannot be used, report that and close the listeners, or all."""
     try:
         return TableFinder(parameters, name, draft).open_all()
     except Unusable as error:
@@ -98,7 +99,7 @@ def _open(parameters: Parameters, name: str, listeners: Sequence[str], draft: Dr
         return []
 
 
-def _list_actions(tables: Sequence[Table]) -> set[str]:
+def list_actions(tables: Sequence[Table]) -> set[str]:
     """Return the actions in tables of checks. A table whose content is unknown is taken to refuse mail."""
     results = [
         result for table in tables for result in (["REJECT"] if table.entries is None else table.entries.values())
@@ -108,7 +109,7 @@ def _list_actions(tables: Sequence[Table]) -> set[str]:
 
 def _check_unsupported(parameters: Parameters, name: str, why: str, listeners: Sequence[str], draft: Draft) -> None:
     """Report tables of checks that the node does not apply, and close the listeners if they could stop mail."""
-    actions = _list_actions(_open(parameters, name, listeners, draft))
+    actions = list_actions(open_tables(parameters, name, listeners, draft))
     parameters.skip(name, "it has no rule with an effect")
     if actions.intersection(STOPPING_ACTIONS):
         _close(parameters, name, why, listeners, draft)
@@ -119,9 +120,9 @@ def _check_unsupported(parameters: Parameters, name: str, why: str, listeners: S
 def _add_header_checks(entrance: Entrance, draft: Draft) -> None:
     cleanup, names = entrance.cleanup, entrance.names
     _check_unsupported(cleanup, "body_checks", "the node does not check bodies (use a milter)", names, draft)
-    tables = mime = _open(cleanup, "header_checks", names, draft)
+    tables = mime = open_tables(cleanup, "header_checks", names, draft)
     if cleanup["mime_header_checks"] != cleanup["header_checks"]:
-        mime = _open(cleanup, "mime_header_checks", names, draft)
+        mime = open_tables(cleanup, "mime_header_checks", names, draft)
     nested = "nested_header_checks"
     if cleanup[nested] not in ("", cleanup["header_checks"], cleanup["mime_header_checks"]):
         _check_unsupported(cleanup, nested, "attached messages are checked with mime_header_checks", names, draft)
@@ -131,7 +132,7 @@ def _add_header_checks(entrance: Entrance, draft: Draft) -> None:
         cleanup.skip(f"header_checks mime_header_checks {nested}", "it is empty")
         return
     cleanup.take(f"header_checks mime_header_checks {nested}", "the header_checks sink")
-    if "FILTER" in _list_actions([*tables, *mime]):
+    if "FILTER" in list_actions([*tables, *mime]):
         cleanup.miss("header_checks", "mail for which a table says FILTER is deferred")
     _check_received(cleanup, "header_checks", tables, names, draft)
     settings = {"tables": [table.name for table in tables], "mime_tables": [table.name for table in mime]}
@@ -182,7 +183,7 @@ def _omit_received(words: Sequence[str], listeners: Sequence[str], draft: Draft)
 
 def _add_outgoing_checks(main: Parameters, draft: Draft) -> None:
     name = "smtp_header_checks"
-    if tables := _open(main, name, (), draft):
+    if tables := open_tables(main, name, (), draft):
         main.take(name, "a header_checks sink, which runs when the mail arrives")
         _check_received(main, name, tables, (), draft)
         if any("protocol" in host.values for host in draft.select("smart_host")):

@@ -166,8 +166,11 @@ def _describe_tls(smtpd: Parameters) -> dict[str, Any]:
         names = (f"smtpd_tls_{name}" for name in ("chain_files", "cert_file", "eccert_file"))
         name = next((name for name in names if smtpd[name]), "smtpd_tls_cert_file")
         if level == "may" and not is_implicit:  # Postfix also goes on without TLS
-            if certificate is not None:
-                smtpd.miss(name, "the certificate or its key is missing, so the listener offers neither TLS nor logins")
+            smtpd.skip(name, "the certificate or its key is missing, so Postfix has no TLS either")
+            if certificate is not None and smtpd.machine.copies is not None:
+                smtpd.miss(
+                    name, "the listener offers neither TLS nor logins; add the certificate and key to the copies"
+                )
             return {}
         smtpd.miss(name, "the certificate or its key is missing; the node does not start without them")
     is_required = level != "may" and not is_implicit

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from router.policy import MX_VIA
+from smtp_edge.config.own_classes import NOT_IMPORTED
 from smtp_edge.config.values.types import PASSWORD_MECHANISMS, parse_host
 from smtp_edge.tools.postfix_import.draft import Draft
 from smtp_edge.tools.postfix_import.reading.lists import parse_network
@@ -20,8 +21,6 @@ from smtp_edge.tools.postfix_import.reading.syntax import split_list
 from smtp_edge.tools.postfix_import.reading.tables import Table, TableFinder, Unusable, find_value
 from smtp_edge.tools.postfix_import.topics.client_tls import ClientTls
 
-WAITING = "not-imported"
-"""The name of the smart host for mail whose destination has no translation. No relay has it, so that mail waits."""
 PORTS = {"smtp": 25, "lmtp": 24, "submission": 587, "submissions": 465, "smtps": 465, "ssmtp": 465, "urd": 465}
 _ADDRESS = re.compile(r"(?:\[(?:ipv6:)?(?P<literal>[^\]]+)\]|(?P<name>[^:\[\]]+))(?::(?P<port>[\w-]+))?", re.IGNORECASE)
 
@@ -85,7 +84,7 @@ class NextHops:
             if (destination, sender) not in self._found:
                 self._found[destination, sender] = self._add_hosts(destination, command, sender)
         except Unusable as error:
-            self._main.miss(parameter, f"{error}, so that mail waits in the queue for the smart host {WAITING}")
+            self._main.miss(parameter, f"{error}, so that mail waits in the queue for the smart host {NOT_IMPORTED}")
             return self.wait()
         return self._found[destination, sender]
 
@@ -95,9 +94,9 @@ class NextHops:
             "Postfix delivered this mail in a way that was not taken. It waits until you replace `elsewhere` by a "
             "host, socket or sink, and is bounced if it reaches queue.lifetime_s first."
         )
-        if not any(host.values["name"] == WAITING for host in self._draft.select("smart_host")):
-            self._draft.add("smart_host", comment, {"name": WAITING, "elsewhere": True})
-        return [WAITING]
+        if not any(host.values["name"] == NOT_IMPORTED for host in self._draft.select("smart_host")):
+            self._draft.add("smart_host", comment, {"name": NOT_IMPORTED, "elsewhere": True})
+        return [NOT_IMPORTED]
 
     def find_limits(self, client: Parameters, transport: str) -> dict[str, Any]:
         """Return the keys for a transport's limits for one destination, as far as the configuration sets them."""

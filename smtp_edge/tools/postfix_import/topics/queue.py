@@ -24,7 +24,7 @@ def add_queue(main: Parameters, origin: str, draft: Draft) -> None:
     draft.update("queue", lifetime_s=lifetime_s, delay_notice_s=main.seconds("delay_warning_time", "h"))
     main.take("delay_warning_time", "queue.delay_notice_s")
     if main.is_set("bounce_queue_lifetime") and main.seconds("bounce_queue_lifetime", "d") < lifetime_s:
-        main.miss("bounce_queue_lifetime", "bounces are kept as long as other mail")
+        main.differ("bounce_queue_lifetime", "bounces are kept as long as other mail")
     main.take("bounce_queue_lifetime", "queue.lifetime_s")
 
     longest_s = min(lifetime_s, int(QueueSettings().retry_max_s))

@@ -23,7 +23,7 @@ NOT_NEEDED = {
     "the node has its own log": """
         syslog_* maillog_file* debug_peer_* debugger_command *_tls_loglevel *_port_logging helpful_warnings
         smtp_tls_note_starttls_offer respectful_logging delay_logging_resolution_limit enable_long_queue_ids
-        smtpd_log_access_permit_actions
+        smtpd_log_access_permit_actions info_log_address_format
     """,
     "the node schedules deliveries and reuses connections by its own measurements": """
         default_process_limit max_idle max_use qmgr_* queue_run_delay in_flow_delay *_destination_concurrency_*
@@ -33,19 +33,20 @@ NOT_NEEDED = {
         smtp_always_send_ehlo smtp_pix_* smtp_randomize_addresses transport_retry_time anvil_* milter_*_timeout
         smtpd_error_sleep_time smtpd_soft_error_limit smtpd_*_timeout smtpd_recipient_overshoot_limit
         postscreen_upstream_proxy_timeout postscreen_cache_* postscreen_*_ttl
-        smtpd_policy_service_m* smtpd_proxy_options
+        smtpd_policy_service_m* smtpd_proxy_options *_recipient_refill_* connection_cache_* smtp_sasl_auth_cache_*
+        smtp_balance_inet_protocols smtp_skip_quit_response *_per_record_deadline *_per_request_deadline
     """,
     "no destination that uses it was taken": "*_destination_recipient_limit *_rate_delay",
     "the node uses TLS 1.2 or later, with the ciphers and session cache of its library": """
         tls_*_cipherlist tls_preempt_cipherlist tls_random_* tls_eecdh_* tls_ssl_options tls_daemon_random_bytes
         *_tls_*ciphers *_tls_*protocols *_tls_session_cache_* smtpd_tls_dh*_param_file smtpd_tls_eecdh_grade
-        smtpd_tls_always_issue_session_ids
+        smtpd_tls_always_issue_session_ids tls_session_ticket_cipher tls_config_*
     """,
     "no connection uses it": """
         *_tls_CAfile *_tls_CApath *_tls_*cert_file *_tls_*key_file *_tls_chain_files *_tls_fingerprint_digest
         *_tls_*verifydepth smtpd_tls_ask_ccert smtp_tls_security_level smtp_use_tls smtp_sasl_*security_options
         smtp_sasl_mechanism_filter smtp_sasl_type smtp_sasl_auth_enable smtp_helo_name proxy_interfaces
-        smtputf8_enable
+        smtputf8_enable *_tls_enforce_peername *_tls_*_cert_match smtp_enforce_tls smtp_sasl_path tls_append_default_CA
     """,
     "it concerns the wording of replies or of the Received field": """
         smtpd_banner smtpd_reject_footer* show_user_unknown_table_name smtpd_tls_received_header postscreen_greet_banner
@@ -53,6 +54,7 @@ NOT_NEEDED = {
     """,
     "it concerns delivery to mailboxes by local(8) or virtual(8)": """
         biff mailbox_size_limit mailbox_delivery_lock forward_path owner_request_special allow_mail_to_*
+        strict_mailbox_ownership virtual_mailbox_lock local_command_shell
         virtual_mailbox_base virtual_mailbox_limit virtual_?id_maps virtual_minimum_uid
     """,
     "the node chooses the protocol's options itself": """
@@ -73,8 +75,6 @@ NOT_NEEDED = {
 """Patterns of parameter names, by the reason why such a parameter is not needed if no topic has used it."""
 NOT_TAKEN = {
     "soft_bounce": "refusals are permanent, and mail is bounced",
-    "sender_bcc_maps": "no copies are made; an archive sink with a rule can make them",
-    "recipient_bcc_maps": "no copies are made; an archive sink with a rule can make them",
     "smtp_send_xforward_command": "the node does not send XFORWARD, so the filter sees the node as the client",
     "internal_mail_filter_classes": "bounces do not pass milters; the dkim sink can sign them",
     "allow_untrusted_routing": "addresses with `%` or `!` are refused from clients that may not relay",
@@ -130,7 +130,7 @@ def _account_for(parameters: Parameters, name: str, *, is_macro: bool) -> None:
     elif written.lower() == _find_neutral(parameters, name).lower():
         parameters.skip(name, "its value changes nothing")
     else:
-        parameters.miss(name, NOT_TAKEN.get(name, "the import has no translation for it"))
+        parameters.miss(name, NOT_TAKEN.get(name, "the node has no equivalent; leave it if you can do without it"))
 
 
 def _find_neutral(parameters: Parameters, name: str) -> str:

@@ -17,20 +17,16 @@ from typing import Any
 from router.patterns import ADDRESSES
 from router.policy import MX_VIA
 from smtp_edge.base.tables.match_list import list_parents
+from smtp_edge.config.own_classes import NOT_IMPORTED
 from smtp_edge.tools.postfix_import.draft import Draft
 from smtp_edge.tools.postfix_import.reading.lists import Domains, is_domain
 from smtp_edge.tools.postfix_import.reading.parameters import Parameters
-from smtp_edge.tools.postfix_import.reading.tables import Table, TableFinder, Unusable, find_value
+from smtp_edge.tools.postfix_import.reading.tables import Table, TableFinder, find_value
 from smtp_edge.tools.postfix_import.topics.direct_delivery import add_direct_delivery
 from smtp_edge.tools.postfix_import.topics.domains import OwnDomains
-from smtp_edge.tools.postfix_import.topics.mailboxes import (
-    FOR_ACCOUNTS,
-    FOR_UNKNOWN_NAMES,
-    SEE_PAGE,
-    check_forward_files,
-    explain_mailboxes,
-)
-from smtp_edge.tools.postfix_import.topics.next_hops import WAITING, Destination, NextHops
+from smtp_edge.tools.postfix_import.topics.filters import open_tables
+from smtp_edge.tools.postfix_import.topics.mailboxes import FOR_ACCOUNTS, FOR_UNKNOWN_NAMES, SEE_PAGE, Mailboxes
+from smtp_edge.tools.postfix_import.topics.next_hops import Destination, NextHops
 
 TRANSPORT_PRIORITY = 400
 BUILT_INTO_SINK = ("error", "retry", "discard")
@@ -42,10 +38,10 @@ SENDER_TRANSPORTS, SENDER_HOSTS = "sender_dependent_default_transport_maps", "se
 class Routes:
     """Adds the routes and smart hosts of an import."""
 
-    def __init__(self, main: Parameters, own: OwnDomains, draft: Draft) -> None:
-        self._main, self._own, self._draft = main, own, draft
+    def __init__(self, main: Parameters, own: OwnDomains, mailboxes: Mailboxes, draft: Draft) -> None:
+        self._main, self._own, self.mailboxes, self._draft = main, own, mailboxes, draft
         self._hops = NextHops(main, draft)
-        self._transports = self._open("transport_maps")
+        self._transports = open_tables(main, "transport_maps", (), draft)
         self._has_parents = "transport_maps" in main.words("parent_domain_matches_subdomains")
         self._direct: dict[str, str] = {}
         """The keys of `transport_maps` whose mail goes to MX hosts, each with its transport."""
@@ -55,6 +51,8 @@ class Routes:
         """The domains that have a route of their own, although only the transport of their class decides about them."""
         self._without_mailboxes: list[str] = []
         """The domains in which every address is either an alias or unknown."""
+        self._with_mailboxes: list[str] = []
+        """The domains in which every address is an alias, an account or unknown."""
 
     @property
     def uses_local(self) -> bool:
@@ -91,14 +89,6 @@ class Routes:
         plain = [table for table in self._transports if table.is_plain]
         return Destination.parse(find_value(plain, domain, *parents, "*") or "")
 
-    def _open(self, name: str) -> list[Table]:
-        try:
-            return TableFinder(self._main, name, self._draft).open_all()
-        except Unusable as error:
-            self._main.miss(name, f"{error}; all mail is deferred, since some would go to the wrong host")
-            self._draft.close(name)
-            return []
-
     def _add_route(self, name: str, comment: str, via: list[str], **conditions: Any) -> None:
         values = {"name": self._draft.choose_name("route", name), **conditions, "via": via}
         self._draft.add("route", comment, values)
@@ -116,12 +106,12 @@ class Routes:
                 parameters.miss(name, "the filter gets rewritten mail from the queue, so what it refuses is bounced")
             via = self._hops.find_via(destination, name)
             if MX_VIA in via:
-                parameters.miss(name, f"it has no next hop, so mail waits for the smart host {WAITING}")
+                parameters.miss(name, f"it has no next hop, so mail waits for the smart host {NOT_IMPORTED}")
                 via = self._hops.wait()
             listeners.setdefault(tuple(via), []).append(listener)
         for hosts, names in listeners.items():
             comment = "The content filter gets all mail of these listeners, and returns it through another one."
-            transit = None if hosts == (WAITING,) else False  # another relay would not take the mail for filtering
+            transit = None if hosts == (NOT_IMPORTED,) else False  # another relay would not take the mail for filtering
             self._add_route("filter", comment, list(hosts), listeners=names, recipients=["*"], transit=transit)
 
     def _add_transport_routes(self) -> bool:
@@ -228,7 +218,11 @@ class Routes:
                 self._without_mailboxes += names if name != "relay" else []
                 continue
             is_local = parameter == "local_transport" and self.uses_local
-            kept = explain_mailboxes(main, self._own) if is_local else ""
+            if is_local and names and not self.mailboxes.takes_unknown_names:
+                self.mailboxes.add_aliases(names[0].replace("*", "any"), self._draft)
+            if is_local or parameter == "mailbox_transport":
+                self.mailboxes.check_forward_files()
+            kept = self.mailboxes.explain() if is_local else ""
             if is_local and not kept:
                 main.take(f"{parameter} mydestination", "aliases forward the mail of all accounts")
                 main.skip(" ".join(FOR_ACCOUNTS), "no mail is delivered to mailboxes")
@@ -239,14 +233,13 @@ class Routes:
                 continue
             if is_local:
                 main.miss("mydestination", kept)
+                self._with_mailboxes += [] if self.mailboxes.takes_unknown_names else names
             via = self._hops.wait() if is_local else self._hops.find_via(destination, self._blame(parameter))
             if not is_local:
                 names = self._route_mapped_hops(name, names, destination.transport)
             if name == "relay":
                 self._route_exceptions(seen)
                 self._by_class[parameter] += names
-            if parameter == "mailbox_transport":
-                check_forward_files(main, self._own)
             main.take(f"{parameter} relayhost" if name == "relay" else parameter, f"the route `{name}`")
             if names:
                 self._add_route(name, f"The domains that Postfix delivered with {parameter}.", via, domains=names)
@@ -290,18 +283,22 @@ class Routes:
             self._others += [domain for domain in unmapped if domain not in seen]
 
     def _add_bounces(self) -> None:
-        """Keep mail that no alias has forwarded from taking the default route, if it came without a check at RCPT."""
-        if self._without_mailboxes:
+        """Bounce the mail for unknown names that was not refused at RCPT, such as that from `sendmail` or an alias."""
+        aliased = [domain for domain in self._own.alias.names if not self._own.local.has(domain)]
+        for name, domains, known, offset in (
+            ("unknown-aliases", aliased, [], -1),  # `transport_maps` do not apply to these domains
+            ("no-mailboxes", self._without_mailboxes, [], 1),
+            ("no-accounts", self._with_mailboxes, self.mailboxes.list_account_tables(), 1),
+        ):
             values = {
                 "use": "transport",
-                "name": "no-mailboxes",
-                "priority": TRANSPORT_PRIORITY + 2,
-                "rule": "rcpt to=" + ",".join(f"*@{domain}" for domain in self._without_mailboxes),
-                "with": {"tables": ["static:{error:5.1.1 unknown user}"], "aliases": ["static:any"]},
+                "name": name,
+                "priority": TRANSPORT_PRIORITY + offset,
+                "rule": "rcpt to=" + ",".join(f"*@{domain}" for domain in domains),
+                "with": {"tables": [*known, "static:{error:5.1.1 unknown user}"], "aliases": ["static:any"]},
             }
-            self._draft.add_sink(
-                "Bounces mail for these domains that no alias forwards. It refuses nobody at RCPT.", values
-            )
+            if domains:
+                self._draft.add_sink("Bounces mail for unknown names. It refuses nobody at RCPT.", values)
 
     def _is_like_default(self, destination: Destination) -> bool:
         default = self._find_destination("default_transport")
@@ -312,7 +309,7 @@ class Routes:
 
     def _add_senders(self) -> None:
         main = self._main
-        tables = {name: self._open(name) for name in (SENDER_TRANSPORTS, SENDER_HOSTS)}
+        tables = {name: open_tables(main, name, (), self._draft) for name in (SENDER_TRANSPORTS, SENDER_HOSTS)}
         keys = []
         for name, opened in tables.items():
             main.take(name, "today's entries are routes with `senders`; later edits of the tables have no effect")
@@ -387,7 +384,7 @@ class Routes:
         values = {
             "use": "transport",
             "name": "by-sender",
-            "priority": TRANSPORT_PRIORITY + 1,
+            "priority": TRANSPORT_PRIORITY + 2,
             "rule": "rcpt to!=" + ",".join(f"*@{domain}" for domain in routed) if routed else None,
             "with": {
                 "sender_tables": [table.name for opened in tables.values() for table in opened],

@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from smtp_edge.cli import cli
+from smtp_edge.cli.setup import import_postfix
 from smtp_edge.tools.postfix_import import service_access
 from smtp_edge.tools.postfix_import.reading.defaults import STANDARD_SERVICES
 
@@ -126,3 +127,55 @@ def test_a_configuration_that_cannot_be_read_gives_exit_code_78(copies: Path, co
     (copies / "main.cf").write_bytes(content)
     done = smtpmesh("import", "postfix", copies, "--to", copies / "node")
     assert (done.exit_code, cause in done.output, (copies / "node").exists()) == (78, True, False)
+
+
+@pytest.fixture
+def without_root_alias(copies: Path) -> Path:
+    (copies / "main.cf").write_text(MAIN + "mydestination = localhost\nmyorigin = localhost\n")
+    (copies / "aliases").write_text("postmaster: root\n")
+    (copies / "passwd").write_text("root:x:0:0::/root:/bin/sh\ndaemon:x:1:1::/:/bin/false\n")
+    return copies
+
+
+def test_the_address_for_root_is_an_option(without_root_alias: Path, tmp_path: Path) -> None:
+    command = "import", "postfix", without_root_alias
+    done = smtpmesh(*command)
+    assert (done.exit_code, "`--root-alias you@example.org`" in " ".join(done.output.split())) == (1, True)
+    for wrong in ("ann", "|cat@a.test", "a@a.test\nann: b@b.test"):
+        assert smtpmesh(*command, "--root-alias", wrong).exit_code == 2
+    assert smtpmesh(*command, "--root-alias", "ops@a.test", "--to", tmp_path / "node").exit_code == 0
+    assert (tmp_path / "node/system.aliases").read_text().startswith("root: ops@a.test\ndaemon: root@localhost\n")
+
+
+@pytest.mark.parametrize(("typed", "code"), [("ops\nops@a.test\n", 0), ("\n", 1)])
+def test_a_terminal_is_asked_for_the_address_for_root(
+    without_root_alias: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, typed: str, code: int
+) -> None:
+    monkeypatch.setattr(import_postfix, "_is_interactive", lambda: True)
+    words = ["import", "postfix", str(without_root_alias), "--to", str(tmp_path / "node")]
+    assert CliRunner().invoke(cli, words, input=typed, catch_exceptions=False).exit_code == code
+    assert ("ops@a.test" in (tmp_path / "node/system.aliases").read_text()) == (code == 0)
+
+
+def test_a_node_that_loses_its_shared_file_is_told_how_to_get_one(copies: Path, tmp_path: Path) -> None:
+    node = tmp_path / "node"
+    smtpmesh("init", node, "--shared")
+    said = [smtpmesh("import", "postfix", copies, "--to", node, "--replace").output for _ in range(2)]
+    assert [f"no longer includes {node}/cluster.toml" in output for output in said] == [True, False]
+    (node / "cluster.toml").rename(node / "cluster.old")
+    assert smtpmesh("split-config", "--config", node / "node.toml").exit_code == 0
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can try the rights of another user")
+def test_the_system_service_gets_a_copy_of_the_key_that_the_package_made(
+    copies: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_access, "CONFIGURATION", tmp_path / "node")
+    monkeypatch.setattr(service_access, "ACCOUNT", "nobody")
+    monkeypatch.setattr(service_access, "PACKAGE_KEYS", [str(key := copies / "key")])
+    key.write_text("the key")
+    key.chmod(0o600)
+    tls = f"smtpd_tls_security_level = may\nsmtpd_tls_cert_file = /dev/null\nsmtpd_tls_key_file = {key}"
+    (copies / "main.cf").write_text(MAIN + tls)
+    done = smtpmesh("import", "postfix", copies, "--to", tmp_path / "node", "--json")
+    assert (json.loads(done.stdout)["not_taken"], (tmp_path / "node/self-signed.key").read_text()) == ({}, "the key")

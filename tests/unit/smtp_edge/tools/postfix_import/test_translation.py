@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import tomllib
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -342,11 +343,35 @@ def test_an_empty_option_is_a_difference_if_main_has_a_value(run: Import) -> Non
     assert result.missed == ["master.cf smtp/unix -o smtp_generic_maps"]
 
 
-@pytest.mark.parametrize(("pattern", "missed"), [(".+", ["sender_canonical_maps"]), (".+@.+", [])])
-def test_a_pattern_that_also_rewrites_the_sender_of_bounces_is_named(run: Import, pattern: str, missed: object) -> None:
-    assert (
-        run("sender_canonical_maps = regexp:/etc/postfix/from", **{"from": f"/{pattern}/ a@a.test\n"}).missed == missed
-    )
+@pytest.mark.parametrize(
+    ("lines", "name"),
+    [
+        ("sender_canonical_maps = regexp:{{/.+/ a@a.test}}", "sender_canonical_maps"),
+        ("sender_canonical_maps = regexp:{{/.+@.+/ a@a.test}}", ""),
+        ("smtp_tls_security_level = encrypt\nsmtp_tls_wrappermode = yes", "smtp_tls_wrappermode"),
+        ("smtp_tls_security_level = secure\nsmtp_tls_wrappermode = yes", ""),
+        ("smtp_tls_security_level = encrypt\nsmtp_tls_enforce_peername = no", ""),
+        ("bounce_queue_lifetime = 1h", "bounce_queue_lifetime"),
+    ],
+)
+def test_a_difference_on_purpose_is_listed_and_needs_no_decision(run: Import, lines: str, name: str) -> None:
+    result = run(lines)
+    assert (result.missed, re.findall(r"(?m)^  - (\w+): ", result.text)) == ([], [name] if name else [])
+
+
+@pytest.mark.parametrize(
+    ("lines", "priority", "missed"),
+    [
+        ("header_checks = regexp:{{/^X:/ HOLD}}", 50, []),
+        ("masquerade_domains = a.test", 2010, []),
+        ("masquerade_domains = a.test\nheader_checks = regexp:{{/^X:/ HOLD}}", 2010, ["sender_bcc_maps"]),
+    ],
+)
+def test_blind_copies_are_looked_up_after_rewriting(run: Import, lines: str, priority: int, missed: object) -> None:
+    result = run(f"sender_bcc_maps = inline:{{a@a.test=b@b.test}}\n{lines}")
+    sink = result.sink("bcc")
+    assert sink["with"]["sender_tables"] == ["inline:{a@a.test=b@b.test}"]
+    assert (sink["priority"], result.missed) == (priority, missed)
 
 
 BY_SENDER = "sender_dependent_relayhost_maps = inline:{@shop.test=[shop.example.net]}\n"
@@ -491,6 +516,24 @@ PASSWD = "root:x:0:0::/root:/bin/sh\nann:x:1000:1000::/home/ann:/bin/sh\n"
 def test_local_domains_are_taken_if_every_account_is_forwarded(run: Import, lines: str, aliases: str) -> None:
     result = run(LOCAL + lines, aliases=aliases, passwd=PASSWD)
     assert (result.missed, [route["name"] for route in result.toml["route"]]) == ([], ["default"])
+
+
+SYSTEM = "root:x:0:0::/root:/bin/sh\ndaemon:x:1:1::/:\nadmin:x:500:1::/:\nnobody:x:65534:1::/:\nodd:x:y:1::/:\n"
+
+
+@pytest.mark.parametrize(
+    ("aliases", "added", "missed"),
+    [
+        ("root: a@far.test\npostmaster: root", "daemon admin nobody mailer-daemon", []),
+        ("root: a@far.test\ndaemon: b@far.test", "admin nobody postmaster mailer-daemon", []),
+        ("root: admin", "daemon nobody postmaster mailer-daemon", ["mydestination"]),
+    ],
+)
+def test_system_accounts_follow_the_alias_of_root(run: Import, aliases: str, added: str, missed: object) -> None:
+    result = run(LOCAL, aliases=aliases, passwd=SYSTEM)
+    assert result.files["system.aliases"] == "".join(f"{name}: root@relay.example.org\n" for name in added.split())
+    assert result.sink("aliases")["with"]["tables"][-1].endswith("/node/system.aliases")
+    assert result.missed == missed
 
 
 def test_a_local_alias_leads_past_a_virtual_alias_into_the_mailbox(run: Import) -> None:
