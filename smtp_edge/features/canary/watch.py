@@ -7,9 +7,9 @@ The relay that has sent a canary waits for it. A host is set aside after these s
     3  several canaries (a volley) are sent at once, and all of them become overdue
     4  a witness that is then sent arrives too
 
-Any newer canary of the host that arrives ends the inquiry. The witnesses show that the way back worked before the
-volley and after it. Without the first one, a provider that only retries later than another after an outage of the
-mailbox would be set aside. An inquiry is lost with its relay, and the next sender begins anew.
+A canary of the host that arrives ends the inquiry, unless it is older than the volley. The witnesses show that the way
+back worked before the volley and after it. Without the first one, a provider that only retries later than another after
+an outage of the mailbox would be set aside. An inquiry is lost with its relay, and the next sender begins anew.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from msgspec.structs import replace
 from smtp_edge.features.canary.plan import WITNESSES, Plan
 from smtp_edge.features.canary.record import HostRecord
 
+PATIENCE = 1.25
+"""A canary may take this many times as long as the last one. A slow host would otherwise be in doubt all the time."""
 MARKS_MAX = 1000
 """Most canaries after the last good one for which the count of the host's messages is remembered."""
 
@@ -75,11 +77,12 @@ class Watch:
             self._sent_at = now - max(0, wall_ms - record.sent.sent_ms) / 1000
             self._spent_until = max(self._spent_until, self._sent_at) + count * plan.gap_s
         if record.newest != before.newest or record.is_set_aside != before.is_set_aside:
-            self._end_inquiry()
             over = record.newest if record.is_set_aside == before.is_set_aside else record.sent.number
+            if over > self._volley_after:
+                self._end_inquiry()
+                self._wanted = int(record.is_set_aside and record.newest > before.newest)
             self._pending = {number: at for number, at in self._pending.items() if number > over}
             self._marks = {number: mark for number, mark in self._marks.items() if number >= record.newest}
-            self._wanted = int(record.is_set_aside and record.newest > before.newest)
         if len(self._marks) < MARKS_MAX:
             self._marks.setdefault(record.sent.number, accepted)
 
@@ -114,8 +117,7 @@ class Watch:
     def review(self, others: Mapping[str, HostRecord], plan: Plan, sight: Sight, now: float) -> HostRecord:
         """Take the next step of the inquiry, if one is due, and return the host's record with its result."""
         record = self._heard
-        # A host that is known to be slow gets that much more time, or it would be set aside again and again.
-        patience_s = plan.timeout_s + (record.last.took_ms / 1000 if record.last is not None else 0.0)
+        patience_s = max(plan.timeout_s, PATIENCE * record.last.took_ms / 1000 if record.last is not None else 0.0)
         for number in [number for number, at in self._pending.items() if now - at >= patience_s]:
             del self._pending[number]
             self._misses += number > self._volley_after

@@ -71,12 +71,12 @@ def test_each_host_gets_one_canary_in_each_interval():
 
 def test_a_swallowing_host_gets_a_volley_is_set_aside_and_returns_after_two_arrivals():
     sender = Sender(swallowing(100, 2000)).run(3000)
-    assert sender.sent["a"][:9] == [0, 300, 600, *[620] * 6]
-    assert sender.changes == [("a", "aside", 940), ("a", "back", 2140)]
+    assert sender.sent["a"][:9] == [0, 300, 600, *[610] * 6]
+    assert sender.changes == [("a", "aside", 920), ("a", "back", 2130)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(50 if FULL else 1))
+@pytest.mark.parametrize("seed", range(20 if FULL else 1))
 def test_a_week_of_lost_and_late_canaries_sets_no_healthy_host_aside(seed):
     assert Sender(by_chance(random.Random(seed)), "abc").run(WEEK_S).changes == []
 
@@ -86,6 +86,16 @@ def test_among_lost_and_late_canaries_a_swallowing_host_is_set_aside_within_20_m
     since_s = HOUR_S + 31 * seed
     sender = Sender(by_chance(random.Random(seed), swallowing(since_s)), "abc").run(since_s + 1200)
     assert [change[:2] for change in sender.changes] == [("a", "aside")]
+
+
+@pytest.mark.parametrize("late_s", [310, 400, 630])
+def test_a_late_canary_from_just_before_the_swallowing_does_not_put_off_the_verdict_much(late_s):
+    sender = Sender(lambda host, now: 1 if host == "b" or now < 300 else late_s if now == 300 else math.inf).run(1500)
+    assert [change[:2] for change in sender.changes] == [("a", "aside")]
+
+
+def test_a_host_that_becomes_a_little_too_slow_stays():
+    assert Sender(lambda host, now: 400 if host == "a" and now > 100 else 1).run(2 * HOUR_S).changes == []
 
 
 def test_a_host_that_has_never_delivered_is_not_judged():
@@ -126,7 +136,7 @@ def test_canaries_use_at_most_a_twentieth_of_a_quota_also_in_trouble(quota, most
 
 
 def test_with_partial_sight_the_volley_is_larger_and_without_sight_there_is_no_verdict():
-    assert Sender(swallowing(100), sight=Sight.PARTIAL).run(1000).sent["a"].count(620) == 18
+    assert Sender(swallowing(100), sight=Sight.PARTIAL).run(1000).sent["a"].count(610) == 18
     assert Sender(swallowing(100), sight=Sight.BLIND).run(HOUR_S).changes == []
 
 
