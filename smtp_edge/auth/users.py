@@ -22,7 +22,7 @@ from typing import NamedTuple, TypeVar
 
 from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.auth.password_hashes import parse_hash, verify_hash
-from smtp_edge.config.tables import TableError, load_table, split_lines
+from smtp_edge.config.tables import TableError, clean_table, load_table, split_lines
 from smtp_edge.envelope import Client
 
 T = TypeVar("T")
@@ -118,7 +118,7 @@ def set_user(text: str, user: str, hashed: str | None) -> str:
 
     All other lines stay as they are. Raises ValueError.
     """
-    entries = list(split_lines(text, stands_alone=lambda _line: True))
+    entries = list(split_lines(clean_table(text), stands_alone=lambda _line: True))
     if any(entry.text.count(":") > 1 for entry in entries):
         raise ValueError("its lines have further fields, as in /etc/shadow; change it with the program that writes it")
     own = [entry.number for entry in entries if entry.text.partition(":")[0].strip() == user]
@@ -129,7 +129,7 @@ def set_user(text: str, user: str, hashed: str | None) -> str:
     lines = [line for number, line in enumerate(text.split("\n"), 1) if number not in own]
     if hashed:
         lines.insert(own[0] - 1 if own else -1, f"{user}:{hashed}")
-    _parse_users("\n".join(lines))  # a running node would ignore the whole file for a mistake in another line
+    _parse_users(clean_table("\n".join(lines)))  # a running node would ignore the whole file for any mistake
     return "\n".join(lines)
 
 

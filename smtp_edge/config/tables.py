@@ -3,6 +3,7 @@
 All tables share the rules of this module, and differ only in what the fields of a line mean:
 
     encodings and line ends    as in `text_files`
+    invisible characters       as in `text_files.drop_invisible`
     `#`                        begins a comment, at the start of a line or of a field
     an indented line           continues the previous line, as in Postfix
     fields                     are separated by blanks, commas or semicolons, and may be quoted as in CSV
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from router.patterns import ADDRESSES, NULL_SENDER, POSTMASTER
-from smtp_edge.config.text_files import TextFileError, decode_commented_text
+from smtp_edge.config.text_files import TextFileError, decode_commented_text, drop_invisible
 from smtp_edge.config.values.section import show_value
 
 T = TypeVar("T")
@@ -73,18 +74,33 @@ class Line:
             raise self.refuse(str(error)) from None
 
 
-def load_table(path: Path, parse: Callable[[str], T]) -> T:
+def load_table(path: Path, parse: Callable[[str], T], doubt: Skip = skip_nothing, *, is_exact: bool = False) -> T:
     """Read a file, and return what `parse` makes of its text. Raises OSError, or TableError with the file's name."""
     with path.open("rb") as file:
         raw = file.read(FILE_BYTES_MAX + 1)
     if len(raw) > FILE_BYTES_MAX:
         raise TableError(f"{path} is larger than {FILE_BYTES_MAX >> 20} MiB")
     try:
-        return parse(decode_commented_text(raw))
+        return parse(clean_table(decode_commented_text(raw), doubt, is_exact=is_exact))
     except TextFileError as error:
         raise TableError(f"{path} {error}") from None
     except TableError as error:
         raise TableError(f"{path}: {error}") from None
+
+
+def clean_table(text: str, doubt: Skip = skip_nothing, *, is_exact: bool = False) -> str:
+    """Apply `drop_invisible` to each line, and call `doubt` for the lines whose meaning is not plain."""
+    lines = text.split("\n")
+    for at, line in enumerate(lines):
+        if line.isascii() and line.replace("\t", "").isprintable():  # block lists have millions of such lines
+            continue
+        lines[at], found = drop_invisible(line, is_exact=is_exact)
+        is_unindented = line[0].isspace() and lines[at][:1] not in f"#{BLANKS}"
+        if found:
+            doubt(Line(at + 1, line).refuse(f"it has {found}; type the line again"))
+        elif is_unindented and doubt is not skip_nothing:  # this is worth a warning, but no refusal of the file
+            doubt(Line(at + 1, line).refuse("it begins with an unusual space, which does not continue an entry"))
+    return "\n".join(lines)
 
 
 def split_lines(text: str, *, stands_alone: Callable[[str], bool] = lambda _line: False) -> Iterator[Line]:

@@ -23,12 +23,16 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-_TYPOGRAPHIC = {
-    "\u201c": "a typographic quote \u201c", "\u201d": "a typographic quote \u201d",
-    "\u201e": "a typographic quote \u201e", "\u2018": "a typographic quote \u2018",
-    "\u2019": "a typographic quote \u2019", "\u00a0": "a non-breaking space",
-    "\u200b": "an invisible character (U+200B)", "\ufeff": "an invisible character (U+FEFF)",
-}  # fmt: skip
+_QUOTES = "\u2018\u2019\u201c\u201d\u201e"
+_BLANK = re.compile(r"[\x85\xa0\u1680\u2000-\u200a\u202f\u205f\u2800\u3000]")
+"""Matches a character that looks like a space."""
+_JOINER = re.compile(r"[\u200c\u200d\ufe00-\ufe0f]+")
+"""Matches characters that are part of the spelling in scripts such as Persian, and of emoji."""
+_INVISIBLE = re.compile(
+    r"[\x01-\x08\x0e-\x1f\x7f-\xa0\xad\u034f\u061c\u115f\u1160\u1680\u17b4\u17b5\u180b-\u180f\u2000-\u200f\u2028-\u202f"
+    r"\u205f-\u206f\u2800\u3000\u3164\ufe00-\ufe0f\ufeff\uffa0\ufff9-\ufffb\U000e0000-\U000e0fff]+"
+)
+"""Matches control characters, unusual spaces, and characters without width."""
 
 
 class TextFileError(ValueError):
@@ -128,6 +132,34 @@ def explain_pem(path: Path) -> str:
     return ""
 
 
+def drop_invisible(line: str, *, is_exact: bool = False) -> tuple[str, str]:
+    """Return a line of a table or list as it looks, and a description of the first doubtful character, if any.
+
+    An unusual space becomes a plain one, or is dropped at the start. Other invisible characters are dropped. That is
+    doubtful within a word, where one may stand for a space or a line end. With `is_exact`, as for patterns and
+    passwords, they may be meant, so all but those at the start are kept and doubtful. A comment has no doubts.
+    """
+    doubts: list[str] = []
+
+    def replace(found: re.Match[str]) -> str:
+        before, after = line[found.start() - 1 : found.start()], line[found.end() : found.end() + 1]
+        if not before or (not before.isascii() and _JOINER.fullmatch(found[0])):
+            return found[0] if before else ""
+        is_blank = _BLANK.search(found[0])
+        is_in_word = not is_blank and before.strip(" \t,;:") and after.strip(" \t,;:")
+        if (is_exact or is_in_word) and not doubts:
+            doubts.append(find_typographic(found[0]))
+        return found[0] if is_exact else " " if is_blank else ""
+
+    visible = _INVISIBLE.sub(replace, line)
+    return visible, "" if visible.lstrip().startswith("#") else "".join(doubts)
+
+
 def find_typographic(line: str) -> str:
     """Describe the first typographic quote or invisible character in a line. Empty if there is none."""
-    return next((_TYPOGRAPHIC[character] for character in line if character in _TYPOGRAPHIC), "")
+    for character in line:
+        if character in _QUOTES:
+            return f"a typographic quote {character}"
+        if _INVISIBLE.match(character):
+            return "a non-breaking space" if character == "\xa0" else f"an invisible character (U+{ord(character):04X})"
+    return ""

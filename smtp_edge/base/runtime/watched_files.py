@@ -53,6 +53,8 @@ class Watched(Generic[T]):
         """Called on the event loop after `value` has been replaced by a different one."""
         self.find_warning: Callable[[T], str] = lambda _: ""
         """Returns the `warning` for a value."""
+        self.notes: Sequence[str] = ()
+        """Further warnings, about the text from which the value was built."""
 
     def __str__(self) -> str:
         return " and ".join(map(str, self.paths))
@@ -60,7 +62,7 @@ class Watched(Generic[T]):
     @property
     def warning(self) -> str:
         """The part of the files that `value` leaves out, such as a wrong line, or an empty string."""
-        return self.find_warning(self.value)
+        return "; ".join(filter(None, (*self.notes, self.find_warning(self.value))))
 
     def describe_fault(self) -> str:
         """Return `fault` with the names of the files, unless it names one already."""

@@ -17,14 +17,12 @@ from typing import Generic, Protocol, TypeVar
 from router.addresses import fold_text
 from smtp_edge.base.runtime.outside_server import OutsideServer
 from smtp_edge.base.runtime.watched_files import Watched
-from smtp_edge.base.tables.file import watch_table
+from smtp_edge.base.tables.file import LINES_NAMED_MAX, watch_table
 from smtp_edge.base.tables.servers import Servers
 from smtp_edge.base.tables.table import LookupFailed, LookupTable
 from smtp_edge.config.tables import Skip, TableError, skip_nothing, split_postfix_lines
 from smtp_edge.config.values.table_names import TableName, split_names, strip_braces
 
-SKIPPED_NAMED_MAX = 10
-"""Most skipped lines of one file that a warning names."""
 _ENTRY = re.compile(r'((?:[^\s"\\]|\\.|"(?:[^"\\]|\\.)*")+)\s+(.+)', re.ASCII)
 """Matches a key, which may have blanks within quotes, and its value."""
 _ALIAS = re.compile(r'(?:"([^"]*)"|([^\s:"]+))\s*:\s*(.+)')
@@ -74,7 +72,7 @@ def _parse_file(path: str, parse: Callable[[str, Skip], C], text: str) -> _Parse
     if not skipped:
         return _Parsed(content)
     count = "1 line is" if len(skipped) == 1 else f"{len(skipped)} lines are"
-    return _Parsed(content, f"{path}: {count} skipped: {'; '.join(map(str, skipped[:SKIPPED_NAMED_MAX]))}")
+    return _Parsed(content, f"{path}: {count} skipped: {'; '.join(map(str, skipped[:LINES_NAMED_MAX]))}")
 
 
 class TextTable(LookupTable, Generic[C]):
@@ -89,7 +87,8 @@ class TextTable(LookupTable, Generic[C]):
             except TableError as error:
                 raise TableError(f"{name}: {error}") from None
         else:
-            self._source = watch_table(self, name.source, partial(_parse_file, name.source, parse))
+            is_exact = name.type in ("regexp", "pcre")
+            self._source = watch_table(self, name.source, partial(_parse_file, name.source, parse), is_exact=is_exact)
             self._source.find_warning = lambda parsed: parsed.warning
 
     async def current(self) -> C:

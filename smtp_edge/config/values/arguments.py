@@ -60,13 +60,17 @@ class _ArgumentParser(Parser):
             if not isinstance(value, dict):
                 raise must_be("a table", value)
             item_kind = arguments[-1] if arguments else Any
-            return {key: self.parse(item_kind, item, f"{place}.{key}") for key, item in value.items()}
+            return {
+                self.clean(key, place): self.parse(item_kind, item, f"{place}.{key}") for key, item in value.items()
+            }
         if origin in (int, float) and value == math.inf:  # which means "no limit"
             return value
         return convert_plain(kind, value) if origin in (Literal, str, bool, int, float, Path) else value
 
     def _convert_union(self, kinds: list[Any], value: Any, place: str) -> Any:
         """Convert a value to its own type if that is allowed, or else to the first that fits, or else to the last."""
+        if abc.Sequence[str] in kinds:  # the value may be a list in one text
+            value = self.clean(value, place)
         for kind in sorted(kinds, key=lambda kind: kind is not type(value)):
             trial = _ArgumentParser({})
             converted = trial.parse(kind, value, place)

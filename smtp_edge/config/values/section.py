@@ -27,6 +27,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import FieldInfo
 
+from smtp_edge.config.text_files import drop_invisible
 from smtp_edge.config.values.problem import Problem, suggest
 
 SHOWN_CHARACTERS_MAX = 60
@@ -40,6 +41,8 @@ REPLACED = {"xclient_networks": '[[sink]] with use = "xclient" and with = { netw
 NO_KEYS = ("given", "sources")
 """The fields that record where a section came from, and that are not keys of the file."""
 _BOUNDS = {"ge": "at least", "gt": "greater than", "le": "at most", "lt": "less than"}
+_EXACT = re.compile(r"\b(?:regexp|pcre):\{")
+"""Matches the start of patterns. In these, as in the words of a command, an invisible character may be meant."""
 _ZEROS = re.compile(r"\.0+$")
 _WRONG: Any = object()
 """The parser returns this marker in place of an invalid value, after it has recorded the error."""
@@ -134,8 +137,18 @@ class Parser:
             if _is_section(kind):
                 raise ValueError(f"must be written [[{key}]], because there can be several, not [{key}]")
             raise must_be('a list: ["...", "..."]', value)
-        items = tuple(self.parse(kind, item, f"{place}[{number}]") for number, item in enumerate(value))
+        places = (f"{place}[{number}]" for number in range(len(value)))
+        items = tuple(self.parse(kind, self.clean(item, at), at) for item, at in zip(value, places, strict=True))
         return _WRONG if any(item is _WRONG for item in items) else items
+
+    def clean(self, item: Any, place: str) -> Any:
+        """Return an item of a list without invisible characters, and record an error if one is doubtful."""
+        if not isinstance(item, str) or _EXACT.search(item) or place.rpartition("[")[0].endswith("command"):
+            return item
+        visible, found = drop_invisible(item)
+        if found:
+            self.problems.append(Problem(place, f"has {found}; type it again"))
+        return item if visible == item else visible.strip()
 
     def _convert_table(self, kind: type[Section], table: object, place: str) -> Any:
         if not isinstance(table, Mapping):

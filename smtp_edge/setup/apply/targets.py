@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from smtp_edge.base.monitoring.error_text import ExplainedError
-from smtp_edge.config.text_files import TextFileError, read_text
+from smtp_edge.config.tables import TableError, load_table
 from smtp_edge.setup.new_node.system_service import CONFIGURATION
 
 TARGETS_FILE = "apply.targets"
@@ -60,11 +60,14 @@ def parse_target(text: str, folder: Path) -> Target:
 def read_targets(folder: Path) -> list[Target]:
     """Read the list in a node's folder, which may be missing. Raises ExplainedError."""
     try:
-        lines = [re.sub(r"(^|\s)#.*", "", line).strip() for line in read_text(folder / TARGETS_FILE).split("\n")]
+        text = load_table(folder / TARGETS_FILE, str)
+        lines = [re.sub(r"(^|\s)#.*", "", line).strip() for line in text.split("\n")]
         return [parse_target(line, folder) for line in lines if line]
     except FileNotFoundError:
         return []
-    except (OSError, TextFileError, ExplainedError) as error:
+    except TableError as error:
+        raise ExplainedError(str(error)) from error
+    except (OSError, ExplainedError) as error:
         raise ExplainedError(f"{folder / TARGETS_FILE}: {error}") from error
 
 

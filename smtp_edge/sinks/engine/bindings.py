@@ -18,6 +18,7 @@ from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.async_methods import check_async
 from smtp_edge.base.runtime.late_import import import_named
 from smtp_edge.config.settings import SinkSettings, SmartHostSettings, sink_names
+from smtp_edge.config.text_files import drop_invisible
 from smtp_edge.config.values.arguments import parse_arguments
 from smtp_edge.config.values.section import convert_like
 from smtp_edge.sinks.api import BEFORE_250, EVENTS, Sink
@@ -141,9 +142,12 @@ def _load(number: int, section: SinkSettings, name: str) -> Binding:
     _check_commands(where, sink, section, answers="command" in events)
     try:
         ruled = [event for event in events if not (sink.own_addresses and event in OWN_ADDRESS_EVENTS)]
-        rule = parse_rule(section.rule, events=ruled)
+        text, doubt = drop_invisible(section.rule)
+        rule = parse_rule(text, events=ruled)
     except RuleError as error:
         raise SinkError(f"{where}: {error}") from None
+    if doubt:
+        sink.setting_warnings = (*sink.setting_warnings, f"its rule has {doubt}; type it again")
     if section.on_failure != TEMPFAIL and not set(events) & set(BEFORE_250):
         raise SinkError(
             f"{where}: on_failure = {section.on_failure!r} is for sinks before the 250; "
