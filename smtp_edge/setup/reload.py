@@ -20,6 +20,7 @@ from typing import Protocol
 import structlog
 
 from gossip.pki.revocation_files import SUFFIX
+from smtp_edge.base.monitoring.error_text import tidy_error_text
 from smtp_edge.config.diff import compare, find_files, hold_back
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.settings import Settings
@@ -151,7 +152,9 @@ class Reloader:
         try:
             wanted, warnings, contents = await asyncio.to_thread(_read, self._path, before, self._derive)
         except ConfigurationError as error:
-            return ReloadReport(mistakes=tuple(f"{it.file or error.path}: {it}" for it in error.problems))
+            return ReloadReport(
+                mistakes=tuple(tidy_error_text(f"{it.file or error.path}: {it}") for it in error.problems)
+            )
         difference = compare(before, wanted)
         known = self._contents
         changed = [f"{name} {CONTENT}" for name, digest in contents.items() if known.get(name, digest) != digest]
@@ -162,7 +165,7 @@ class Reloader:
         try:
             sessions = await self._node.reconfigure(hold_back(before, wanted))
         except ReloadError as error:
-            return ReloadReport(mistakes=(f"{wanted.sources}: {error}",))
+            return ReloadReport(mistakes=(tidy_error_text(f"{wanted.sources}: {error}"),))
         self._contents = contents
         return ReloadReport(report.applied, report.restart, report.warnings, sessions=sessions)
 

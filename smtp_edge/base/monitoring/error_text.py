@@ -17,6 +17,8 @@ _PYTHON_PARTS = re.compile(r"\[Errno -?\d+\] |\[(?:SSL|X509)(?:: \w+)?\] (?=\S)|
 _SECRET = re.compile(
     r"""(?: ( ://[^\s:/]{0,200}: ) \S{1,500} (?=@)                      # the password of a URL (RFC 3986 3.2.1)
           | ( (?:url=(?:URL\()?'?|to\ host\ ) https?://[^\s/?'@]{1,300}[/?] ) [^\s']+  # aiohttp: a path can be a token
+          | ( ' [\w.@+-]{1,200} : ) (?!//) [^\s']{1,500} (?=@[^\s'@]*'\ is\ not)  # a login in a setting for a host
+          | ( \b whsec_ ) [\w+/=]{8,}                                   # a signing secret in place of its file
           | ( [?&] [\w-]{0,30} (?:token|key|secret|password|sig|signature|auth|code) = ) [^\s&'"]+
           | ( \b (?:ssl)? password = ) (?: '[^']{0,500}' | [^\s'"]+ )   # a connection string
           | ( \b Authorization ['":,\ ]{1,5} (?:Bearer|Basic) \  ) [^\s'"]+

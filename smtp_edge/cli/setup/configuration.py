@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from smtp_edge.base.monitoring.error_text import tidy_error_text
 from smtp_edge.cli.shared.common import (
     CONFIG,
     EXIT_BAD_CONFIGURATION,
@@ -73,7 +74,9 @@ def _examine(config: Path) -> dict[str, Any]:
         problems = error.problems
     return {
         "config": str(config),
-        "problems": [{"key": it.key, "text": it.text, "file": str(it.file or config)} for it in problems],
+        "problems": [
+            {"key": it.key, "text": tidy_error_text(it.text), "file": str(it.file or config)} for it in problems
+        ],
         "warnings": [str(warning) for warning in warnings],
         "cluster": cluster,
         "nodes": nodes,

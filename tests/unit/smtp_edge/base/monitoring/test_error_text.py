@@ -50,6 +50,8 @@ def test_the_reason_of_a_warning_loses_the_error_number() -> None:
         ('invalid percent-encoded token: "s3%"', 'invalid percent-encoded token: "***"'),
         ("400, message='bad', url='https://a.example/T1/s3?x=1'", "400, message='bad', url='https://a.example/***'"),
         ("Connection timeout to host http://a.example:81/s3", "Connection timeout to host http://a.example:81/***"),
+        ("'ann:s3@a.example:25' is not a host name", "'ann:***@a.example:25' is not a host name"),
+        ("No such file: 'whsec_czNjcmV0cw=='", "No such file: 'whsec_***'"),
         ("GET /in?a=1&api_key=s3&b=2 failed", "GET /in?a=1&api_key=***&b=2 failed"),
         ("host=db password='s 3' sslpassword=s3 user=ann", "host=db password=*** sslpassword=*** user=ann"),
         ("{'Authorization': 'Bearer s3.x'}", "{'Authorization': 'Bearer ***'}"),

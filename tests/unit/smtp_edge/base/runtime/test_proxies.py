@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 from yarl import URL
@@ -17,6 +18,7 @@ from yarl import URL
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.http_client import ProxyFailed, _parse_proxy, use_proxy
 from smtp_edge.base.runtime.outside_server import ServerOut, show_outages
+from smtp_edge.cli import cli
 from smtp_edge.config.checks.oauth import find_url_fault
 from smtp_edge.config.settings import MtaStsSettings, OAuthSettings
 from smtp_edge.core.send.connection.access_tokens import AccessTokens, TokenFault
@@ -168,3 +170,11 @@ async def test_a_smart_host_that_quotes_the_login_shows_no_secret(mechanism: str
                 client.log_in_by_token("ann", "MARK-1", (host, port)) if by_token else client.log_in("ann", "MARK-1")
             )
         client.close()
+
+
+@pytest.mark.parametrize("options", [[], ["--json"]])
+def test_a_login_in_a_faulty_setting_is_not_shown(tmp_path: Path, options: list[str]) -> None:
+    (config := tmp_path / "node.toml").write_text('[[smart_host]]\nname = "out"\nhost = "smtp://ann:MARK@a.test"\n')
+    output = CliRunner().invoke(cli, ["check-config", "--config", str(config), *options]).output
+    assert "smtp://ann:***@a.test" in output
+    assert "MARK" not in output
