@@ -28,7 +28,10 @@ def translate(machine: Machine, folder: Path, root_alias: str = "") -> tuple[Dra
     draft.update("node", hostname=main["myhostname"])
     main.take("myhostname", "node.hostname")
     if machine.copies is not None and not main.is_set("myhostname"):
-        main.miss("myhostname", f"the copies do not say the server's name, so {main['myhostname']} is assumed")
+        advice = "add the line that `postconf myhostname` prints on the server to main.cf"
+        main.miss(
+            "myhostname", f"the copies do not say the server's name, so {main['myhostname']} is assumed; {advice}"
+        )
     own = OwnDomains.read(main, draft)
     entrances = add_listeners(main, own, draft)
     routes = Routes(main, own, Mailboxes(main, own, root_alias), draft)

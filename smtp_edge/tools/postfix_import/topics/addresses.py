@@ -17,6 +17,7 @@ from smtp_edge.tools.postfix_import.reading.tables import FAILING, Table, TableF
 from smtp_edge.tools.postfix_import.topics.domains import OwnDomains
 from smtp_edge.tools.postfix_import.topics.filters import list_actions, open_tables
 from smtp_edge.tools.postfix_import.topics.listeners import Entrance
+from smtp_edge.tools.postfix_import.topics.mailboxes import REQUIRED_NAMES
 from smtp_edge.tools.postfix_import.topics.routes import Routes
 
 BLIND_COPY_PRIORITY = 50
@@ -28,8 +29,7 @@ VIRTUAL_PRIORITY, LOCAL_PRIORITY = 310, 320
 CANONICAL_PRIORITY = 2000
 GENERIC_PRIORITY = 30000
 CANONICAL_KINDS = ("sender_canonical", "recipient_canonical", "canonical")
-ALWAYS_KNOWN = "inline:{postmaster=ok, mailer-daemon=ok}"
-"""The local recipients that Postfix accepts without a lookup."""
+ALWAYS_KNOWN = "inline:{" + ", ".join(f"{name}=ok" for name in REQUIRED_NAMES) + "}"
 NULL_SENDER_KEY = '""'
 """The key with which Postfix looks up the empty sender in canonical tables."""
 _NOT_AN_ADDRESS = re.compile(r'(?:^|,)\s*"?(?:\||/|:include:)')

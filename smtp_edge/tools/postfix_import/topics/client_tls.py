@@ -28,7 +28,7 @@ NO_NAME = "not-imported.invalid"
 """A name that no authority certifies (RFC 6761 section 6.4). Mail waits while [[tls]] demands it."""
 SYSTEM_AUTHORITIES = (
     "/etc/ssl/certs", "/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs", "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/cert.pem", "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem", "/etc/ssl/ca-bundle.pem", "/etc/ssl/certs/ca-bundle.crt",
 )  # fmt: skip
 
 
