@@ -16,6 +16,8 @@ from smtp_edge.core.queue.sql.rows import SCHEMA_VERSION
 
 CHECKPOINT_PAGES = 4000
 """The number of log pages (32 MiB) between checkpoints. Each checkpoint costs two syncs."""
+LOG_BYTES_KEPT = 48 * 1024 * 1024
+"""A log that has grown beyond this size is cut back after the next checkpoint."""
 LATEST = 4
 """When the log has this many times `CHECKPOINT_PAGES`, a checkpoint waits for readers instead of being postponed."""
 PAGES_PER_CHANGE = 8.0
@@ -30,6 +32,11 @@ class WriteAheadLog:
         self._connection, self._lock = connection, lock
         self._changes = 0
         self._pages_per_change = PAGES_PER_CHANGE
+
+    @property
+    def has_readers(self) -> bool:
+        """Whether `empty` would have to wait for a reader of this process."""
+        return self._lock.readers > 0
 
     def note(self, changes: int) -> None:
         """Count committed changes, and make a checkpoint if one is due. Raises sqlite3.Error."""
@@ -74,7 +81,7 @@ class CheckpointLock:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._readers = 0
+        self.readers = 0
         self._closed = False
 
     @contextmanager
@@ -82,22 +89,22 @@ class CheckpointLock:
         """Hold the lock as one of several readers; waits while a checkpoint runs."""
         with self._changed:
             self._changed.wait_for(lambda: not self._closed)
-            self._readers += 1
+            self.readers += 1
         try:
             yield
         finally:
             with self._changed:
-                self._readers -= 1
+                self.readers -= 1
                 self._changed.notify_all()
 
     @contextmanager
     def alone(self, *, wait: bool) -> Iterator[bool]:
         """Hold the lock alone. Yields False at once if there are readers and `wait` is not set."""
         with self._changed:
-            entered = wait or not self._readers
+            entered = wait or not self.readers
             if entered:
                 self._closed = True
-                self._changed.wait_for(lambda: not self._readers)
+                self._changed.wait_for(lambda: not self.readers)
         if not entered:
             yield False
             return

@@ -41,7 +41,7 @@ from smtp_edge.core.queue.sql.rows import PAGE_BYTES, SCHEMA_VERSION, CorruptRow
 from smtp_edge.core.queue.sql.runs import QueueRuns
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import TotalsChanges
-from smtp_edge.core.queue.sqlite.checkpoint import CheckpointLock, WriteAheadLog
+from smtp_edge.core.queue.sqlite.checkpoint import LOG_BYTES_KEPT, CheckpointLock, WriteAheadLog
 from smtp_edge.core.queue.sqlite.migrations import migrate
 from smtp_edge.core.queue.sqlite.writer import DiskReserve, SQLiteWriter
 
@@ -107,6 +107,7 @@ class SQLiteStore(DatabaseStore):
         return self._writer_type(
             connection,
             WriteAheadLog(connection, self._checkpoint_lock),
+            self._directory,
             test_disk=self._test_disk,
             free_reserve=self._reserve.release,
             remove_file=self._remove_file,
@@ -187,7 +188,10 @@ class SQLiteStore(DatabaseStore):
             cached_statements=256,  # `insert_all` has up to 18 for each table
         )
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+        if not connection.execute("PRAGMA page_count").fetchone()[0]:  # in an existing file it would be a write
+            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
         connection.execute("PRAGMA journal_mode = WAL")
+        connection.execute(f"PRAGMA journal_size_limit = {LOG_BYTES_KEPT}")
         connection.execute("PRAGMA synchronous = FULL")
         connection.execute("PRAGMA wal_autocheckpoint = 0")
         return connection

@@ -5,7 +5,7 @@
       (disk_faults.py) └─── the test has succeeded, and there is a reserve again ───┘
     any ──damage──> damaged: no new mail until the next start; stored mail is delivered as far as it can be read
 
-A checkpoint follows a commit if the log has grown.
+A checkpoint follows a commit if the log has grown, and the file shrinks between commits (shrink.py).
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from smtp_edge.core.queue.sql.group_commit import GroupCommitWriter, Job, JobRes
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sqlite.checkpoint import WriteAheadLog
 from smtp_edge.core.queue.sqlite.sets import apply_sets
+from smtp_edge.core.queue.sqlite.shrink import Shrinker
 
 log = structlog.get_logger()
 
@@ -44,6 +45,7 @@ class SQLiteWriter(GroupCommitWriter):
         self,
         connection: sqlite3.Connection,
         wal: WriteAheadLog,
+        directory: Path,
         *,
         test_disk: Callable[[], None],
         free_reserve: Callable[[], bool],
@@ -53,6 +55,7 @@ class SQLiteWriter(GroupCommitWriter):
     ) -> None:
         super().__init__(remove_file, on_committed, on_abandoned)
         self._connection, self._wal = connection, wal
+        self._shrinker = Shrinker(connection, wal, directory)
         self._test_disk, self._free_reserve = test_disk, free_reserve
         self._tested_at = 0.0
         self._doubtful_files: set[str] = set()
@@ -110,6 +113,16 @@ class SQLiteWriter(GroupCommitWriter):
         except sqlite3.Error as error:
             self.note_error(error)
 
+    def _step(self) -> bool:
+        go_on = super()._step()
+        try:
+            if go_on and self.fault is None:
+                self._shrinker.step(self.now())
+        except (sqlite3.Error, OSError, StoreError) as error:
+            log.warning("queue.shrink_failed", reason=str(error))
+            self.note_error(error)  # the tests of the disk empty the log, and end a fault that was not the queue's
+        return go_on
+
     def close(self) -> None:
         self._connection.close()
 
@@ -138,7 +151,7 @@ class SQLiteWriter(GroupCommitWriter):
 
     @property
     def wait_s(self) -> float | None:
-        return None if self.fault is None else TRIAL_S
+        return self._shrinker.wait_s if self.fault is None else TRIAL_S
 
     def recover(self) -> None:
         """Test a failing disk, at most every `TRIAL_S`."""

@@ -1,0 +1,63 @@
+"""Gives the unused pages of the queue's database back to the file system after a backlog, on the writer's thread.
+
+A file is created with `auto_vacuum = INCREMENTAL`, and shrinks in short steps between commits. A file of an earlier
+release lacks that setting, and gets it by being rewritten once with VACUUM. Both are ordinary transactions, so a crash
+loses nothing.
+"""
+
+from __future__ import annotations
+
+import math
+import shutil
+import sqlite3
+from pathlib import Path
+
+from smtp_edge.core.queue.sql.rows import PAGE_BYTES
+from smtp_edge.core.queue.sqlite.checkpoint import WriteAheadLog
+
+INCREMENTAL = 2
+SPARE_PAGES, SPARE_SHARE = 2000, 0.2
+"""A file shrinks when more than this many pages (16 MiB) and more than this share of it are unused."""
+LOOK_S = 10.0
+STEP_PAGES, STEP_S = 500, 0.05
+"""The pages that one step gives back, and the time that is left to commits before the next one."""
+REWRITE_PAGES_MAX = 32_768
+"""Most pages in use (256 MiB) with which a file is rewritten, because no mail is accepted meanwhile."""
+RETRY_S = 3600.0
+
+
+class Shrinker:
+    """Shrinks the database in `directory` when much of it is unused, and no more is being freed."""
+
+    def __init__(self, connection: sqlite3.Connection, wal: WriteAheadLog, directory: Path) -> None:
+        self._connection, self._wal, self._directory = connection, wal, directory
+        self._due_at, self._free_pages = -math.inf, 0
+        self.wait_s: float | None = None
+        """When `step` has work to do even if nothing is committed, in seconds; otherwise None."""
+
+    def step(self, now: float) -> None:
+        """Do the work that is due. Raises sqlite3.Error, OSError or StoreError, and then rests for `RETRY_S`."""
+        if now < self._due_at:
+            return
+        has_begun, self.wait_s, self._due_at = self.wait_s == STEP_S, None, now + RETRY_S
+        before, free, pages = self._free_pages, self._read("freelist_count"), self._read("page_count")
+        if free > (0 if has_begun else max(SPARE_PAGES, SPARE_SHARE * pages)):
+            # While a backlog is leaving, the pages that would be moved are about to become unused themselves.
+            must_wait = free > before + STEP_PAGES or self._wal.has_readers
+            self.wait_s = LOOK_S if must_wait and not has_begun else self._shrink(pages - free)
+        self._due_at, self._free_pages = now + (self.wait_s or LOOK_S), free
+
+    def _shrink(self, used_pages: int) -> float | None:
+        """Give back some pages, and return the seconds until the next step, or None if there is none."""
+        if self._read("auto_vacuum") == INCREMENTAL:
+            statements = f"PRAGMA incremental_vacuum({STEP_PAGES})"
+        elif used_pages <= min(REWRITE_PAGES_MAX, shutil.disk_usage(self._directory).free / PAGE_BYTES / 3):
+            statements = "PRAGMA auto_vacuum = INCREMENTAL; VACUUM"  # it writes a temporary copy, and then the log
+        else:
+            return None
+        self._connection.executescript(statements)
+        self._wal.empty()  # only a checkpoint truncates the file
+        return STEP_S
+
+    def _read(self, pragma: str) -> int:
+        return int(self._connection.execute(f"PRAGMA {pragma}").fetchone()[0])
