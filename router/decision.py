@@ -43,7 +43,7 @@ class Hop:
         return hash(self.id)
 
     @staticmethod
-    @lru_cache(maxsize=32_768)
+    @lru_cache(maxsize=8192)
     def parse(text: str) -> Hop:
         """Parse a hop id. Raises ValueError if it is not one. Results are cached, because the same few ids recur."""
         kind, separator, name = text.partition(":")
@@ -387,7 +387,7 @@ class Transition:
     after: HopState
     reason: str
     quiet: bool = False
-    """The change is not worth reporting: a link that is down is merely being retried, or has failed again as before."""
+    """The change is not worth reporting: a dead link is retried or fails as before, or a new domain takes mail."""
 
 
 @dataclass(frozen=True, slots=True)

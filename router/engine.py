@@ -1,6 +1,7 @@
 """Provides `RoutingEngine`, which chooses next hops from this node's measurements and from gossip. It does no I/O.
 
     links.adjacency        this node's links: breakers, estimators, probes and advertisements
+    domains                which domains are remembered and advertised
     refusals               what follows when an exit refuses a message
     limits                 the rates, quotas and connections that next hops allow
     planning.topology      the cluster as a networkx graph, and the ranks: distances from the exits
@@ -58,6 +59,7 @@ from router.decision import (
     RoutingChanges,
     Rule,
 )
+from router.domains import Domains
 from router.explain.explanations import Explanations
 from router.explain.user_graph import UserGraphs
 from router.explain.whatif import Hypothesis, WhatIfAnswer
@@ -116,6 +118,7 @@ class RoutingEngine:
         """For each class with tiers or shares, the hop that was last picked and why, until its attempt begins."""
         self.sites = Sites(settings)
         """The groups of MX hosts that domains share. Callers may only read them."""
+        self.domains = Domains(self._adjacency, self.views, self.sites, self._backlogs)
         self._direct = DirectRule(node_id, self.sites, self.views, self._forwarding)
         self._graphs = UserGraphs(node_id, node_name, self.views, self._adjacency)
         self._explanations = Explanations(
@@ -351,6 +354,18 @@ class RoutingEngine:
             return True
         return any(self._forwarding.find_other_exits(view, () if any_relay else tried, trace))
 
+    def note_if_cut_off(self, class_id: str, now: float) -> bool:
+        """Return True if all exits of a class have failed, even if one is being retried, and no peer leads to another.
+
+        The class is then woken when it has a path again.
+        """
+        view = self.view(class_id, now)
+        has_failed = bool(view.exits) and all(edge.breaker.fault for edge in (*view.exits, *view.fallbacks))
+        if not has_failed or any(way.edge.usable for way in view.find_ways(())):
+            return False
+        self.views.note_stranded(class_id)
+        return True
+
     def _choose(self, query: RouteQuery, view: ClassView, now: float, *, waits: bool) -> tuple[Eligible, Choice]:
         """Filter the hops of a message, and choose among the rest. With `waits`, the message is a real one."""
         mx = None if query.peers_only else find_mx_link(view)
@@ -553,7 +568,7 @@ class RoutingEngine:
         The result says whether mail must be routed again, and whether a new advertisement is due.
         """
         transitions, drifted = self._adjacency.on_timer(now)
-        reweighted = self.views.on_timer(now)
+        reweighted = self.views.on_timer(now) | self.domains.on_timer(now)
         reweighted |= bool(transitions) and self.views.reweigh(now, [change.hop for change in transitions])
         drifted |= self.sites.on_timer(now)
         over = self._forget_pins(now)
@@ -577,12 +592,13 @@ class RoutingEngine:
 
     # -- showing -------------------------------------------------------------------------------------------------------
 
-    def links(self, now: float) -> tuple[LinkState, ...]:
+    def links(self, now: float, *, any_domain: bool = False) -> tuple[LinkState, ...]:
         """Return this node's links for an advertisement, sorted by hop id.
 
-        Classes that an exit refuses are left out, and so are all classes of an exit that is set aside.
+        Classes that an exit refuses are left out, and so are all classes of an exit that is set aside. `any_domain`
+        adds the domains whose links tell other relays nothing.
         """
-        links = self.sites.mark_blocked(self._adjacency.links(now), now)
+        links = self.sites.mark_blocked(self._adjacency.links(now, any_domain=any_domain), now)
         if set_aside := {hop.id for hop in self.views.set_aside}:
             links = tuple(replace(link, classes=()) if link.hop in set_aside else link for link in links)
         exits_of = {name: self.views.find_class(name).exits for name in self.refusals.held_classes}
@@ -594,6 +610,11 @@ class RoutingEngine:
         There can be ten thousand, so process them in parts.
         """
         return list(self._adjacency.all())
+
+    @property
+    def domain_answered_at(self) -> float:
+        """When the MX hosts of a domain that has since been forgotten last answered."""
+        return self._adjacency.domain_answered_at
 
     def link(self, hop: Hop) -> MeasuredLink | None:
         """Return this node's link to a hop, to be read only; None if there is none."""

@@ -325,18 +325,18 @@ class Origination:
             self._plan_refresh(now)
         records: list[Record] = []
         for shard in changed:
-            self._sequence += 1
+            self._sequence, payload = self._sequence + 1, payloads[shard]
             body = encode_body(
                 Key(self._node_id, kind, shard),
                 Version(self.epoch, self._sequence),
                 self._cluster,
-                payloads[shard],
+                payload,
                 certificate=self.certificate if kind is Kind.NODE else b"",
                 issued_at=wall,
                 lifetime_s=lifetime_s,
                 urgency=urgency,
             )
-            record = decode_record(body, self._sign(body))
+            record = decode_record(body, self._sign(body), payload if isinstance(payload, Links) else None)
             verdict, reason = self._database.offer(record, now)
             if verdict is RecordVerdict.UNTRUSTED:  # this node's certificate has expired: no peer would take it
                 continue

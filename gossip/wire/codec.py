@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 from gossip.linkstate import (
     KIND_MAX,
     Key,
+    Links,
     NodeId,
     Payload,
     Urgency,
@@ -79,8 +80,11 @@ def encode_body(
     return signed
 
 
-def decode_record(body: bytes, signature: bytes) -> Record:
-    """Decode a record without verifying its signature. Raises WireError if the bytes are malformed."""
+def decode_record(body: bytes, signature: bytes, links: Links | None = None) -> Record:
+    """Decode a record without verifying its signature. Raises WireError if the bytes are malformed.
+
+    `links` is the payload of a LINKS record that this node has just checked and encoded itself.
+    """
     if len(body) > BODY_BYTES_MAX:
         raise WireError("advertisement is too long")
     try:
@@ -92,7 +96,7 @@ def decode_record(body: bytes, signature: bytes) -> Record:
         raise WireError("lifetime out of bounds")
     if message.epoch > EPOCH_MAX:
         raise WireError("epoch out of bounds")
-    payload, certificate = decode_payload(message, key.kind)
+    payload, certificate = decode_payload(message, key.kind) if links is None else (links, b"")
     return Record(
         key,
         Version(message.epoch, message.sequence),

@@ -47,16 +47,16 @@ WAITING_MAX = 16
 
 
 def fit(payload: Payload) -> tuple[Payload, list[str]]:
-    """Return a payload shortened to the size limits of gossip, and a log message for each part that was left out."""
+    """Return a payload shortened to the size limits of gossip, and a log message for each part that was left out.
+
+    Links are returned unchanged, because `shard_links` has checked them.
+    """
     match payload:
         case NodeInfo():
             return _fit_info(payload)
-        case Links():
-            links, complaints = _fit_links(payload.links)
-            return Links(tuple(links)), complaints
         case Load():
             return _fit_load(payload)
-        case Sessions() | Notices() | Opaque():
+        case Links() | Sessions() | Notices() | Opaque():
             return payload, []
 
 

@@ -6,11 +6,13 @@ mail there. Together the figures tell how long the cluster needs for the mail of
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections.abc import Iterable, Mapping
 
 from gossip.linkstate import ClassLoad, Load, NodeRecord
 from router.choice.flow import IDLE_MPS, NO_FLOW, Flow
+from router.policy import DIRECT_PREFIX
 
 INGRESS_TAU_S = 8.0
 """The time constant of the moving average of the rate at which clients submit mail."""
@@ -19,6 +21,8 @@ INGRESS_MIN_MPS = 0.4
 
 Otherwise every single message would cause a new advertisement.
 """
+DOMAIN_BACKLOG_MIN, DOMAINS_TOLD_MAX = 5, 100
+"""The least backlog of a domain that is advertised, and how many are. Less mail decides nothing at other relays."""
 NO_LOAD = ClassLoad("", 0, 0)
 
 
@@ -114,8 +118,10 @@ class Backlogs:
         """
         self.flows = {class_id: flow for class_id, flow in self.flows.items() if not flow.is_idle(now)}
         told = {class_id: mps for class_id, mps in self._ingress.items() if mps >= INGRESS_MIN_MPS}
-        found = []
-        for class_id in sorted({*self._own, *told}):
+        domains = {class_id for class_id in self._own if class_id.startswith(DIRECT_PREFIX)}
+        large = ((self._own[name], name) for name in domains if self._own[name] >= DOMAIN_BACKLOG_MIN)
+        largest, found = [name for _, name in heapq.nlargest(DOMAINS_TOLD_MAX, large)], []
+        for class_id in sorted({*self._own.keys() - domains, *largest, *told}):
             flow = self.flows.get(class_id, NO_FLOW)
             rates = told.get(class_id, 0.0), flow.delivered.read(now), flow.onward.read(now)
             ingress, delivered, onward = (round(1000 * rate) for rate in rates)

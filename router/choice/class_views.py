@@ -33,16 +33,11 @@ CLOSED_WEIGHT = math.inf, False
 It is constant because the link's measurements keep changing as they age, which must not cause routes to be recomputed.
 """
 CLASSES_MAX = 10_000
-"""Most destination classes that are remembered.
-
-When there are more, the classes for direct delivery to single domains are forgotten if they have no mail.
-"""
+"""Most destination classes whose views are cached, and most that are remembered as having no path."""
 SEARCHES_MAX = 256
 """Most searches for paths that are remembered. Each trace may need its own."""
 FULL_PER_MEMBER_S = 0.01
 """Paths follow the full links of other relays at most once in this time multiplied by the number of members."""
-WEIGHTS_SPARE = 100
-"""Removed links are purged from the cache of link weights when it exceeds twice the number of links by this many."""
 
 
 class ClassViews:
@@ -134,25 +129,26 @@ class ClassViews:
 
     def ensure_class(self, class_id: str) -> None:
         """Register the destination class with this id, unless it is known already or belongs to no route."""
-        if class_id in self.classes or (found := self._table.find_class(class_id)) is None:
-            return
-        if len(self.classes) >= CLASSES_MAX:
-            self._forget_idle_classes()
-        self.classes[class_id] = found
+        if class_id not in self.classes and (found := self._table.find_class(class_id)) is not None:
+            self.classes[class_id] = found
 
     def find_class(self, class_id: str) -> DestinationClass:
         """Return the class with this id, or a class without exits if no route has it."""
         self.ensure_class(class_id)
         return self.classes.get(class_id) or DestinationClass(class_id, ())
 
-    def _forget_idle_classes(self) -> None:
-        for class_id in [name for name in self.classes if name.startswith(DIRECT_PREFIX)]:
-            if not self._backlogs.here(class_id):
-                for hop in map(Hop.parse, self.classes.pop(class_id).exits):
-                    names = self._leaving_by.pop(hop, set()) - {class_id}
-                    if names:
-                        self._leaving_by[hop] = names
+    def forget_domains(self, removed: Iterable[Hop], has_mail: Callable[[str], bool]) -> set[str]:
+        """Forget some removed links, and the classes of domains without a link, mail or pin. Return their ids."""
+        links = self._adjacency
+        unlinked = self.classes.keys() - links.domains.keys() - links.standing.keys() - self.pins.keys()
+        idle = {name for name in unlinked if name.startswith(DIRECT_PREFIX) and not has_mail(name)}
+        hops = {*removed, *(Hop.parse(hop_id) for name in idle for hop_id in self.classes.pop(name).exits)}
+        for hop in hops:
+            self._weights.pop(hop, None)
+            for class_id in self._leaving_by.pop(hop, ()):
                 self.forget_class(class_id)
+        self._stranded -= idle
+        return {hop.id for hop in hops}
 
     # -- ways ----------------------------------------------------------------------------------------------------------
 
@@ -182,11 +178,11 @@ class ClassViews:
     def reweigh(self, now: float, hops: Collection[Hop] | None = None) -> bool:
         """Discard each cached `ClassView` that depends on a link that has opened, closed or changed its routing weight.
 
-        Return True if any link has changed in that way. Only the links to `hops` are checked, or all links if `hops` is
-        None. A dead hop that is retried and fails again does not count as changed.
+        Return True if any link has changed in that way. Only the links to `hops` are checked, or those to peers and
+        configured exits if `hops` is None. A dead hop that is retried and fails again does not count as changed.
         """
-        changed, weights = False, self._weights
-        for edge in self._adjacency.all() if hops is None else filter(None, map(self._adjacency.get, hops)):
+        changed, weights, links = False, self._weights, self._adjacency
+        for edge in links.standing.values() if hops is None else filter(None, map(links.get, hops)):
             weight = (edge.weight(now), edge.is_full(now)) if edge.open else CLOSED_WEIGHT
             before, weights[edge.hop] = weights.get(edge.hop), weight
             if weight == before or (before is None and hops is None):
@@ -198,8 +194,6 @@ class ClassViews:
                     self.forget_class(class_id)
             else:
                 self.forget()
-        if len(weights) > 2 * len(self._adjacency) + WEIGHTS_SPARE:
-            self._weights = {hop: weight for hop, weight in weights.items() if self._adjacency.get(hop) is not None}
         return changed
 
     def on_timer(self, now: float) -> bool:
@@ -213,12 +207,13 @@ class ClassViews:
         if self._follows_full_links(now):
             self.forget()
             changed = True
-        self._reweigh_at = now + PER_LINK_S * len(self._weights)
+        self._reweigh_at = now + PER_LINK_S * len(self._adjacency.standing)
         return changed
 
     def list_full(self) -> tuple[str, ...]:
         """Return the ids of the peers and smart hosts whose links were full when they were last weighed, sorted."""
-        return tuple(sorted(hop.id for hop, (_, full) in self._weights.items() if full and hop.kind is not HopKind.MX))
+        hops = (edge.hop for edge in self._adjacency.standing.values() if edge.hop.kind is not HopKind.MX)
+        return tuple(sorted(hop.id for hop in hops if self._weights.get(hop, CLOSED_WEIGHT)[1]))
 
     # -- the graph -----------------------------------------------------------------------------------------------------
 
@@ -228,7 +223,7 @@ class ClassViews:
 
     def _read_peers(self, now: float) -> tuple[list[MeasuredLink], list[Arc]]:
         if self._peers is None:
-            links = sorted((edge for edge in self._adjacency.all() if not edge.exit), key=_by_id)
+            links = sorted((edge for edge in self._adjacency.standing.values() if not edge.exit), key=_by_id)
             self._peers = links, measured_arcs(self._node_id, links, now)
             self._peers_by_id = {edge.hop.name: edge for edge in links}
         return self._peers
@@ -425,9 +420,7 @@ class ClassViews:
             self._leaving_by.setdefault(hop, set()).add(wanted.class_id)
             edge = self._adjacency.get(hop)
             if edge is None and hop.kind is HopKind.MX and self._delivers_direct:
-                edge, forgotten = self._adjacency.add_direct(hop.name, now)
-                for gone in forgotten:
-                    self._views.pop(gone.id, None)
+                edge = self._adjacency.add(hop, hop.name, now)
             if edge is None or hop in self.set_aside:
                 continue
             refusal = wanted.policy.refuse_exit(edge.terms)

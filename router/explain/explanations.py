@@ -101,11 +101,11 @@ class Explanations:
         )
 
     def _edges_for(self, view: ClassView, now: float) -> Iterable[MeasuredLink]:
-        """Return all links, or only the peers and the class's exits if there are more than `EDGES_SHOWN_MAX`."""
-        if len(self.adjacency) <= EDGES_SHOWN_MAX:
-            return self.adjacency.all()
+        """Return the links to the peers and the class's exits, and to other configured exits if there are few."""
+        links = self.adjacency.standing.values()
+        others = links if len(links) <= EDGES_SHOWN_MAX else self.views.peers(now)
         exits = (self.adjacency.get(Hop.parse(name)) for name in (*view.wanted.exits, *view.wanted.fallbacks))
-        return [*self.views.peers(now), *(edge for edge in exits if edge is not None)]
+        return dict.fromkeys([*others, *filter(None, exits)])
 
     def _name_refusal(self, candidate: Candidate, class_id: str, now: float) -> Candidate:
         """Return `candidate`, marked as refusing and with the host's reply if that exit refuses the class.

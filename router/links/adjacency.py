@@ -1,8 +1,8 @@
 """Keeps the set of this node's links to next hops, schedules their probes and retries, and builds their advertisement.
 
 Links to configured smart hosts always exist. Links to peers follow the cluster's membership, and a link to a domain's
-MX hosts is added when there is mail for the domain. Every change of a link's state passes through `Adjacency._note`.
-This module does no I/O.
+MX hosts is added when there is mail for the domain, and removed by `router.domains`. Every change of a link's state
+passes through `Adjacency._note`. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ from router.decision import (
 )
 from router.links.breaker import CLOSED
 from router.links.measured_link import MeasuredLink, build_edge
-from router.policy import KEEPS_ANY_FLOOR, NO_TERMS, RouteRule, RouteTable, Terms
+from router.policy import KEEPS_ANY_FLOOR, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
 
 DIRECT_WINDOW_MAX = 20
-DIRECT_EDGES_MAX = 10_000
-"""When a node has this many links of all kinds, its idle links to MX hosts are removed to make room."""
+DOMAINS_MAX = 10_000
+"""Most domains that keep their links without an attempt, and most forgotten ones that are known to have worked."""
 DIRECT_ADVERTISED_MAX = 200
 """Most links to MX hosts that are advertised. The most recently used ones are chosen."""
 UNUSED_ADVERTISED_MAX = 200
 """Most smart hosts that are advertised although they are down or untried. Other relays treat a missing link as down."""
 DRIFT_S = 0.5
 PER_LINK_S = 0.002
-"""The pause between two scans of all links is this time multiplied by their number, which bounds the cost."""
+"""The pause between two scans of the links to peers and configured exits is this time multiplied by their number."""
 TRIALS_PER_S = 10
-"""Most retries a second of all links that are down, taken together.
+"""Most retries a second of all peers and smart hosts that are down. Domains have the same allowance to themselves.
 
 With a hundred dead hosts, each is retried every 10 s.
 """
@@ -83,6 +83,16 @@ class Adjacency:
         self._settings, self._rng = settings, rng
         self._edges: dict[str, MeasuredLink] = {}
         """All links of this node, by hop id."""
+        self.standing: dict[str, MeasuredLink] = {}
+        """The links to peers and configured exits. Timers scan only these, so that domains do not delay them."""
+        self.domains: dict[str, MeasuredLink] = {}
+        """The other links, which exist only because their domains have had mail."""
+        self._shown: dict[str, MeasuredLink] = {}
+        """The links in `domains` that tell other relays something."""
+        self._worked_at: dict[str, float] = {}
+        """When the MX hosts of each forgotten domain last answered. `health` tells outages from typing errors by it."""
+        self.domain_answered_at = -math.inf
+        """When the MX hosts of any forgotten domain last answered."""
         self._reported: dict[str, Reports] = {}
         """What other relays last reported about each exit, by hop id.
 
@@ -104,7 +114,7 @@ class Adjacency:
 
         Outdated entries are skipped.
         """
-        self._closed = 0
+        self._closed_hosts, self._closed_domains = set[Hop](), set[Hop]()
         self._pipelining: set[Hop] = set()
         self._classes: dict[Hop, tuple[str, ...]] = {}
         """A cache of the classes that each smart host serves, cleared when the configuration changes."""
@@ -136,9 +146,11 @@ class Adjacency:
                 self._note(edge, HopState.REFUSING, edge.breaker.regain("the configuration was loaded again", now), now)
             leaves = not direct if self._is_on_demand(hop) else hop not in wanted or hop in anew
             if leaves and hop.kind is not HopKind.PEER:
-                del self._edges[hop.id]
-                self._reported.pop(hop.id, None)
+                self.remove(hop)
         self._configured = wanted
+        for name in self.domains.keys() & {hop.id for hop in wanted}:
+            self.standing[name] = self.domains.pop(name)
+            self._shown.pop(name, None)
         return tuple(exit_hop.hop for exit_hop in exits if self._configure(exit_hop, now, begins=exit_hop.hop in anew))
 
     def _is_on_demand(self, hop: Hop) -> bool:
@@ -166,9 +178,6 @@ class Adjacency:
 
     # -- which exist ---------------------------------------------------------------------------------------------------
 
-    def __len__(self) -> int:
-        return len(self._edges)
-
     def all(self) -> Iterable[MeasuredLink]:
         """Return all links, in no particular order."""
         return self._edges.values()
@@ -181,31 +190,28 @@ class Adjacency:
         """Return the link to a relay, or None."""
         return self.get(Hop(HopKind.PEER, node_id))
 
-    def add(
-        self,
-        hop: Hop,
-        label: str,
-        now: float,
-        *,
-        window_max: int = DIRECT_WINDOW_MAX,
-        terms: Terms = NO_TERMS,
-    ) -> MeasuredLink:
+    def add(self, hop: Hop, label: str, now: float, *, window_max: int = DIRECT_WINDOW_MAX) -> MeasuredLink:
         """Create a link to a next hop, as yet without measurements, and return it."""
         edge = self._edges[hop.id] = build_edge(
-            hop, label, window_max=window_max, settings=self._settings, rng=self._rng, now=now, terms=terms
+            hop, label, window_max=window_max, settings=self._settings, rng=self._rng, now=now
         )
-        if hop.kind is not HopKind.MX:
+        (self.domains if self._is_on_demand(hop) else self.standing)[hop.id] = edge
+        if hop.kind is MX:
+            edge.terms, edge.breaker.succeeded_at = self._direct_terms, self._worked_at.pop(hop.id, -math.inf)
+        else:
             self._new.append(edge)
         return edge
 
-    def add_direct(self, domain: str, now: float) -> tuple[MeasuredLink, tuple[Hop, ...]]:
-        """Add a link to a domain's MX hosts. Return it, and the hops that were removed to stay within the limit."""
-        forgotten: list[Hop] = []
-        if len(self._edges) >= DIRECT_EDGES_MAX:
-            forgotten = [edge.hop for edge in self.all() if self._is_on_demand(edge.hop) and not edge.open_count]
-            for hop in forgotten:
-                del self._edges[hop.id]
-        return self.add(Hop(HopKind.MX, domain), domain, now, terms=self._direct_terms), tuple(forgotten)
+    def remove(self, hop: Hop) -> None:
+        """Remove the link to a hop."""
+        answered_at = self._edges.pop(hop.id).breaker.succeeded_at
+        for table in (self.standing, self.domains, self._shown, self._reported):
+            table.pop(hop.id, None)
+        self._find_closed(hop).discard(hop)
+        if hop.kind is MX and answered_at > -math.inf:
+            self._worked_at[hop.id], self.domain_answered_at = answered_at, max(answered_at, self.domain_answered_at)
+            if len(self._worked_at) > DOMAINS_MAX:
+                del self._worked_at[next(iter(self._worked_at))]
 
     def meet(self, self_id: NodeId, snapshot: Snapshot, now: float) -> bool:
         """Add and remove links so that there is one to each other relay in `snapshot`.
@@ -213,10 +219,10 @@ class Adjacency:
         Return True if any was added or removed.
         """
         members = {node.node_id for node in snapshot.nodes}
-        peers = [edge for edge in self._edges.values() if edge.hop.kind is HopKind.PEER]
+        peers = [edge for edge in self.standing.values() if edge.hop.kind is HopKind.PEER]
         gone = [edge.hop for edge in peers if edge.hop.name not in members and not edge.open_count]
         for hop in gone:
-            del self._edges[hop.id]
+            self.remove(hop)
         before = len(self._edges)
         for node in snapshot.nodes:
             if node.node_id == self_id:
@@ -236,7 +242,8 @@ class Adjacency:
             return RoutingChanges()
         before = edge.breaker.state
         was_first_trial = before is not UP and edge.breaker.on_first_trial
-        edge.breaker.pause_min_s = self._closed / TRIALS_PER_S if self._closed > TRIALS_PER_S else 0.0
+        closed_count = len(self._find_closed(edge.hop))
+        edge.breaker.pause_min_s = closed_count / TRIALS_PER_S if closed_count > TRIALS_PER_S else 0.0
         paused_until = edge.breaker.retry_at
         reason = edge.record(outcome, now)
         if paused_until is not None and (until := edge.breaker.retry_at) is not None and until != paused_until:
@@ -287,22 +294,27 @@ class Adjacency:
         if not others:
             self._reported = {}
             return ()
-        exits = {edge.hop.id: edge for edge in self._edges.values() if edge.exit}
         before, reports = self._reported, dict[str, dict[NodeId, LinkStatus]]()
         for node in others:
             fresh = node.age_s <= self._settings.report_fresh_s
             for link in node.links:
-                if (most := link.revealed.recipients_max) and link.hop in exits:
+                if (edge := self._edges.get(link.hop)) is None or not edge.exit:
+                    continue
+                if most := link.revealed.recipients_max:
                     self.recipients_told[link.hop] = min(most, self.recipients_told.get(link.hop, most))
                 is_heeded = fresh or before.get(link.hop, {}).get(node.node_id) is link.status
-                if link.hop in exits and link.status is not LinkStatus.UNKNOWN and is_heeded:
+                if link.status is not LinkStatus.UNKNOWN and is_heeded:
                     reports.setdefault(link.hop, {})[node.node_id] = link.status
         self._reported = dict(reports)
         transitions: list[Transition] = []
         for hop, told in reports.items():
-            edge, state = exits[hop], exits[hop].breaker.state
-            transitions += self._note(edge, state, _believe(edge, before.get(hop, {}), told, now), now)
+            edge = self._edges[hop]
+            transitions += self._note(edge, edge.breaker.state, _believe(edge, before.get(hop, {}), told, now), now)
         return tuple(transitions)
+
+    def is_down_elsewhere(self, hop: Hop) -> bool:
+        """Return True if another relay reports that it does not reach an exit."""
+        return hop.id in self._reported and not REPORTED_DOWN.isdisjoint(self._reported[hop.id].values())
 
     def on_timer(self, now: float) -> tuple[tuple[Transition, ...], bool]:
         """Retry the links whose pause after a failure is over, and detect links whose transactions get no replies.
@@ -349,10 +361,10 @@ class Adjacency:
 
         This is checked every `DRIFT_S` at most.
         """
-        if now - self._drift_at < max(DRIFT_S, PER_LINK_S * len(self._edges)):
+        if now - self._drift_at < max(DRIFT_S, PER_LINK_S * len(self.standing)):
             return False
         self._drift_at = now
-        key = tuple(edge.advert_key(now) for edge in self._edges.values())
+        key = tuple(edge.advert_key(now) for edge in (*self.standing.values(), *self._list_shown()))
         drifted, self._advertised = key != self._advertised, key
         return drifted
 
@@ -384,8 +396,8 @@ class Adjacency:
         known: Iterable[MeasuredLink] = self._active.union(filter(self._is_new, islice(self._new, PROBES_AT_ONCE)))
         checked: tuple[Hop, ...] = ()
         if now >= self._scan_at:
-            self._scan_at = now + PER_LINK_S * len(self._edges)
-            known, checked = self._edges.values(), self._take_check(now)
+            self._scan_at = now + PER_LINK_S * len(self.standing)
+            known, checked = self.standing.values(), self._take_check(now)
         due = [edge for edge in known if self._probe_due(edge, now)]
         due.sort(key=lambda edge: (edge.used_at, edge.hop.id))
         del due[PROBES_AT_ONCE:]
@@ -398,7 +410,7 @@ class Adjacency:
         """Return the peer whose link has been idle and unchecked for the longest time, if a check is due."""
         if now < self._check_at:
             return ()
-        up = (edge for edge in self._edges.values() if not edge.exit and edge.breaker.state is UP)
+        up = (edge for edge in self.standing.values() if not edge.exit and edge.breaker.state is UP)
         idle = [(max(it.used_at, it.checked_at), it.hop.id) for it in up if not (it.inflight or it.probing)]
         if not idle or now - min(idle)[0] < PEER_IDLE_S:
             return ()
@@ -411,17 +423,21 @@ class Adjacency:
 
     # -- what is advertised --------------------------------------------------------------------------------------------
 
-    def links(self, now: float) -> tuple[LinkState, ...]:
-        """Return the links for an advertisement, sorted by hop id."""
-        edges, direct, unused = list[MeasuredLink](), list[MeasuredLink](), list[MeasuredLink]()
-        for edge in self._edges.values():
-            if edge.hop.kind is HopKind.SMART_HOST and edge.breaker.state in UNUSED:
-                unused.append(edge)
-            else:
-                (direct if self._is_on_demand(edge.hop) else edges).append(edge)
-        unused.sort(key=lambda edge: -edge.breaker.succeeded_at)
-        direct.sort(key=lambda edge: (-edge.used_at, edge.hop.id))
-        edges += direct[:DIRECT_ADVERTISED_MAX] + unused[:UNUSED_ADVERTISED_MAX]
+    def show_domains(self, links: Iterable[MeasuredLink]) -> None:
+        """Set the links in `domains` that are worth advertising. A link whose state changes joins them at once."""
+        self._shown = {edge.hop.id: edge for edge in _find_last_used(links)}
+
+    def _list_shown(self) -> list[MeasuredLink]:
+        has_peers = self._shown and not all(edge.exit for edge in self.standing.values())
+        return sorted(_find_last_used(self._shown.values()), key=lambda edge: edge.hop.id) if has_peers else []
+
+    def links(self, now: float, *, any_domain: bool = False) -> tuple[LinkState, ...]:
+        """Return the links for an advertisement, sorted by hop id. `any_domain` adds domains that help no peer."""
+        edges = _find_last_used(self.domains.values()) if any_domain else self._list_shown()
+        unused: list[MeasuredLink] = []
+        for edge in self.standing.values():
+            (unused if edge.hop.kind is HopKind.SMART_HOST and edge.breaker.state in UNUSED else edges).append(edge)
+        edges += sorted(unused, key=lambda edge: -edge.breaker.succeeded_at)[:UNUSED_ADVERTISED_MAX]
         edges.sort(key=lambda edge: edge.hop.id)
         return tuple(edge.link_state(self._classes_of(edge), now) for edge in edges)
 
@@ -439,16 +455,24 @@ class Adjacency:
         if reason is None or after is before:
             return []
         edge.note_state(now)
-        self._closed += (after in CLOSED) - (before in CLOSED)
+        self._find_closed(edge.hop).discard(edge.hop)
         if edge.breaker.retry_at is not None:
             heapq.heappush(self._pauses, (edge.breaker.retry_at, edge.hop.id, edge.hop))
         if after in ON_TRIAL:
             self.use(edge)
-        quiet = trial and after is HopState.HALF_OPEN
+        is_domain = edge.hop.id in self.domains
+        quiet = (trial and after is HopState.HALF_OPEN) or (is_domain and (before, after) == (HopState.UNKNOWN, UP))
         if after in CLOSED:
+            self._find_closed(edge.hop).add(edge.hop)
             quiet = before is HopState.HALF_OPEN and after is edge.breaker.closed_as
             edge.breaker.closed_as = after
+        if is_domain and not quiet:
+            self._shown[edge.hop.id] = edge
         return [Transition(edge.hop, before, after, reason, quiet)]
+
+    def _find_closed(self, hop: Hop) -> set[Hop]:
+        """Return the hops that are out of use and share `TRIALS_PER_S` with this one."""
+        return self._closed_domains if hop.kind is MX else self._closed_hosts
 
     def _probe_due(self, edge: MeasuredLink, now: float) -> bool:
         """Return True if a link should be probed now.
@@ -477,6 +501,10 @@ class Adjacency:
         """Return the classes whose policies allow a smart host. Its size limit is advertised separately."""
         serving = self._serving.get(edge.hop.name, ())
         return tuple(sorted(rule.name for rule in serving if rule.policy.refuse_exit(edge.terms) is None))
+
+
+def _find_last_used(links: Iterable[MeasuredLink]) -> list[MeasuredLink]:
+    return heapq.nsmallest(DIRECT_ADVERTISED_MAX, links, key=lambda edge: (-edge.used_at, edge.hop.id))
 
 
 def _rules_by_host(table: RouteTable) -> dict[str, list[RouteRule]]:

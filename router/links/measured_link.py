@@ -613,15 +613,7 @@ def _is_own_deferral(reading: Reading | None) -> bool:
 
 
 def build_edge(
-    hop: Hop,
-    label: str,
-    *,
-    cost: int = 0,
-    window_max: int,
-    settings: RouterSettings,
-    rng: random.Random,
-    now: float,
-    terms: Terms = NO_TERMS,
+    hop: Hop, label: str, *, cost: int = 0, window_max: int, settings: RouterSettings, rng: random.Random, now: float
 ) -> MeasuredLink:
     """Create a link without measurements."""
     first = settings.window_first_smart_host if hop.kind is HopKind.SMART_HOST else settings.window_first
@@ -638,6 +630,6 @@ def build_edge(
         exit=hop.kind is not HopKind.PEER,
         refused_pauses_s=refused,
     )
-    edge = MeasuredLink(hop, label, cost, settings, breaker, window, StallWatch(settings), terms=terms)
+    edge = MeasuredLink(hop, label, cost, settings, breaker, window, StallWatch(settings))
     edge.availability.since = edge.reliability.since = edge.capacity.bin_began = edge.used_at = now
     return edge

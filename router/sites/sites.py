@@ -23,7 +23,7 @@ from router.sites.site import Site
 LOOKUP_KEPT_S, LOOKUP_FAILED_S = 300.0, 30.0
 """After this time a domain's MX records are looked up again, while its mail goes on to the site that is known."""
 DOMAIN_KEPT_S = 1000.0
-"""A domain is forgotten when its last look-up has been out of date for this long."""
+"""A domain is forgotten at the latest when its last look-up has been out of date for this long."""
 ROUND_S = 1.0
 """The shortest time between two checks of all sites and domains."""
 PER_DOMAIN_S = 0.0005
@@ -70,8 +70,7 @@ class Sites:
             site.configure(policy)
         for hop, domain in list(self._domains.items()):
             domain.lookup_at = -math.inf
-            if not domain.open_count:
-                self._forget(hop)
+            self.forget(hop)
 
     def all(self) -> Iterable[Site]:
         """Return all sites, in no particular order."""
@@ -130,8 +129,10 @@ class Sites:
         domain.site, domain.lookup_at = site, lookup_at
         return domain
 
-    def _forget(self, hop: Hop) -> None:
-        self._domains.pop(hop).site.domain_count -= 1
+    def forget(self, hop: Hop) -> None:
+        """Forget the site of a domain, unless an attempt is under way."""
+        if hop in self._domains and not self._domains[hop].open_count:
+            self._domains.pop(hop).site.domain_count -= 1
 
     # -- taking turns --------------------------------------------------------------------------------------------------
 
@@ -212,8 +213,8 @@ class Sites:
             return False
         self._round_at = now + ROUND_S + PER_DOMAIN_S * len(self._domains)
         for hop, domain in list(self._domains.items()):
-            if not domain.open_count and now > domain.lookup_at + DOMAIN_KEPT_S:
-                self._forget(hop)
+            if now > domain.lookup_at + DOMAIN_KEPT_S:
+                self.forget(hop)
         for site in list(self._sites.values()):
             site.on_timer(now)
             if site.is_idle(now) and not site.waiting:

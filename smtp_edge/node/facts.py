@@ -98,7 +98,7 @@ def read_facts(node: Parts) -> Facts:
         problems=[*node.problems.current(), *refusals, *find_failing_sinks(node.sinks.bindings, now)],
         hosts=[_read_exit(link, now) for link in troubled[:TROUBLED_MAX]],
         routes=[route for route in routes if route.exits or not is_joining],
-        domains_lost=_count_lost([link for link in links if link.hop.kind is MX]),
+        domains_lost=_count_lost([link for link in links if link.hop.kind is MX], node.engine.domain_answered_at),
         waiting=sum(item.count for name, item in backlogs.items() if name != EVENTS_CLASS),
         damaged=totals.corrupt,
         trouble=node.overload.readings.trouble,
@@ -237,9 +237,12 @@ def _find_owners(wanted: DestinationClass, records: Iterable[NodeRecord]) -> lis
     return [it.info.name for it in allowed if any(link.hop in wanted.exits for link in it.links)]
 
 
-def _count_lost(links: Sequence[MeasuredLink]) -> int:
-    """Count the domains that have failed since an MX host last answered: those that worked, or all if none did."""
-    answered_at = max((link.breaker.succeeded_at for link in links), default=-math.inf)
+def _count_lost(links: Sequence[MeasuredLink], earlier_at: float) -> int:
+    """Count the domains that have failed since an MX host last answered: those that worked, or all if none did.
+
+    `earlier_at` is the last answer for a domain that has no link any more.
+    """
+    answered_at = max([earlier_at, *(link.breaker.succeeded_at for link in links)])
     lost = [link.breaker for link in links if link.breaker.fault and link.breaker.closed_since > answered_at]
     return sum(breaker.succeeded_at > -math.inf or answered_at == -math.inf for breaker in lost)
 

@@ -223,6 +223,8 @@ class Node:
         )
         self.outbound.files.on_change = self._use_new_credentials
         self.engine.configure_sites(build_site_policy(settings))
+        self.engine.domains.list_waiting = self.store.backlog_counts
+        self.engine.domains.on_forget = self.counters.forget_domains
         self.targets = DeliveryTargets(settings, self.engine.sites)
         self.routing = RoutingShell(
             self.engine,

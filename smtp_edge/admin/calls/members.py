@@ -50,18 +50,22 @@ async def list_nodes(node: Node, request: pb.ListNodesRequest) -> pb.ListNodesRe
 
 @reads
 async def list_links(node: Node, _request: pb.ListLinksRequest) -> pb.ListLinksResponse:
-    """List the links from every node to its next hops, with the measurements that the nodes advertise."""
-    snapshot = node.gossip.snapshot()
+    """List the links from every node to its next hops, with the measurements that the nodes advertise.
+
+    This node's links to domains are listed even if it does not advertise them.
+    """
+    snapshot, own_id = node.gossip.snapshot(), node.identity.node_id
+    domains = {it.hop: it for it in node.engine.links(node.context.now(), any_domain=True) if it.hop.startswith("mx:")}
     names = {str(record.node_id): record.info.name for record in snapshot.nodes}
     departed = {hop.id for hop in node.engine.departed}
     links = [
         convert.convert_link(record, link, names)
         for record in sorted(snapshot.nodes, key=lambda record: record.info.name)
-        for link in record.links
+        for link in ({it.hop: it for it in record.links} | (domains if record.node_id == own_id else {})).values()
         if departed.isdisjoint((f"peer:{record.node_id}", link.hop))
     ]
     for link in links:
-        if link.origin == node.identity.node_id and (domain := node.engine.sites.get(Hop.parse(link.hop))):
+        if link.origin == own_id and (domain := node.engine.sites.get(Hop.parse(link.hop))):
             link.site = domain.site.name
     return pb.ListLinksResponse(database_root=snapshot.root, links=links)
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from router.decision import RouteQuery
 from router.planning.graph_copy import FORMATS
-from router.policy import DestinationClass, Submission
+from router.policy import DIRECT_PREFIX, DestinationClass, Submission
 from router.priority import Priority
 from smtp_edge.admin.calls.handler import INVALID_ARGUMENT, NOT_FOUND, reads
 from smtp_edge.admin.calls.members import node_names
@@ -28,10 +28,15 @@ _NODE_ID = re.compile(r"[0-9a-f]{32}")
 
 @reads
 async def get_routes(node: Node, request: pb.GetRoutesRequest) -> pb.GetRoutesResponse:
-    """Return the routing table."""
+    """Return the routing table: first the routes, and then the domains that have the most mail or have failed."""
     _check_class(node, request.class_id)
     waiting, routes = node.store.backlog_counts(), []
-    for class_id in [request.class_id] if request.class_id else node.engine.class_ids:
+    known = [request.class_id] if request.class_id else node.engine.class_ids
+    failed = {link.hop.id for link in node.engine.edges() if link.breaker.fault}
+    domains = [name for name in known if name.startswith(DIRECT_PREFIX)]
+    domains.sort(key=lambda name: (-waiting.get(name, 0), name not in failed))
+    shown = domains[: request.domains_max or None]
+    for class_id in [*(name for name in known if not name.startswith(DIRECT_PREFIX)), *shown]:
         row = node.engine.row(class_id, node.context.now())
         if len(row.decision.tiers) > 1 and _is_urgent(node.table.find_class(class_id)):  # it overflows sooner
             row = replace(row, decision=node.engine.decide(RouteQuery(class_id, urgent=True), node.context.now()))
@@ -43,6 +48,8 @@ async def get_routes(node: Node, request: pb.GetRoutesRequest) -> pb.GetRoutesRe
         database_root=node.gossip.snapshot().root,
         routes=routes,
         limits=convert.convert_limits(node.engine.edges()),
+        domains_omitted=len(domains) - len(shown),
+        omitted_backlog=sum(waiting.get(name, 0) for name in domains[len(shown) :]),
     )
 
 
@@ -129,9 +136,10 @@ def _is_urgent(wanted: DestinationClass | None) -> bool:
 
 def _check_class(node: Node, class_id: str) -> None:
     """Raise CallError if `class_id` names a destination class that this node does not have."""
-    known = node.engine.class_ids
-    if class_id and class_id not in known:
-        raise CallError(f"no class {class_id!r} here; there are: {', '.join(known)}", NOT_FOUND)
+    known, domain = node.engine.class_ids, class_id.removeprefix(DIRECT_PREFIX)
+    if class_id and class_id not in known and not (class_id != domain != "" and node.table.list_direct_rules(domain)):
+        names = dict.fromkeys("mx:DOMAIN" if name.startswith(DIRECT_PREFIX) else name for name in known)
+        raise CallError(f"no class {class_id!r} here; there are: {', '.join(names)}", NOT_FOUND)
 
 
 def _find_node(node: Node, name_or_id: str) -> str:

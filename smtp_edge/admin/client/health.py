@@ -21,6 +21,7 @@ from smtp_edge.control.judge import DEFAULT_BOUNDS, DIFFERENCES, judge
 if TYPE_CHECKING:
     from smtp_edge.admin.client.cluster import NodeClient
 
+DOMAINS_MAX = 50
 EXIT_STATES = {
     "down": HopState.DOWN,
     "half-open": HopState.DOWN,
@@ -54,7 +55,9 @@ def ask_node(client: NodeClient, bounds: Bounds = DEFAULT_BOUNDS, *, routes: boo
     status = client.call("GetStatus", {"bounds": asdict(bounds)})
     totals = client.call("GetQueue", {"limit": 1, "recipients_max": 1})
     answers = {"GetStatus": status, "GetQueue": totals, "ListNodes": client.call("ListNodes", {})}
-    return answers | ({"GetRoutes": client.call("GetRoutes", {})} if routes or not status.has_findings else {})
+    if routes or not status.has_findings:
+        answers["GetRoutes"] = client.call("GetRoutes", {"domains_max": DOMAINS_MAX})
+    return answers
 
 
 def merge_answers(

@@ -6,12 +6,13 @@ The counters are plain integers without locks, so use them only on the event loo
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 NAMES_MAX = 1000
 """Most combinations of destination class, next hop and outcome that are counted separately.
 
-Further ones are counted under the name `OTHER`.
+In further ones, and when a domain is forgotten, `OTHER` takes the place of the domain.
 """
 OTHER = "other"
 
@@ -50,5 +51,15 @@ class Counters:
         """Add `count` finished delivery attempts to the counter for this destination class, next hop and outcome."""
         key = class_id, hop, outcome
         if len(self.attempts) >= NAMES_MAX and key not in self.attempts:
-            key = OTHER, OTHER, outcome
+            key = _hide_domain(class_id), _hide_domain(hop), outcome
         self.attempts[key] += count
+
+    def forget_domains(self, ids: Collection[str]) -> None:
+        """Move the attempts for these domains, given as `mx:DOMAIN`, to the name `OTHER`."""
+        for class_id, hop, outcome in [key for key in self.attempts if key[0] in ids or key[1] in ids]:
+            count = self.attempts.pop((class_id, hop, outcome))
+            self.attempts[_hide_domain(class_id), _hide_domain(hop), outcome] += count
+
+
+def _hide_domain(name: str) -> str:
+    return OTHER if name.startswith("mx:") else name

@@ -39,6 +39,7 @@ VERDICTS = {
     "not-due": "is an exit, and the next attempt is not due yet",
 }
 """What the verdicts about next hops mean. Scripts read the words, so a legend explains them below the table."""
+DOMAINS_SHOWN = 10
 SAMPLES_MEASURED = 10
 """With fewer attempts than this, the figures of a link are mostly the values that a new link starts with."""
 
@@ -52,15 +53,26 @@ SAMPLES_MEASURED = 10
     help="Print the graph of relays, exits and usable links in this format instead of the table.",
 )
 @click.option("--wide", is_flag=True, help="Also show the figures from which the router computes its choice.")
+@click.option("--all", "everything", is_flag=True, help=f"Show all domains, not only the first {DOMAINS_SHOWN}.")
 @CALL_ONE
-def routes(class_id: str, graph_format: str | None, wide: bool, config: Path, admin: str | None, as_json: bool) -> None:
+def routes(
+    class_id: str,
+    graph_format: str | None,
+    wide: bool,
+    everything: bool,
+    config: Path,
+    admin: str | None,
+    as_json: bool,
+) -> None:
     """Show the routing table, with reasons for each next hop.
 
     A class is all mail that can use the same exits. It is either a [[route]] of the configuration, or one domain
-    (mx:DOMAIN) whose mail is delivered directly to its MX hosts.
+    (mx:DOMAIN) whose mail is delivered directly to its MX hosts. Routes come first, and then the domains that have the
+    most waiting mail or have failed.
     """
     if graph_format is None:
-        show_one(config, admin, as_json, "GetRoutes", {"class_id": class_id}, partial(show_routes, wide=wide))
+        wanted = {"class_id": class_id, "domains_max": 0 if everything or as_json else DOMAINS_SHOWN}
+        show_one(config, admin, as_json, "GetRoutes", wanted, partial(show_routes, wide=wide))
     else:
         request = {"class_id": class_id, "format": graph_format}
         show_one(config, admin, as_json, "GetGraph", request, lambda answer: str(answer.text), keep_ids=True)
@@ -165,8 +177,11 @@ def show_routes(answer: Any, *, wide: bool = False) -> str:
         head = f"\nclass {route.class_id}: {route.backlog} waiting{cause}{_pinned(route)}"
         parts.append(wrap("\n".join([head, *_describe_route(route)])))
         parts.append(_hop_table(route, wide=wide))
+    if answer.domains_omitted:
+        rest = f"{answer.domains_omitted} more, with {answer.omitted_backlog} waiting"
+        parts.append(f"\nother domains: {rest}; `smtpmesh routes --all` shows them")
     if not answer.routes:
-        parts.append("\nno class yet: a domain that is delivered directly appears with its first mail")
+        parts.append("\nno class yet: a domain that is delivered directly appears while it has mail")
     parts += _footnote([hop for route in answer.routes for hop in route.next_hops])
     return "\n".join(parts)
 

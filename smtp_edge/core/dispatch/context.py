@@ -78,6 +78,10 @@ class AttemptObserver(Protocol):
         """Return the hops that the policy which a delivery carries forbids, or None if its class sees to that."""
         ...
 
+    def is_cut_off(self, class_id: str) -> bool:
+        """Return True if every way of a class has failed. Its deferred mail is woken when one works again."""
+        ...
+
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         """Return True if a usable exit other than `hop` is known to accept a message of this size."""
         ...

@@ -138,19 +138,19 @@ async def read_shape(live: LivePage, query: Query) -> Json:
 
 async def read_routes(live: LivePage, query: Query) -> Json:
     """Return one node's routing table, or only the route of the recipient `to` if that is given."""
-    name = query.get("node") or await live.find_node()
+    name, omitted = query.get("node") or await live.find_node(), 0
     if query.get("to"):
         request = {"address": query["to"], "sender": query.get("from", "")}
         explained = await live.nodes.call_one(name, "Explain", request)
         routes, expanders = [explained.route] if explained.HasField("route") else [], list(explained.expanded_by)
     else:
-        table = await live.nodes.call_one(name, "GetRoutes", {})
-        routes, expanders = list(table.routes), []
+        table = await live.nodes.call_one(name, "GetRoutes", {"domains_max": ROUTES_MAX})
+        routes, expanders, omitted = list(table.routes), [], table.domains_omitted
     if len(routes) > ROUTES_MAX:
         routes.sort(key=lambda route: (route.class_id.startswith("mx:"), -route.backlog))
     return {
         "routes": [_convert_route(route, _list_names(live)) for route in routes[:ROUTES_MAX]],
-        "more": len(routes[ROUTES_MAX:]),
+        "more": len(routes[ROUTES_MAX:]) + omitted,
         "expanded_by": expanders,
         "missing": [],
     }

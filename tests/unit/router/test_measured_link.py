@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from gossip.linkstate import LinkStatus
 from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind, RouteQuery
-from router.links import adjacency
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink, build_edge
 from router.policy import RouteRule, RouteTable
@@ -202,31 +201,9 @@ def build_adjacency() -> Adjacency:
     return Adjacency(RouteTable([RouteRule("x", ("*",), ("mx",))]), (), RouterSettings(), random.Random(1), 0.0)
 
 
-def test_idle_edges_to_domains_make_room_for_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(adjacency, "DIRECT_EDGES_MAX", 3)
-    edges = build_adjacency()
-    edges.add_direct("busy.example", 0)[0].begin(0)
-    edges.add_direct("b.example", 0)
-    edges.add_direct("c.example", 0)
-    _, forgotten = edges.add_direct("d.example", 0)
-    assert sorted(hop.name for hop in forgotten) == ["b.example", "c.example"]
-    assert sorted(edge.hop.name for edge in edges.all()) == ["busy.example", "d.example"]
-
-
-def test_only_the_last_used_domains_are_advertised(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(adjacency, "DIRECT_ADVERTISED_MAX", 2)
-    edges = build_adjacency()
-    for second, domain in enumerate(("old.example", "z.example", "a.example")):
-        edges.add_direct(domain, second)
-    assert [(state.hop, state.classes) for state in edges.links(5)] == [
-        ("mx:a.example", ("mx:a.example",)),
-        ("mx:z.example", ("mx:z.example",)),
-    ]
-
-
 def test_exchangers_of_domains_are_never_probed() -> None:
     edges = build_adjacency()
-    edge, _ = edges.add_direct("a.example", 0)
+    edge = edges.add(Hop.parse("mx:a.example"), "a.example", 0)
     edge.breaker.record(REFUSED, "", 0)
     edge.breaker.on_timer(5)
     assert edges.take_probes(1000) == ()

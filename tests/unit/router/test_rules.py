@@ -329,29 +329,12 @@ def test_a_drained_exit_says_so() -> None:
 # -- bounds ------------------------------------------------------------------------------------------------------------
 
 
-def test_direct_classes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_views_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(class_views, "CLASSES_MAX", 5)
     engine = build_engine(1, (), direct=True)
-    engine.set_backlog("mx:waiting.example", 1)
-    engine.ensure_class("mx:waiting.example")
-    for number in range(20):
-        engine.decide(RouteQuery(f"mx:d{number}.example"), 0)
-    names = [row.class_id for row in engine.rows(0)]
-    assert "mx:waiting.example" in names
-    assert len(names) <= 5
     for number in range(20):
         engine.decide(RouteQuery(f"unroutable:d{number}.example"), 0)
     assert len(engine.views) <= 5
-
-
-def test_a_domain_whose_edge_was_forgotten_gets_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("router.links.adjacency.DIRECT_EDGES_MAX", 2)
-    engine = build_engine(1, (), direct=True)
-    for number in (1, 2, 3, 1):
-        query = RouteQuery(f"mx:d{number}.example")
-        chosen = engine.decide(query, 0).chosen
-        assert chosen == Hop.parse(query.class_id)
-        assert engine._adjacency.get(chosen) is not None
 
 
 def test_a_class_that_nobody_knows_is_held() -> None:
@@ -361,7 +344,7 @@ def test_a_class_that_nobody_knows_is_held() -> None:
 def test_a_hop_of_a_users_sink_is_measured_too() -> None:
     engine = build_engine(1)
     succeed(engine, Hop.parse("mx:chosen.example"))
-    assert "mx:chosen.example" in {state.hop for state in engine.links(0)}
+    assert engine.state_of(Hop.parse("mx:chosen.example")) is HopState.UP
 
 
 def test_a_peer_that_leaves_in_mid_transaction_is_kept_until_its_end() -> None:

@@ -819,16 +819,20 @@ class GetRoutesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CLASS_ID_FIELD_NUMBER: _builtins.int
+    DOMAINS_MAX_FIELD_NUMBER: _builtins.int
     class_id: _builtins.str
     """empty: all"""
+    domains_max: _builtins.int
+    """most classes of single domains, those with the most mail or a fault first; 0: all"""
     def __init__(
         self,
         *,
         class_id: _builtins.str = ...,
+        domains_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_id", b"class_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_id", b"class_id", "domains_max", b"domains_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -844,9 +848,15 @@ class GetRoutesResponse(_message.Message):
     ROUTES_FIELD_NUMBER: _builtins.int
     PLAN_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
+    DOMAINS_OMITTED_FIELD_NUMBER: _builtins.int
+    OMITTED_BACKLOG_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_name: _builtins.str
     database_root: _builtins.str
+    domains_omitted: _builtins.int
+    """the classes that `domains_max` has left out"""
+    omitted_backlog: _builtins.int
+    """their waiting mail"""
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteEntry]: ...
     @_builtins.property
@@ -866,10 +876,12 @@ class GetRoutesResponse(_message.Message):
         routes: _abc.Iterable[Global___RouteEntry] | None = ...,
         plan: Global___Plan | None = ...,
         limits: _abc.Iterable[Global___ExitLimit] | None = ...,
+        domains_omitted: _builtins.int = ...,
+        omitted_backlog: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["plan", b"plan"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_root", b"database_root", "limits", b"limits", "node_id", b"node_id", "node_name", b"node_name", "plan", b"plan", "routes", b"routes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_root", b"database_root", "domains_omitted", b"domains_omitted", "limits", b"limits", "node_id", b"node_id", "node_name", b"node_name", "omitted_backlog", b"omitted_backlog", "plan", b"plan", "routes", b"routes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

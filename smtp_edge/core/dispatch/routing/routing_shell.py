@@ -55,7 +55,7 @@ TICK_S = 0.5
 PER_CLASS_S, BACKLOGS_PAUSE_MAX_S = 0.0003, 2.5
 """With mail for thousands of domains, backlogs are updated less often: this time for each class, up to this pause."""
 PUBLISH_PER_LINK_S = 0.0005
-"""This value times the node's number of links is the shortest time between two advertisements of them."""
+"""This value times the number of advertised links is the shortest time between two advertisements of them."""
 PROBE_LOGIN_S = 3600.0
 """The time between two probes of a working smart host that log in. Providers count logins, and some limit them."""
 HIGH = Priority.HIGH
@@ -396,6 +396,10 @@ class RoutingShell:
         policy = waiting.claim.delivery.policy
         return self._engine.views.find_ban(waiting.queue_key[0], policy, self._now(), ordered=bool(waiting.only))
 
+    def is_cut_off(self, class_id: str) -> bool:
+        """Return True if every way of a class has failed. Its deferred mail is woken when one works again."""
+        return self._engine.note_if_cut_off(class_id, self._now())
+
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         """Return True if a usable exit other than `hop` is known to accept a message of this size."""
         exits = self._engine.view(waiting.queue_key[0], self._now()).exits
@@ -525,8 +529,9 @@ class RoutingShell:
         """Advertise the links if that is due. The more links there are, the more changes are sent together."""
         now = self._now()
         if self._advertiser is not None and now >= self._publish_at:
-            self._publish_at, self._published_until = math.inf, now + PUBLISH_PER_LINK_S * len(self._engine.edges())
-            self._advertiser.publish_links(self._engine.links(now))
+            links = self._engine.links(now)
+            self._publish_at, self._published_until = math.inf, now + PUBLISH_PER_LINK_S * len(links)
+            self._advertiser.publish_links(links)
 
     # -- acting --------------------------------------------------------------------------------------------------------
 

@@ -108,7 +108,7 @@ class Attempts:
 
     async def wait(self) -> None:
         """Wait until all attempts have ended."""
-        if any(self.inflight.values()):
+        if self.inflight:
             self._idle = self._idle or asyncio.Event()
             await self._idle.wait()
 
@@ -178,7 +178,7 @@ class Attempts:
             self._free_slots(alike)
         for alike in groups:
             self._on_end(alike)
-        if self._idle is not None and not any(self.inflight.values()):
+        if self._idle is not None and not self.inflight:
             self._idle.set()
 
     def _free_slots(self, alike: Sequence[Attempt]) -> None:
@@ -189,7 +189,8 @@ class Attempts:
         """
         context, hop = self._context, alike[0].hop
         now, at = context.now(), context.clock()
-        self.inflight[hop.id] -= len(alike)
+        if left := self.inflight.pop(hop.id) - len(alike):
+            self.inflight[hop.id] = left
         for attempt in alike:
             waiting, result = attempt.waiting, attempt.result
             self._running.pop(attempt, None)

@@ -57,8 +57,12 @@ class BlockedQueues:
         """Try to send the mail that waits for a free connection, now that an attempt of a class at `hop` has ended.
 
         Passes over all waiting queues are limited in rate. If the next pass is not due yet, the connection is offered
-        only to that class and to the `FEW_QUEUES` queues that are next in line for the hop.
+        only to that class and to the `FEW_QUEUES` queues that are next in line for the hop. The link to a domain
+        serves only its own class, and `site_shell` passes on the connections that domains share.
         """
+        if hop.id == class_id:
+            self._serve(*self._queues.of_class(class_id))
+            return
         self.ask_again()
         if not self._pass_planned:
             return

@@ -19,6 +19,7 @@ import structlog
 
 from router.decision import MX, PEER, Hop
 from router.policy import ANY_WAY
+from router.waiting import NO_PATH
 from smtp_edge.config.routes import find_classes
 from smtp_edge.core.dispatch.blocked import Blocked, Patience, describe_wait
 from smtp_edge.core.dispatch.class_queues import Attempt, ClassQueue, ClassQueues, Turn, WaitingDelivery
@@ -125,6 +126,9 @@ class Scheduler:
                 self._chooser.sinks.give_up_overdue(queue, now)
                 if now - queue.progress_at < PARK_AFTER_S:
                     continue
+                if queue.blocked.in_line and self._context.observer.is_cut_off(queue.key[0]):
+                    # Only the retry of a dead host is ahead of this mail, which would come back from disk in seconds.
+                    queue.blocked = describe_wait(Obstructed.by(NO_PATH))
                 if queue.key[1] is Turn.RETRY and queue.blocked.in_line:
                     self._promote_first(queue)
                 elif queue.blocked.patience not in patient:

@@ -56,6 +56,8 @@ from smtp_edge.sinks.engine.reports import Reports
 
 log = structlog.get_logger()
 
+WAKE_KEPT_S = 10.0
+"""A wake-up is remembered for this long. It matters only to the deferrals that were decided just before it."""
 REPORTS_HELD_MAX = 1000
 """An undeliverable bounce is held for the operator, but dropped if this many deliveries are held already."""
 GATHER_S = 0.5
@@ -238,7 +240,9 @@ class ClaimCommitter:
         """Record that the deferred mail of these classes is to be retried now, including mail whose deferral is still
         being written.
         """
-        self._woken_at.update(dict.fromkeys(class_ids, self._context.now()))
+        now = self._context.now()
+        self._woken_at = {name: at for name, at in self._woken_at.items() if now - at < WAKE_KEPT_S}
+        self._woken_at.update(dict.fromkeys(class_ids, now))
 
     def _admits_events(self, reports: Sequence[NewEntry]) -> bool:
         lanes = [(EVENTS_CLASS, NORMAL, 0) for new in reports if new.entry.has_events]

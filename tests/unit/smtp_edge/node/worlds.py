@@ -89,6 +89,9 @@ class Observer:
     def find_ban(self, waiting: WaitingDelivery) -> None:
         return None
 
+    def is_cut_off(self, class_id: str) -> bool:
+        return False
+
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         return False
 

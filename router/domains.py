@@ -1,0 +1,90 @@
+"""Decides which domains a relay remembers, and which of their links it advertises. This module does no I/O.
+
+    a domain                                                   is remembered
+    has an attempt under way, or is pinned                     always
+    has waiting mail or a learned limit, or its site blocks    while that lasts, among the `DOMAINS_MAX` last used
+    has failed                                                 for `FAILED_KEPT_S`, among the `DOMAINS_MAX` last used
+    works, and is idle                                         for `IDLE_KEPT_S`, among `IDLE_MAX`
+
+Other relays assume that a relay reaches every domain, so a link is advertised only if it tells them something else.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Container
+
+from router.choice.backlog import Backlogs
+from router.choice.class_views import ClassViews
+from router.decision import UP, HopState
+from router.links.adjacency import DOMAINS_MAX, Adjacency
+from router.links.measured_link import MeasuredLink
+from router.sites.sites import PER_DOMAIN_S, ROUND_S, Sites
+
+IDLE_KEPT_S, IDLE_MAX = 300.0, 200
+FAILED_KEPT_S = 3600.0
+"""It is longer than any pause of a domain's link, so that a pause goes on growing while the domain keeps failing."""
+MEASURED_SAMPLES = 10
+"""After this many attempts, a link's measurements are worth more than what is assumed of a new link."""
+
+
+class Domains:
+    """Forgets the link, class and site of each domain that no longer matters, so that it costs nothing."""
+
+    def __init__(self, adjacency: Adjacency, views: ClassViews, sites: Sites, backlogs: Backlogs) -> None:
+        self._adjacency, self._views, self._sites, self._backlogs = adjacency, views, sites, backlogs
+        self.list_waiting: Callable[[], Container[str]] = frozenset
+        """Returns the ids of the classes that have mail in the queue, including deferred mail."""
+        self.on_forget: Callable[[Collection[str]], None] = lambda _: None
+        """Called with the ids of the forgotten domains."""
+        self._round_at = -math.inf
+
+    def on_timer(self, now: float) -> bool:
+        """Review the domains, less often the more there are. Return True if the weight of a link has changed."""
+        if now < self._round_at:
+            return False
+        waiting, pins = self.list_waiting(), self._views.pins
+
+        def has_mail(class_id: str) -> bool:
+            return class_id in waiting or self._backlogs.here(class_id) > 0
+
+        needed, idle, gone = list[MeasuredLink](), list[MeasuredLink](), list[MeasuredLink]()
+        for link in self._adjacency.domains.values():
+            unused_s = now - link.used_at
+            if link.open_count or link.hop.id in pins or unused_s < ROUND_S:
+                continue
+            if has_mail(link.hop.id) or self._is_limited(link) or (_has_failed(link) and unused_s < FAILED_KEPT_S):
+                needed.append(link)
+            else:
+                (idle if unused_s < IDLE_KEPT_S else gone).append(link)
+        needed.sort(key=lambda link: link.used_at, reverse=True)
+        idle.sort(key=lambda link: (_is_measured(link), link.used_at), reverse=True)
+        hops = [link.hop for link in (*gone, *idle[IDLE_MAX:], *needed[DOMAINS_MAX:])]
+        for hop in hops:
+            self._adjacency.remove(hop)
+            self._sites.forget(hop)
+        if forgotten := self._views.forget_domains(hops, has_mail):
+            self.on_forget(forgotten)
+        links, resting = self._adjacency.domains.values(), set(idle)
+        self._adjacency.show_domains(filter(self._helps_peers, links))
+        self._round_at = now + ROUND_S + PER_DOMAIN_S * len(links)
+        return self._views.reweigh(now, [link.hop for link in links if link not in resting])
+
+    def _is_limited(self, link: MeasuredLink) -> bool:
+        """Return True if a domain has revealed a limit, or its site refuses this relay's address."""
+        domain = self._sites.get(link.hop)
+        is_refused = domain is not None and domain.site.refusal is not None
+        return is_refused or link.limiter is not None or link.revealed.recipients_max > 0
+
+    def _helps_peers(self, link: MeasuredLink) -> bool:
+        """Return True if a link differs from what other relays assume of it, or from an outage that they report."""
+        is_unusual = _has_failed(link) or link.breaker.outages > 0 or self._is_limited(link)
+        return is_unusual or _is_measured(link) or self._adjacency.is_down_elsewhere(link.hop)
+
+
+def _has_failed(link: MeasuredLink) -> bool:
+    return link.breaker.failures > 0 or link.breaker.state not in (UP, HopState.UNKNOWN)
+
+
+def _is_measured(link: MeasuredLink) -> bool:
+    return link.reliability.samples >= MEASURED_SAMPLES
