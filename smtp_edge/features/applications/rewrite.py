@@ -6,6 +6,7 @@ That file has two columns, like Postfix's canonical(5) and generic(5):
     root@web1.internal     noreply@example.org
     @web1.internal         @example.org             the same name in another domain
     @*.internal            noreply@example.org      any address in a subdomain
+    *                      noreply@example.org      any address, except in fields that say where answers go
 
 The most specific line applies: first the whole address, then the domain, then the patterns in their order. The new
 address is not rewritten again.
@@ -32,6 +33,9 @@ SENDER_FIELDS = {
     "from", "sender", "reply-to", "resent-from", "resent-sender", "resent-reply-to", "errors-to", "mail-followup-to",
     "return-path", "return-receipt-to", "disposition-notification-to",
 }  # fmt: skip
+ANSWER_FIELDS = {"reply-to", "resent-reply-to", "mail-followup-to", "return-receipt-to", "disposition-notification-to"}
+"""Providers do not check these fields, and they often name somebody else, such as the visitor of a contact form."""
+EVERYBODY = ("*", "*@*")
 RECIPIENT_FIELDS = {"to", "cc", "bcc", "resent-to", "resent-cc", "resent-bcc", "apparently-to"}
 ADDRESS_CLASSES = ("envelope_sender", "header_sender", "envelope_recipient", "header_recipient")
 _FIELDS = {"header_sender": SENDER_FIELDS, "header_recipient": RECIPIENT_FIELDS}
@@ -53,6 +57,7 @@ class RewriteTable:
         self._count = len(entries)
         self._entries = PatternMap(ADDRESSES, entries)
         """Each replacement with its rank: 0 for a whole address or domain, and the line's number for a pattern."""
+        self._specific = PatternMap(ADDRESSES, {key: entry for key, entry in entries.items() if key not in EVERYBODY})
         parents: dict[str, tuple[int, str]] = {}
         for rank, entry in enumerate(masquerade):
             parent = DOMAINS.parse(entry.removeprefix("!"))
@@ -66,20 +71,20 @@ class RewriteTable:
     def __len__(self) -> int:
         return self._count
 
-    def replace(self, address: str) -> str:
-        """Return the rewritten address, or the address itself if no rule applies."""
+    def replace(self, address: str, *, for_answers: bool = False) -> str:
+        """Return the rewritten address, or the address itself if no rule applies. `for_answers` leaves out `*`."""
         local, at, domain = address.rpartition("@")
         if not at:
             return address
-        if found := self._entries.find(address):
+        if found := (self._specific if for_answers else self._entries).find(address):
             _, new = min(found, key=lambda entry: entry[0])
             return f"{local}{new}" if new.startswith("@") else new
         _, parent = min(self._parents.find(domain), default=(0, ""))  # as Postfix's masquerade_domains: the first one
         return f"{local}@{parent or domain}"
 
-    def replace_all(self, text: str) -> str:
+    def replace_all(self, text: str, *, for_answers: bool = False) -> str:
         """Rewrite every address in the text of a header field."""
-        return _ADDRESS.sub(lambda found: self.replace(found[0]), text)
+        return _ADDRESS.sub(lambda found: self.replace(found[0], for_answers=for_answers), text)
 
 
 def _is_replacement(word: str) -> bool:
@@ -105,6 +110,7 @@ class Rewrite(Sink):
         plus: str = "",
         origin: str = "",
         outgoing: bool = False,
+        reply_to: bool = False,
     ) -> None:
         """Open Postfix's `tables` and read the rewrite file at `path`, as far as they are given.
 
@@ -114,6 +120,8 @@ class Rewrite(Sink):
         `tables` apply first: as canonical(5) if `recursive` is set, and otherwise as generic(5). `domains`, `plus` and
         `origin` are those of `AddressMap`. With `outgoing`, the envelope is rewritten only as the message leaves. The
         header is always rewritten when the message arrives, so that it can be signed afterwards.
+
+        With `reply_to`, a message without Reply-To gets its author there, if the line `*` has replaced the author.
         """
         if not (path or masquerade or tables):
             raise ValueError("tables, path or masquerade is required")
@@ -122,7 +130,7 @@ class Rewrite(Sink):
         self._file = watch_table(self, path, lambda text: RewriteTable(text, masquerade)) if path else None
         self._masquerade = RewriteTable("", masquerade)
         self._map = AddressMap(tables, domains, plus, origin, keep_extension=recursive) if tables else None
-        self._classes, self._recursive = frozenset(addresses), recursive
+        self._classes, self._recursive, self._adds_reply_to = frozenset(addresses), recursive, reply_to
         self.events = ("data", "depart") if outgoing else ("data",)
         self._field_names = {name for kind in addresses for name in _FIELDS.get(kind, ())}
         if self._map is not None:
@@ -134,6 +142,8 @@ class Rewrite(Sink):
             message.envelope = await self.depart(message.envelope)
         table = await self._read_table()
         fields = tuple([await self._rewrite(field, table) for field in message.fields])
+        if self._adds_reply_to and all(field.key != "reply-to" for field in fields):
+            fields += await self._build_reply_to(message.fields, table)
         if fields != message.fields:
             message.fields = fields
 
@@ -148,6 +158,15 @@ class Rewrite(Sink):
         if sender != envelope.sender:
             sender = parse_mailbox(sender)
         return replace(envelope, sender=sender, recipients=tuple(recipients))
+
+    async def _build_reply_to(self, fields: Sequence[Field], table: RewriteTable) -> tuple[Field, ...]:
+        """Return a Reply-To field with the author, or nothing if answers to the rewritten From reach the author."""
+        author = next((field for field in fields if field.key == "from"), None)
+        if author is None:
+            return ()
+        answers = await self._rewrite(Field(b"Reply-To:" + author.raw.partition(b":")[2]), table)
+        rewritten = await self._rewrite(author, table)
+        return () if answers.raw.partition(b":")[2] == rewritten.raw.partition(b":")[2] else (answers,)
 
     async def _read_table(self) -> RewriteTable:
         return await self._file.current() if self._file is not None else self._masquerade
@@ -169,7 +188,7 @@ class Rewrite(Sink):
             if certain and (new := await self._look_up(address)) != address:
                 pieces += [value[done : _find_start(value, address, end)], new]
                 done = end
-        text = table.replace_all("".join([*pieces, value[done:]]))
+        text = table.replace_all("".join([*pieces, value[done:]]), for_answers=field.key in ANSWER_FIELDS)
         return Field(f"{name}:{text}".encode("utf-8", "surrogateescape"))
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import email
+from email.utils import parseaddr
 from pathlib import Path
 
 import pytest
@@ -77,3 +79,23 @@ async def test_a_changed_file_applies_at_once(tmp_path: Path) -> None:
     sink = Rewrite(str(tmp_path / "rewrite"))
     (tmp_path / "rewrite").write_text("@web1.internal @example.net\n")
     assert (await ask(sink, b"Subject: x\r\n\r\n", sender="ann@web1.internal")).sender == "ann@example.net"
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [
+        (b"From: www@web1.example\r\nReply-To: visitor@example.com\r\n", ["visitor@example.com"]),
+        (b"From: www@web1.example\r\nReply-To: root@web1.internal\r\n", ["ops@example.org"]),
+        (b"From: Ann <ann@example.org>\r\n", ["Ann <ann@example.org>"]),
+        (b"From: root@web1.internal\r\n", []),
+        (b"From: noreply@example.org\r\n", []),
+    ],
+)
+async def test_one_sender_for_all_mail_keeps_answers_going_to_the_person(
+    header: bytes, expected: list[str], tmp_path: Path
+) -> None:
+    (tmp_path / "rewrite").write_text("root@web1.internal ops@example.org\n* noreply@example.org\n")
+    outcome = await ask(Rewrite(str(tmp_path / "rewrite"), reply_to=True), header + b"\r\ntext\r\n")
+    message = email.message_from_bytes(outcome.content)
+    assert message.get_all("Reply-To", []) == expected
+    assert parseaddr(message["From"])[1] in ("noreply@example.org", "ops@example.org")
