@@ -20,6 +20,8 @@ class Reply:
     code: int
     text: str
     status: str = ""
+    setting: str = field(default="", repr=False, compare=False, kw_only=True)
+    """The key of the configuration that has decided a refusal, if one has. Operators see it, and clients do not."""
     positive: bool = field(init=False, repr=False, compare=False)
     """True if the reply reports success (2yz)."""
     line: str = field(init=False, repr=False, compare=False)

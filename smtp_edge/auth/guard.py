@@ -1,44 +1,58 @@
 """Temporarily blocks clients that guess passwords. Callers pass the monotonic time in seconds as `now`.
 
-    failures of one client    (an address, an IPv6 /64) beyond `per_client` an hour: no login from there
+    failures of one client    (an address, an IPv6 /64) beyond `per_client` an hour: only users who have logged in from
+                              there can still do so, each until `SLIPS_MAX` wrong passwords were given in their name
     failures for one user     beyond `per_user` an hour: that user can log in only from clients used recently
 
 So a stranger can neither try a million passwords nor lock a user out. A blocked client gets 454, and its password is
-not checked.
+not checked. The same wrong password from the same client is one guess, however often an application repeats it.
 """
 
 from __future__ import annotations
 
+import hmac
+import os
+from typing import TypeVar
+
+K = TypeVar("K")
+V = TypeVar("V")
+
 HOUR_S = 3600.0
 REMEMBERED_S = 30 * 86400.0
 """For this long after a user's login from a client, that client is exempt if the user is blocked for failed logins."""
-LOGINS_MAX = 50_000
 NAMES_MAX = 50_000
+"""Most entries in each table. Beyond it, the entry that was written longest ago is dropped."""
+SLIPS_MAX = 2
+"""The wrong passwords an hour after which a user is no longer exempt from the block of a client."""
+REPEATS_PER_MINUTE = 10
+"""How often a client's known wrong passwords are checked again. One may have become right, but hashing is costly."""
 
 
-class Failures:
-    """Counts failed logins for each user or client. Counts decrease steadily, by `count_max` in an hour."""
+class Rates:
+    """Counts events for each user or client. Counts decrease steadily, by `count_max` in `period_s`. 0 = no limit."""
 
-    def __init__(self, count_max: int) -> None:
-        self.count_max = count_max
-        self._levels: dict[str, tuple[float, float]] = {}
+    def __init__(self, count_max: int, period_s: float = HOUR_S) -> None:
+        self.count_max, self._period_s = count_max, period_s
+        self._levels: dict[object, tuple[float, float]] = {}
 
-    def count(self, name: str, now: float) -> float:
-        """Return the number of failures that have not decayed yet."""
+    def count(self, name: object, now: float) -> float:
+        """Return the number of events that have not decayed yet."""
         level, at = self._levels.get(name, (0.0, now))
-        return max(0.0, level - (now - at) * self.count_max / HOUR_S)
+        return max(0.0, level - (now - at) * self.count_max / self._period_s)
 
-    def add(self, name: str, now: float) -> None:
-        """Count a failure."""
-        level = self.count(name, now) + 1
-        self._levels.pop(name, None)
-        if len(self._levels) >= NAMES_MAX:
-            del self._levels[next(iter(self._levels))]
-        self._levels[name] = min(level, self.count_max + 1.0), now
+    def add(self, name: object, now: float) -> None:
+        """Count an event."""
+        _remember(self._levels, name, (min(self.count(name, now) + 1, self.count_max + 1.0), now))
 
-    def exceeds(self, name: str, now: float) -> bool:
-        """Return True if another failure would exceed the limit."""
+    def exceeds(self, name: object, now: float) -> bool:
+        """Return True if another event would exceed the limit."""
         return bool(self.count_max) and self.count(name, now) > self.count_max - 1
+
+    def take(self, name: object, now: float) -> bool:
+        """Count an event and return True, unless it would exceed the limit."""
+        if allowed := not self.exceeds(name, now):
+            self.add(name, now)
+        return allowed
 
 
 class Guard:
@@ -49,31 +63,58 @@ class Guard:
 
     def __init__(self, *, per_client: int, per_user: int) -> None:
         self.bounds = per_client, per_user
-        self._clients, self._users = Failures(per_client), Failures(per_user)
-        self._logins: dict[tuple[str, str], float] = {}
+        self._clients, self._users = Rates(per_client), Rates(per_user)
+        self._slips, self._repeats = Rates(min(SLIPS_MAX, per_client)), Rates(REPEATS_PER_MINUTE, 60)
+        self._logins: dict[tuple[str | None, str], float] = {}
+        """The time of the last login of each user from each client. The user None stands for any."""
+        self._wrong: dict[bytes, None] = {}
+        """A keyed digest of each wrong password that has been counted, with its user and client."""
+        self._secret = os.urandom(16)
 
-    def may_try(self, user: str, client: str, now: float) -> bool:
-        """Return False if the client is blocked, or if the user is blocked for this client."""
-        if self._clients.exceeds(client, now):
-            return False
-        return self._is_known(user, client, now) or not self._users.exceeds(user, now)
+    def is_known(self, user: str | None, client: str, now: float) -> bool:
+        """Return True if the user, or with None any user, has recently logged in from this client."""
+        at = self._logins.get((user, client))
+        return at is not None and now - at < REMEMBERED_S
 
-    def record_failure(self, user: str, client: str, now: float) -> None:
-        """Count a wrong password.
+    def find_block(self, user: str, client: str, now: float) -> str:
+        """Return the setting that keeps the user from logging in from this client, or an empty string."""
+        known = self.is_known(user, client, now)
+        if self._clients.exceeds(client, now) and (not known or self._slips.exceeds((user, client), now)):
+            return "limits.auth_failures_per_client"
+        return "limits.auth_failures_per_user" if not known and self._users.exceeds(user, now) else ""
+
+    def needs_check(self, user: str, password: str, client: str, now: float) -> bool:
+        """Return False if the password is known to be wrong, and the client has repeated too many of those."""
+        if self._digest(user, password, client) not in self._wrong:
+            return True
+        return self._repeats.take((user, client) if self.is_known(user, client, now) else client, now)
+
+    def record_failure(self, user: str, password: str, client: str, now: float) -> None:
+        """Count a wrong password, unless it has been counted.
 
         It does not count against the user if the user has logged in from this client before.
         """
-        self._clients.add(client, now)
-        if not self._is_known(user, client, now):
-            self._users.add(user, now)
+        digest = self._digest(user, password, client)
+        if digest not in self._wrong:
+            self._clients.add(client, now)
+            if self.is_known(user, client, now):
+                self._slips.add((user, client), now)
+            else:
+                self._users.add(user, now)
+        _remember(self._wrong, digest, None)
 
-    def record_success(self, user: str, client: str, now: float) -> None:
-        """Remember a user's login from this client, so that strangers' failures cannot lock the user out there."""
-        self._logins.pop((user, client), None)
-        if len(self._logins) >= LOGINS_MAX:
-            del self._logins[next(iter(self._logins))]
-        self._logins[user, client] = now
+    def record_success(self, user: str, password: str, client: str, now: float) -> None:
+        """Remember a user's login from this client, so that others' failures cannot lock the user out there."""
+        self._wrong.pop(self._digest(user, password, client), None)
+        for name in (user, None):
+            _remember(self._logins, (name, client), now)
 
-    def _is_known(self, user: str, client: str, now: float) -> bool:
-        at = self._logins.get((user, client))
-        return at is not None and now - at < REMEMBERED_S
+    def _digest(self, *parts: str) -> bytes:
+        return hmac.digest(self._secret, repr(parts).encode(), "sha256")
+
+
+def _remember(table: dict[K, V], key: K, value: V) -> None:
+    table.pop(key, None)
+    if len(table) >= NAMES_MAX:
+        del table[next(iter(table))]
+    table[key] = value

@@ -18,6 +18,7 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
+from smtp_edge.config.sections.listeners import STRANGERS_KEYS, LimitsSettings, ListenerSettings
 from smtp_edge.config.settings import Settings, SmartHostSettings
 from smtp_edge.config.values.section import Section, list_keys
 
@@ -137,8 +138,10 @@ def _find_meaning(section: Section, name: str) -> object:
     """Return the value of a setting in the form in which two configurations are compared.
 
     A smart host's `connections_max` is paired with whether it limits the whole cluster, because writing the default
-    number into the file changes its meaning.
+    number into the file changes its meaning. So does writing a default that otherwise applies to strangers only.
     """
     if isinstance(section, SmartHostSettings) and name == "connections_max":
         return section.connections_max, section.shares_connections
+    if isinstance(section, ListenerSettings | LimitsSettings) and name in STRANGERS_KEYS:
+        return getattr(section, name), name in section.given
     return getattr(section, name)

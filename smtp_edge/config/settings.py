@@ -26,6 +26,7 @@ from smtp_edge.config.shared_file import Sources
 from smtp_edge.config.values.section import Explicit, Section
 from smtp_edge.config.values.types import (
     LOCAL_NETWORKS,
+    AddedField,
     AddressPattern,
     CertificateName,
     DatabaseUrl,
@@ -187,6 +188,8 @@ class SmartHostSettings(Explicit):
     The default applies to each node separately. A value that is set in the file applies to the whole cluster.
     """
     messages_per_connection_max: Annotated[int, Meta(ge=1)] = 1000
+    add_headers: tuple[AddedField, ...] = ()
+    """Header fields that mail gets as it leaves by this host, unless it has a field of that name."""
     canary: bool = True
     """If false, the host gets no test messages of `[canary]`."""
     canary_from: CanaryAddress = ""

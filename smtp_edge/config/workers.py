@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
+from smtp_edge.config.sections.listeners import STRANGERS_KEYS, LimitsSettings, ListenerSettings
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.config.values.section import Section
@@ -173,8 +173,9 @@ def share(settings: Settings, count: int) -> Settings:
 
 def _keep_limits(listener: ListenerSettings, limits: LimitsSettings) -> ListenerSettings:
     """Return an HTTP listener with the undivided limits of the machine, since only the first worker serves it."""
-    keys = frozenset((*SHARED["limits"], *(listener.limits.given if listener.limits else ()))) - {"buffer_bytes_max"}
-    return replace(listener, limits=replace(limits.overridden_by(listener.limits), given=keys))
+    whole = limits.overridden_by(listener.limits)
+    keys = (whole.given | set(SHARED["limits"]) - STRANGERS_KEYS) - {"buffer_bytes_max"}
+    return replace(listener, limits=replace(whole, given=keys))
 
 
 def _share_own_limits(listener: Any, count: int) -> Any:

@@ -303,6 +303,7 @@ class Node:
             sinks=self.sinks,
             on_refusal=self.store.finder.record_refusal,
             protocols=self.hooks.listeners,
+            problems=self.problems,
         )
 
     def build_context(self) -> Context:

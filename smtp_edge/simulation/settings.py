@@ -48,7 +48,7 @@ def find_left_out(settings: Settings) -> Iterator[str]:
         "the rules of [[listener]] {}": [
             it.name
             for it in settings.listener
-            if it != ListenerSettings(name=it.name, listen=it.listen, allow_networks=it.allow_networks)
+            if it != ListenerSettings(name=it.name, listen=it.listen, allow_networks=it.allow_networks, given=it.given)
         ],
         "the listeners or headers of [[route]] {}": [it.name for it in settings.route if it.listeners or it.headers],
         "the listeners or clients of [[sender_limit]] {}": [

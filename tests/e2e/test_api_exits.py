@@ -170,3 +170,21 @@ def test_a_relay_of_an_earlier_release_routes_through_the_api_exit_of_a_new_one(
         wait_until(lambda: "ann@demo.test" in smtpmesh(new, "find", "provider-id-1").stdout, 20, "the id in `find`")
         assert "ann@demo.test" not in smtpmesh(new, "find", "provider-id-2").stdout
     assert [call.recipients for call in provider.sent] == [["ann@demo.test"]]
+
+
+def test_each_exit_adds_its_own_fields_also_after_a_failover(folder: Path) -> None:
+    content = b"From: sender@demo.test\r\nTo: ann@demo.test\r\nX-Stream: mine\r\n\r\nhello\r\n"
+    with Keeper() as keeper, Provider() as provider:
+        provider.decide = lambda _: PAUSED
+        with Cluster(folder / "c", relays=("A",), hosts=(), external={"k": keeper.port}) as cluster:
+            sections = provider.configure("graph", folder, 'add_headers = ["X-Api: 1"]')
+            relay = route(cluster.relays["relay A"], ["api", "k"], sections)
+            keys = 'name = "k"\nbackup = true\nadd_headers = ["X-Set: prod", "x-stream: default"]'
+            relay.config.write_text(relay.config.read_text().replace('name = "k"', keys))
+            cluster.start()
+            with smtplib.SMTP(*relay.smtp, local_hostname="client.demo.test", timeout=60) as client:
+                client.sendmail("sender@demo.test", ["ann@demo.test"], content)
+            wait_until(lambda: keeper.messages, 60, "the message at the backup")
+    assert provider.calls[0].content.startswith(b"X-Api: 1\r\nReceived:")
+    assert keeper.messages[0].data.startswith(b"X-Set: prod\r\nReceived:")
+    assert b"X-Api" not in keeper.messages[0].data

@@ -100,12 +100,16 @@ def test_canaries_come_back_through_a_listener_and_only_real_ones_count(folder, 
         relay, other = cluster.relays.values()
         for each in cluster.relays.values():
             assert run_command("dkim", "add", "demo.test", "--config", each.config).returncode == 0
+            each.config.write_text(
+                each.config.read_text().replace('name = "b"', 'name = "b"\nadd_headers = ["X-B: 1"]')
+            )
         for provider in providers.values():
             provider.deliver = lambda content: send(other, [TO.upper()], content, "bounces@provider.test")
         cluster.start()
         calls = admin_calls(cluster)
         wait_judged(calls, cluster)
         assert providers["a"].canaries[0].startswith(b"DKIM-Signature:")
+        assert providers["b"].canaries[0].startswith(b"X-B: 1\r\nDKIM-Signature:")
 
         delivered = providers["a"].canaries[0]
         assert run_command("host", "drain", "b", "--config", relay.config).returncode == 0

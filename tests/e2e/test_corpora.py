@@ -46,6 +46,7 @@ SETTINGS = """\
 name = "edge"
 listen = "127.0.0.1:{edge}"
 allow_networks = ["127.0.0.0/8"]
+bare_newlines = "refuse"
 """
 BARE, TAKEN = b"550 5.6.0 bare CR or LF in mail data\r\n", b"250 2.0.0 Ok: queued as "
 

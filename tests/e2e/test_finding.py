@@ -45,7 +45,7 @@ def test_mail_is_found_and_counted_once_over_two_relays_and_an_upgrade(folder: P
         queue_id = send(a, MAIL, sender="shop@demo.test")[1].split()[-1]
         with smtplib.SMTP(*a.smtp) as client:
             client.ehlo()
-            assert client.docmd("MAIL FROM:<scanner>")[0] == 501
+            assert client.docmd("MAIL FROM:<scanner@demo..test>")[0] == 501
         wait_until(lambda: " delivered  to up" in ask(b, "find", "GRÜßE").stdout, 60, "it is delivered")
         wait_empty(admin_calls(cluster), cluster.relays)  # relay A records its transfer when it has the reply
         text = ask(b, "find", "--message-id", "crossing@demo.test", "--since", "yesterday").stdout
@@ -53,7 +53,7 @@ def test_mail_is_found_and_counted_once_over_two_relays_and_an_upgrade(folder: P
         assert events[0] == ["relay-a", "accepted"]
         assert events[-3:] == [["relay-a", "passed"], ["relay-b", "received"], ["relay-b", "delivered"]]
         assert max(map(len, text.splitlines())) <= 120
-        assert "501 5.1.3" in ask(b, "find", "scanner").stdout
+        assert "501 5.1.3" in ask(b, "find", "--from", "scanner@").stdout
         total = json.loads(ask(b, "report", "--json").stdout)["total"]
         assert (total["accepted"], total["delivered"], total["refused"]) == ("1", "2", "1"), (
             "the old release counts none"

@@ -94,6 +94,8 @@ async def relay_and_sink(folder: Path) -> AsyncIterator[tuple[dict[str, int], Sm
     async with smtp_server(Script(keywords=KEYWORDS)) as sink:
         settings = WIDE.format(port=wide)
         with Cluster(folder, relays=("A",), hosts=(), external={"sink": sink.port}, settings=settings) as cluster:
+            config = cluster.relays["relay A"].config
+            config.write_text(config.read_text().replace("allow_networks", 'bare_newlines = "refuse"\nallow_networks'))
             await asyncio.to_thread(cluster.start)
             yield {"usual": cluster.relays["relay A"].smtp[1], "wide": wide}, sink
 

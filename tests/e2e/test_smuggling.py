@@ -1,6 +1,6 @@
 """One message never becomes two: every odd end of mail data, through a relay, into Postfix, to a server that counts.
 
-raw client -> relay A (`bare_newlines` refuse and normalise, by DATA and by BDAT) -> Postfix -> a server that
+raw client -> relay A (`bare_newlines` unset, refuse and normalise, by DATA and by BDAT) -> Postfix -> a server that
 writes down what arrives
 
 Each message holds a second one behind something that some server takes for the end of mail data, or once took
@@ -33,6 +33,11 @@ name = "repairing"
 listen = "127.0.0.1:{port}"
 allow_networks = ["127.0.0.0/8"]
 bare_newlines = "normalise"
+[[listener]]
+name = "refusing"
+listen = "127.0.0.1:{refusing_port}"
+allow_networks = ["127.0.0.0/8"]
+bare_newlines = "refuse"
 """
 GUARDS_DOWN = """\
 smtpd_forbid_bare_newline = no
@@ -163,7 +168,7 @@ def test_the_same_message_becomes_two_without_us(folder: Path) -> None:
 @pytest.mark.skipif(bool(missing()), reason=missing() or "postfix")
 @pytest.mark.parametrize("guards", ["as it comes", "guards down"])
 def test_no_message_becomes_two_in_a_postfix_behind_us(folder: Path, guards: str) -> None:
-    exit_port, repairing_port = find_port(set()), find_port(set())
+    exit_port, repairing_port, refusing_port = find_port(set()), find_port(set()), find_port(set())
     with contextlib.ExitStack() as stack:
         sink = stack.enter_context(Cluster(folder / "s", relays=(), hosts=(HostPlan("S"),)))
         sink.start()
@@ -172,20 +177,21 @@ def test_no_message_becomes_two_in_a_postfix_behind_us(folder: Path, guards: str
         stack.enter_context(
             Postfix(folder / "exit", hostname="exit.test", port=exit_port, relay_port=server.port, more=more)
         )
-        settings = REPAIRING.format(port=repairing_port)
+        settings = REPAIRING.format(port=repairing_port, refusing_port=refusing_port)
         cluster = Cluster(folder / "c", relays=("A",), hosts=(), external={"postfix": exit_port}, settings=settings)
         stack.enter_context(cluster).start()
 
         accepted: list[str] = []
         refused = 0
-        for port, verb in itertools.product((cluster.relays["relay A"].smtp[1], repairing_port), (b"DATA", b"BDAT")):
+        ports = cluster.relays["relay A"].smtp[1], repairing_port, refusing_port
+        for port, verb in itertools.product(ports, (b"DATA", b"BDAT")):
             client = Smuggler(port)
             for attempt in build_attempts(verb):
                 if client.send(attempt):
                     accepted.append(f"honest-{attempt.number}")
                 else:
                     refused += 1
-                    assert port != repairing_port
+                    assert port == refusing_port
             client.close()
         wait_until(lambda: len(records(server.ledger)) >= len(accepted), TIMEOUT_S, f"{len(accepted)} messages")
 

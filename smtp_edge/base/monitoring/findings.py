@@ -126,6 +126,7 @@ class Cause(enum.StrEnum):
     COPIES_STAY = "copies-stay"
 
     # -- senders --
+    CLIENT_REFUSED = "client-refused"
     SENDER_ABOVE_LIMIT = "sender-above-limit"
     SENDER_MAIL_HELD = "sender-mail-held"
     SENDERS_UNCHECKED = "senders-unchecked"

@@ -340,6 +340,10 @@ def _check_smart_host(key: str, host: SmartHostSettings) -> Iterator[Problem]:
             f"must be 0 (no limit) or at least {SIZE_BYTES_MIN}, which every server accepts, not {host.size_bytes_max}"
         )
         yield Problem(f"{key}.size_bytes_max", text)
+    if host.add_headers and (host.sink or host.elsewhere):
+        yield Problem(
+            f"{key}.add_headers", "has no effect with `sink` or `elsewhere`; set it where the host is reached"
+        )
     if host.is_api:
         from smtp_edge.config.checks import apis as api_checks
 

@@ -2,12 +2,16 @@
 
 `[limits]` applies to every listener. A listener's own `limits = { ... }` replaces only the keys that it names. 0 means
 "no limit" only where the field says so.
+
+The defaults of the fields are made for strangers, whose servers retry. A client that may relay is often an application
+without a queue, so `OWN_DEFAULTS` replaces some of them. A key that the file sets applies to both kinds of client.
 """
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeVar
 
 from msgspec import Meta, field
 from msgspec.structs import replace
@@ -32,6 +36,28 @@ SENDMAIL = "sendmail"
 """The listener name that rules and `omit_received` use for mail from the `sendmail` command, which has no listener."""
 PerMinute = Annotated[int, Meta(ge=0, le=10_000_000)]
 """A limit on events per minute; 0 means no limit. A client may use up a whole minute's allowance at once."""
+OWN_DEFAULTS: dict[str, Any] = {
+    "bare_newlines": "normalise",
+    "pipelining": "lenient",
+    "syntax": "lenient",
+    "connections_per_client_max": sys.maxsize,
+    "bad_commands_max": sys.maxsize,
+    "idle_commands_max": sys.maxsize,
+    "refused_recipients_max": sys.maxsize,
+    "session_s_max": 0,
+    "data_bytes_per_s_min": 0,
+    "handshake_timeout_s": 300,
+}
+"""The defaults for own clients, which are those that may relay, of keys in [[listener]] and [limits]."""
+STRANGERS_KEYS = frozenset({*OWN_DEFAULTS, "connections_max", "handshakes_max", "buffer_bytes_max"})
+"""The keys that turn own clients away only if the file sets them."""
+E = TypeVar("E", bound=Explicit)
+
+
+def apply_own_defaults(section: E) -> E:
+    """Return a listener's settings or limits as they apply to own clients."""
+    unset = OWN_DEFAULTS.keys() & set(section.__struct_fields__) - section.given
+    return replace(section, **{name: OWN_DEFAULTS[name] for name in unset})
 
 
 ReceivedWord = Literal[
@@ -96,10 +122,10 @@ class LimitsSettings(Explicit):
         """Return a copy of these limits in which each key that is explicitly set in `own` has the value from `own`."""
         if own is None:
             return self
-        return replace(self, **{name: getattr(own, name) for name in own.given})
+        return replace(self, **{name: getattr(own, name) for name in own.given}, given=self.given | own.given)
 
 
-class ListenerSettings(Section):
+class ListenerSettings(Explicit):
     """[[listener]]: an address on which the node accepts mail, with its TLS, login and relay settings."""
 
     name: Name = "smtp"
@@ -153,7 +179,7 @@ class ListenerSettings(Section):
     origin_domain: Hostname = ""
     """The domain for addresses that have none, in the envelope and header of mail from clients that may relay.
 
-    If it is empty, such addresses are refused, or get the node's host name if `syntax` is `lenient`.
+    If it is empty, such addresses get the node's host name, or are refused if the file sets `syntax` to `strict`.
     """
     parent_domain: Hostname = ""
     """The domain that is appended to domains without a dot, as in `root@web1`, for clients that may relay."""

@@ -33,6 +33,14 @@ CRAM-MD5 comes last: TLS protects the password anyway, and many servers cannot c
 TOKEN_MECHANISMS = ("XOAUTH2", "OAUTHBEARER")
 
 
+FIELD_BYTES_MAX = 998
+_AUTHORS_FIELD = re.compile(
+    "from|sender|reply-to|to|cc|bcc|subject|date|message-id|in-reply-to|references|mime-version|(content|resent|list)-.*",
+    re.IGNORECASE,
+)
+"""Matches the names of the fields that signers protect against additions (RFC 6376 sections 5.4.1 and 8.15)."""
+
+
 def parse_header_condition(given: str) -> str:
     """Check a condition on a header field, and return it as `name: pattern` in lower case. Raises ValueError."""
     name, _, pattern = (part.strip() for part in given.lower().partition(":"))
@@ -42,6 +50,16 @@ def parse_header_condition(given: str) -> str:
             'or "List-Id: *" for any value'
         )
     return f"{name}: {pattern}"
+
+
+def parse_added_field(given: str) -> str:
+    """Check a header field that a smart host adds, and return it as `Name: value`. Raises ValueError."""
+    name, _, value = (part.strip(" ") for part in given.partition(":"))
+    if not re.fullmatch(r"[A-Za-z][!-9;-~]*: [ -~]+", field := f"{name}: {value}") or len(field) > FIELD_BYTES_MAX:
+        raise ValueError(f'{show_value(given)} is not a header field; write "Name: value" in one line of ASCII')
+    if _AUTHORS_FIELD.fullmatch(name):
+        raise ValueError(f"{name} belongs to the message, and adding it this late can break DKIM signatures")
+    return field
 
 
 def parse_name(given: str) -> str:
@@ -226,5 +244,6 @@ Limits = Annotated[tuple[Annotated[Limit | Any, parse_limit], ...], Meta(max_len
 AddressPattern = Annotated[str, partial(check_pattern, ADDRESSES)]
 AddressItem = Annotated[str, partial(parse_list_item, partial(check_pattern, ADDRESSES))]
 HeaderCondition = Annotated[str, parse_header_condition]
+AddedField = Annotated[str, parse_added_field]
 HostPattern = Annotated[str, partial(check_pattern, HOSTS)]
 UserPattern = Annotated[str, partial(check_pattern, USERS)]

@@ -25,6 +25,7 @@ from gossip.pki.identity import Identity
 from router.policy import RouteTable
 from smtp_edge.auth.api import Authenticator
 from smtp_edge.auth.backends import start_authenticators, stop_authenticators
+from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.routes import limit_sizes
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.settings import Settings
@@ -37,6 +38,7 @@ from smtp_edge.core.receive.listeners.listener import (
     Protocols,
     SharedListenerOptions,
 )
+from smtp_edge.core.receive.policy.own_refusals import OwnRefusals
 from smtp_edge.core.receive.session.options import Acceptor, OnRefusal, ignore_refusal
 from smtp_edge.sinks.engine.chain import SinkChain
 
@@ -77,9 +79,10 @@ class Inbound:
         sinks: SinkChain | None = None,
         on_refusal: OnRefusal = ignore_refusal,
         protocols: Protocols = MappingProxyType({}),
+        problems: Problems | None = None,
     ) -> None:
         """Create the listener for peers. Listeners whose protocol is not in `protocols` are left to another worker."""
-        self._on_refusal, self._protocols = on_refusal, protocols
+        self._on_refusal, self._protocols, self._own_refusals = on_refusal, protocols, OwnRefusals(problems)
         self._memory = ReceiveMemory(settings.limits.buffer_bytes_max)
         self._acceptor = clients
         self.listeners: list[Listener] = []
@@ -125,6 +128,7 @@ class Inbound:
             sinks=sinks,
             reuse_port=settings.node.workers > 1,
             on_refusal=self._on_refusal,
+            own_refusals=self._own_refusals,
             protocols=self._protocols,
         )
         sections = [section for section in settings.listener if section.protocol in ("smtp", *self._protocols)]

@@ -58,6 +58,14 @@ class DeliveryTarget:
     is_set_aside: bool = False
     """Whether the smart host may get only canaries."""
 
+    def build_fields(self, header: bytes) -> bytes:
+        """Return the fields of `add_headers` that a message with this header lacks, to be sent before it."""
+        if not self.settings.add_headers:
+            return b""
+        present = {line.partition(b":")[0].rstrip() for line in header.lower().split(b"\n")}
+        fields = (f"{field}\r\n".encode() for field in self.settings.add_headers)
+        return b"".join(field for field in fields if field.partition(b":")[0].lower() not in present)
+
 
 @value
 class DeliveryJob:

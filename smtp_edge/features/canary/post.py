@@ -51,7 +51,8 @@ class Post:
         if target is None:
             return "the smart host was removed"
         envelope = replace(leaving, recipients=leaving.recipients[:1])  # an archive wants no copies of canaries
-        job = DeliveryJob(CANARY_ID, envelope, data, reader=self._context.configuration.reader)
+        fields = target.build_fields(data.header)
+        job = DeliveryJob(CANARY_ID, envelope, data, fields, reader=self._context.configuration.reader)
         result = await self._attempt(link, target, job)
         return "" if result.kind is OutcomeKind.ACCEPTED else result.reason or result.kind
 

@@ -90,12 +90,9 @@ class Dialogue:
 
     async def address(self, sender: str, recipients: Sequence[str], size_bytes: int, *, is_ascii: bool) -> None:
         """Send MAIL and each RCPT. If recipients are refused, the Problem lists them."""
-        if (
-            len(recipients) > self.state.options.settings.recipients_max
-        ):  # SMTP's 452 would invite a retry that cannot succeed
-            self.refuse(
-                b"DATA", Reply(552, f"more than {self.state.options.settings.recipients_max} recipients", "5.3.4")
-            )
+        most = self.state.options.settings.recipients_max
+        if len(recipients) > most:  # SMTP's 452 would invite a retry that cannot succeed
+            self.refuse(b"DATA", Reply(552, f"more than {most} recipients", "5.3.4", setting="listener.recipients_max"))
         parameters = f" SIZE={size_bytes}" + " BODY=8BITMIME" * (not is_ascii)
         parameters += " SMTPUTF8" * (not "".join([sender, *recipients]).isascii())
         await self._demand(f"MAIL FROM:<{sender}>{parameters}")

@@ -91,10 +91,9 @@ class HttpSession(web.RequestHandler):
         self._acceptor, self._registry, self._proxied = acceptor, registry, proxied
         self._shared = shared
         login = options.login and RememberedLogin(options.login)
-        self._own_options = replace(
-            options, login=login, mail_data=replace(options.mail_data, bare_newlines="normalise")
-        )
-        self._watch = SlowClientWatch(options.settings, options.limits, time.monotonic())
+        self._own_options = replace(options, login=login)
+        limits = options.choose_rules(own=connection.own).limits
+        self._watch = SlowClientWatch(options.settings, limits, time.monotonic())
         self._serving: web.BaseRequest | None = None
         self._refusal: Reply | None = None
         self._used = self._draining = self._lost = False
@@ -150,6 +149,8 @@ class HttpSession(web.RequestHandler):
         self._watch.between_transactions = self._serving is None
         reply = self._watch.find_timeout(now)
         if reply is not None and self._serving is not None:
+            if self.connection.own:
+                self.options.own_refusals.record(self._client, reply)
             self._serving.content.set_exception(Problem(408, reply.line))
         elif reply is not None:
             self.abort()

@@ -245,7 +245,7 @@ class Attempts:
             delivery.queue_id,
             envelope,
             entry.data,
-            entry.received_field,
+            target.build_fields(entry.data.header) + entry.received_field,
             transfer,
             last_resort,
             is_own=lambda: not waiting.lost and store.owns(delivery.queue_id),

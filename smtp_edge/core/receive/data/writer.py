@@ -34,17 +34,25 @@ from smtp_edge.sinks.message.fields import Field, join_header
 
 log = structlog.get_logger()
 
-TOO_LARGE = Reply(552, "message exceeds the size limit", "5.3.4")
-BARE_NEWLINE = Reply(550, "bare CR or LF in mail data", "5.6.0")
-LINE_TOO_LONG = Reply(554, "a line of the message is too long", "5.6.0")
-HEADER_TOO_LARGE = Reply(552, "the header is too large", "5.3.4")
-TOO_MANY_FIELDS = Reply(552, "the header has too many fields", "5.3.4")
-LOOPING = Reply(554, "too many hops, this message is looping", "5.4.6")
+TOO_LARGE = Reply(552, "message exceeds the size limit", "5.3.4", setting="listener.size_bytes_max")
+BARE_NEWLINE = Reply(550, "bare CR or LF in mail data", "5.6.0", setting="listener.bare_newlines")
+LINE_TOO_LONG = Reply(554, "a line of the message is too long", "5.6.0", setting="limits.mail_line_bytes_max")
+HEADER_TOO_LARGE = Reply(552, "the header is too large", "5.3.4", setting="limits.header_bytes_max")
+TOO_MANY_FIELDS = Reply(552, "the header has too many fields", "5.3.4", setting="limits.header_fields_max")
+LOOPING = Reply(554, "too many hops, this message is looping", "5.4.6", setting="limits.hops_max")
+HEADER_REFUSALS = (HEADER_TOO_LARGE, TOO_MANY_FIELDS, LOOPING)
 PARTS_MAX = 64
 """When a message in memory consists of more pieces than this, they are joined, since tiny pieces waste memory."""
 _FIELD = re.compile(rb"^([!-9;-~]+)[ \t]*:", re.MULTILINE)
 
+_STRAY_CR = re.compile(rb"\r[^\r\n]")
+
 Edit = Callable[[Sequence[Field]], Sequence[Field]]
+
+
+def mend_only(fields: Sequence[Field]) -> Sequence[Field]:
+    """Change no field. With this edit, a header is repaired only if a CR within a line would begin a new field."""
+    return fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +80,7 @@ class MailDataOptions:
         return cls(
             settings.size_bytes_max,
             queue.inline_bytes_max,
-            settings.bare_newlines,
+            "normalise" if settings.protocol == "http" else settings.bare_newlines,
             line_bytes_max=limits.mail_line_bytes_max,
             header_bytes_max=limits.header_bytes_max,
             header_fields_max=limits.header_fields_max,
@@ -154,6 +162,8 @@ class MailDataWriter:
 
     def refuse(self, refusal: Reply) -> None:
         """Mark the message as refused and release its memory. If it was refused before, the earlier reply is kept."""
+        if refusal in HEADER_REFUSALS and self._conversion.bare and self._options.bare_newlines == "refuse":
+            refusal = BARE_NEWLINE  # the header only seems so long, because its end was not recognised
         self.refusal = self.refusal or refusal
         self.close()
 
@@ -211,6 +221,10 @@ class MailDataWriter:
         assert self._edit is not None
         text, edit, self._edit = bytes(self._unedited), self._edit, None
         self._unedited.clear()
+        if edit is mend_only:
+            empty = EMPTY_LINE.search(text)
+            if not _STRAY_CR.search(text, 0, empty.start() if empty else len(text)):
+                return text
         try:
             header = read_header(text, is_whole=is_whole)
         except CannotRepair as error:

@@ -22,7 +22,7 @@ from smtp_edge.auth.guard import Guard
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.base.runtime.tls_context import TlsFileError, add_certificate
 from smtp_edge.base.runtime.watched_files import Watched
-from smtp_edge.config.sections.listeners import AccessSettings, LimitsSettings, ListenerSettings
+from smtp_edge.config.sections.listeners import AccessSettings, LimitsSettings, ListenerSettings, apply_own_defaults
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.config.values.networks import Networks
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
@@ -30,6 +30,7 @@ from smtp_edge.core.receive.data.writer import MailDataOptions
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
 from smtp_edge.core.receive.listeners.listener_socket import MESH, ListenerSocket, Session
 from smtp_edge.core.receive.policy.access_rules import AccessRules
+from smtp_edge.core.receive.policy.own_refusals import OwnRefusals
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.receive.session.auth import PasswordCheck
 from smtp_edge.core.receive.session.completion import Completion
@@ -77,6 +78,7 @@ class SharedListenerOptions:
     reuse_port: bool = False
     """Whether to set SO_REUSEPORT, so that other worker processes can listen on the same addresses."""
     on_refusal: OnRefusal = ignore_refusal
+    own_refusals: OwnRefusals = field(default_factory=OwnRefusals)
     protocols: Protocols = field(default_factory=dict)
     canary_address: str = ""
 
@@ -128,6 +130,9 @@ class Listener(ListenerSocket):
         except (ValueError, OSError) as error:
             raise ListenerError(f"listener {settings.name}: {error}") from error
         timeout_s = shared.auth_timeouts.get(settings.auth, AUTH_TIMEOUT_S)
+        login = None
+        if authenticator is not None:
+            login = PasswordCheck(authenticator, guard, limits, timeout_s=timeout_s, name=settings.auth)
         options = SessionOptions(
             settings,
             limits,
@@ -137,17 +142,19 @@ class Listener(ListenerSocket):
             access=access,
             canary_address=shared.canary_address,
             proxies=Networks(settings.proxy_networks),
-            login=None
-            if authenticator is None
-            else PasswordCheck(authenticator, guard, limits, timeout_s=timeout_s, name=settings.auth),
+            login=login,
+            has_logged_in=login.has_logged_in if login else lambda _address: False,
             completion=Completion.from_settings(settings, shared.hostname),
             legacy_networks=Networks(settings.legacy_networks),
             sinks=shared.sinks,
             check_rate=self.check_rate,
             on_refusal=shared.on_refusal,
+            own_refusals=shared.own_refusals,
             other_session=None if settings.protocol == "smtp" else shared.protocols[settings.protocol](settings),
         )
-        return PreparedListener(options, guard, tls, senders, authenticator)
+        return PreparedListener(
+            replace(options, own=_build_own(options, shared.queue)), guard, tls, senders, authenticator
+        )
 
     def _choose_guard(self, limits: LimitsSettings) -> Guard:
         """Return the current counter of failed logins, or a new one if the limits on failed logins have changed."""
@@ -205,6 +212,16 @@ class MeshListener(ListenerSocket):
             return self._identity.member(certificate_der, at=datetime.now(UTC)).node_id
         except IdentityError as error:
             raise ValueError(str(error)) from error
+
+
+def _build_own(options: SessionOptions, queue: QueueSettings) -> SessionOptions:
+    """Return a listener's options with the defaults for own clients."""
+    settings, limits = apply_own_defaults(options.settings), apply_own_defaults(options.limits)
+    if settings.protocol == "http":  # it has no commands, and an address in a request is not to be guessed at
+        settings = structs.replace(settings, syntax=options.settings.syntax)
+    mail_data = MailDataOptions.from_settings(settings, limits, queue)
+    completion = Completion.from_settings(settings, options.hostname)
+    return replace(options, settings=settings, limits=limits, mail_data=mail_data, completion=completion)
 
 
 def _load_tls(settings: ListenerSettings) -> ListenerTls:

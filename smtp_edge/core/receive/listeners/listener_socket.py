@@ -4,16 +4,20 @@ This module accepts connections itself. The event loop's server does not report 
 header before them, and with uvloop takes one connection in each turn of the loop, which is slower than many in a row.
 
 Every connection is counted before a byte is read from it. One that exceeds a limit gets 421, or is closed without a
-reply where the reply would need a TLS handshake.
+reply where the reply would need a TLS handshake. An own client, which is in `allow_networks` or at an address from
+which a user has logged in, waits for its greeting instead (`client_limits`). A waiting connection has no session yet,
+and what it sends stays in the kernel.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import socket
 import ssl
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Sized
 from dataclasses import dataclass
 from functools import partial
@@ -31,6 +35,7 @@ from smtp_edge.core.receive.session.options import Acceptor, SessionOptions
 from smtp_edge.core.receive.session.proxy_protocol import ProxiedClient, ProxyFault, read_proxy
 from smtp_edge.core.receive.session.session import SmtpSession
 from smtp_edge.core.receive.session.timeouts import find_check_interval_s
+from smtp_edge.envelope import Client
 from smtp_edge.reply import DRAINED, Reply
 
 log = structlog.get_logger()
@@ -47,6 +52,10 @@ CHECKS_PER_TURN_MAX = 1000
 """Most sessions whose timeouts are checked in a row before other tasks get to run."""
 REFUSALS_LOGGED_S = 1.0
 """Shortest time between two log lines about refused connections; each has the number refused since the last."""
+WAITING_MAX = 10_000
+"""Most connections of own clients that wait for a session. They also get at most half of the clients' descriptors."""
+NO_MEMORY = Reply(421, "too much mail is arriving, come later", "4.3.2", setting="limits.buffer_bytes_max")
+NO_DESCRIPTORS = Reply(421, "too many open files, come later", "4.3.2", setting="the limit on open files")
 MESH = "mesh"
 REASONS = {
     "CERTIFICATE_VERIFY_FAILED": "its certificate is not of this cluster's authority",
@@ -79,6 +88,7 @@ class CountedConnection:
 
     key: str
     refusal: Reply | None
+    own: bool = False
     closed: bool = False
 
 
@@ -99,8 +109,13 @@ class ListenerSocket:
         self._socket: socket.socket | None = None
         self._background = BackgroundTasks()
         self._rests: list[asyncio.Task[None]] = []
-        self._pending: dict[asyncio.Task[None], tuple[float, SessionOptions]] = {}
-        """Connections without a session yet, oldest first, with the time of their arrival and their options."""
+        self._pending: dict[asyncio.Task[None], SessionOptions] = {}
+        """Connections without a session yet, with their options."""
+        self._handshakes: dict[asyncio.Task[Any] | None, float] = {}
+        """The pending connections that count against `handshakes_max`, oldest first, with the time of their arrival."""
+        self._waiting: dict[str, deque[asyncio.Event]] = {}
+        """The waiting connections of each own client. Clients take turns, in the order of this dictionary."""
+        self._waiting_count = 0
         self._drained = False
         self._refused_count = 0
         self._refused_logged = float("-inf")
@@ -114,6 +129,7 @@ class ListenerSocket:
         """Set the options of new connections."""
         self._client_limits.configure(options.settings, options.limits)
         self.settings, self.session_options = options.settings, options
+        self._wake_next()
 
     def check_rate(self, event: ClientEvent, address: str) -> Reply | None:
         """Count an event of a client. Return the refusal if there were too many within a minute, else None."""
@@ -179,6 +195,7 @@ class ListenerSocket:
         self._drained = drained
         for session in list(self._sessions):
             session.drain(drained)
+        self._wake_next()
 
     async def stop(self, grace_s: float) -> None:
         """Stop accepting, give transactions `grace_s` to finish, then close all connections."""
@@ -211,7 +228,7 @@ class ListenerSocket:
         """The number of sessions and connections that still use the options from before the last reload."""
         current = self.session_options
         stale = sum(session.options is not current for session in self._sessions)
-        return stale + sum(options is not current for _, options in self._pending.values())
+        return stale + sum(options is not current for options in self._pending.values())
 
     # -- implementation of SessionRegistry -----------------------------------------------------------------------------
 
@@ -227,21 +244,70 @@ class ListenerSocket:
         if connection is not None:
             self._uncount(connection)
 
-    def _count(self, address: str, descriptor: int) -> CountedConnection:
-        key, refusal = self._client_limits.connect(address, time.monotonic())
+    async def _count(self, accepted: socket.socket, address: str, options: SessionOptions) -> CountedConnection:
+        """Count a new connection against the limits, after any wait for its turn."""
+        limits, given, policy = self._client_limits, options.limits.given, options.policy
+        own = policy.is_known_trusted(address) or options.has_logged_in(address)
+        if not own and limits.find_refusal(address):  # tables are asked only if their answer matters
+            own = await policy.look_up_trust(address)
+        must_wait = own and limits.must_wait(limits.find_key(address))
+        if must_wait or (own and "handshakes_max" not in given):
+            self._handshakes.pop(asyncio.current_task(), None)
+        if must_wait and self._waiting_count < min(WAITING_MAX, self._descriptors_max // 2):
+            await self._wait_for_turn(accepted, address, options)
+        key, refusal = limits.connect(address, time.monotonic(), own=own)
         if self._drained:
-            return CountedConnection(key, DRAINED)
-        if refusal is None and (self.memory.full or descriptor >= self._descriptors_max):
-            refusal = LISTENER_FULL
+            return CountedConnection(key, DRAINED, own)
+        if refusal is None and self.memory.full and (not own or "buffer_bytes_max" in given):
+            refusal = NO_MEMORY
+        if refusal is None and accepted.fileno() >= self._descriptors_max:
+            refusal = NO_DESCRIPTORS
         if refusal is not None:
             self._log_refused(address, refusal)
-        return CountedConnection(key, refusal)
+        elif options.implicit_tls is not None:
+            refusal = limits.count(ClientEvent.HANDSHAKE, address, time.monotonic())
+        if own and refusal is not None:
+            options.own_refusals.record(Client(address, 0, listener=self.settings.name), refusal)
+        return CountedConnection(key, refusal, own)
+
+    async def _wait_for_turn(self, accepted: socket.socket, address: str, options: SessionOptions) -> None:
+        """Wait until an own client may have another connection, but no longer than `idle_timeout_s`."""
+        key = self._client_limits.find_key(address)
+        line, turn = self._waiting.setdefault(key, deque()), asyncio.Event()
+        line.append(turn)
+        self._waiting_count += 1
+        try:
+            async with asyncio.timeout(options.settings.idle_timeout_s):
+                while self._client_limits.must_wait(key) and not self._drained:
+                    await turn.wait()
+                    turn.clear()
+        except TimeoutError:
+            return
+        finally:
+            self._waiting_count -= 1
+            line.remove(turn)
+            del self._waiting[key]
+            if line:
+                self._waiting[key] = line
+            asyncio.get_running_loop().call_soon(self._wake_next)  # by then this connection is counted
+        with contextlib.suppress(BlockingIOError):
+            if not accepted.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT):  # the client has given up
+                options.own_refusals.record(Client(address, 0, listener=self.settings.name), LISTENER_FULL)
+
+    def _wake_next(self) -> None:
+        """Give a free connection to the next waiting client. That one calls this again, in case more are free."""
+        limits = self._client_limits
+        line = next((line for key, line in self._waiting.items() if self._drained or not limits.must_wait(key)), None)
+        if line:
+            line[0].set()
 
     def _uncount(self, connection: CountedConnection) -> None:
         """Remove a closed connection from the counts. Further calls do nothing."""
         if not connection.closed:
             connection.closed = True
-            self._client_limits.disconnect(connection.key)
+            self._client_limits.disconnect(connection.key, own=connection.own)
+            if connection.own:
+                self._wake_next()
 
     def _log_refused(self, address: str, refusal: Reply) -> None:
         now = time.monotonic()
@@ -262,7 +328,7 @@ class ListenerSocket:
         """Accept the connections that are waiting, up to `ACCEPTS_PER_TURN_MAX`."""
         options = self.session_options
         for _ in range(ACCEPTS_PER_TURN_MAX):
-            if options.has_handshake and len(self._pending) >= options.limits.handshakes_max:
+            if options.has_handshake and len(self._handshakes) >= options.limits.handshakes_max:
                 self._rest(listening, self._await_handshake_slot)
                 break
             try:
@@ -287,14 +353,18 @@ class ListenerSocket:
 
     def _admit(self, accepted: socket.socket, address: str) -> None:
         task = asyncio.get_running_loop().create_task(self._receive(accepted, address, self.session_options))
-        self._pending[task] = time.monotonic(), self.session_options
-        task.add_done_callback(self._pending.pop)
+        self._pending[task], self._handshakes[task] = self.session_options, time.monotonic()
+        task.add_done_callback(self._forget)
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        del self._pending[task]
+        self._handshakes.pop(task, None)
 
     async def _await_handshake_slot(self) -> None:
         """Wait until another handshake may begin, and abort slow ones meanwhile, so that they cannot block the rest."""
-        while len(self._pending) >= self.session_options.limits.handshakes_max:
-            oldest, (accepted_at, _) = next(iter(self._pending.items()))
-            if time.monotonic() - accepted_at >= BUSY_HANDSHAKE_S:
+        while len(self._handshakes) >= self.session_options.limits.handshakes_max:
+            oldest, accepted_at = next(iter(self._handshakes.items()))
+            if oldest and time.monotonic() - accepted_at >= BUSY_HANDSHAKE_S:
                 oldest.cancel()
             await asyncio.sleep(HANDSHAKES_CHECK_S)
 
@@ -304,12 +374,10 @@ class ListenerSocket:
         try:
             proxied = await self._read_proxy(accepted, options) if options.proxies.hold(address) else None
             client = proxied.address if proxied is not None else address
-            connection = self._count(client, accepted.fileno())
+            connection = await self._count(accepted, client, options)
             refusal = connection.refusal
             if refusal is DRAINED and options.other_session is not None:  # it refuses in its own protocol
                 refusal = None
-            if options.implicit_tls is not None:
-                refusal = refusal or self._client_limits.count(ClientEvent.HANDSHAKE, client, time.monotonic())
             if options.implicit_tls is not None and refusal is not None:
                 raise TooManyConnections(refusal.text)
             await self._begin(accepted, client, options, proxied, connection)
@@ -341,7 +409,7 @@ class ListenerSocket:
         if tls is None:
             await loop.connect_accepted_socket(build, accepted)
         else:
-            timeout_s = options.limits.handshake_timeout_s
+            timeout_s = options.choose_rules(own=connection.own).limits.handshake_timeout_s
             await loop.connect_accepted_socket(build, accepted, ssl=tls, ssl_handshake_timeout=timeout_s)
 
     async def _read_proxy(self, accepted: socket.socket, options: SessionOptions) -> ProxiedClient | None:

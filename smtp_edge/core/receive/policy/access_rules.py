@@ -156,4 +156,4 @@ def build_refusal(section: AccessSettings) -> Reply | None:
 def at_greeting(refusal: Reply) -> Reply:
     """Convert a refusal to a greeting, which may only be 554 or 421 (RFC 5321 4.3.2). Both end the session."""
     code = 421 if refusal.transient else 554
-    return Reply(code, refusal.text, refusal.status)
+    return Reply(code, refusal.text, refusal.status, setting=refusal.setting)

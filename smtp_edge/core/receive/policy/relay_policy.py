@@ -13,6 +13,7 @@ look-alikes of a relay domain, such as a name in full-width letters, which a nex
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import secrets
 import unicodedata
@@ -23,6 +24,7 @@ from router.patterns import DOMAINS, PatternSet
 from smtp_edge.base.runtime.watched_files import FileOwner
 from smtp_edge.base.tables.file import list_watched
 from smtp_edge.base.tables.match_list import MatchList
+from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.values.networks import Networks
 from smtp_edge.core.receive.policy.session_lists import SessionList
@@ -65,6 +67,17 @@ class RelayPolicy(FileOwner):
         own = copy.copy(self)
         own.networks, own._domains = map(SessionList, self._lists)
         return own
+
+    def is_known_trusted(self, address: str) -> bool:
+        """Return True if a client is in `allow_networks`, as far as that is known without another look-up."""
+        networks = self.networks
+        return networks.hold(address) if isinstance(networks, Networks) else networks.has_matched(address)
+
+    async def look_up_trust(self, address: str) -> bool:
+        """Return True if a client is in the tables of `allow_networks`, and False if they cannot be asked."""
+        with contextlib.suppress(LookupFailed):
+            return self.has_tables and await self._lists[0].matches(address)
+        return False
 
     async def list_open_settings(self) -> list[str]:
         """Return the names of the settings whose tables match a key that nobody would list. Raises LookupFailed."""

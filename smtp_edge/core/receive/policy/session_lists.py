@@ -39,6 +39,10 @@ class SessionList:
 
     hold = matches
 
+    def has_matched(self, key: str) -> bool:
+        """Return True if a look-up has already found the key."""
+        return self._answers.get(key, False)
+
     async def _look_up(self, key: str) -> bool:
         try:
             self._answers = {key: await self._items.matches(key)}

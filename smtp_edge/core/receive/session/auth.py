@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import structlog
 from aiosmtpd.smtp import AuthResult, LoginPassword
@@ -30,7 +30,7 @@ log = structlog.get_logger()
 RESPONSE_BYTES_MAX = 12288
 """The longest line that a client may send in response to an AUTH challenge (RFC 4954 section 4)."""
 RIGHT = Reply(235, "authentication successful", "2.7.0")
-WRONG = Reply(535, "authentication credentials invalid", "5.7.8")
+WRONG = Reply(535, "authentication credentials invalid", "5.7.8", setting="a wrong user or password")
 TOO_OFTEN = Reply(454, "too many failures, come later", "4.7.0")
 UNAVAILABLE = Reply(454, "authentication is not possible now", "4.7.0")
 NOT_OFFERED = Reply(503, "AUTH is not offered", "5.5.1")
@@ -57,27 +57,35 @@ class PasswordCheck:
         )
         self._keys = ClientKeys(limits.client_prefix_v4, limits.client_prefix_v6)
 
+    def has_logged_in(self, address: str) -> bool:
+        """Return True if any user has recently logged in from an address."""
+        return self._guard.is_known(None, self._keys.key(address), time.monotonic())
+
     async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
         """Check a password. Return the reply (235, 535 or 454), and with 235 the user's name."""
-        key = self._keys.key(client.address)
+        guard, key, known_as = self._guard, self._keys.key(client.address), None
         if not 0 < len(user) <= USER_CHARACTERS_MAX or not user.isprintable():
-            self._guard.record_failure("", key, time.monotonic())
+            guard.record_failure("", user + password, key, time.monotonic())
             return self._refuse(WRONG, "no user's name", "", client)
-        if not self._guard.may_try(user, key, time.monotonic()):
-            return self._refuse(TOO_OFTEN, "too many failures", user, client)
-        try:
-            async with self._server.call():
-                known_as = await self._authenticator.verify(user, password, client)
-        except ServerOut as error:
-            self._server.note_refusal()
-            return self._refuse(UNAVAILABLE, str(error), user, client)
-        except Exception:
-            log.exception("auth.bug", client=client.address, user=user)
-            return UNAVAILABLE, ""
+        now = time.monotonic()
+        if not guard.find_block(user, key, now) and guard.needs_check(user, password, key, now):
+            try:
+                async with self._server.call():
+                    known_as = await self._authenticator.verify(user, password, client)
+            except ServerOut as error:
+                self._server.note_refusal()
+                return self._refuse(UNAVAILABLE, str(error), user, client)
+            except Exception:
+                log.exception("auth.bug", client=client.address, user=user)
+                return UNAVAILABLE, ""
+            now = time.monotonic()
+        # The block may have begun during the check. Guesses that were made all at once must not get an answer each.
+        if setting := guard.find_block(user, key, now):
+            return self._refuse(replace(TOO_OFTEN, setting=setting), "too many failures", user, client)
         if known_as is None:
-            self._guard.record_failure(user, key, time.monotonic())
+            guard.record_failure(user, password, key, now)
             return self._refuse(WRONG, "wrong user or password", user, client)
-        self._guard.record_success(user, key, time.monotonic())
+        guard.record_success(user, password, key, now)
         return RIGHT, known_as
 
     def _refuse(self, reply: Reply, reason: str, user: str, client: Client) -> tuple[Reply, str]:
@@ -125,6 +133,9 @@ class AuthCommand:
             return RIGHT  # the client gets no user's name, because it could have chosen any
         reply, user = await login.check(credentials.user, credentials.password, state.client)
         if not reply.positive:
+            if state.is_own or state.options.has_logged_in(state.client.address):
+                name = credentials.user[:USER_CHARACTERS_MAX] if credentials.user.isprintable() else ""
+                state.options.own_refusals.record(replace(state.client, user=name), reply)
             return self._count_failure(reply)
         state.set_user(user)
         refusal = await self._approve()

@@ -23,7 +23,7 @@ from smtp_edge.base.monitoring.logs import record_writer, round_s
 from smtp_edge.base.smtp.line_ends import TextChunks
 from smtp_edge.core.receive.data.parser import BdatConversion, BinaryChunks, DataReader
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
-from smtp_edge.core.receive.data.writer import TOO_LARGE, MailDataWriter
+from smtp_edge.core.receive.data.writer import TOO_LARGE, Edit, MailDataWriter, mend_only
 from smtp_edge.core.receive.session.options import Acceptor
 from smtp_edge.core.receive.session.protocol import OK, InboundTransaction, ProtocolState
 from smtp_edge.envelope import BodyType, Client, MailData, ReceivedMessage
@@ -75,6 +75,7 @@ class DataReceiver:
         self._state, self._acceptor, self._memory = state, acceptor, memory
         self._options, self._write_record = state.options.mail_data, record_writer(log)
         self._completion = state.options.completion
+        """What the listener's settings ask for. The defaults for own clients complete only the envelope."""
         self.hooks: SessionHooks | None = None
         """Passes each complete message to the sinks (plug-ins) for a verdict.
 
@@ -100,6 +101,7 @@ class DataReceiver:
     def data(self, argument: str) -> Reply:
         """Answer DATA. Raises SyntaxFault if the command is not allowed now."""
         transaction = self._state.begin_data(argument)
+        # Only the listener's own setting allows another final dot; the default for own clients does not.
         odd = self.odd_line_end and self._options.bare_newlines == "normalise" and not self._state.is_stranger
         self.message = self._begin_message(transaction, None)
         self._source, self.in_data = DataReader(any_line_end=odd), True
@@ -161,16 +163,18 @@ class DataReceiver:
             await message.writer.abort()
 
     def _begin_message(self, transaction: InboundTransaction, conversion: BdatConversion | None) -> IncomingMessage:
-        edit = None
+        options = self._state.rules.mail_data
+        by_default = options.bare_newlines != self._options.bare_newlines and not isinstance(conversion, BinaryChunks)
+        edit: Edit | None = mend_only if by_default else None
         if self._completion is not None and not self._state.is_stranger:
             edit = partial(self._completion.edit, transaction.sender)
-        writer = MailDataWriter(self._options, self._acceptor.spool, self._memory, conversion, edit)
+        writer = MailDataWriter(options, self._acceptor.spool, self._memory, conversion, edit)
         return IncomingMessage(transaction, writer, time.monotonic())
 
     def _choose_conversion(self, transaction: InboundTransaction) -> BdatConversion:
         if transaction.mail.body_type is BodyType.BINARY_MIME:
             return BinaryChunks()
-        return TextChunks(repair=self._options.bare_newlines == "normalise")
+        return TextChunks(repair=self._state.rules.mail_data.bare_newlines == "normalise")
 
     def _read_chunk(self, chunk: Chunk, buffer: bytearray) -> Answer:
         octets, message = bytes(buffer[: chunk.missing_bytes]), self.message

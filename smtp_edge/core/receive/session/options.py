@@ -18,6 +18,7 @@ from smtp_edge.config.values.networks import Networks
 from smtp_edge.core.receive.data.writer import MailDataOptions
 from smtp_edge.core.receive.policy.access_rules import AccessRules
 from smtp_edge.core.receive.policy.client_limits import ClientEvent
+from smtp_edge.core.receive.policy.own_refusals import OwnRefusals
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.receive.session.completion import Completion
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient, RefusedMail
@@ -113,11 +114,20 @@ class SessionOptions:
     """Called with each refusal of a client or its mail, so that it can be found and counted."""
     other_session: Callable[..., Any] | None = None
     """Builds a session of another protocol, such as HTTP, from the arguments of `SmtpSession`. None for SMTP."""
+    own: SessionOptions | None = None
+    """Has the `settings`, `limits`, `mail_data` and `completion` for own clients. None if they get no others."""
+    own_refusals: OwnRefusals = field(default_factory=OwnRefusals)
+    has_logged_in: Callable[[str], bool] = lambda _address: False
+    """Returns True if a user has recently logged in from an address."""
 
     @property
     def has_handshake(self) -> bool:
         """True if TLS or a PROXY header may come before the greeting."""
         return self.implicit_tls is not None or bool(self.proxies)
+
+    def choose_rules(self, *, own: bool) -> SessionOptions:
+        """Return the options whose limits and strictness apply to an own client, or to a stranger."""
+        return self.own if own and self.own is not None else self
 
     def choose_tls(self, context: ssl.SSLContext | None, address: str) -> ssl.SSLContext | None:
         """Return the TLS context for a client: `context`, or the one for old devices."""

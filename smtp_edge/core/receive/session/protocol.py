@@ -82,16 +82,18 @@ RECIPIENT_NEEDS_UTF8 = Reply(553, "SMTPUTF8 is required for this address", "5.6.
 UNKNOWN_VERB = Reply(500, "command not recognised", "5.5.1")
 HELLO_NEEDED = Reply(503, "EHLO or HELO first", "5.5.1")
 MAIL_NEEDED = Reply(503, "MAIL first", "5.5.1")
-TLS_NEEDED = Reply(530, "STARTTLS first", "5.7.0")
-AUTH_NEEDED = Reply(530, "authentication required", "5.7.0")
-NOT_YOUR_SENDER = Reply(553, "you may not send as this address", "5.7.1")
+TLS_NEEDED = Reply(530, "STARTTLS first", "5.7.0", setting="listener.tls_required")
+AUTH_NEEDED = Reply(530, "authentication required", "5.7.0", setting="listener.auth_required")
+NOT_YOUR_SENDER = Reply(553, "you may not send as this address", "5.7.1", setting="listener.senders")
 NO_SUCH_DOMAIN = Reply(550, "there can be no such domain", "5.1.2")
-TOO_MANY_RECIPIENTS = Reply(452, "too many recipients", "4.5.3")
-TOO_MANY_BAD = Reply(421, "too many bad commands", "4.7.0")
-TOO_MANY_REFUSED = Reply(421, "too many refused recipients", "4.7.0")
-TOO_MANY_IDLE = Reply(421, "too many commands without mail", "4.7.0")
+TOO_MANY_RECIPIENTS = Reply(452, "too many recipients", "4.5.3", setting="listener.recipients_max")
+TOO_MANY_BAD = Reply(421, "too many bad commands", "4.7.0", setting="limits.bad_commands_max")
+TOO_MANY_REFUSED = Reply(421, "too many refused recipients", "4.7.0", setting="limits.refused_recipients_max")
+TOO_MANY_IDLE = Reply(421, "too many commands without mail", "4.7.0", setting="limits.idle_commands_max")
 BYE = Reply(221, "Bye", "2.0.0")
-MAIL_MAX_REACHED = Reply(421, "enough mail for one session, connect again", "4.7.0")
+MAIL_MAX_REACHED = Reply(
+    421, "enough mail for one session, connect again", "4.7.0", setting="limits.messages_per_session_max"
+)
 
 
 class InboundTransaction(msgspec.Struct):
@@ -151,9 +153,22 @@ class ProtocolState:
         return not (client.user or client.peer_id or self.options.policy.networks.hold(client.address))
 
     @property
+    def is_own(self) -> bool:
+        """True if the client is known to be allowed to relay. Unlike `is_stranger`, this never needs a look-up."""
+        return bool(self.client.user) or self.options.policy.is_known_trusted(self.client.address)
+
+    @property
+    def rules(self) -> SessionOptions:
+        """The options whose limits and strictness apply to the client now."""
+        return self.options.choose_rules(own=self.is_own)
+
+    @property
     def is_device(self) -> bool:
-        """True if the client's commands are read as Postfix reads them: it is known, and the listener is lenient."""
-        return self._lenient and (self.options.legacy_networks.hold(self.client.address) or not self.is_stranger)
+        """True if the client's commands are read as Postfix reads them: it is known, and `syntax` is lenient."""
+        options = self.options
+        if self._lenient and options.legacy_networks.hold(self.client.address):
+            return True
+        return options.choose_rules(own=True).settings.syntax == "lenient" and not self.is_stranger
 
     @property
     def takes_any_password(self) -> bool:
@@ -170,13 +185,13 @@ class ProtocolState:
     def count_bad_command(self) -> None:
         """Count a malformed or misplaced command. Raises Goodbye after too many."""
         self._bad_count += 1
-        if self._bad_count > self.options.limits.bad_commands_max:
+        if self._bad_count > self.rules.limits.bad_commands_max:
             raise Goodbye(TOO_MANY_BAD)
 
     def count_idle_command(self) -> None:
         """Count a command that is not part of a message. Raises Goodbye after too many, except for peers."""
         self._idle_count += 1
-        if self._idle_count > self.options.limits.idle_commands_max and not self.client.peer_id:
+        if self._idle_count > self.rules.limits.idle_commands_max and not self.client.peer_id:
             raise Goodbye(TOO_MANY_IDLE)
 
     def count_message(self) -> None:
@@ -286,7 +301,9 @@ class ProtocolState:
             return HELLO_NEEDED
         if self.transaction is not None:
             return BAD_SEQUENCE
-        path = parse_path_argument(argument, "FROM", null_allowed=True, lenient=self._lenient, read=self._read_path)
+        path = parse_path_argument(
+            argument, "FROM", null_allowed=True, lenient=self._is_lenient(), read=self._read_path
+        )
         transaction = self._parse_mail(path)
         if not (path.address.isascii() or self._allow_utf8(transaction)):
             return SENDER_NEEDS_UTF8
@@ -296,6 +313,9 @@ class ProtocolState:
         self.count_idle_command()
         self.transaction = transaction
         return SENDER_OK
+
+    def _is_lenient(self) -> bool:
+        return self.rules.settings.syntax == "lenient"
 
     def _allow_utf8(self, transaction: InboundTransaction) -> bool:
         """Return True if the addresses may be other than ASCII. A device need not have declared SMTPUTF8 for that."""
@@ -309,7 +329,7 @@ class ProtocolState:
         An address such as `root` or `root@web1` gets the listener's domain, if the client may relay.
         """
         address, parameters = read_loose_path(text) if self.is_device else split_path(text)
-        completion, subject = self.options.completion, "recipient" if self.transaction else "sender"
+        completion, subject = self.rules.completion, "recipient" if self.transaction else "sender"
         self._completed[subject] = ""
         if not address or completion is None or self.is_stranger:
             return address, parameters
@@ -361,7 +381,7 @@ class ProtocolState:
             return MAIL_NEEDED
         if transaction.chunked:
             return BAD_SEQUENCE
-        path = parse_path_argument(argument, "TO", null_allowed=False, lenient=self._lenient, read=self._read_path)
+        path = parse_path_argument(argument, "TO", null_allowed=False, lenient=self._is_lenient(), read=self._read_path)
         recipient = self._parse_recipient(path) if path.parameters else Recipient(path.address)
         if not (path.address.isascii() or self._allow_utf8(transaction)):
             return RECIPIENT_NEEDS_UTF8
@@ -405,7 +425,7 @@ class ProtocolState:
 
     def _count_refused_recipient(self) -> None:
         self._refused_recipients_count += 1
-        if self._refused_recipients_count > self.options.limits.refused_recipients_max:
+        if self._refused_recipients_count > self.rules.limits.refused_recipients_max:
             raise Goodbye(TOO_MANY_REFUSED)
 
     def _parameters(self, path: PathArgument) -> dict[str, str | None]:
@@ -424,7 +444,7 @@ class ProtocolState:
         if rule is None:
             return None
         log.info("access.refused", client=facts.client, rule=f"access[{rule.number}]", stage=stage.name.lower())
-        return rule.refusal
+        return rule.refusal and replace(rule.refusal, setting=f"access[{rule.number}]")
 
     # -- other commands ------------------------------------------------------------------------------------------------
 

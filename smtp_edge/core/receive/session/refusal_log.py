@@ -28,6 +28,8 @@ STAGES = {
     b"DATA": "data",
     b"BDAT": "data",
 }
+MAIL_STAGES = ("connect", "mail", "rcpt", "data")
+"""The stages at which any refusal turns mail away. After others, a client may try another way."""
 ADDRESS_BYTES_MAX = 256
 """How much of a refused address is logged. No valid path is longer (RFC 5321 section 4.5.3.1.3)."""
 RECIPIENTS_LOGGED_MAX = 10
@@ -70,6 +72,10 @@ def log_refusal(state: ProtocolState, line: bytes | None, reply: Reply) -> None:
     )
     if refused.stage != "command" and reply.status != OUT_OF_SEQUENCE:
         state.options.on_refusal(refused)
+    if refused.stage == "auth":  # `AuthCommand` reports failed logins, with the name that was tried
+        return
+    if state.is_own and (reply.setting or (refused.stage in MAIL_STAGES and reply.status != OUT_OF_SEQUENCE)):
+        state.options.own_refusals.record(client, reply)
 
 
 def _read_address(line: bytes) -> str:

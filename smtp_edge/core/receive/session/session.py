@@ -48,7 +48,7 @@ from smtp_edge.core.receive.session.proxy_protocol import ProxiedClient
 from smtp_edge.core.receive.session.refusal_log import describe_refusal, log_refusal
 from smtp_edge.core.receive.session.sinks import SessionSinks
 from smtp_edge.core.receive.session.stream_receiver import StreamReceiver
-from smtp_edge.core.receive.session.timeouts import ODD_END, SlowClientWatch
+from smtp_edge.core.receive.session.timeouts import IDLE, ODD_END, SlowClientWatch
 from smtp_edge.envelope import Client, ReceivedMessage
 from smtp_edge.reply import LOCAL_ERROR, Goodbye, Reply
 
@@ -81,10 +81,12 @@ HTTP_VERBS = frozenset({b"GET", b"POST", b"PUT", b"HEAD", b"CONNECT", b"OPTIONS"
 A web page can make a browser connect to this port, and the rest of its request could contain SMTP commands.
 """
 BAD_CODES = frozenset({500, 501, 502, 503, 504, 555})
-LINE_TOO_LONG = Reply(500, "line too long", "5.5.2")
-BARE_LF = Reply(500, 'lines must end in CRLF, unless bare_newlines = "normalise"', "5.5.2")
+LINE_TOO_LONG = Reply(500, "line too long", "5.5.2", setting="limits.command_line_bytes_max")
+BARE_LF = Reply(
+    500, 'lines must end in CRLF, unless bare_newlines = "normalise"', "5.5.2", setting="listener.bare_newlines"
+)
 BROKEN = Reply(421, "local error, closing", "4.3.0")
-OUT_OF_TURN = Reply(554, "talking before your turn", "5.5.0")
+OUT_OF_TURN = Reply(554, "talking before your turn", "5.5.0", setting="listener.pipelining")
 
 
 class SessionRegistry(Protocol):
@@ -254,9 +256,12 @@ class SmtpSession(SMTP):
 
     def check_timeout(self, now: float) -> None:
         """End the session if the client has been silent or slow for too long."""
-        self.watch.between_transactions = self.state.transaction is None
+        state = self.state
+        self.watch.between_transactions, self.watch.limits = state.transaction is None, state.rules.limits
         reply = self.watch.find_timeout(now, seems_finished=self.receiver.seems_finished)
         if reply is not None:
+            if state.is_own and (reply is not IDLE or state.transaction is not None):
+                self.options.own_refusals.record(state.client, reply)
             self._hang_up(reply)
             if self._paused:
                 self.abort()
@@ -353,10 +358,10 @@ class SmtpSession(SMTP):
     def _answer_line(self, line: bytes) -> Answer:
         """Call the handler of a command line. Raises LookupNeeded before anything has changed."""
         state, is_plain, text = self.state, _PLAIN_LINE.fullmatch(line), line.rstrip(b"\r\n")
-        if not line.endswith(b"\r\n") and self.options.mail_data.bare_newlines == "refuse":
+        loose = not is_plain and state.is_device
+        if not line.endswith(b"\r\n") and state.rules.mail_data.bare_newlines == "refuse":
             return BARE_LF
         self.receiver.odd_line_end = len(line) - len(text) != len(b"\r\n")
-        loose = not is_plain and state.is_device
         if loose:
             text = self._line = text.strip().replace(b"\t", b" ")
         verb, _, argument = text.partition(b" ")
@@ -471,9 +476,10 @@ class SmtpSession(SMTP):
     def _demand_turn(self, verb: str) -> None:
         """End the session by raising Goodbye if the client has sent more without waiting for the reply to `verb`.
 
-        This is enforced only if the setting `pipelining` is `strict`.
+        This is enforced only if the setting `pipelining` is `strict`. Before the greeting it is so by default for own
+        clients too, since that is the purpose of `greeting_delay_s`.
         """
-        if self.read_buffer and self.options.settings.pipelining == "strict":
+        if self.read_buffer and (self.state.rules if self._greeted else self.options).settings.pipelining == "strict":
             log.info("session.out_of_turn", client=self.address, verb=verb)
             raise Goodbye(OUT_OF_TURN)
 
@@ -681,7 +687,7 @@ class SmtpSession(SMTP):
         self._out += Reply(220, "ready to start TLS", "2.0.0").wire
         self._write_out()  # nothing may be awaited before `start_tls`: the client answers this with its handshake
         try:
-            async with asyncio.timeout(self.options.limits.handshake_timeout_s):
+            async with asyncio.timeout(self.state.rules.limits.handshake_timeout_s):
                 transport = await self.loop.start_tls(self._wire, self, context, server_side=True)
         except OSError as error:
             reason = getattr(error, "reason", None) or describe_error(error)

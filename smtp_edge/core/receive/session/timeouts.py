@@ -11,17 +11,18 @@ from __future__ import annotations
 from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.reply import Reply
 
-IDLE = Reply(421, "idle for too long", "4.4.2")
-DATA_TIMEOUT = Reply(421, "timeout in mail data", "4.4.2")
-DATA_SLOW = Reply(421, "mail data comes too slowly", "4.4.2")
+IDLE = Reply(421, "idle for too long", "4.4.2", setting="listener.idle_timeout_s")
+DATA_TIMEOUT = Reply(421, "timeout in mail data", "4.4.2", setting="listener.idle_timeout_s")
+DATA_SLOW = Reply(421, "mail data comes too slowly", "4.4.2", setting="limits.data_bytes_per_s_min")
 ODD_END = Reply(
     421,
     'end data with CRLF.CRLF; LF.LF needs a trusted client, LF after DATA, and bare_newlines = "normalise"',
     "4.5.2",
+    setting="listener.bare_newlines",
 )
 ODD_END_S = 10
 """A client that is silent for so long after a dot between other line ends than CRLF is told why it gets no reply."""
-SESSION_OVER = Reply(421, "the session has lasted for long, connect again", "4.4.2")
+SESSION_OVER = Reply(421, "the session has lasted for long, connect again", "4.4.2", setting="limits.session_s_max")
 
 
 def find_check_interval_s(settings: ListenerSettings, limits: LimitsSettings) -> float:
@@ -41,17 +42,17 @@ class SlowClientWatch:
         "_began",
         "_data",
         "_idle_s",
-        "_limits",
         "_seen",
         "_silent_since",
         "_window_count",
         "_window_since",
         "between_transactions",
+        "limits",
         "received_count",
     )
 
     def __init__(self, settings: ListenerSettings, limits: LimitsSettings, now: float) -> None:
-        self._idle_s, self._limits, self._began = settings.idle_timeout_s, limits, now
+        self._idle_s, self.limits, self._began = settings.idle_timeout_s, limits, now
         self.received_count = 0
         """Bytes received in this session."""
         self.between_transactions = True
@@ -88,13 +89,13 @@ class SlowClientWatch:
 
     def _check_session(self, now: float) -> Reply | None:
         """Return a 421 reply if the session has lasted too long. With an open transaction it may last twice as long."""
-        allowed_s = self._limits.session_s_max * (1 if self.between_transactions else 2)
+        allowed_s = self.limits.session_s_max * (1 if self.between_transactions else 2)
         return SESSION_OVER if allowed_s and now - self._began >= allowed_s else None
 
     def _check_rate(self, now: float) -> Reply | None:
         elapsed_s = now - self._window_since
-        if not self._limits.data_bytes_per_s_min or elapsed_s < self._limits.data_window_s:
+        if not self.limits.data_bytes_per_s_min or elapsed_s < self.limits.data_window_s:
             return None
         received = self.received_count - self._window_count
         self._window_since, self._window_count = now, self.received_count
-        return DATA_SLOW if received < self._limits.data_bytes_per_s_min * elapsed_s else None
+        return DATA_SLOW if received < self.limits.data_bytes_per_s_min * elapsed_s else None

@@ -241,9 +241,9 @@ def _describe_syntax(smtpd: Parameters, restrictions: Restrictions) -> dict[str,
     return {
         "smtputf8": None if smtpd.flag("smtputf8_enable") and not _discards(smtpd, "smtputf8") else False,
         "dsn": False if _discards(smtpd, "dsn") else None,
-        "syntax": None if smtpd.flag("strict_rfc821_envelopes") else "lenient",
-        "pipelining": None if is_strict else "lenient",
-        "bare_newlines": None if smtpd["smtpd_forbid_bare_newline"] == "reject" else "normalise",
+        "syntax": "strict" if smtpd.flag("strict_rfc821_envelopes") else "lenient",
+        "pipelining": "strict" if is_strict else "lenient",
+        "bare_newlines": "refuse" if smtpd["smtpd_forbid_bare_newline"] == "reject" else "normalise",
     }
 
 

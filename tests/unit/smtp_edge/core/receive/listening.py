@@ -15,7 +15,7 @@ from cryptography import x509
 from gossip.pki.identity import Authority, Identity, write_new
 from router.policy import NO_SENDER, Submission
 from smtp_edge.base.storage.spool import Spool, SpoolWriter
-from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.config.sections.listeners import OWN_DEFAULTS, LimitsSettings, ListenerSettings
 from smtp_edge.config.settings import QueueSettings, SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
@@ -170,9 +170,17 @@ class OpenListener:
 
 @asynccontextmanager
 async def open_listener(
-    directory: Path, shared: SharedListenerOptions | None = None, **settings: object
+    directory: Path, shared: SharedListenerOptions | None = None, *, own_defaults: bool = False, **settings: Any
 ) -> AsyncIterator[OpenListener]:
-    """A client listener; `settings` are those of [[listener]]."""
+    """A client listener; `settings` are those of [[listener]].
+
+    Clients on loopback may relay. Without `own_defaults` they still meet the guards of strangers, set explicitly.
+    """
+    if not own_defaults:
+        settings = {"syntax": "strict", "pipelining": "strict", "bare_newlines": "refuse", **settings}
+        node_limits = shared.limits if shared else LimitsSettings()
+        guards = {key: getattr(node_limits, key) for key in OWN_DEFAULTS if hasattr(node_limits, key)}
+        settings["limits"] = guards | settings.get("limits", {})
     acceptor = Remembering(directory)
     section = parse_section(ListenerSettings, {"listen": "127.0.0.1:0", "allow_networks": ["127.0.0.0/8"], **settings})
     shared = shared or SharedListenerOptions(HOSTNAME, QUEUE)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from smtp_edge.auth.guard import NAMES_MAX, Rates
 from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.config.values.networks import ClientKeys, Networks
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.config.values.types import parse_network
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
-from smtp_edge.core.receive.policy.client_limits import BUCKETS_MAX, ClientEvent, ClientLimits, ClientRates
+from smtp_edge.core.receive.policy.client_limits import ClientEvent, ClientLimits
 
 
 def build_crowd(connections_max: int = 100, per_client: int = 2, **limits: object) -> ClientLimits:
@@ -85,11 +86,11 @@ def test_rates_allow_a_burst_and_then_the_rate() -> None:
 
 
 def test_strangers_do_not_grow_the_memory() -> None:
-    buckets = ClientRates(1, 60)
-    for number in range(BUCKETS_MAX + 10):
+    buckets = Rates(1, 60)
+    for number in range(NAMES_MAX + 10):
         assert buckets.take(str(number), 0)
-    assert len(buckets._levels) == BUCKETS_MAX
-    assert not buckets.take(str(BUCKETS_MAX), 0)
+    assert len(buckets._levels) == NAMES_MAX
+    assert not buckets.take(str(NAMES_MAX), 0)
     assert buckets.take("0", 0)  # forgotten: in its favour
 
 
