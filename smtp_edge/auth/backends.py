@@ -84,6 +84,10 @@ def _build(factory: Callable[..., Authenticator], arguments: dict[str, Any]) -> 
     except TypeError as error:
         accepted = ", ".join(inspect.signature(factory).parameters) or "nothing"
         raise AuthError(f"the settings do not fit: {error}; it takes: {accepted}") from None
+    except AuthError:
+        raise
+    except Exception as error:  # a user's class may raise anything
+        raise AuthError(describe_error(error)) from error
 
 
 def _find(use: str) -> type[Authenticator]:
@@ -91,7 +95,7 @@ def _find(use: str) -> type[Authenticator]:
         return BUILT_IN[use]
     try:
         found = import_named(use, ENTRY_POINTS)
-    except (ImportError, AttributeError, ValueError) as error:
+    except Exception as error:  # the module's code may raise anything
         known = ", ".join(BUILT_IN)
         text = f"{use!r} is neither {known}, nor an entry point of {ENTRY_POINTS}, nor module:Class ({error})"
         raise AuthError(text) from None

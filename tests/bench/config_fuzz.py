@@ -16,6 +16,8 @@ from tests.bench.lab.fuzzing import Target, main
 EXAMPLE = Path(__file__).resolve().parents[2] / "deploy" / "node.example.toml"
 LEAST = '[node]\nname = "a"\n[[route]]\nvia = ["mx"]\n'
 SINK_PAGES = ("builtin-sinks.md", "checks.md")
+SINK_MODULES = re.findall(r'"([\w.]+):\w+",', (EXAMPLE.parents[1] / "smtp_edge/sinks/engine/bindings.py").read_text())
+"""Read as text, because nothing may be imported before it is instrumented."""
 PRESET = '[[smart_host]]\nname = "a"\nprovider = "ses"\nlimits = ["1,000 recipients/15 minutes", "5/calendar month"]\n'
 
 
@@ -66,7 +68,7 @@ TARGET = Target(
         "smtp_edge.features.applications",
         "router.limits.limit",
     ),
-    modules=("smtp_edge.config.load", "smtp_edge.sinks.engine.bindings"),
+    modules=("smtp_edge.config.load", "smtp_edge.sinks.engine.bindings", *SINK_MODULES),
     bytes_max=2000,
     holds="every mistake in a file is a sentence, and none is an exception",
 )

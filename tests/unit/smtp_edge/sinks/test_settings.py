@@ -13,7 +13,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import pytest
 from click.testing import CliRunner
 
+from smtp_edge.auth.api import AuthError
+from smtp_edge.auth.backends import load_authenticator
 from smtp_edge.cli import cli
+from smtp_edge.config.sections.listeners import AuthSettings
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.engine.bindings import BUILT_IN, find_class, load_bindings
@@ -121,6 +124,13 @@ def test_a_module_that_fails_at_import_is_named(tmp_path: Path, monkeypatch: pyt
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(SinkError, match=r"half_written\.py, line 1"):
         load("half_written:Sink")
+    with pytest.raises(AuthError, match=r"half_written\.py, line 1"):
+        load_authenticator(AuthSettings(name="a", use="half_written:Check"))
+
+
+def test_a_wrong_type_in_the_settings_of_an_authenticator_is_no_traceback() -> None:
+    with pytest.raises(AuthError):
+        load_authenticator(AuthSettings(name="a", use="file", with_={"path": "users"}))
 
 
 def draw(rng: random.Random, old: object, depth: int = 3) -> object:
