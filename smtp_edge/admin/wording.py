@@ -67,6 +67,11 @@ def name_hop(hop: str, names: Mapping[str, str] | None = None) -> str:
     return names.get(name, name) if names and kind == "peer" else name or hop
 
 
+def name_node(node: Any) -> str:
+    """Return the name of a node, or the start of its id if the name is not known."""
+    return str(node.name or node.node_id[:8])
+
+
 def reword_routing(text: str, names: Mapping[str, str] | None = None) -> str:
     """Spell out a rule of the router at the start of a text, and replace the ids of relays and smart hosts with names.
 

@@ -7,6 +7,7 @@ from smtp_edge.admin.calls.handler import changes, reads
 from smtp_edge.admin.calls.members import node_names
 from smtp_edge.admin.responses import convert
 from smtp_edge.admin.responses.drain_progress import read_progress
+from smtp_edge.admin.responses.explain_delivery import name_host
 from smtp_edge.admin.responses.what_if import NameLookup
 from smtp_edge.control.overrides import PIN_DEFAULT_S
 from smtp_edge.node.node import Node
@@ -46,15 +47,15 @@ async def undrain_node(node: Node, _request: pb.UndrainNodeRequest, by: str) -> 
 @changes
 async def drain_host(node: Node, request: pb.DrainHostRequest, by: str) -> pb.DrainHostResponse:
     """Stop sending new mail from this node to the smart host that the request names."""
-    changed = await node.overrides.drain_host(_bare(request.host), by)
+    changed = await node.overrides.drain_host(name_host(request.host), by)
     return pb.DrainHostResponse(node_name=node.settings.node.name, changed=changed)
 
 
 @changes
 async def undrain_host(node: Node, request: pb.UndrainHostRequest, by: str) -> pb.UndrainHostResponse:
     """End the drain of a smart host, and bring it back if its canaries have set it aside."""
-    changed = await node.overrides.undrain_host(_bare(request.host), by)
-    changed |= node.canaries.release(_bare(request.host), by)
+    changed = await node.overrides.undrain_host(name_host(request.host), by)
+    changed |= node.canaries.release(name_host(request.host), by)
     return pb.UndrainHostResponse(node_name=node.settings.node.name, changed=changed)
 
 
@@ -98,7 +99,3 @@ def _find_hop(node: Node, name: str) -> Hop:
         return Hop(HopKind.PEER, names.node(rest))
     found = names.either(name)
     return found if isinstance(found, Hop) else Hop(HopKind.PEER, found)
-
-
-def _bare(host: str) -> str:
-    return host.removeprefix(f"{HopKind.SMART_HOST.value}:")

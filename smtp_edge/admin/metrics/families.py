@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from itertools import accumulate, islice
 
 from prometheus_client.metrics_core import (
@@ -277,27 +278,17 @@ def _build_gossip(stats: GossipStats) -> Iterator[Metric]:
         yield _gauge(f"smtpmesh_gossip_{name}", text, value)
 
 
-def _gauge(name: str, text: str, value: float) -> Metric:
-    return GaugeMetricFamily(name, text, value=value)
-
-
-def _gauges(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
-    family = GaugeMetricFamily(name, text, labels=[label])
+def _build_labelled(
+    kind: type[GaugeMetricFamily | CounterMetricFamily], name: str, text: str, label: str, values: Mapping[str, float]
+) -> Metric:
+    family = kind(name, text, labels=[label])
     for key, value in values.items():
         family.add_metric([key], value)
     return family
 
 
-def _counter(name: str, text: str, value: float) -> Metric:
-    """Build a Prometheus counter without labels. prometheus_client appends `_total` to `name` in the output."""
-    return CounterMetricFamily(name, text, value=value)
-
-
-def _counters(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
-    family = CounterMetricFamily(name, text, labels=[label])
-    for key, value in values.items():
-        family.add_metric([key], value)
-    return family
+_gauge, _counter = GaugeMetricFamily, CounterMetricFamily  # prometheus_client appends `_total` to a counter's name
+_gauges, _counters = partial(_build_labelled, _gauge), partial(_build_labelled, _counter)
 
 
 def _histograms(

@@ -181,14 +181,14 @@ def _explain_deferral(delivery: QueuedDelivery) -> str:
     if note is not None and note.in_run:
         last += "; it does not bounce while the host refuses other mail too"
     if note is not None and note.stay_at:
-        last += f"; it is retried only at {_name(note.stay_at)}"
+        last += f"; it is retried only at {name_host(note.stay_at)}"
         last += ", which has refused its content before" if note.about is not note.reading.about else ""
     if not delivery.attempts or delivery.wait.reason is WaitReason.EXITS_REFUSE:
         return f"no next hop has accepted it: {last}"
     if not (delivery.wait.reason or delivery.last_hop):
         return f"another relay handed it over after attempt {delivery.attempts}, and the next one is not due yet"
-    where = f" at {_name(delivery.last_hop)}" if delivery.last_hop else ""
-    doubt = f"; {_name(delivery.in_doubt_hop)} may have it already" if delivery.in_doubt_hop else ""
+    where = f" at {name_host(delivery.last_hop)}" if delivery.last_hop else ""
+    doubt = f"; {name_host(delivery.in_doubt_hop)} may have it already" if delivery.in_doubt_hop else ""
     return f"attempt {delivery.attempts}{where} ended with: {last}{doubt}"
 
 
@@ -239,6 +239,6 @@ def _last(notes: tuple[HistoryNote, ...], delivery: QueuedDelivery) -> HistoryNo
     return hops[-1] if hops else None
 
 
-def _name(hop_id: str) -> str:
+def name_host(hop_id: str) -> str:
     """Return a smart host's name without the prefix of its id. The prefixes of other hops say what they are."""
     return hop_id.removeprefix(f"{HopKind.SMART_HOST.value}:")

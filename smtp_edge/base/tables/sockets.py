@@ -38,8 +38,7 @@ class _SocketTable(LookupTable):
     async def _exchange(self, server: OutsideServer, _position: int, key: str) -> str | None:
         place = self._server
         async with self._slots:
-            connected = await server.connect(str(place.path) if place.path else (place.host, place.port))
-            reader, writer = await asyncio.open_connection(sock=connected, limit=REPLY_BYTES_MAX)
+            reader, writer = await server.open_stream(place.path or (place.host, place.port), REPLY_BYTES_MAX)
             try:
                 return await self._ask(key.encode("utf-8", "surrogateescape"), reader, writer)
             except (EOFError, asyncio.LimitOverrunError):

@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from smtp_edge.admin.wording import omit_events
+from smtp_edge.admin.wording import name_node, omit_events
 from smtp_edge.cli.shared.all_nodes import CALL_ONE, show_one
 from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, EXIT_UNREACHABLE, fail, to_json_line
 from smtp_edge.cli.shared.endpoints import open_client
@@ -21,7 +21,6 @@ from smtp_edge.cli.shared.tables import count_of, duration, latency, pairs, tabl
 
 ROOT_SHOWN = 8
 """How many digits of the hash of a node's gossip database are printed. That is enough to see that two hashes differ."""
-ID_SHOWN = 8
 NAMES_SHOWN = 3
 KIND_WIDTH = 18
 """The width of the column in which `smtpmesh monitor` prints an event's kind. The longest kind fits."""
@@ -175,9 +174,9 @@ def show_gossip_stats(answer: Any) -> str:
 def show_event(answer: Any) -> str:
     """Format an event as one line. If earlier events were missed, a line before it says how many."""
     lost = f"({count_of(answer.lost, 'event')} missed: they were read too slowly)\n" if answer.lost else ""
-    through = f"through {_name(answer.peer)}" if answer.HasField("peer") else ""
+    through = f"through {name_node(answer.peer)}" if answer.HasField("peer") else ""
     words = "  ".join(word for word in (answer.text, through) if word)
-    return f"{lost}{answer.at}  {answer.kind:<{KIND_WIDTH}}  {_name(answer.node):<{NAME_WIDTH}}  {words}".rstrip()
+    return f"{lost}{answer.at}  {answer.kind:<{KIND_WIDTH}}  {name_node(answer.node):<{NAME_WIDTH}}  {words}".rstrip()
 
 
 def _list_counts(head: str, counts: Mapping[str, int]) -> str:
@@ -218,12 +217,8 @@ def _note(node: Any) -> str:
     return ", ".join(words)
 
 
-def _name(node: Any) -> str:
-    return str(node.name or node.node_id[:ID_SHOWN])
-
-
 def _names(nodes: Sequence[Any]) -> str:
     """Format the names of up to `NAMES_SHOWN` nodes, and the number of the remaining ones."""
-    shown = [_name(node) for node in nodes[:NAMES_SHOWN]]
+    shown = [name_node(node) for node in nodes[:NAMES_SHOWN]]
     more = f" and {len(nodes) - NAMES_SHOWN} more" if len(nodes) > NAMES_SHOWN else ""
     return f"{', '.join(shown)}{more}" if shown else "-"

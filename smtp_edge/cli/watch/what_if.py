@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from smtp_edge.admin.wording import name_hop
+from smtp_edge.admin.wording import name_hop, name_node
 from smtp_edge.cli.shared.tables import table
 
 PER_S = "/s"
@@ -76,7 +76,7 @@ def _show_class(item: Any) -> str:
     rows += [(pair, now.get(pair, "-"), then.get(pair, "-")) for pair in sorted({*now, *then})]
     lines = [table(rows[0], rows[1:], fit=False)]
     if item.then.stranded:
-        lines.append(f"no exit left: mail of {', '.join(_name(node) for node in item.then.stranded)} waits")
+        lines.append(f"no exit left: mail of {', '.join(name_node(node) for node in item.then.stranded)} waits")
     return "\n".join(lines)
 
 
@@ -92,8 +92,4 @@ def _show_exit(exit_: Any) -> str:
 
 
 def _pair(move: Any) -> str:
-    return f"{_name(move.sender)} -> {_name(move.receiver)}"
-
-
-def _name(node: Any) -> str:
-    return str(node.name or node.node_id[:8])
+    return f"{name_node(move.sender)} -> {name_node(move.receiver)}"

@@ -39,7 +39,7 @@ SES = [
     (400, "RequestAbortedException", "", "in-doubt"),
     (400, "MalformedHttpRequestException", "", "hop-tempfail"),
     (400, "InvalidAction", "", "hop-tempfail"),
-    (400, "NotAuthorized", "", "451 account"),
+    (401, "NotAuthorized", "", "451 account"),
     (403, "OptInRequired", "", "451 account"),
     (404, "UnknownOperationException", "", "451 account"),
     (413, "RequestEntityTooLargeException", "", "552 unable"),
