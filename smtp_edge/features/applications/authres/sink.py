@@ -65,10 +65,11 @@ class AuthRes(Sink):
         if any(character in authserv_id for character in ' \t\r\n"();'):
             raise ValueError(f"authserv_id = {authserv_id!r} is not a valid name")
         try:
-            from smtp_edge.features.applications.authres.verify import MessageVerifier
+            from smtp_edge.features.applications.authres.verify import MessageEvidence, MessageVerifier
         except ImportError as error:
             raise ValueError(f"{error.name} is not installed; {advise_extra('authres')}") from None
-        self._make_judge, self._dns = MessageVerifier, SinkDns("authres", dns_servers)
+        self._make_judge, self._begin = MessageVerifier, MessageEvidence
+        self._dns = SinkDns("authres", dns_servers)
         self._threads = OutsideServer("authres", timeout_s, threads_max=2 * threads_max + WAITING_MAX)
         self._turns = asyncio.Semaphore(threads_max)
         self._authserv_id, self._timeout_s = authserv_id, timeout_s
@@ -88,7 +89,7 @@ class AuthRes(Sink):
     async def data(self, message: Message) -> Verdict | None:
         """Check the message, remove forged result headers, and add the real results. Raises ServerOut."""
         self._dns.follow(self)
-        case = self._judge.begin(message, Lookups(self._dns, asyncio.get_running_loop(), self._timeout_s))
+        case = self._begin(self._judge, message, Lookups(self._dns, asyncio.get_running_loop(), self._timeout_s))
         found, dmarc, results = await self._check(message, case)
         if self._fails and any(result.result == TEMPERROR for result in results):
             raise ServerOut("a DNS query that a check needs got no answer", server=self._dns.client.server)

@@ -27,7 +27,6 @@ from smtp_edge.features.applications.authres.results import (
 log = structlog.get_logger()
 
 KNOWN = (PASS, FAIL, NONE, NEUTRAL, TEMPERROR, PERMERROR, "softfail")
-NAME_BYTES_MAX = 253
 
 
 class SpfQuery(spf.query):  # type: ignore[misc]
@@ -43,7 +42,7 @@ class SpfQuery(spf.query):  # type: ignore[misc]
     def dns(self, name: str, qtype: str, cnames: object = None, ignore_void: bool = False) -> list[object]:
         """Answer a DNS query for pyspf. Raises spf.TempError or spf.PermError."""
         name = str(name).rstrip(".")
-        if not name or len(name) > NAME_BYTES_MAX or not all(0 < len(label) < 64 for label in name.split(".")):
+        if not name:
             return []
         try:
             found = [_as_pyspf(record, qtype) for record in self._lookups.ask(name, qtype)]

@@ -54,23 +54,12 @@ class AuthenticationVerdict:
 
 
 class MessageVerifier:
-    """Starts the SPF, DKIM and DMARC checks of each message.
-
-    This object holds the public suffix list, which all messages share.
-    """
+    """What the checks of all messages share: the relay's name and the public suffix list."""
 
     def __init__(self, receiver: str) -> None:
-        self._receiver = receiver
-        self._suffixes = PublicSuffixList()
-
-    def begin(self, message: Message, lookups: Lookups) -> MessageEvidence:
-        """Start checking a message."""
-        return MessageEvidence(self, message, lookups)
-
-    @property
-    def receiver(self) -> str:
+        self.receiver = receiver
         """This relay's host name, as SPF macros see it."""
-        return self._receiver
+        self._suffixes = PublicSuffixList()
 
     def organizational(self, domain: str) -> str:
         """Return the organizational domain (RFC 7489 section 3.2). A public suffix is returned unchanged."""
