@@ -7,7 +7,7 @@ that waits for a known cause is an effect of that cause, and not a further findi
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -242,6 +242,9 @@ def _rate(value: float, warning: float | None, critical: float | None) -> Level:
 
 def _judge_members(members: Sequence[Member]) -> Iterator[Finding]:
     """Yield the findings about other nodes. Those that still run report their own drain or overload."""
+    for name, count in Counter(member.name for member in members if member.state not in AWAY).items():
+        if count > 1:
+            yield _find(Cause.DUPLICATE_NAME, name, f"{count} running nodes have the name {name}: revoke the old one")
     for member in members:
         if finding := _describe_member(member) if member.state in AWAY else _describe_link(member):
             yield finding

@@ -97,6 +97,7 @@ def test_all_nodes_change_or_none(folder: Path) -> None:
         wait_until(lambda: "out of date" in run_command("health", "--config", b.config).stdout, 60, "a warning at b")
         done = apply(f"mx2:{b.folder}")
         assert (done.returncode, done.stdout.count("has reloaded"), list_signing()) == (0, 3, [True] * 3), done
+        assert "out of date" not in run_command("health", "--config", a.config).stdout
 
         with socket.create_server(("127.0.0.1", 0)) as taken, (a.folder / "cluster.toml").open("a") as shared:
             shared.write(f'[[listener]]\nname = "more"\nlisten = "127.0.0.1:{taken.getsockname()[1]}"\n')

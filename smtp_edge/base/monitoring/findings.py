@@ -112,6 +112,7 @@ class Cause(enum.StrEnum):
     LINK_DOWN = "link-down"
     NOT_ASKED = "not-asked", UNKNOWN
     DUPLICATE_KEY = "duplicate-key", CRITICAL
+    DUPLICATE_NAME = "duplicate-name"
     CONFIGURATION_DIFFERS = "configuration-differs"
     DRAINS_DIFFER = "drains-differ"
     VERSIONS_DIFFER = "versions-differ", NOTE

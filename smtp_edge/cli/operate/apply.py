@@ -5,14 +5,16 @@ from __future__ import annotations
 import contextlib
 import shlex
 import sys
+import time
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from smtp_edge.base.monitoring.error_text import ExplainedError, tidy_error_text
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.cli.operate.reload import RELOAD_MAX_S
 from smtp_edge.cli.shared.all_nodes import ask_all, ask_first
 from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, EXIT_TRY_AGAIN, fail
@@ -23,6 +25,9 @@ if TYPE_CHECKING:
     from smtp_edge.setup.apply.receiver import Answer
     from smtp_edge.setup.apply.rollout import Rollout
     from smtp_edge.setup.apply.targets import Target
+
+GOSSIP_MAX_S = 35.0
+"""After several changes in a row, gossip holds back a node's record for up to 30 seconds."""
 
 
 @click.command()
@@ -75,6 +80,7 @@ def apply(
 
     The exit code is 1 if the change was refused, and 75 if a node still lacks it.
     """
+    from smtp_edge.setup.apply.membership import Membership
     from smtp_edge.setup.apply.receiver import serve
     from smtp_edge.setup.apply.rollout import Rollout
     from smtp_edge.setup.apply.targets import Target, parse_target, read_targets
@@ -89,11 +95,14 @@ def apply(
     own = Target(locate(config).name or str(config), "", config.absolute())
     listed = read_targets(own.config.parent)
     given = [parse_target(text, Path.cwd()) for text in targets]
-    with contextlib.closing(Rollout(_say)) as rollout:
+    members = _list_members(config)
+    states = None if members is None else {member.node_id: member.state for member in members}
+    with contextlib.closing(Rollout(_say, Membership(read_location(config).cluster.ca, states))) as rollout:
         try:
             for target in dict.fromkeys((own, *listed, *given)):
-                rollout.connect(target, target.build_command(ssh_words, remote_program))
-            unreached = _list_other_members(config, rollout.members)
+                rollout.connect(target, target.build_command(ssh_words, remote_program), is_named=target in given)
+            names = (member.name for member in members or () if member.state not in ("left", "revoked"))
+            unreached = [name for name in names if name not in rollout.members]
             if unreached and not (listed or given):
                 raise ExplainedError(f"say once where to find {', '.join(unreached)}: smtpmesh apply [USER@]HOST...")
             if not dry_run:
@@ -106,6 +115,8 @@ def apply(
         _say(name, "is a member, but was not reached at any target")
     if missed := ", ".join(dict.fromkeys((*rollout.doubtful, *(unreached or rollout.away)))):
         fail(_printable(f"left out: {missed}; run the command again when that is repaired"), EXIT_TRY_AGAIN)
+    if members is not None and not dry_run:
+        _await_gossip(config, rollout.reached)
     click.echo("All nodes accept the files. Nothing was changed." if dry_run else f"All nodes have version {number}.")
 
 
@@ -151,14 +162,24 @@ def _printable(text: str) -> str:
     return "".join(character if character.isprintable() or character == "\n" else "?" for character in text)
 
 
-def _list_other_members(config: Path, reached: Collection[str]) -> list[str]:
-    """Return the members that the running node knows, without the reached ones."""
+def _list_members(config: Path) -> Sequence[Any] | None:
+    """Return the members that the running node knows, or None if it does not run."""
     (answer,) = ask_first(config, None, lambda client: client.call("ListNodes", {"brief": True}))
     if answer.value is None:
-        _say(read_location(config).name, "does not run, so the targets cannot be compared with the members")
-        return []
-    names = (member.name for member in answer.value.nodes if member.state not in ("left", "revoked"))
-    return [name for name in names if name not in reached]
+        _say(locate(config).name, "does not run, so the targets cannot be compared with the members")
+        return None
+    return list(answer.value.nodes)
+
+
+def _await_gossip(config: Path, changed: Collection[str]) -> None:
+    """Wait until gossip has the new version of the changed nodes, so that `health` no longer calls them out of date."""
+    until = time.monotonic() + GOSSIP_MAX_S
+    while time.monotonic() < until:
+        (answer,) = ask_first(config, None, lambda client: client.call("GetStatus", {}))
+        findings = answer.value.findings if answer.value is not None else ()
+        if not any(item.cause == Cause.CONFIGURATION_DIFFERS and item.subject in changed for item in findings):
+            return
+        time.sleep(0.5)
 
 
 def _remember(config: Path, rollout: Rollout, new: Collection[Target]) -> None:
@@ -175,18 +196,13 @@ def _remember(config: Path, rollout: Rollout, new: Collection[Target]) -> None:
 
 
 def _greet(config: Path) -> tuple[NodeFolder, Answer]:
-    from gossip.pki.identity import IdentityError, TrustBundle
     from smtp_edge.setup.apply.node_folder import NodeFolder
     from smtp_edge.setup.apply.receiver import Answer
 
     node = read_location(config)
-    try:
-        authorities = frozenset(TrustBundle.load(node.cluster.ca).pem.decode().split("-----BEGIN")[1:])
-    except IdentityError as error:
-        raise ExplainedError(str(error)) from error
     folder = NodeFolder(config, node.name, (node.cluster.ca, node.cluster.certificate, node.cluster.key))
     workers = [node.name_of(number) for number in node.list_workers()]
-    return folder, Answer(name=node.name, members=workers, authorities=authorities)
+    return folder, Answer(name=node.name, members=workers)
 
 
 def _reload(config: Path) -> list[str]:

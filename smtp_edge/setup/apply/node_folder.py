@@ -35,8 +35,9 @@ DRAFT_SUFFIX = ".staged"
 class NodeFolder:
     """The folder of a node.toml. Methods raise ExplainedError, ConfigurationError or OSError."""
 
-    def __init__(self, config: Path, name: str, identity: Iterable[Path]) -> None:
-        """Find the shared file. The files in `identity` belong to this node alone, and are neither read nor written."""
+    def __init__(self, config: Path, name: str, identity: tuple[Path, Path, Path]) -> None:
+        """Find the shared file. The authority, certificate and key in `identity` are neither sent nor written."""
+        self.identity = identity
         self._config, self._name, self._folder = config, name, Path(os.path.normpath(config.absolute().parent))
         shared = find_shared_file(config)
         if shared is None:

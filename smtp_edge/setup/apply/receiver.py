@@ -14,8 +14,10 @@ from typing import IO, Any, Literal, cast
 
 from msgspec import DecodeError, Struct, field, json
 
+from gossip.pki.identity import Identity, IdentityError
 from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.config.toml_file import ConfigurationError
+from smtp_edge.setup.apply.membership import SIGNED_BEFORE
 from smtp_edge.setup.apply.node_folder import NodeFolder
 from smtp_edge.setup.apply.targets import Target
 from smtp_edge.setup.apply.versions import NodeState, Version
@@ -29,22 +31,23 @@ LINE_BYTES_MAX = 1 << 30
 EXIT_SSH_FAILED = 255
 EXIT_REASONS = {
     2: "needs an upgrade: its smtpmesh has no `apply`",
-    127: "has no such program; name its smtpmesh with --remote-program",
+    127: "lacks smtpmesh (see --remote-program), or lacks sudo while its folder is missing or not writable",
     EXIT_SSH_FAILED: "ssh has failed",
 }
 
-Step = Literal["open", "stage", "commit", "restore"]
+Step = Literal["prove", "open", "stage", "commit", "restore"]
 
 
 class Request(Struct, frozen=True):
-    """A step for a receiver. Only `stage` has a version."""
+    """A step for a receiver. Only `stage` has a version, and only `prove` a challenge."""
 
     step: Step
     version: Version = Version()
+    challenge: bytes = b""
 
 
 class Answer(Struct, frozen=True):
-    """A receiver's greeting, which has `name`, `members` and `authorities`, or the result of a step."""
+    """A receiver's greeting, which has `name` and `members`, or the result of a step."""
 
     refusal: str = ""
     """Why the step was not done, or an empty string."""
@@ -53,8 +56,8 @@ class Answer(Struct, frozen=True):
     state: NodeState | None = None
     name: str = ""
     members: list[str] = field(default_factory=list)
-    authorities: frozenset[str] = frozenset()
-    """The certificates of the node's authorities, by which a node of another cluster is recognised."""
+    proof: tuple[bytes, bytes] = (b"", b"")
+    """The node's certificate, and its signature of the challenge."""
 
 
 class ConnectionLost(ExplainedError):
@@ -87,13 +90,16 @@ def serve(greet: Callable[[], tuple[NodeFolder, Answer]], reload: Callable[[], l
 def do_step(request: Request, folder: NodeFolder, reload: Callable[[], list[str]]) -> Answer:
     """Do one step in a folder, and return its result or the reason why it was not done."""
     try:
+        if request.step == "prove":
+            identity = Identity.load(*folder.identity)
+            return Answer(proof=(identity.certificate_der, identity.sign(SIGNED_BEFORE + request.challenge)))
         if request.step == "open":
             return Answer(state=folder.open())
         if request.step == "stage":
             return Answer(lines=folder.stage(request.version))
         (folder.commit if request.step == "commit" else folder.restore)()
         return Answer(lines=reload())
-    except (ExplainedError, ConfigurationError, OSError) as error:
+    except (ExplainedError, ConfigurationError, IdentityError, OSError) as error:
         return Answer(str(error))
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.setup.apply.membership import Membership
 from smtp_edge.setup.apply.receiver import EXIT_SSH_FAILED, Answer, ConnectionLost, Receiver, Request
 from smtp_edge.setup.apply.targets import Target
 from smtp_edge.setup.apply.versions import NodeState, Version
@@ -19,35 +21,45 @@ class Rollout:
     Methods raise ExplainedError if the change is not made.
     """
 
-    def __init__(self, say: Callable[[str, str], None]) -> None:
-        self._say = say
+    def __init__(self, say: Callable[[str, str], None], membership: Membership) -> None:
+        self._say, self._membership = say, membership
         self._started: list[Receiver] = []
         self.reached: dict[str, Receiver] = {}
         """The receivers by the names of their nodes."""
         self.members: set[str] = set()
         """The names by which gossip knows the reached nodes, which differ for nodes with several workers."""
-        self._authorities: frozenset[str] = frozenset()
+        self._node_ids: dict[str, str] = {}
         self.away: list[str] = []
         """The targets that were not reached."""
         self.doubtful: list[str] = []
         """The nodes that may have either version, because they failed while they were being changed."""
 
-    def connect(self, target: Target, command: Sequence[str]) -> None:
-        """Start a target's receiver and wait for its greeting. Targets take turns, because ssh may ask questions."""
+    def connect(self, target: Target, command: Sequence[str], *, is_named: bool) -> None:
+        """Start a target's receiver, and find out who it is. Targets take turns, because ssh may ask questions.
+
+        `is_named` is True if the operator has named the target in this command.
+        """
+        challenge = secrets.token_bytes()
         try:
             self._started.append(receiver := Receiver(target, command))
             greeting = receiver.ask(None)
+            proven = greeting if greeting.refusal else receiver.ask(Request("prove", challenge=challenge))
         except (OSError, ConnectionLost) as error:
             if not (isinstance(error, ConnectionLost) and error.code == EXIT_SSH_FAILED):
                 raise ExplainedError(f"{target.text}: {error}") from error
             self._say(target.text, "is not reached, because ssh has failed; nothing is sent there")
             self.away.append(target.text)
             return
-        _raise_refusals({target.text: greeting})
-        if not self.reached:
-            self._authorities = greeting.authorities
-        if self._authorities.isdisjoint(greeting.authorities):
+        _raise_refusals({target.text: proven})
+        member = self._membership.identify(*proven.proof, challenge)
+        if member is None:
             raise ExplainedError(f"{target.text}: {greeting.name} belongs to another cluster")
+        if objection := self._membership.find_objection(member, is_named=is_named):
+            self._say(target.text, f"gets nothing, because {greeting.name} there {objection}")
+            return
+        if self._node_ids.setdefault(greeting.name, member.node_id) != member.node_id:
+            other = self.reached[greeting.name].target.text
+            raise ExplainedError(f"{other} and {target.text} are two nodes with the name {greeting.name}; revoke one")
         self.members.update(greeting.members)
         self.reached.setdefault(greeting.name, receiver)  # a list that all nodes use also has the own node
 

@@ -94,6 +94,7 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     (("link-down", "mx1", "note"), three(since_s=20, link_down_s=20, takes_transit=False)),
     (("link-down", "mx1", "critical"), three(since_s=20, link_down_s=20) | route(behind=["mx1"])),
     (("duplicate-key", "mx1", "critical"), three(is_duplicate=True)),
+    (("duplicate-name", "mx1", "warning"), {"members": [Member("mx1", MemberState.UP)] * 2}),
     (("configuration-differs", "reply", "warning"), three(sections={"reply": "2"})),
     (("configuration-differs", "reply", "note"), three(sections={"reply": "2"}) | {"is_operated_alone": True}),
     (("configuration-differs", "sink", "note"), three(sections={"sink": "2"})),

@@ -7,13 +7,17 @@ import shutil
 import subprocess
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner, Result
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossip.pki.identity import Authority, certificate_der, node_id_of
+from gossip.pki.revocation_files import build_text
 from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.cli import cli
@@ -42,6 +46,7 @@ class Scene:
 
     root: Path
     members: list[str] = field(default_factory=lambda: ["a", "b", "c"])
+    ids: dict[str, str] = field(default_factory=dict)
     away: set[str] = field(default_factory=set)
     before_step: Callable[[str, str], None] = lambda _node, _step: None
     refuses: Callable[[str], bool] = lambda _node: False
@@ -98,7 +103,8 @@ def scene(template: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sc
                 raise ConnectionLost(255)
             if request is None:
                 return self._greeting
-            scene.sent.append((self._node, request.step))
+            if request.step != "prove":
+                scene.sent.append((self._node, request.step))
             scene.before_step(self._node, request.step)
             return do_step(request, self._folder, lambda: scene.reload(self._node))
 
@@ -106,7 +112,14 @@ def scene(template: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sc
             self._folder.close()
 
     monkeypatch.setattr("smtp_edge.setup.apply.rollout.Receiver", InProcess)
-    monkeypatch.setattr(command, "_list_other_members", lambda _, reached: sorted({*scene.members} - {*reached}))
+    ids = {name: node_id_of(certificate_der((scene.root / name / "node.crt").read_bytes())) for name in "abc"}
+    scene.ids = ids
+
+    def list_members(_config: Path) -> list[SimpleNamespace]:
+        return [SimpleNamespace(name=name, node_id=ids.get(name, name), state="up") for name in scene.members]
+
+    monkeypatch.setattr(command, "_list_members", list_members)
+    monkeypatch.setattr(command, "_await_gossip", lambda *_: None)
     return scene
 
 
@@ -314,6 +327,30 @@ def test_targets_are_named_once_and_never_taken_from_members(scene: Scene) -> No
     scene.members.append("-oProxyCommand=x\x1b[2J")
     done = scene.apply()
     assert (done.exit_code, "left out: -oProxyCommand=x?[2J;" in done.stderr) == (75, True)
+
+
+@pytest.mark.parametrize("how", ["revoked", "replaced", "no member"])
+def test_a_node_that_no_longer_belongs_gets_no_secret(scene: Scene, how: str) -> None:
+    scene.members.remove("c")
+    if how == "revoked":
+        (scene.root / "a/revocations").mkdir(exist_ok=True)
+        authority = Authority.load(scene.root / "a/ca.crt", scene.root / "a/ca.key")
+        revocation = authority.revoke(scene.ids["c"], at=datetime.now(UTC))
+        scene.write("a/revocations/c.revoked", build_text(revocation.encode(), authority.sign_revocation(revocation)))
+    if how == "replaced":
+        scene.write("a/replaced-names", f"c {int(datetime.now(UTC).timestamp()) + 1} {'0' * 32}\n")
+    scene.write("a/password", "new")
+    done = scene.apply()
+    assert (done.exit_code, how in done.stdout, scene.read("password")) == (0, True, ["new", "new", "old"])
+    scene.apply(str(scene.root / "c"))
+    assert scene.read("password")[2] == ("new" if how == "no member" else "old")
+
+
+def test_a_node_cannot_pass_for_another(scene: Scene) -> None:
+    scene.write("c/node.toml", 'include = "cluster.toml"\n[node]\nname = "b"\n')
+    assert "are two nodes with the name b" in scene.apply().stderr
+    shutil.copy(scene.root / "b/node.crt", scene.root / "c/node.crt")
+    assert (scene.apply().exit_code, scene.sent) == (1, [])
 
 
 @pytest.mark.parametrize("text", ["-oProxyCommand=x", "-F/x", "a@-b", "-a@b", "a b", "a;b", "$(a)", "a:b", "", "a\n"])
