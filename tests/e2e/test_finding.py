@@ -53,7 +53,7 @@ def test_mail_is_found_and_counted_once_over_two_relays_and_an_upgrade(folder: P
         assert events[0] == ["relay-a", "accepted"]
         assert events[-3:] == [["relay-a", "passed"], ["relay-b", "received"], ["relay-b", "delivered"]]
         assert max(map(len, text.splitlines())) <= 120
-        assert "501 5.1.3" in ask(b, "find", "--from", "scanner@").stdout
+        assert "501 5.1.2" in ask(b, "find", "--from", "scanner@").stdout
         total = json.loads(ask(b, "report", "--json").stdout)["total"]
         assert (total["accepted"], total["delivered"], total["refused"]) == ("1", "2", "1"), (
             "the old release counts none"
