@@ -37,7 +37,7 @@ class SenderCounts:
     def __init__(self, limit: Limit) -> None:
         self.limit = limit
         self._accounts: dict[str, _Account] = {}
-        self._cells_count = 0
+        self._cells_count = self._swept_count = 0
         self._shared: dict[Cell, Cell] = {}
         """One tuple for each cell, which all senders share to save memory."""
 
@@ -87,7 +87,7 @@ class SenderCounts:
         if added:
             account.used += added
             self._accounts[sender] = account
-            self._make_room()
+            self._make_room(wall)
         return added
 
     def _find(self, sender: str, wall: float) -> _Account | None:
@@ -102,8 +102,10 @@ class SenderCounts:
         account.cells, account.used, account.first_slot = kept, sum(kept.values()), slots.start
         return account
 
-    def _make_room(self) -> None:
+    def _make_room(self, wall: float) -> None:
         accounts = self._accounts
+        if len(accounts) > 2 * self._swept_count:  # senders that never return would otherwise stay for ever
+            self._swept_count = sum(self._find(sender, wall) is not None for sender in list(accounts))
         if len(self._shared) > SENDERS_MAX // 10:
             self._shared.clear()
         while len(accounts) > SENDERS_MAX or self._cells_count > CELLS_MAX:

@@ -161,3 +161,10 @@ async def test_a_folder_that_cannot_be_written_stops_no_mail_and_is_caught_up_la
     opened.close()
     assert problems.current() == []
     assert open_journal(tmp_path / "missing", "next")[0].find_used(KEY, time.time()) == 2
+
+
+def test_senders_that_never_return_are_forgotten_after_the_period() -> None:
+    counts = SenderCounts(parse_limit("10/minute"))
+    for second in range(1000):
+        counts.add(f"s{second}@example.org", "run", 1, second)
+    assert 60 <= len(counts.list_senders()) <= 130
