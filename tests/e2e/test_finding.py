@@ -37,8 +37,9 @@ def test_mail_is_found_and_counted_once_over_two_relays_and_an_upgrade(folder: P
         a.server.command = current
         edit(a, "[admin]\n", '[queue]\nhistory_subjects = true\n[admin]\npeers = "read"\n')
         a.server.spawn()
-        wait_until(lambda: ask(b, "find", "--everywhere").exit_code == 0, 60, "both relays answer")
         cluster.wait_relay(a)
+        wait_until(lambda: "left" not in ask(b, "nodes").stdout, 60, "relay B has heard of the return")
+        wait_until(lambda: ask(b, "find", "--everywhere").exit_code == 0, 60, "both relays answer")
         (before,) = json.loads(ask(b, "find", "--from", "before@", "--json").stdout)["messages"]
         assert [record["node_name"] for record in before["records"]] == ["relay-a", "relay-b"]
 
