@@ -16,6 +16,7 @@ for an answer. An answer is *secure* if the resolver has validated it (RFC 4035)
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import secrets
 import time
@@ -54,6 +55,8 @@ NEGATIVE_TTL_MAX_S = 3600
 ROOTLESS_S = 30
 """How long a server that could not name the root servers is not asked for them again."""
 ALIASES_MAX = 8
+READ_AGAIN_S = 1.0
+"""The shortest time between two readings of /etc/resolv.conf, which would otherwise cost 4 % of direct delivery."""
 
 
 class DnsClient:
@@ -72,7 +75,8 @@ class DnsClient:
         name: str = DNS_SUBJECT,
     ) -> None:
         self._servers = NameServers(tuple(Endpoint.parse(server, default_port=DNS_PORT) for server in servers))
-        self._follows_system = not servers
+        self._read_due_at = math.inf if servers else -math.inf
+        """When /etc/resolv.conf is read next."""
         self._timeout_s, self._trust_ad, self._cache_max = timeout_s, trust_ad, cache_max
         self._cache: OrderedDict[tuple[str, str], tuple[DnsAnswer, float]] = OrderedDict()
         """Each answer with the time at which it expires, the one that was used longest ago first."""
@@ -123,7 +127,10 @@ class DnsClient:
         raise ServerOut("too many aliases")
 
     def _follow_system(self) -> None:
-        if self._follows_system and (servers := read_resolv_conf()) != self._servers:
+        if time.monotonic() < self._read_due_at:
+            return
+        servers, self._read_due_at = read_resolv_conf(), time.monotonic() + READ_AGAIN_S
+        if servers != self._servers:
             self._servers = servers
             self._cache.clear()
 

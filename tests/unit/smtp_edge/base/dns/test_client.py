@@ -115,6 +115,7 @@ async def test_a_change_of_resolv_conf_applies_at_once(
     def parse(content: bytes) -> NameServers:  # the real file cannot name a port
         return NameServers((Endpoint.parse(content.decode()),))
 
+    monkeypatch.setattr("smtp_edge.base.dns.client.READ_AGAIN_S", 0.0)
     monkeypatch.setattr(resolv_conf, "RESOLV_CONF", path := tmp_path / "resolv.conf")
     monkeypatch.setattr(resolv_conf, "parse_resolv_conf", parse)
     old, client = Faulty(""), DnsClient()
