@@ -64,7 +64,7 @@ def warnings(folder: Path, text: str) -> list[str]:
         ("[node]", "[queue]\nlifetime_s = inf\n[node]", "queue.lifetime_s: must be a finite number, not inf"),
         ("[node]", "[queue]\nactive_max = 1.5\n[node]", "queue.active_max: must be a whole number, not 1.5"),
         ("[node]", "[mesh]\ntransit = 'maybe'\n[node]", "mesh.transit: must be true or false, not 'maybe'"),
-        ("[node]", "[[oauth]]\nname = 'o'\ntoken_url = 'https://]a'\nclient_id = 'c'\nclient_secret_file = 'ca.crt'\n[node]", "oauth[0].token_url: 'https://]a' is not a URL: Invalid IPv6 URL"),
+        ("[node]", "[[oauth]]\nname = 'o'\ntoken_url = 'https://]a'\nclient_id = 'c'\nclient_secret_file = 'ca.crt'\n[node]", "oauth[0].token_url: is not a URL; it must have the form https://host/path"),
         ("[node]", "[[oauth]]\nname = 'o'\ntoken_url = 'http://a'\nclient_id = 'c'\nclient_secret_file = 'ca.crt'\n[node]", "oauth[0].token_url: must begin with https://, because secrets are sent there"),
         ("[node]", f"[cluster]\nrevocations = '/{'x' * 300}'\n[node]", f"cluster.revocations: /{'x' * 300} is not a folder; create it, or remove the key"),
         ("[node]", "[log]\nformat = 'xml'\n[node]", "log.format: must be one of 'json' or 'console', not 'xml'"),
