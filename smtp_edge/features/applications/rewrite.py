@@ -142,8 +142,9 @@ class Rewrite(Sink):
             message.envelope = await self.depart(message.envelope)
         table = await self._read_table()
         fields = tuple([await self._rewrite(field, table) for field in message.fields])
-        if self._adds_reply_to and all(field.key != "reply-to" for field in fields):
-            fields += await self._build_reply_to(message.fields, table)
+        if self._adds_reply_to and not any(message.headers.all("reply-to")):
+            others = tuple(field for field in fields if field.key != "reply-to")  # it may be there, but empty
+            fields = others + await self._build_reply_to(message.fields, table)
         if fields != message.fields:
             message.fields = fields
 

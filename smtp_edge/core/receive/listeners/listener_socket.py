@@ -30,7 +30,7 @@ from smtp_edge.base.runtime.descriptors import find_client_limit
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.listeners.listen_address import listen_on
-from smtp_edge.core.receive.policy.client_limits import LISTENER_FULL, ClientEvent, ClientLimits
+from smtp_edge.core.receive.policy.client_limits import CLIENT_FULL, LISTENER_FULL, ClientEvent, ClientLimits
 from smtp_edge.core.receive.session.options import Acceptor, SessionOptions
 from smtp_edge.core.receive.session.proxy_protocol import ProxiedClient, ProxyFault, read_proxy
 from smtp_edge.core.receive.session.session import SmtpSession
@@ -54,6 +54,9 @@ REFUSALS_LOGGED_S = 1.0
 """Shortest time between two log lines about refused connections; each has the number refused since the last."""
 WAITING_MAX = 10_000
 """Most connections of own clients that wait for a session. They also get at most half of the clients' descriptors."""
+LOGIN_WAIT_S, LOGIN_CHECK_S = 20.0, 0.25
+"""How long a connection waits for a first login from its address. Libraries wait 30 s or more for a greeting."""
+GAVE_UP = Reply(421, "not sent, as the client gave up waiting for its turn", "4.3.2", setting=LISTENER_FULL.setting)
 NO_MEMORY = Reply(421, "too much mail is arriving, come later", "4.3.2", setting="limits.buffer_bytes_max")
 NO_DESCRIPTORS = Reply(421, "too many open files, come later", "4.3.2", setting="the limit on open files")
 MESH = "mesh"
@@ -116,6 +119,8 @@ class ListenerSocket:
         self._waiting: dict[str, deque[asyncio.Event]] = {}
         """The waiting connections of each own client. Clients take turns, in the order of this dictionary."""
         self._waiting_count = 0
+        self._hopeful_count = 0
+        """How many connections wait for a first login from their address."""
         self._drained = False
         self._refused_count = 0
         self._refused_logged = float("-inf")
@@ -249,7 +254,7 @@ class ListenerSocket:
         limits, given, policy = self._client_limits, options.limits.given, options.policy
         own = policy.is_known_trusted(address) or options.has_logged_in(address)
         if not own and limits.find_refusal(address):  # tables are asked only if their answer matters
-            own = await policy.look_up_trust(address)
+            own = await policy.look_up_trust(address) or await self._await_login(address, options)
         must_wait = own and limits.must_wait(limits.find_key(address))
         if must_wait or (own and "handshakes_max" not in given):
             self._handshakes.pop(asyncio.current_task(), None)
@@ -269,6 +274,28 @@ class ListenerSocket:
         if own and refusal is not None:
             options.own_refusals.record(Client(address, 0, listener=self.settings.name), refusal)
         return CountedConnection(key, refusal, own)
+
+    async def _await_login(self, address: str, options: SessionOptions) -> bool:
+        """Return True if a user soon logs in from an address that has as many connections as a stranger may have.
+
+        An application's first burst would otherwise be refused while its first connections are still logging in.
+        """
+        settings, until = options.settings, time.monotonic() + LOGIN_WAIT_S
+        may_wait = options.login is not None and "connections_per_client_max" not in settings.given
+        if not may_wait or self._hopeful_count >= settings.connections_max:
+            return False
+        self._handshakes.pop(asyncio.current_task(), None)
+        self._hopeful_count += 1
+        try:
+            while not options.has_logged_in(address):
+                is_crowded = self._client_limits.find_refusal(address) is CLIENT_FULL
+                if self._drained or not is_crowded or time.monotonic() >= until:
+                    self._handshakes[asyncio.current_task()] = time.monotonic()
+                    return False
+                await asyncio.sleep(LOGIN_CHECK_S)
+            return True
+        finally:
+            self._hopeful_count -= 1
 
     async def _wait_for_turn(self, accepted: socket.socket, address: str, options: SessionOptions) -> None:
         """Wait until an own client may have another connection, but no longer than `idle_timeout_s`."""
@@ -292,7 +319,7 @@ class ListenerSocket:
             asyncio.get_running_loop().call_soon(self._wake_next)  # by then this connection is counted
         with contextlib.suppress(BlockingIOError):
             if not accepted.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT):  # the client has given up
-                options.own_refusals.record(Client(address, 0, listener=self.settings.name), LISTENER_FULL)
+                options.own_refusals.record(Client(address, 0, listener=self.settings.name), GAVE_UP)
 
     def _wake_next(self) -> None:
         """Give a free connection to the next waiting client. That one calls this again, in case more are free."""

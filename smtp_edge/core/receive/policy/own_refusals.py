@@ -39,7 +39,7 @@ class OwnRefusals:
         counts, last = clients.pop(name, (Counter(), now))
         if now - last >= SHOWN_S:
             counts.clear()
-        counts[reply.setting or "a sink, a route or bad syntax"] += 1
+        counts[reply.setting or "a sink, a sender limit, a route or bad syntax"] += 1
         clients[name] = counts, now
         if len(clients) > CLIENTS_MAX:
             del clients[oldest := next(iter(clients))]

@@ -184,6 +184,8 @@ class Aliases(Sink):
         return await self._resolve(recipient.address) is not None
 
     async def _resolve(self, address: str) -> Sequence[str] | None:
+        if address.lower() == "postmaster":  # the only recipient that needs no domain (RFC 5321 section 4.5.1)
+            address = f"{address}@{self.node.hostname}"
         ends = (await self._file.current()).resolve(address) if self._file else await self._map.expand(address)
         return None if ends is None or list(map(canonical_address, ends)) == [canonical_address(address)] else ends
 

@@ -185,7 +185,7 @@ class Addresses:
             "domains": domains,
             "keep_extension": None if "alias" in main.words("propagate_unmatched_extensions") else False,
         }
-        rule = "rcpt to=" + ",".join(f"*@{domain}" for domain in domains)
+        rule = "rcpt to=" + ",".join(f"*@{domain}" for domain in domains) + ",postmaster"
         values = {"use": "aliases", "priority": LOCAL_PRIORITY, "rule": rule, "with": settings}
         self._draft.add_sink("From alias_maps.", values)
 

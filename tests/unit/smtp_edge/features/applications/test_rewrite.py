@@ -87,6 +87,7 @@ async def test_a_changed_file_applies_at_once(tmp_path: Path) -> None:
         (b"From: www@web1.example\r\nReply-To: visitor@example.com\r\n", ["visitor@example.com"]),
         (b"From: www@web1.example\r\nReply-To: root@web1.internal\r\n", ["ops@example.org"]),
         (b"From: Ann <ann@example.org>\r\n", ["Ann <ann@example.org>"]),
+        (b"From: ann@example.org\r\nReply-To: \r\n", ["ann@example.org"]),
         (b"From: root@web1.internal\r\n", []),
         (b"From: noreply@example.org\r\n", []),
     ],

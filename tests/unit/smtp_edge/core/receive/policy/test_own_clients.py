@@ -191,6 +191,21 @@ async def test_an_old_password_is_reported_and_its_address_is_no_stranger(listen
         assert sum(reply.code == 535 for reply, _ in guesses) == 29
 
 
+@pytest.mark.parametrize(("password", "greeting"), [("AHNob3AAcmlnaHQ=", "220"), ("AHNob3AAb2xk", "421")])
+async def test_a_first_burst_waits_for_its_first_login(listen, tmp_path, monkeypatch, password, greeting):
+    monkeypatch.setattr("smtp_edge.auth.users.COST_LOG2", 2)
+    (tmp_path / "users").write_text(f"shop:{hash_password('right')}\n")
+    async with listen(auth_users=tmp_path / "users", legacy_networks=[STRANGER]) as door:
+        door.listener._client_limits.configure(ListenerSettings(connections_per_client_max=1), LimitsSettings())
+        first, second = await (await dial(door, STRANGER)).hello(), await dial(door, STRANGER)
+        await until(lambda: door.listener._hopeful_count == 1)
+        await first.say(f"AUTH PLAIN {password}")
+        if greeting == "421":
+            door.listener.drain(True)
+        assert (await second.reply()).startswith(greeting)
+        assert door.listener._hopeful_count == 0
+
+
 def test_findings_end_and_are_bounded():
     now = [0.0]
     problems = Problems(lambda: now[0])

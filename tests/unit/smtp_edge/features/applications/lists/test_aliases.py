@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import example, given
@@ -192,6 +193,13 @@ async def test_dsn_parameters_go_on_and_reports_are_about_what_the_sender_wrote(
         ("sue@x.test", Recipient("all@b.test", "rfc822;first@x.test", Notify.NEVER)),
     ]
     assert [arrival.content for arrival in world.arrivals] == [MAIL, MAIL]
+
+
+async def test_postmaster_without_a_domain_is_that_of_the_node(tmp_path: Path) -> None:
+    sink = Aliases(write(tmp_path, "postmaster: ann@b.test\n"), ["relay.example.org"])
+    sink.node = SimpleNamespace(hostname="relay.example.org")
+    await (world := World([sink])).send(MAIL, "sue@x.test", "Postmaster")
+    assert [arrival.recipient.address for arrival in world.take()] == ["ann@b.test"]
 
 
 async def test_an_address_that_keeps_its_own_mail_gets_it_once(tmp_path: Path) -> None:
