@@ -46,10 +46,12 @@ from smtp_edge.config.values.endpoints import DNS_PORT, Endpoint
 EDNS_PAYLOAD_BYTES = 1232
 """A UDP payload size that avoids IP fragmentation (DNS flag day 2020)."""
 TIMEOUT_S = 5.0
-TURN_S = 2.0
-"""The longest wait for one server before the next is asked."""
-PROBE_S = 2.5
-"""The time limit of a probe. It is shorter than the time for which `OutsideServer` lets calls wait for one."""
+TURN_SHARE = 0.4
+"""The longest wait for one server before the next is asked, as a share of the time limit of a lookup."""
+PROBE_SHARE = 0.5
+"""The time limit of a probe, as such a share. By default, `OutsideServer` lets calls wait longer than that for one."""
+PROBE_MAX_S = 4.5
+"""A probe ends before `OutsideServer` would cancel it."""
 TTL_MAX_S = 86400
 NEGATIVE_TTL_MAX_S = 3600
 ROOTLESS_S = 30
@@ -81,6 +83,8 @@ class DnsClient:
         self._cache: OrderedDict[tuple[str, str], tuple[DnsAnswer, float]] = OrderedDict()
         """Each answer with the time at which it expires, the one that was used longest ago first."""
         self._rootless_until: dict[Endpoint, float] = {}
+        self._silent: dict[Endpoint, OutsideServer] = {}
+        """The servers that were once silent while another answered. They are asked last until they answer a probe."""
         self.server = OutsideServer(name, timeout_s + 1, probe=self._probe)  # `query` has the shorter limit
 
     async def lookup(self, name: str, kind: str, server: OutsideServer | None = None) -> DnsAnswer:
@@ -112,7 +116,7 @@ class DnsClient:
     async def query(self, name: dns.name.Name, kind: str, timeout_s: float) -> tuple[DnsAnswer, int]:
         """Return an answer and its TTL without using the cache. Raises ServerOut or OSError, such as TimeoutError."""
         self._follow_system()
-        turn_s = min(TURN_S, timeout_s / len(self._servers.endpoints))
+        turn_s = min(TURN_SHARE * self._timeout_s, timeout_s / len(self._servers.endpoints))
         target, secure, ttl_s = name, self._trust_ad, TTL_MAX_S
         async with asyncio.timeout(timeout_s):
             for _ in range(ALIASES_MAX):
@@ -138,18 +142,43 @@ class DnsClient:
         self, name: dns.name.Name, kind: str, turn_s: float
     ) -> tuple[Endpoint, dns.message.Message, dns.message.ChainingResult]:
         """Return the first usable response. Silent servers are asked again until the caller's time limit ends."""
-        servers, faults = deque(self._servers.endpoints), list[str]()
-        if self._servers.rotate:
-            servers.rotate(random.randrange(len(servers)))
+        servers, faults, silent = self._order_servers(), list[str](), set[Endpoint]()
         while servers:
             server = servers.popleft()
             try:
-                return server, *await self._ask(server, name, kind, turn_s)
+                response, chain = await self._ask(server, name, kind, turn_s)
             except dns.exception.Timeout:
                 servers.append(server)
+                silent.add(server)
             except (ServerOut, dns.exception.DNSException, OSError, EOFError) as error:
                 faults.append(str(error) if isinstance(error, ServerOut) else f"{server.host}: {describe_error(error)}")
+            else:
+                for other in silent - {server}:
+                    self._suspect(other, turn_s)
+                return server, response, chain
         raise ServerOut(", ".join(dict.fromkeys(faults)))
+
+    def _order_servers(self) -> deque[Endpoint]:
+        """Return the servers in the order in which they are asked, and go on probing those that are silent."""
+        servers = deque(self._servers.endpoints)
+        if self._servers.rotate:
+            servers.rotate(random.randrange(len(servers)))
+        for endpoint, state in self._silent.items():
+            if state.fault and endpoint in servers:
+                state.keep_probing()
+                servers.remove(endpoint)
+                servers.append(endpoint)
+        return servers
+
+    def _suspect(self, server: Endpoint, timeout_s: float) -> None:
+        """Probe a server that was silent while another answered. It appears in `health` if it stays silent."""
+        if server not in self._silent:
+            self._silent[server] = OutsideServer(
+                f"the name server {server}",
+                timeout_s,
+                probe=lambda: self._ask(server, dns.name.root, "NS", 2 * timeout_s),  # the other limit applies
+            )
+        self._silent[server].suspect("no answer in time")
 
     async def _ask(
         self, server: Endpoint, name: dns.name.Name, kind: str, timeout_s: float
@@ -189,7 +218,7 @@ class DnsClient:
         may still know the company's own domains.
         """
         names = (parse_name(f"{secrets.token_hex(6)}.{zone}") for zone in ("invalid", "example.com"))
-        queries = (self.query(name, "A", min(PROBE_S, self._timeout_s)) for name in names)
+        queries = (self.query(name, "A", min(PROBE_SHARE * self._timeout_s, PROBE_MAX_S)) for name in names)
         near, far = await asyncio.gather(*queries, return_exceptions=True)
         if isinstance(far, BaseException):
             raise far if isinstance(near, TimeoutError) else ServerOut(describe_error(far))

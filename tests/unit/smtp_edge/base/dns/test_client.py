@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import dns.flags
@@ -36,8 +36,10 @@ class Faulty(Server):
     def __init__(self, fault: str) -> None:
         super().__init__(Table(dict(RECORDS)))
         self.fault = fault
+        self.names: list[str] = []
 
     def _answer(self, response: dns.message.Message, name: str, kind: str) -> bool:
+        self.names.append(name)
         if "no recursion" in self.fault:
             response.flags &= ~dns.flags.RA
         if "referral" in self.fault:
@@ -86,6 +88,35 @@ async def test_a_failing_resolver_has_one_finding_until_it_is_back(
     server.fault = ""
     await until(lambda: not problems.current(), limit_s=20)
     assert (await client.lookup("good.test", "MX")).records == MX
+
+
+async def test_a_silent_server_is_asked_last_and_named_until_it_is_back(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outside_server, "PROBE_S", 0.01)
+    outside_server.show_outages(problems := Problems())
+    addresses = [await serve(first := Faulty("silent")), await serve(Faulty(""))]
+    client = DnsClient(addresses, 1.0)
+    assert (await client.lookup("good.test", "MX")).records == MX
+    await until(lambda: bool(problems.current()), limit_s=20)
+    assert [item.key for item in problems.current()] == [f"server-out:the name server {addresses[0]}"]
+    assert (await client.lookup("alias.test", "MX")).records == MX
+    assert "alias.test" not in first.names
+    first.fault = ""
+    await until(lambda: not problems.current(), limit_s=20)
+    await client.lookup("gone.test", "MX")
+    assert "gone.test" in first.names
+
+
+async def test_a_longer_time_limit_lets_a_slow_server_answer() -> None:
+    class Slow(Faulty):
+        def datagram_received(self, *arguments: object) -> None:
+            asyncio.get_running_loop().call_later(2.2, super().datagram_received, *arguments)
+
+    transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: Slow(""), ("127.0.0.1", 0))
+    with closing(transport):
+        client = DnsClient([f"127.0.0.1:{transport.get_extra_info('sockname')[1]}"], 15)
+        assert (await client.lookup("good.test", "MX")).records == MX
 
 
 async def test_a_broken_domain_is_not_blamed_on_the_resolver(serve: Serve) -> None:
