@@ -91,7 +91,9 @@ def test_clients_cannot_take_the_descriptors_that_delivery_needs(folder: Path) -
             wait_until(lambda: len(keeper.messages) == 1, 20, "mail is delivered meanwhile")
             health = smtpmesh(relay, "health")
             assert (health.returncode, "open files" in health.stdout) == (2, True), health.stdout
-        wait_until(lambda: smtpmesh(relay, "health").returncode == 0, 30, "all is well again")
+        wait_until(lambda: smtpmesh(relay, "health").returncode == 1, 30, "the node is no longer overloaded")
+        findings = admin_calls(cluster).call(relay.name, "GetStatus").findings
+        assert [finding.cause for finding in findings] == ["client-refused"]
 
 
 def test_mail_that_no_host_takes_is_critical_until_it_moves(folder: Path) -> None:

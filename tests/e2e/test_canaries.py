@@ -118,7 +118,8 @@ def test_canaries_come_back_through_a_listener_and_only_real_ones_count(folder, 
         send(relay, ["lost@example.test"])
         wait_until(lambda: providers["a"].mail, WAIT_S, "the message at a")
         assert run_command("host", "undrain", "b", "--config", relay.config).returncode == 0
-        wait_until(lambda: ("exit-set-aside", "a") in list_findings(calls, relay.name), WAIT_S, "a is set aside")
+        for name in cluster.relays:
+            wait_until(lambda: ("exit-set-aside", "a") in list_findings(calls, name), WAIT_S, "a is set aside")  # noqa: B023
         wait_until(
             lambda: "at least 1 message " in list_findings(calls, other.name)["exit-set-aside", "a"].text, 30, "1"
         )
@@ -170,4 +171,4 @@ def test_canaries_are_read_from_a_mailbox_which_is_kept_tidy(folder, providers):
             wait_until(lambda: len(inbox) == 1, WAIT_S, "only the other mail is left")
             assert next(iter(inbox)).get_flags() == ""
             assert run_command("host", "undrain", "a", "--config", relay.config).returncode == 0
-            assert events(relay.server.log, "canary.returned")
+            wait_until(lambda: events(relay.server.log, "canary.returned"), WAIT_S, "a is back in use")

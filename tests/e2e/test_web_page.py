@@ -149,7 +149,7 @@ def test_a_waiting_message_says_why_and_markup_stays_text_in_every_view(cluster:
 
 def test_refused_mail_is_found(cluster: JoinedCluster, page: Page) -> None:
     with cluster.connect("mx2") as client, pytest.raises(smtplib.SMTPRecipientsRefused):
-        client.sendmail("typo@refused.example", ["nobody@@example.net"], "Subject: Hello\r\n\r\n")
+        client.sendmail("typo@refused.example", ["nobody@example..net"], "Subject: Hello\r\n\r\n")
 
     def is_listed() -> bool:
         show(page, "nodes")

@@ -48,10 +48,10 @@ EDNS_PAYLOAD_BYTES = 1232
 TIMEOUT_S = 5.0
 TURN_SHARE = 0.4
 """The longest wait for one server before the next is asked, as a share of the time limit of a lookup."""
-PROBE_SHARE = 0.5
-"""The time limit of a probe, as such a share. By default, `OutsideServer` lets calls wait longer than that for one."""
+PROBE_S = 2.5
+"""The time limit of a probe. It is shorter than the time for which `OutsideServer` lets calls wait for one."""
 PROBE_MAX_S = 4.5
-"""A probe ends before `OutsideServer` would cancel it."""
+"""With a longer `timeout_s`, a probe gets half of that, but ends before `OutsideServer` would cancel it."""
 TTL_MAX_S = 86400
 NEGATIVE_TTL_MAX_S = 3600
 ROOTLESS_S = 30
@@ -218,7 +218,8 @@ class DnsClient:
         may still know the company's own domains.
         """
         names = (parse_name(f"{secrets.token_hex(6)}.{zone}") for zone in ("invalid", "example.com"))
-        queries = (self.query(name, "A", min(PROBE_SHARE * self._timeout_s, PROBE_MAX_S)) for name in names)
+        limit_s = min(max(PROBE_S, self._timeout_s / 2), PROBE_MAX_S, self._timeout_s)
+        queries = (self.query(name, "A", limit_s) for name in names)
         near, far = await asyncio.gather(*queries, return_exceptions=True)
         if isinstance(far, BaseException):
             raise far if isinstance(near, TimeoutError) else ServerOut(describe_error(far))
