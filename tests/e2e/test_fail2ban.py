@@ -29,7 +29,9 @@ SYSLOG = "Sep 21 14:13:20 mx1 smtpmesh[712]: "
 
 def refuse(address: str, line: str, reply: Reply, *, helo: str = "pc", user: str = "") -> None:
     options = SimpleNamespace(on_refusal=lambda _refused: None)
-    state = SimpleNamespace(client=Client(address, helo=helo, user=user), transaction=None, options=options)
+    state = SimpleNamespace(
+        client=Client(address, helo=helo, user=user), transaction=None, options=options, is_own=False
+    )
     log_refusal(cast("Any", state), line.encode(), reply)
 
 
