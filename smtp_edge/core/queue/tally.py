@@ -74,12 +74,12 @@ class Quarter:
         self.start_s, self.number = start_s, number
         self.changed = True
         self.volumes, self.overflow = Counter[str](), Counter[str]()
-        self._minutes = defaultdict[str, dict[int, list[int]]](dict)
+        self._minutes = defaultdict[str, dict[int, list[int]]](lambda: defaultdict(lambda: [0] * (BOUNCED + 1)))
         self._rankings: dict[str, Counter[str]] = {}
 
     def find_row(self, provider: str, at: datetime) -> list[int]:
         """Return a provider's counts of the minute that contains `at`."""
-        return self._minutes[provider].setdefault(int(at.timestamp() - self.start_s) // 60, [0] * (BOUNCED + 1))
+        return self._minutes[provider][int(at.timestamp() - self.start_s) // 60]
 
     def rank(self, ranking: str, names: Iterable[str]) -> None:
         """Count each of the names once in a ranking."""
