@@ -112,12 +112,14 @@ def test_canaries_come_back_through_a_listener_and_only_real_ones_count(folder, 
         assert providers["b"].canaries[0].startswith(b"X-B: 1\r\nDKIM-Signature:")
 
         delivered = providers["a"].canaries[0]
-        assert run_command("host", "drain", "b", "--config", relay.config).returncode == 0
+        for each in cluster.relays.values():
+            assert run_command("host", "drain", "b", "--config", each.config).returncode == 0
         providers["a"].swallows = True
         wait_until(lambda: ("canary-missing", "a") in list_findings(calls, relay.name), WAIT_S, "missing canaries")
         send(relay, ["lost@example.test"])
         wait_until(lambda: providers["a"].mail, WAIT_S, "the message at a")
-        assert run_command("host", "undrain", "b", "--config", relay.config).returncode == 0
+        for each in cluster.relays.values():
+            assert run_command("host", "undrain", "b", "--config", each.config).returncode == 0
         for name in cluster.relays:
             wait_until(lambda: ("exit-set-aside", "a") in list_findings(calls, name), WAIT_S, "a is set aside")  # noqa: B023
         wait_until(
