@@ -173,10 +173,11 @@ class DnsClient:
     def _suspect(self, server: Endpoint, timeout_s: float) -> None:
         """Probe a server that was silent while another answered. It appears in `health` if it stays silent."""
         if server not in self._silent:
+            # The query gets more time than the probe, because `OutsideServer` does not know dnspython's Timeout.
             self._silent[server] = OutsideServer(
                 f"the name server {server}",
                 timeout_s,
-                probe=lambda: self._ask(server, dns.name.root, "NS", 2 * timeout_s),  # the other limit applies
+                probe=lambda: self._ask(server, dns.name.root, "NS", 2 * timeout_s),
             )
         self._silent[server].suspect("no answer in time")
 

@@ -215,7 +215,7 @@ class MeshListener(ListenerSocket):
 
 
 def _build_own(options: SessionOptions, queue: QueueSettings) -> SessionOptions:
-    """Return a listener's options with the defaults for own clients."""
+    """Return a listener's options with the defaults for clients that may relay."""
     settings, limits = apply_own_defaults(options.settings), apply_own_defaults(options.limits)
     if settings.protocol == "http":  # it has no commands, and an address in a request is not to be guessed at
         settings = structs.replace(settings, syntax=options.settings.syntax)

@@ -115,7 +115,10 @@ class SessionOptions:
     other_session: Callable[..., Any] | None = None
     """Builds a session of another protocol, such as HTTP, from the arguments of `SmtpSession`. None for SMTP."""
     own: SessionOptions | None = None
-    """Has the `settings`, `limits`, `mail_data` and `completion` for own clients. None if they get no others."""
+    """The options for clients that may relay, or None if these apply to them too.
+
+    They differ in `settings`, `limits`, `mail_data` and `completion`.
+    """
     own_refusals: OwnRefusals = field(default_factory=OwnRefusals)
     has_logged_in: Callable[[str], bool] = lambda _address: False
     """Returns True if a user has recently logged in from an address."""

@@ -385,8 +385,8 @@ class ProtocolState:
         recipient = self._parse_recipient(path) if path.parameters else Recipient(path.address)
         if not (path.address.isascii() or self._allow_utf8(transaction)):
             return RECIPIENT_NEEDS_UTF8
-        own = self.options.canary_address
-        is_canary = canonical_address(path.address) == own if own else False
+        canary_address = self.options.canary_address
+        is_canary = bool(canary_address) and canonical_address(path.address) == canary_address
         # A canary needs a transaction of its own, or other recipients would escape the sinks with it.
         most = 1 if is_canary or transaction.is_canary else self.options.settings.recipients_max
         if len(transaction.recipients) >= most:
