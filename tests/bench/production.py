@@ -1,11 +1,16 @@
 """Measures the path of real mail beside Postfix: stored, signed, counted for its sender and reported by events.
 
     python3 deploy/run.py bench production [--cases stored,dkim,all] [--messages 3000] [--rounds 3] [--folder FOLDER]
+    python3 deploy/run.py bench production --cases large,huge,largest --release [--attachment]
     python3 deploy/run.py bench production --cases waiting:100000,waiting:1000000
 
 Twenty clients send messages of 4 KiB. The time runs until the next hop has all of them and, where events are on, the
 endpoint has one event for each. Processor time is that of all processes of a relay. The relays take turns within each
-round, and each case is compared with the tuned Postfix of the same round. Needs root, Postfix and OpenDKIM.
+round, and each case is compared with the tuned Postfix of the same round. With `--release`, the last release takes part
+too. Needs root, Postfix and OpenDKIM.
+
+The body is ASCII text. With `--attachment` it is a short text in UTF-8 and a file in base64, so that the message has
+to be converted to 7 bits before it is signed.
 
     case       smtpmesh, always without cut-through                   Postfix
     stored     nothing else                                           nothing else
@@ -15,8 +20,13 @@ round, and each case is compared with the tuned Postfix of the same round. Needs
     all        all three                                              OpenDKIM
     tls        all three, and clients use STARTTLS and AUTH           OpenDKIM and STARTTLS, without AUTH
     large      all three, with a tenth as many messages of 200 KiB    OpenDKIM
+    huge       all three, with a fiftieth as many messages of 5 MB    OpenDKIM
+    largest    all three, and each client sends one message of 25 MB  OpenDKIM
     down       all three, and the endpoint is down for the whole run  OpenDKIM
     waiting:N  all three, while N messages wait for a dead next hop   OpenDKIM, with an empty queue
+
+During `huge`, a further client sends small messages one after the other, each on a new connection. The table has the
+99th percentile of the time until the relay has accepted one.
 
 The queue for `waiting:N` is filled once, and takes 1.5 KB for each message. A node then classifies and indexes it, as
 if the mail had arrived there. Each round works on a copy.
@@ -30,12 +40,15 @@ import base64
 import contextlib
 import http.server
 import os
+import random
 import shutil
+import smtplib
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -43,13 +56,14 @@ from pathlib import Path
 from smtp_edge.core.queue.classify import ROUTES_FILE
 from smtp_edge.core.queue.entry import DeliveryState
 from tests.bench import queue
-from tests.bench.lab.figures import spread, table
+from tests.bench.lab.figures import percentile, spread, table
 from tests.bench.relays import ground, load, own, postfix
 from tests.bench.relays.contender import Contender, Place, RelayError
 from tests.bench.relays.ground import Ground
 from tests.bench.relays.load import KIB, LoadError, Mix, Sink
 from tests.bench.relays.process import PORT, SINK_PORT, Relay
 from tests.conftest import find_command
+from tests.e2e.releases import RELEASES, unpack_release
 
 MILTER_PORT, ENDPOINT_PORT, DEAD_PORT = 2527, 2528, 2529
 USER, PASSWORD = "app", "bench"
@@ -58,6 +72,22 @@ STALL_S = 60.0
 LOOK_S, LOOKS_MAX, IDLE_SHARE = 6.0, 150, 0.1
 HEADER = "From: sender@example.org\nTo: reader@example.net\nSubject: invoice\nDate: Mon, 2 Mar 2026 09:15:04 +0000\n\n"
 LINE = "A line of the invoice, with its amount and with some more words.\n"
+ATTACHMENT = """\
+MIME-Version: 1.0
+Content-Type: multipart/mixed; boundary=part
+
+--part
+Content-Type: text/plain; charset=utf-8
+Content-Transfer-Encoding: 8bit
+
+The invoice over 120.00 \N{EURO SIGN} is attached.
+--part
+Content-Type: application/pdf
+Content-Transfer-Encoding: base64
+
+{file}--part--
+"""
+SMALL_PAUSE_S = 0.02
 DKIM = """
 [[sink]]
 use = "dkim"
@@ -104,11 +134,16 @@ class Case:
     mix: Mix = Mix(4 * KIB)  # noqa: RUF009  (it is frozen)
     endpoint: int = ENDPOINT_PORT
     waiting: int = 0
+    divisor: int = 1
+    """The case sends this many times fewer messages than `--messages`, but at least one for each client."""
+    small_mail: bool = False
+    """Whether a further client sends small messages meanwhile."""
+    attachment: bool = False
 
     @property
     def rival(self) -> Case:
         """The case that Postfix runs for comparison."""
-        return Case((DKIM,) if DKIM in self.sections else (), self.mix)
+        return replace(self, sections=(DKIM,) if DKIM in self.sections else (), endpoint=ENDPOINT_PORT, waiting=0)
 
 
 CASES = {
@@ -118,7 +153,9 @@ CASES = {
     "dkim": Case((DKIM,)),
     "all": Case(),
     "tls": Case(mix=Mix(4 * KIB, tls=True)),
-    "large": Case(mix=Mix(200 * KIB)),
+    "large": Case(mix=Mix(200 * KIB), divisor=10),
+    "huge": Case(mix=Mix(5_000_000), divisor=50, small_mail=True),
+    "largest": Case(mix=Mix(25_000_000), divisor=1_000_000),
     "down": Case(endpoint=DEAD_PORT),
 }
 
@@ -130,6 +167,8 @@ class Figures:
     rate: float
     processor_ms: float
     memory_mb: float
+    idle_mb: float
+    small_p99_ms: float | None
 
 
 class Endpoint(http.server.ThreadingHTTPServer):
@@ -170,26 +209,42 @@ def main() -> None:
     parser.add_argument("--messages", type=int, default=3000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--folder", type=Path, help="a folder on the disk that is to hold the queues")
+    parser.add_argument("--release", action="store_true", help="run the last release too")
+    parser.add_argument("--attachment", action="store_true", help="send 8-bit text with a file instead of ASCII text")
     arguments = parser.parse_args()
+    cases = {name: replace(case, attachment=arguments.attachment) for name, case in arguments.cases.items()}
+    release = unpack_release(RELEASES[-1]) if arguments.release else None
+    if arguments.release and release is None:
+        sys.exit(f"this checkout lacks the commit {RELEASES[-1]}")
     ground.enter()
     if reason := load.missing() or ("" if find_command("opendkim") else "needs opendkim (apt-get install opendkim)"):
         sys.exit(reason)
     try:
         with ground.folders(arguments.folder) as place, serving(place) as endpoint:
-            for case in arguments.cases.values():
+            for case in cases.values():
                 if case.waiting:
                     prepare_waiting(case, place)
-            rounds = [play_round(arguments.cases, arguments.messages, place, endpoint) for _ in range(arguments.rounds)]
+            rounds = [play_round(cases, release, arguments.messages, place, endpoint) for _ in range(arguments.rounds)]
     except (RelayError, LoadError) as error:
         sys.exit(str(error))
-    rows = [["case", "messages/s", "processor ms", "peak MiB", "Postfix: messages/s", "processor ms", "times Postfix"]]
-    for name in arguments.cases:
-        ours, theirs = zip(*(results[name] for results in rounds), strict=True)
-        row = [name, spread([it.rate for it in ours], digits=0), spread([it.processor_ms for it in ours])]
-        row += [spread([it.memory_mb for it in ours], digits=0), spread([it.rate for it in theirs], digits=0)]
-        row += [spread([it.processor_ms for it in theirs])]
-        rows.append([*row, spread([one.rate / other.rate for one, other in zip(ours, theirs, strict=True)])])
-    print(table(rows))
+    print(show_rounds(rounds))
+
+
+def show_rounds(rounds: list[dict[str, dict[str, Figures]]]) -> str:
+    """Return a table with a row for each case and relay. The last column compares rates within each round."""
+    heading = "case, relay, messages/s, processor ms, peak MiB, above idle, small p99 ms, smtpmesh times this"
+    rows = [heading.split(", ")]
+    for name, relays in rounds[0].items():
+        ours = [results[name]["smtpmesh"] for results in rounds]
+        for relay in relays:
+            runs = [results[name][relay] for results in rounds]
+            row = [name, relay, spread([it.rate for it in runs], digits=0 if runs[0].rate > 100 else 1)]
+            row += [spread([it.processor_ms for it in runs]), spread([it.memory_mb for it in runs], digits=0)]
+            row += [spread([it.memory_mb - it.idle_mb for it in runs], digits=0)]
+            row += [spread([it.small_p99_ms for it in runs if it.small_p99_ms is not None], digits=0)]
+            ratios = [one.rate / other.rate for one, other in zip(ours, runs, strict=True) if one is not other]
+            rows.append([*row, spread(ratios)])
+    return table(rows)
 
 
 def parse_cases(text: str) -> dict[str, Case]:
@@ -214,38 +269,71 @@ def serving(place: Ground) -> Iterator[Endpoint]:
             endpoint.shutdown()
 
 
-def play_round(cases: dict[str, Case], count: int, place: Ground, endpoint: Endpoint) -> dict[str, tuple[Figures, ...]]:
-    """Return the figures of smtpmesh and of Postfix for each case."""
+def play_round(
+    cases: dict[str, Case], release: Path | None, count: int, place: Ground, endpoint: Endpoint
+) -> dict[str, dict[str, Figures]]:
+    """Return the figures of each relay for each case. `release` is the root of an earlier release's source."""
     rivals: dict[Case, Figures] = {}
     results = {}
     for name, case in cases.items():
         if case.rival not in rivals:
             rivals[case.rival] = measure(build_postfix(case, place), case.rival, count, place, endpoint)
-        results[name] = measure(build_node(case, place), case, count, place, endpoint), rivals[case.rival]
+        results[name] = {"smtpmesh": measure(build_node(case, place), case, count, place, endpoint)}
+        if release is not None:
+            earlier = own.run_release(build_node(case, place), release)
+            results[name][release.name] = measure(earlier, case, count, place, endpoint)
+        results[name]["Postfix"] = rivals[case.rival]
     return results
 
 
 def measure(contender: Contender, case: Case, count: int, place: Ground, endpoint: Endpoint) -> Figures:
     """Start a relay, warm it up, and time the messages."""
-    count, warm_count = (number // 10 if case.mix.size_bytes > 100 * KIB else number for number in (count, WARM_COUNT))
+    count, warm_count = max(load.SESSIONS, count // case.divisor), max(1, WARM_COUNT // case.divisor)
     endpoint.ids.clear()
+    (place.memory / "message").write_text(build_message(case), encoding="utf-8")
     with load.sink(SINK_PORT, place.memory) as sink, Relay(contender, place.disk / "relay", tls=case.mix.tls) as relay:
-        login = "" if contender.yardstick else f"{USER}:{PASSWORD}"
+        login, idle_mb = "" if contender.yardstick else f"{USER}:{PASSWORD}", relay.memory_mb()
         send_through(case, warm_count, login, place, sink, endpoint)
         spent_s, began = relay.spent_s(), time.monotonic()
-        send_through(case, count, login, place, sink, endpoint)
-        return Figures(count / (time.monotonic() - began), 1000 * (relay.spent_s() - spent_s) / count, relay.peak_mb())
+        small_s = send_through(case, count, login, place, sink, endpoint)
+        rate, processor_ms = count / (time.monotonic() - began), 1000 * (relay.spent_s() - spent_s) / count
+        small_p99_ms = 1000 * percentile(small_s, 0.99) if small_s else None
+        return Figures(rate, processor_ms, relay.peak_mb(), idle_mb, small_p99_ms)
 
 
-def send_through(case: Case, count: int, login: str, place: Ground, sink: Sink, endpoint: Endpoint) -> None:
-    """Send messages, and wait for them and their events. Clients use `login` only under TLS. Raises LoadError."""
-    message, wanted = place.memory / "message", sink.count() + count
-    message.write_text(HEADER + LINE * (case.mix.size_bytes // len(LINE)))
-    load.send(PORT, case.mix, count, more=["--login", login] if case.mix.tls else ["-F", str(message)])
+def build_message(case: Case) -> str:
+    """Return the message that the clients of a case send."""
+    if not case.attachment:
+        return HEADER + LINE * (case.mix.size_bytes // len(LINE))
+    file = base64.encodebytes(random.Random(1).randbytes(case.mix.size_bytes * 57 // 77)).decode()
+    return HEADER.removesuffix("\n") + ATTACHMENT.format(file=file)
+
+
+def send_through(case: Case, count: int, login: str, place: Ground, sink: Sink, endpoint: Endpoint) -> list[float]:
+    """Send messages, and wait for them and their events. Clients use `login` only under TLS. Raises LoadError.
+
+    Return the seconds that each small message took meanwhile, if the case has any.
+    """
+    before, more = sink.count(), ["--login", login] if case.mix.tls else ["-F", str(place.memory / "message")]
+    with ThreadPoolExecutor(1) as pool:
+        sending, small_s = pool.submit(load.send, PORT, case.mix, count, more=more), []
+        while case.small_mail and not wait([sending], SMALL_PAUSE_S).done:
+            small_s.append(time_small_message())
+        sending.result()
+    wanted = before + count + len(small_s)
     if (arrived := sink.wait(wanted, STALL_S)) < wanted:
         raise LoadError(f"{arrived} of {wanted} messages arrived")
     if EVENTS in case.sections and case.endpoint == ENDPOINT_PORT:
         endpoint.wait(wanted)
+    return small_s
+
+
+def time_small_message() -> float:
+    """Connect and send a message of 4 KiB. Return the seconds until the relay has accepted it."""
+    message, began = build_message(Case()), time.monotonic()
+    with smtplib.SMTP("127.0.0.1", PORT, "client.example.org", STALL_S) as client:
+        client.sendmail("sender@example.org", "reader@example.net", message)
+        return time.monotonic() - began
 
 
 # -- the relays --------------------------------------------------------------------------------------------------------
@@ -309,10 +397,11 @@ def build_postfix(case: Case, place: Ground) -> Contender:
     """Return the tuned Postfix, with OpenDKIM if the case signs mail."""
     if DKIM not in case.sections:
         return postfix.TUNED_POSTFIX
+    settings = {**postfix.TUNED, "smtpd_milters": f"inet:127.0.0.1:{MILTER_PORT}", "message_size_limit": "52428800"}
 
     def prepare(where: Place) -> list[str]:
         (where.folder / "dkim.conf").write_text(OPENDKIM.format(files=place.memory))
-        command = postfix.prepare(where, {**postfix.TUNED, "smtpd_milters": f"inet:127.0.0.1:{MILTER_PORT}"})
+        command = postfix.prepare(where, settings)
         milter = f"setpriv --pdeathsig KILL {find_command('opendkim')} -f -x dkim.conf"
         listens = f"grep -q ':{MILTER_PORT:04X} 00000000:0000 0A' /proc/net/tcp"
         return ["sh", "-c", f'{milter} & until {listens}; do sleep 0.1; done; exec "$@"', "sh", *command]

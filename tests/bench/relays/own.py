@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 from tests.bench.relays.contender import HOSTNAME, Contender, Place, RelayError
+from tests.e2e.releases import from_release
 
 ROOT = Path(__file__).resolve().parents[3]
 COMMAND = (sys.executable, "-m", "smtp_edge.cli")
@@ -42,6 +44,11 @@ def build(workers: int = 0, more: str = "", name: str = "smtpmesh") -> Contender
         return prepare_node(place, workers=workers, more=more)
 
     return Contender(name, lambda: "", prepare, listeners=max(1, workers))
+
+
+def run_release(node: Contender, root: Path) -> Contender:
+    """Return the same node, run by the earlier release whose source is in `root`."""
+    return replace(node, name=root.name, prepare=lambda place: from_release(root, node.prepare(place)))
 
 
 def prepare_node(place: Place, *, workers: int = 0, more: str = "") -> list[str]:
