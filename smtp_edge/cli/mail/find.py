@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime
 from itertools import pairwise
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -18,8 +17,8 @@ import click
 from smtp_edge.admin.client.answers import NodeAnswer, describe_missing
 from smtp_edge.admin.client.times import Period, parse_period
 from smtp_edge.admin.wording import reword_found
-from smtp_edge.cli.mail.finding import MINUTES, ChosenNodes, When, convert_gaps, describe_gaps, show_time
-from smtp_edge.cli.shared.all_nodes import CALL_MANY, exit_on_failure
+from smtp_edge.cli.mail.finding import MINUTES, When, convert_gaps, describe_gaps, show_time
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, Caller, exit_on_failure
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, Duration, to_dict
 from smtp_edge.cli.shared.tables import count_of, duration, pairs, shorten, table, wrap
 
@@ -86,9 +85,7 @@ def find(
     older: float | None,
     slower: float | None,
     limit: int,
-    config: Path,
-    admin: str | None,
-    as_json: bool,
+    caller: Caller,
     **texts: tuple[str, ...],
 ) -> None:
     """Find waiting, delivered, bounced and refused mail on all nodes.
@@ -121,16 +118,15 @@ def find(
     wanted.slower_s = slower or 0
     for name, values in texts.items():
         getattr(wanted, name).extend(value.encode(errors="replace").decode() for value in values)
-    nodes = ChosenNodes(config, admin)
-    found = _find_all(nodes, wanted, limit, JSON_RECIPIENTS_MAX if as_json else 0)
-    gaps = find_gaps(nodes, found.answers, wanted.since_unix_s, wanted.until_unix_s)
-    if as_json:
+    found = _find_all(caller, wanted, limit, JSON_RECIPIENTS_MAX if caller.as_json else 0)
+    gaps = find_gaps(caller, found.answers, wanted.since_unix_s, wanted.until_unix_s)
+    if caller.as_json:
         click.echo(json.dumps(_to_json(found) | {"history_gaps": convert_gaps(gaps)}, indent=2))
     elif any(answer.value is not None for answer in found.answers):
         click.echo(_show_messages(found.messages) if found.messages else "nothing found")
         if len(found.messages) == 1:
             answered = [answer.node for answer in found.answers if answer.value is not None]
-            for message in find_timeline(nodes, found.messages[0].first.origin, nodes=answered).messages:
+            for message in find_timeline(caller, found.messages[0].first.origin, nodes=answered).messages:
                 click.echo(f"\n{_show_timeline(message)}")
         click.echo("\n" + wrap("\n".join((*describe_gaps(gaps), *_describe_reach(found, wanted)))))
     exit_on_failure(found.answers)
@@ -145,7 +141,7 @@ def _read_period(text: str) -> Period | None:
     return None
 
 
-def _find_all(nodes: ChosenNodes, wanted: pb.MailFilter, limit: int, recipients_max: int) -> Findings:
+def _find_all(caller: Caller, wanted: pb.MailFilter, limit: int, recipients_max: int) -> Findings:
     """Ask for pages until there are `limit` messages or no more, and return them oldest first, as in a log."""
     from smtp_edge.admin.client.search import find_mail
 
@@ -153,7 +149,7 @@ def _find_all(nodes: ChosenNodes, wanted: pb.MailFilter, limit: int, recipients_
     failed, before = dict[str, NodeAnswer](), ""
     while True:
         count = min(PAGE_MESSAGES, limit - len(messages))
-        page = find_mail(nodes, wanted, before, count, recipients_max=recipients_max)
+        page = find_mail(caller, wanted, before, count, recipients_max=recipients_max)
         messages += page.messages
         failed |= {answer.node: answer for answer in page.answers if answer.failure is not None}
         before = page.before

@@ -1,42 +1,19 @@
-"""What the commands `find` and `report` share: the nodes that they ask, and how they read and show times."""
+"""What the commands `find` and `report` share: how they read and show times, and gaps in the history."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
 from datetime import datetime
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from smtp_edge.admin.client.answers import NodeAnswer
 from smtp_edge.admin.client.times import Period, parse_period
-from smtp_edge.cli.shared.all_nodes import ask_cluster
 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.gaps import Gap
 
 MINUTES = "%Y-%m-%d %H:%M"
-
-
-@dataclass(frozen=True, slots=True)
-class ChosenNodes:
-    """The nodes that the command's options select, which by default are all. Implements `admin.client.search.Nodes`."""
-
-    config: Path
-    admin: str | None
-
-    def call(self, method: str, request: dict[str, Any], *, nodes: Collection[str] = ()) -> list[NodeAnswer]:
-        """Make an admin call at the selected nodes, or at those of them that are named."""
-
-        def is_named(node: str) -> bool:
-            return not nodes or node in nodes
-
-        answers = ask_cluster(
-            self.config, self.admin, lambda client: is_named(client.node) and client.call(method, request)
-        )
-        return [answer for answer in answers if is_named(answer.node)]
 
 
 class When(click.ParamType):  # type: ignore[type-arg]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ from smtp_edge.admin.client.queue_pages import COUNTED, change_queue, list_queue
 from smtp_edge.cli.mail.queue_tables import show_done, show_message, show_queue, show_reasons, show_shape
 from smtp_edge.cli.shared.all_nodes import (
     CALL_MANY,
-    ask_cluster,
+    Caller,
     build_call,
     describe_cluster,
     drop_absent,
@@ -93,18 +93,18 @@ LISTING = combine(
 
 @click.group("queue", invoke_without_command=True)
 @LISTING
-@click.pass_context
-def queue_group(context: click.Context, /, **values: Any) -> None:
+def queue_group(caller: Caller, **values: Any) -> None:
     """List, retry, hold, bounce or remove waiting mail.
 
     All nodes are covered unless you add --local or --node. The list shows totals for each class, then the oldest
     deliveries and why each one waits. Use the options to select deliveries. If you repeat an option, a delivery
     has to match only one of its values.
     """
+    context = click.get_current_context()
     if context.invoked_subcommand is None:
-        _show_queue(**values)
+        _show_queue(caller, **values)
     else:  # options may be given before or after the subcommand
-        context.default_map = dict.fromkeys(("list", "show"), values)
+        context.default_map = dict.fromkeys(("list", "show"), asdict(caller) | values)
 
 
 @queue_group.command("list")
@@ -117,9 +117,9 @@ def queue_list(**values: Any) -> None:
 @queue_group.command("show")
 @click.argument("queue_id")
 @CALL_MANY
-def queue_show(queue_id: str, config: Path, admin: str | None, as_json: bool) -> None:
+def queue_show(queue_id: str, caller: Caller) -> None:
     """Show the recipients of one message, and its history on each node that has it."""
-    _show_found(config, admin, as_json, "GetMessage", queue_id, show_message)
+    _show_found(caller, "GetMessage", queue_id, show_message)
 
 
 @queue_group.command("shape")
@@ -135,36 +135,36 @@ def queue_show(queue_id: str, config: Path, admin: str | None, as_json: bool) ->
     "--limit", default=50, show_default=True, type=click.IntRange(1, 10_000), help="Show at most this many rows."
 )
 @CALL_MANY
-def queue_shape(by: str, states: tuple[str, ...], limit: int, config: Path, admin: str | None, as_json: bool) -> None:
+def queue_shape(by: str, states: tuple[str, ...], limit: int, caller: Caller) -> None:
     """Count waiting mail by domain and age, as Postfix's qshape does.
 
     The domains with the most mail come first.
     """
-    request = {"by": by, "states": list(states), "limit": limit if as_json else max(limit, SHAPE_ROWS)}
-    answers = ask_cluster(config, admin, lambda client: client.call("GetShape", request))
-    _show_merged(answers, as_json, lambda shapes: show_shape(shapes, limit))
+    request = {"by": by, "states": list(states), "limit": limit if caller.as_json else max(limit, SHAPE_ROWS)}
+    answers = caller.ask_cluster(lambda client: client.call("GetShape", request))
+    _show_merged(answers, caller.as_json, lambda shapes: show_shape(shapes, limit))
 
 
 @click.command("why")
 @click.argument("queue_id", metavar="QUEUE-ID")
 @CALL_MANY
-def why(queue_id: str, config: Path, admin: str | None, as_json: bool) -> None:
+def why(queue_id: str, caller: Caller) -> None:
     """Explain why a message is still in the queue.
 
     Shows the reason for the delay, what happens next (such as a retry), and what would have to change for each next hop
     to take the message.
     """
-    _show_found(config, admin, as_json, "Why", queue_id, show_reasons)
+    _show_found(caller, "Why", queue_id, show_reasons)
 
 
-def _show_queue(config: Path, admin: str | None, as_json: bool, limit: int, **selection: Any) -> None:
-    request = {"selection": _build_selection(**selection), "limit": limit, "recipients_max": 0 if as_json else 1}
+def _show_queue(caller: Caller, limit: int, **selection: Any) -> None:
+    request = {"selection": _build_selection(**selection), "limit": limit, "recipients_max": 0 if caller.as_json else 1}
 
     def ask(client: Any) -> Any:
         found = list_queue(client, request)
-        return found if as_json else name_peers(found, client)
+        return found if caller.as_json else name_peers(found, client)
 
-    _show_merged(ask_cluster(config, admin, ask), as_json, lambda queues: show_queue(queues, limit, datetime.now(UTC)))
+    _show_merged(caller.ask_cluster(ask), caller.as_json, lambda queues: show_queue(queues, limit, datetime.now(UTC)))
 
 
 def _show_merged(answers: list[NodeAnswer], as_json: bool, render: Callable[[dict[str, Any]], str]) -> None:
@@ -177,9 +177,7 @@ def _show_merged(answers: list[NodeAnswer], as_json: bool, render: Callable[[dic
     exit_on_failure(answers)
 
 
-def _show_found(
-    config: Path, admin: str | None, as_json: bool, method: str, queue_id: str, render: Callable[[str, Any], str]
-) -> None:
+def _show_found(caller: Caller, method: str, queue_id: str, render: Callable[[str, Any], str]) -> None:
     """Print the answers of all nodes that have had a message, in the order in which the message reached them.
 
     In JSON, the top level has the answer of the node that knows the message by `queue_id`.
@@ -191,20 +189,20 @@ def _show_found(
         came_from_peer = not message.origin.endswith(message.queue_id)
         if came_from_peer or any(note.hop.startswith("peer:") for note in message.history):
             origins.append(message.origin)
-        return build_call(method, {"queue_id": queue_id}, keep_ids=as_json)(client)
+        return build_call(method, {"queue_id": queue_id}, keep_ids=caller.as_json)(client)
 
-    answers = ask_cluster(config, admin, ask)
+    answers = caller.ask_cluster(ask)
     first = next((one for one in answers if one.value is not None), None)
     if first is None:
         exit_on_failure(drop_absent(answers))
         return
     if origins:  # the message has crossed relays, and each has given it another queue id
         absent = {one.node for one in answers if one.failure is Failure.ABSENT}
-        by_origin = build_call(method, {"queue_id": origins[0]}, keep_ids=as_json)
-        again = ask_cluster(config, admin, lambda client: client.node in absent and by_origin(client))
+        by_origin = build_call(method, {"queue_id": origins[0]}, keep_ids=caller.as_json)
+        again = caller.ask_cluster(lambda client: client.node in absent and by_origin(client))
         answers = [one for one in answers if one.node not in absent] + [one for one in again if one.node in absent]
     answers = drop_absent(answers)
-    if as_json:
+    if caller.as_json:
         click.echo(to_json_object(to_dict(first.value) | describe_cluster(answers)))
     else:
         found = sorted((one for one in answers if one.value is not None), key=lambda one: one.value.received_at)
@@ -348,9 +346,7 @@ def _change(
     action: str,
     *,
     queue_ids: tuple[str, ...],
-    config: Path,
-    admin: str | None,
-    as_json: bool,
+    caller: Caller,
     everything: bool,
     dry_run: bool,
     reason: str,
@@ -366,19 +362,19 @@ def _change(
         **(extra or {}),
     }
     if confirm and not dry_run and is_interactive():
-        planned = _ask_change(config, admin, request | {"dry_run": True, "count_only": True})
+        planned = _ask_change(caller, request | {"dry_run": True, "count_only": True})
         counts = {one.node: one.value["changed"] for one in planned if one.value is not None}
         exit_on_failure([replace(one, required=one.required and (one.local or not counts)) for one in planned])
         _confirm(action, counts)
-    answers = _ask_change(config, admin, request | {"dry_run": dry_run, "count_only": dry_run and not as_json})
+    answers = _ask_change(caller, request | {"dry_run": dry_run, "count_only": dry_run and not caller.as_json})
     done = [answer.value for answer in answers if answer.value is not None]
     if done:
-        _print_changes(action, answers, dry_run=dry_run, as_json=as_json)
+        _print_changes(action, answers, dry_run=dry_run, as_json=caller.as_json)
     exit_on_failure(answers)
     _end(done)
 
 
-def _ask_change(config: Path, admin: str | None, request: dict[str, Any]) -> list[NodeAnswer]:
+def _ask_change(caller: Caller, request: dict[str, Any]) -> list[NodeAnswer]:
     """Change the queues of the selected nodes, and return the answers of those that had or may have matching mail."""
 
     def change(client: Any) -> dict[str, Any]:
@@ -386,7 +382,7 @@ def _ask_change(config: Path, admin: str | None, request: dict[str, Any]) -> lis
             return dict.fromkeys(COUNTED, 0) | {"queue_ids": [], "node_name": client.node}
         return change_queue(client, request)
 
-    answers = drop_absent(ask_cluster(config, admin, change, changes=True))
+    answers = drop_absent(caller.ask_cluster(change, changes=True))
     found = {queue_id for one in answers if one.value is not None for queue_id in one.value["queue_ids"]}
     named = request["selection"]["queue_ids"]
     if named and len(found) >= len(set(named)):  # every message was found, so other nodes are not needed

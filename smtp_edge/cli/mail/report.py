@@ -6,7 +6,6 @@ import json
 import math
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -14,8 +13,8 @@ import click
 from smtp_edge.admin.client.answers import describe_missing
 from smtp_edge.admin.client.times import DAY, HOUR, Period
 from smtp_edge.admin.wording import reword_routing
-from smtp_edge.cli.mail.finding import MINUTES, ChosenNodes, When, convert_gaps, describe_gaps, show_time
-from smtp_edge.cli.shared.all_nodes import CALL_MANY, exit_on_failure
+from smtp_edge.cli.mail.finding import MINUTES, When, convert_gaps, describe_gaps, show_time
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, Caller, exit_on_failure
 from smtp_edge.cli.shared.common import to_dict
 from smtp_edge.cli.shared.tables import count_of, pairs, percent, size, table, wrap
 
@@ -45,15 +44,7 @@ RANKINGS = {
 @click.option("--until", type=When(), help="End the report at the end of this day or minute.")
 @click.option("--top", default=10, show_default=True, type=click.IntRange(0, 100), help="The length of each list.")
 @CALL_MANY
-def report(
-    day: Period | None,
-    since: Period | None,
-    until: Period | None,
-    top: int,
-    config: Path,
-    admin: str | None,
-    as_json: bool,
-) -> None:
+def report(day: Period | None, since: Period | None, until: Period | None, top: int, caller: Caller) -> None:
     """Sum up a day of mail on all nodes.
 
     The report has volumes, delays, the mail of each provider and how much of it was overflow, the top senders and
@@ -68,13 +59,12 @@ def report(
         raise click.UsageError("give either a day, or --since and --until")
     period = _choose_period(day, since, until, datetime.now(UTC))
     step = HOUR if period.end - period.start <= HOURLY_MAX else DAY
-    nodes = ChosenNodes(config, admin)
-    merged, answers = gather_report(nodes, period.start, period.end, int(step.total_seconds()))
-    gaps = find_gaps(nodes, answers, period.start.timestamp(), period.end.timestamp())
+    merged, answers = gather_report(caller, period.start, period.end, int(step.total_seconds()))
+    gaps = find_gaps(caller, answers, period.start.timestamp(), period.end.timestamp())
     for ranking in RANKINGS:
         del getattr(merged, ranking)[top:]
     answered = [answer.node for answer in answers if answer.value is not None]
-    if as_json:
+    if caller.as_json:
         covered = {"since": period.start.isoformat(), "until": period.end.isoformat(), "nodes": answered}
         lacking = {"missing": describe_missing(answers), "history_gaps": convert_gaps(gaps)}
         click.echo(json.dumps(covered | to_dict(merged) | lacking, indent=2))

@@ -14,9 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from smtp_edge.cli.shared.all_nodes import ask_all, drop_absent, exit_on_failure
+from smtp_edge.cli.shared.all_nodes import CALL, Caller, drop_absent, exit_on_failure
 from smtp_edge.cli.shared.common import (
-    CALL,
     EXIT_NOT_DONE,
     EXIT_TRY_AGAIN,
     EXIT_UNREACHABLE,
@@ -76,14 +75,12 @@ def send(
     password_file: Path | None,
     wait: bool,
     timeout: float,
-    config: Path,
-    admin: str | None,
-    as_json: bool,
+    caller: Caller,
 ) -> None:
     """Send a test message and show the server's replies."""
     from smtp_edge.cli.mail.submit import EndpointError, SubmitError, build_message, find_submission_endpoint, submit
 
-    settings = load_for_reading(config) if server is None else None
+    settings = load_for_reading(caller.config) if server is None else None
     try:
         endpoint = find_submission_endpoint(settings, server, tls)
     except EndpointError as error:
@@ -102,17 +99,17 @@ def send(
         done = submit(endpoint, sender, recipients, content, message_id, (user, password) if user else None)
     except SubmitError as error:
         fail(str(error), EXIT_UNREACHABLE)
-    if not as_json:
+    if not caller.as_json:
         for step, code, text in done.replies:
             click.echo(f"{step:<32} {code} {text}")
-    outcome = _follow(done.queue_id, config, admin, timeout) if wait and done.queue_id else None
-    _finish(done, outcome, as_json=as_json)
+    outcome = _follow(done.queue_id, caller, timeout) if wait and done.queue_id else None
+    _finish(done, outcome, as_json=caller.as_json)
 
 
-def _follow(queue_id: str, config: Path, admin: str | None, timeout_s: float) -> dict[str, Any]:
+def _follow(queue_id: str, caller: Caller, timeout_s: float) -> dict[str, Any]:
     """Wait until every delivery of the message has ended or the timeout expires, and return their states."""
     deadline = time.monotonic() + timeout_s
-    answers = drop_absent(ask_all(config, admin, lambda client: _await_end(client, queue_id, deadline)))
+    answers = drop_absent(caller.ask_all(lambda client: _await_end(client, queue_id, deadline)))
     outcomes: list[dict[str, Any]] = [answer.value for answer in answers if answer.value is not None]
     if not outcomes:
         exit_on_failure(answers)

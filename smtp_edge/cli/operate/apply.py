@@ -16,7 +16,7 @@ import click
 from smtp_edge.base.monitoring.error_text import ExplainedError, tidy_error_text
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.cli.operate.reload import RELOAD_MAX_S
-from smtp_edge.cli.shared.all_nodes import ask_all, ask_first
+from smtp_edge.cli.shared.all_nodes import Caller
 from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, EXIT_TRY_AGAIN, fail
 from smtp_edge.cli.shared.endpoints import locate, read_location
 
@@ -164,7 +164,7 @@ def _printable(text: str) -> str:
 
 def _list_members(config: Path) -> Sequence[Any] | None:
     """Return the members that the running node knows, or None if it does not run."""
-    (answer,) = ask_first(config, None, lambda client: client.call("ListNodes", {"brief": True}))
+    (answer,) = Caller(config).ask_first(lambda client: client.call("ListNodes", {"brief": True}))
     if answer.value is None:
         _say(locate(config).name, "does not run, so the targets cannot be compared with the members")
         return None
@@ -175,7 +175,7 @@ def _await_gossip(config: Path, changed: Collection[str]) -> None:
     """Wait until gossip has the new version of the changed nodes, so that `health` no longer calls them out of date."""
     until = time.monotonic() + GOSSIP_MAX_S
     while time.monotonic() < until:
-        (answer,) = ask_first(config, None, lambda client: client.call("GetStatus", {}))
+        (answer,) = Caller(config).ask_first(lambda client: client.call("GetStatus", {}))
         findings = answer.value.findings if answer.value is not None else ()
         if not any(item.cause == Cause.CONFIGURATION_DIFFERS and item.subject in changed for item in findings):
             return
@@ -210,7 +210,7 @@ def _reload(config: Path) -> list[str]:
     from smtp_edge.admin.client.answers import Failure
 
     lines = []
-    for answer in ask_all(config, None, lambda client: client.call("Reload", {}, timeout_s=RELOAD_MAX_S)):
+    for answer in Caller(config).ask_all(lambda client: client.call("Reload", {}, timeout_s=RELOAD_MAX_S)):
         if answer.failure is Failure.SILENT:
             lines.append(f"has the files, but has not reloaded: {answer.reason}")
         elif answer.value is None or answer.value.mistakes:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import click
@@ -12,27 +11,18 @@ import click
 from smtp_edge.admin.client.answers import Failure, NodeAnswer
 from smtp_edge.base.monitoring.amounts import count_deliveries
 from smtp_edge.cli.shared.all_nodes import (
+    CALL,
     CALL_MANY,
     CALL_ONE,
     EVERYWHERE,
-    ask_all,
-    ask_cluster,
+    Caller,
     combine_json,
     drop_absent,
     exit_on_failure,
     read_option,
     report_failures,
-    show_all,
-    show_one,
 )
-from smtp_edge.cli.shared.common import (
-    CALL,
-    EXIT_NOT_DONE,
-    Duration,
-    fail,
-    to_dict,
-    to_json_object,
-)
+from smtp_edge.cli.shared.common import EXIT_NOT_DONE, Duration, fail, to_dict, to_json_object
 from smtp_edge.cli.watch.status_text import show_left, show_progress
 
 POLL_S = 1.0
@@ -57,7 +47,7 @@ def node_group() -> None:
 )
 @click.option("--until-restart", is_flag=True, help="End the drain at the next restart, for example after an upgrade.")
 @CALL_ONE
-def drain_node(wait: bool, timeout: float, until_restart: bool, config: Path, admin: str | None, as_json: bool) -> None:
+def drain_node(wait: bool, timeout: float, until_restart: bool, caller: Caller) -> None:
     """Refuse new mail, and hand waiting mail over to other relays.
 
     Clients get 421, health checks get NOT_SERVING, and other nodes stop sending mail here. The drain lasts until `node
@@ -65,40 +55,40 @@ def drain_node(wait: bool, timeout: float, until_restart: bool, config: Path, ad
     """
     order = {"until_restart": until_restart}
     if not wait:
-        show_all(config, admin, as_json, "DrainNode", order, _show_drain, headings=False)
+        caller.show_all("DrainNode", order, _show_drain, headings=False)
         return
     deadline = time.monotonic() + timeout
-    exit_on_failure(ask_all(config, admin, lambda client: client.call("DrainNode", order)))
-    answers = ask_all(config, admin, lambda client: _wait(client, deadline, quiet=as_json))
+    exit_on_failure(caller.ask_all(lambda client: client.call("DrainNode", order)))
+    answers = caller.ask_all(lambda client: _wait(client, deadline, quiet=caller.as_json))
     for found in (answer.value for answer in answers if answer.value is not None):
         if not found.HasField("drain"):
             fail(f"{found.node_name} is no longer draining: somebody ended the drain", EXIT_NOT_DONE)
-        if as_json:
+        if caller.as_json:
             click.echo(to_json_object(to_dict(found)))
         if not found.done:
-            left = "" if as_json else f"; this is left:\n{show_left(found)}"
+            left = "" if caller.as_json else f"; this is left:\n{show_left(found)}"
             fail(f"{found.node_name} is not drained after {timeout:.0f} s{left}", EXIT_NOT_DONE)
     exit_on_failure(answers)
 
 
 @node_group.command("undrain")
 @CALL_ONE
-def undrain_node(config: Path, admin: str | None, as_json: bool) -> None:
+def undrain_node(caller: Caller) -> None:
     """End the drain and accept mail again."""
-    show_all(config, admin, as_json, "UndrainNode", {}, _show_undrain, headings=False)
+    caller.show_all("UndrainNode", {}, _show_undrain, headings=False)
 
 
 @node_group.command("forget")
 @click.argument("name")
 @CALL
-def forget_node(name: str, config: Path, admin: str | None, as_json: bool) -> None:
+def forget_node(name: str, caller: Caller) -> None:
     """Remove the node NAME from the member lists of all nodes.
 
     Use this for a node that will not come back. The node must be stopped or unreachable. If it does come back, it
     becomes a member again; use `revoke` to exclude it permanently. For a node with several workers, NAME is the node
     (`mx1`), which removes them all, or one worker (`mx1-2`).
     """
-    show_one(config, admin, as_json, "ForgetNode", {"name": name}, _show_forgotten)
+    caller.show_one("ForgetNode", {"name": name}, _show_forgotten)
 
 
 def _show_forgotten(answer: Any) -> str:
@@ -143,25 +133,25 @@ def host_group() -> None:
 @host_group.command("drain")
 @click.argument("name")
 @CALL_MANY
-def drain_host(name: str, config: Path, admin: str | None, as_json: bool) -> None:
+def drain_host(name: str, caller: Caller) -> None:
     """Stop sending mail to the smart host NAME, on all nodes.
 
     Transactions in progress are completed. A node that is down now does not get the order later, and will use the host
     when it returns, so repeat the command then; `smtpmesh health` shows such a difference.
     """
-    _order_host("DrainHost", name, config, admin, as_json, _show_host_drain)
+    _order_host("DrainHost", name, caller, _show_host_drain)
 
 
 @host_group.command("undrain")
 @click.argument("name")
 @CALL_MANY
-def undrain_host(name: str, config: Path, admin: str | None, as_json: bool) -> None:
+def undrain_host(name: str, caller: Caller) -> None:
     """Resume sending mail to the smart host NAME, on all nodes.
 
     This also brings back a host that its canaries have set aside.
     A node that is down now keeps its drain when it returns, so repeat the command then.
     """
-    _order_host("UndrainHost", name, config, admin, as_json, _show_host_undrain)
+    _order_host("UndrainHost", name, caller, _show_host_undrain)
 
 
 def _show_host_drain(name: str, answer: Any) -> str:
@@ -172,15 +162,13 @@ def _show_host_undrain(name: str, answer: Any) -> str:
     return f"{answer.node_name}: {name} is used" + (" again" if answer.changed else ", as before")
 
 
-def _order_host(
-    method: str, name: str, config: Path, admin: str | None, as_json: bool, render: Callable[[str, Any], str]
-) -> None:
+def _order_host(method: str, name: str, caller: Caller, render: Callable[[str, Any], str]) -> None:
     """Drain or undrain a smart host on the selected nodes. It is no failure if only some of them have that host."""
-    asked = ask_cluster(config, admin, lambda client: client.call(method, {"host": name}), changes=True)
+    asked = caller.ask_cluster(lambda client: client.call(method, {"host": name}), changes=True)
     answers = drop_absent(asked)
     outcomes = [_describe_outcome(answer, name, render) for answer in asked]
     done = any(answer.value is not None for answer in answers)
-    if as_json and (done or len(asked) > 1):
+    if caller.as_json and (done or len(asked) > 1):
         click.echo(to_json_object(combine_json(asked) | {"nodes": outcomes}))
     elif done:
         click.echo("\n".join(item["text"] for item in outcomes if item["outcome"] != NOT_REACHED))

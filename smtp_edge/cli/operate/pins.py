@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import click
 
 from smtp_edge.admin.wording import name_hop
-from smtp_edge.cli.shared.all_nodes import CALL_MANY, show_all
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, Caller
 from smtp_edge.cli.shared.common import Duration
 
 
@@ -19,14 +18,14 @@ from smtp_edge.cli.shared.common import Duration
     "--for", "for_s", type=Duration(), default="1h", show_default=True, help="How long the pin lasts, at most 7 days."
 )
 @CALL_MANY
-def pin(class_id: str, hop: str, for_s: float, config: Path, admin: str | None, as_json: bool) -> None:
+def pin(class_id: str, hop: str, for_s: float, caller: Caller) -> None:
     """Temporarily send all mail of CLASS through HOP.
 
     CLASS is a class that `smtpmesh routes` lists, or mx:DOMAIN. HOP is the name of a smart host or node. While HOP is
     down, the mail waits.
     """
     request = {"class_id": class_id, "hop": hop, "for_s": for_s}
-    show_all(config, admin, as_json, "Pin", request, _show_pin, headings=False)
+    caller.show_all("Pin", request, _show_pin, headings=False)
 
 
 def _show_pin(answer: Any) -> str:
@@ -37,10 +36,10 @@ def _show_pin(answer: Any) -> str:
 @click.command()
 @click.argument("class_id", metavar="CLASS")
 @CALL_MANY
-def unpin(class_id: str, config: Path, admin: str | None, as_json: bool) -> None:
+def unpin(class_id: str, caller: Caller) -> None:
     """Remove the pin of CLASS and return to normal routing."""
     request = {"class_id": class_id}
-    show_all(config, admin, as_json, "Unpin", request, lambda answer: _show_unpin(class_id, answer), headings=False)
+    caller.show_all("Unpin", request, lambda answer: _show_unpin(class_id, answer), headings=False)
 
 
 def _show_unpin(class_id: str, answer: Any) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from smtp_edge.cli.shared.all_nodes import CALL_MANY, ask_all, exit_on_failure, show_answers
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, Caller, exit_on_failure, show_answers
 from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, fail
 
 RELOAD_MAX_S = 120.0
@@ -17,18 +17,18 @@ RELOAD_MAX_S = 120.0
 @click.command()
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @CALL_MANY
-def reload(dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
+def reload(dry_run: bool, caller: Caller) -> None:
     """Make the running node read its configuration again.
 
     Certificates, users and passwords are read again too. If the configuration has a mistake, nothing is applied.
     Changes that need a restart are listed. Sending SIGHUP to the node also reloads it.
     """
     request = {"dry_run": dry_run}
-    answers = ask_all(config, admin, lambda client: client.call("Reload", request, timeout_s=RELOAD_MAX_S))
-    if admin is None and all(answer.value is None for answer in answers):
-        _check_file(config)
+    answers = caller.ask_all(lambda client: client.call("Reload", request, timeout_s=RELOAD_MAX_S))
+    if caller.admin is None and all(answer.value is None for answer in answers):
+        _check_file(caller.config)
     done = [answer.value for answer in answers if answer.value is not None]
-    if as_json:
+    if caller.as_json:
         show_answers([answer for answer in answers if answer.value is not None], True, str)
     else:
         for warning in dict.fromkeys(warning for item in done for warning in item.warnings):
@@ -40,7 +40,7 @@ def reload(dry_run: bool, config: Path, admin: str | None, as_json: bool) -> Non
     refused = [item for item in done if item.mistakes]
     if refused:
         names = ", ".join(item.node_name for item in refused)
-        mistakes = [] if as_json else list(dict.fromkeys(text for item in refused for text in item.mistakes))
+        mistakes = [] if caller.as_json else list(dict.fromkeys(text for item in refused for text in item.mistakes))
         head = f"{names} {'keep their' if len(refused) > 1 else 'keeps its'} current configuration"
         fail("\n".join([head, *mistakes]), EXIT_BAD_CONFIGURATION)
 

@@ -5,22 +5,13 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import click
 
 from smtp_edge.base.monitoring.amounts import count_of, duration
-from smtp_edge.cli.shared.all_nodes import (
-    CALL_MANY,
-    ask_cluster,
-    ask_first,
-    combine_json,
-    exit_on_failure,
-    show_answers,
-    show_one,
-)
-from smtp_edge.cli.shared.common import CALL, EXIT_NOT_DONE, combine, to_json_object
+from smtp_edge.cli.shared.all_nodes import CALL, CALL_MANY, Caller, combine_json, exit_on_failure, show_answers
+from smtp_edge.cli.shared.common import EXIT_NOT_DONE, combine, to_json_object
 from smtp_edge.cli.shared.tables import table
 
 ORDER = combine(
@@ -47,7 +38,7 @@ def sender_group() -> None:
 @sender_group.command()
 @ORDER
 @CALL
-def stop(name: str, reason: str, dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
+def stop(name: str, reason: str, dry_run: bool, caller: Caller) -> None:
     """Hold all mail of NAME, at every node, until `sender resume`.
 
     That includes mail that waits and mail that arrives later. A node that is down learns of the stop when it starts.
@@ -58,13 +49,13 @@ def stop(name: str, reason: str, dry_run: bool, config: Path, admin: str | None,
             return f"a stop of {answer.name} would hold {_count(answer.deliveries)}"
         return f"{answer.name} {'is' if answer.changed else 'was already'} stopped; {_count(answer.deliveries)} held"
 
-    _order(config, admin, as_json, "StopSender", {"name": name, "reason": reason, "dry_run": dry_run}, describe)
+    _order(caller, "StopSender", {"name": name, "reason": reason, "dry_run": dry_run}, describe)
 
 
 @sender_group.command()
 @ORDER
 @CALL
-def resume(name: str, reason: str, dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
+def resume(name: str, reason: str, dry_run: bool, caller: Caller) -> None:
     """End the stop of NAME, and send the mail that it has held.
 
     Mail that is held for another reason stays held. To get rid of spam, run `sender remove` first.
@@ -79,47 +70,45 @@ def resume(name: str, reason: str, dry_run: bool, config: Path, admin: str | Non
             )
         return f"{answer.name} is resumed; {_count(answer.deliveries)} released{_describe_rest(answer.still_held)}"
 
-    _order(config, admin, as_json, "ResumeSender", {"name": name, "reason": reason, "dry_run": dry_run}, describe)
+    _order(caller, "ResumeSender", {"name": name, "reason": reason, "dry_run": dry_run}, describe)
 
 
 @sender_group.command()
 @ORDER
 @CALL_MANY
-def release(name: str, reason: str, dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
+def release(name: str, reason: str, dry_run: bool, caller: Caller) -> None:
     """Send the mail that is held because NAME was above a limit.
 
     Mail of a stopped sender stays held.
     """
     request = {"name": name, "reason": reason, "dry_run": dry_run}
-    _change_mail(config, admin, as_json, "ReleaseSenderMail", request, "released")
+    _change_mail(caller, "ReleaseSenderMail", request, "released")
 
 
 @sender_group.command()
 @ORDER
 @CALL_MANY
-def remove(name: str, reason: str, dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
+def remove(name: str, reason: str, dry_run: bool, caller: Caller) -> None:
     """Delete the mail that a stop of NAME or a limit has held.
 
     Nobody gets a bounce. The sender stays stopped.
     """
     request = {"name": name, "reason": reason, "dry_run": dry_run}
-    _change_mail(config, admin, as_json, "RemoveSenderMail", request, "removed")
+    _change_mail(caller, "RemoveSenderMail", request, "removed")
 
 
 @sender_group.command("list")
 @click.option("--top", type=click.IntRange(1, 1000), default=20, show_default=True, help="How many senders to show.")
 @CALL
-def list_senders(top: int, config: Path, admin: str | None, as_json: bool) -> None:
+def list_senders(top: int, caller: Caller) -> None:
     """Show who is stopped, and who has used most of a limit."""
-    show_one(config, admin, as_json, "ListSenders", {"count_max": top}, lambda answer: _describe_list(answer, top))
+    caller.show_one("ListSenders", {"count_max": top}, lambda answer: _describe_list(answer, top))
 
 
-def _order(
-    config: Path, admin: str | None, as_json: bool, method: str, request: dict[str, Any], describe: Callable[[Any], str]
-) -> None:
+def _order(caller: Caller, method: str, request: dict[str, Any], describe: Callable[[Any], str]) -> None:
     """Give an order to one node, which tells the others. Fail if a running node has not carried it out."""
-    answers = ask_first(config, admin, lambda client: client.call(method, request, timeout_s=TIMEOUT_S))
-    show_answers(answers, as_json, describe)
+    answers = caller.ask_first(lambda client: client.call(method, request, timeout_s=TIMEOUT_S))
+    show_answers(answers, caller.as_json, describe)
     missing = answers[0].value.missing
     for line in missing:
         effect = "; it is told when it is back" if line.endswith(SILENT) else "; the order has no effect there"
@@ -128,12 +117,10 @@ def _order(
         sys.exit(EXIT_NOT_DONE)
 
 
-def _change_mail(
-    config: Path, admin: str | None, as_json: bool, method: str, request: dict[str, Any], done: str
-) -> None:
-    answers = ask_cluster(config, admin, lambda client: client.call(method, request, timeout_s=TIMEOUT_S), changes=True)
+def _change_mail(caller: Caller, method: str, request: dict[str, Any], done: str) -> None:
+    answers = caller.ask_cluster(lambda client: client.call(method, request, timeout_s=TIMEOUT_S), changes=True)
     values = [answer.value for answer in answers if answer.value is not None]
-    if as_json:
+    if caller.as_json:
         click.echo(to_json_object(combine_json(answers)))
     elif values:
         total = _count(sum(value.deliveries for value in values))

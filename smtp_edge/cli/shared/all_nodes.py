@@ -8,8 +8,9 @@ dead node does not make every script on the other machines fail.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
+from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,10 +18,12 @@ import click
 
 from smtp_edge.admin.client.answers import Failure, NodeAnswer, describe_missing
 from smtp_edge.cli.shared.common import (
-    CALL,
+    ADMIN,
+    CONFIG,
     EXIT_NOT_DONE,
     EXIT_TRY_AGAIN,
     EXIT_UNREACHABLE,
+    JSON,
     WORKER_KEY,
     Decorator,
     Renderer,
@@ -47,6 +50,16 @@ def _keep_option(*names: str, **settings: Any) -> Decorator:
     return click.option(*names, expose_value=False, callback=keep, **settings)
 
 
+def _pass_caller(command: Callable[..., None]) -> Callable[..., None]:
+    @wraps(command)
+    def run(config: Path, admin: str | None, as_json: bool, **others: Any) -> None:
+        command(caller=Caller(config, admin, as_json), **others)
+
+    return run
+
+
+CALL = combine(CONFIG, ADMIN, JSON, _pass_caller)
+"""The options of every command that makes admin calls. The command gets their values as its argument `caller`."""
 NODE = _keep_option("--node", metavar="NAME", multiple=True, help="Ask only the node with this name.")
 _LOCAL = _keep_option("--local", is_flag=True, help="Ask only the node on this machine.")
 _EVERYWHERE = _keep_option("--everywhere", is_flag=True, help="Ask all nodes, and fail unless all of them answer.")
@@ -65,51 +78,81 @@ def read_option(key: str) -> Any:
 # -- asking ------------------------------------------------------------------------------------------------------------
 
 
-def open_cluster(config: Path, admin: str | None, *, with_certificate: bool = True) -> Cluster:
-    """Return access to the cluster through this machine's workers, or through the one that an option names.
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """Makes the admin calls of a command, with the values of its options --config, --admin and --json."""
 
-    Unless `with_certificate` is False, nodes that refuse forwarded calls are called at their own network address.
-    """
-    from smtp_edge.admin.client.cluster import Cluster, Entry
+    config: Path
+    admin: str | None = None
+    as_json: bool = False
 
-    entries = [Entry(found.address, found.cluster, found.worker) for found in find_endpoints(config, admin)]
-    files = read_location(config).cluster if with_certificate and config.is_file() else None
-    return Cluster(entries, files)
+    def ask_first(self, ask: Ask) -> list[NodeAnswer]:
+        """Call `ask` for this machine's first worker, or for the one that an option names."""
+        from smtp_edge.admin.client.cluster import Cluster, Entry  # imports gRPC, which `--help` does not need
 
-
-def ask_first(config: Path, admin: str | None, ask: Ask) -> list[NodeAnswer]:
-    """Call `ask` for this machine's first worker, or for the one that an option names."""
-    from smtp_edge.admin.client.cluster import Cluster, Entry  # imports gRPC, which `--help` does not need
-
-    first = find_endpoints(config, admin)[0]
-    with Cluster([Entry(first.address, first.cluster)]) as cluster:
-        return cluster.ask_entries(ask)
-
-
-def ask_all(config: Path, admin: str | None, ask: Ask) -> list[NodeAnswer]:
-    """Call `ask` for each worker of this machine, or for the nodes that --node or --everywhere select."""
-    if read_option(NAMED) or read_option(EVERYWHERE):
-        return ask_cluster(config, admin, ask)
-    with open_cluster(config, admin, with_certificate=False) as cluster:
-        return cluster.ask_entries(ask)
-
-
-def ask_cluster(config: Path, admin: str | None, ask: Ask, *, changes: bool = False) -> list[NodeAnswer]:
-    """Call `ask` for each node of the cluster, or for the nodes that --node, --local or --worker select.
-
-    Set `changes` if `ask` changes something. Rights from `admin.operators` are then used only if an option selects
-    other nodes, so that a command does not reach further than `admin.peers` says unless the operator asks for it.
-    """
-    named, everywhere = read_option(NAMED) or (), read_option(EVERYWHERE)
-    local = read_option(LOCAL) or read_option(WORKER_KEY)
-    if sum(map(bool, (named, everywhere, read_option(LOCAL)))) > 1:
-        raise click.UsageError("give only one of --node, --local and --everywhere")
-    chosen = bool(named or everywhere)
-    with open_cluster(config, admin, with_certificate=chosen or not changes) as cluster:
-        if local and not chosen:
+        first = find_endpoints(self.config, self.admin)[0]
+        with Cluster([Entry(first.address, first.cluster)]) as cluster:
             return cluster.ask_entries(ask)
-        answers = cluster.ask(ask, nodes=named, changes=changes)
-    return [replace(answer, required=True) for answer in answers] if everywhere else answers
+
+    def ask_all(self, ask: Ask) -> list[NodeAnswer]:
+        """Call `ask` for each worker of this machine, or for the nodes that --node or --everywhere select."""
+        if read_option(NAMED) or read_option(EVERYWHERE):
+            return self.ask_cluster(ask)
+        with self._open_cluster(with_certificate=False) as cluster:
+            return cluster.ask_entries(ask)
+
+    def ask_cluster(self, ask: Ask, *, changes: bool = False) -> list[NodeAnswer]:
+        """Call `ask` for each node of the cluster, or for the nodes that --node, --local or --worker select.
+
+        Set `changes` if `ask` changes something. Rights from `admin.operators` are then used only if an option selects
+        other nodes, so that a command reaches no further than `admin.peers` says unless the operator asks for it.
+        """
+        named, everywhere = read_option(NAMED) or (), read_option(EVERYWHERE)
+        local = read_option(LOCAL) or read_option(WORKER_KEY)
+        if sum(map(bool, (named, everywhere, read_option(LOCAL)))) > 1:
+            raise click.UsageError("give only one of --node, --local and --everywhere")
+        chosen = bool(named or everywhere)
+        with self._open_cluster(with_certificate=chosen or not changes) as cluster:
+            if local and not chosen:
+                return cluster.ask_entries(ask)
+            answers = cluster.ask(ask, nodes=named, changes=changes)
+        return [replace(answer, required=True) for answer in answers] if everywhere else answers
+
+    def call(self, method: str, request: dict[str, Any], *, nodes: Collection[str] = ()) -> list[NodeAnswer]:
+        """Make an admin call at the nodes that `ask_cluster` covers, or at those of them that are named."""
+
+        def is_named(node: str) -> bool:
+            return not nodes or node in nodes
+
+        answers = self.ask_cluster(lambda client: is_named(client.node) and client.call(method, request))
+        return [answer for answer in answers if is_named(answer.node)]
+
+    def show_all(self, method: str, request: dict[str, Any], render: Renderer, *, headings: bool = True) -> None:
+        """Make one admin call at the nodes that `ask_all` covers, and print the answers as `show_answers` does."""
+        answers = self.ask_all(build_call(method, request, keep_ids=self.as_json))
+        show_answers(answers, self.as_json, render, headings=headings)
+
+    def show_one(self, method: str, request: dict[str, Any], render: Renderer, *, keep_ids: bool = False) -> None:
+        """Make one admin call at this machine's first worker, or at the node that --node names, and print the answer.
+
+        Set `keep_ids` if the text is for programs, so that the ids of peers are not replaced with names.
+        """
+        call = build_call(method, request, keep_ids=self.as_json or keep_ids)
+        answers = self.ask_cluster(call) if read_option(NAMED) else self.ask_first(call)
+        show_answers(answers, self.as_json, render)
+
+    def _open_cluster(self, *, with_certificate: bool) -> Cluster:
+        """Return access to the cluster through this machine's workers, or through the one that an option names.
+
+        Unless `with_certificate` is False, nodes that refuse forwarded calls are called at their own network address.
+        """
+        from smtp_edge.admin.client.cluster import Cluster, Entry
+
+        entries = [
+            Entry(found.address, found.cluster, found.worker) for found in find_endpoints(self.config, self.admin)
+        ]
+        files = read_location(self.config).cluster if with_certificate and self.config.is_file() else None
+        return Cluster(entries, files)
 
 
 def build_call(method: str, request: dict[str, Any], *, keep_ids: bool) -> Ask:
@@ -128,40 +171,6 @@ def drop_absent(answers: list[NodeAnswer]) -> list[NodeAnswer]:
 
 
 # -- printing ----------------------------------------------------------------------------------------------------------
-
-
-def show_all(
-    config: Path,
-    admin: str | None,
-    as_json: bool,
-    method: str,
-    request: dict[str, Any],
-    render: Renderer,
-    *,
-    headings: bool = True,
-) -> None:
-    """Make one admin call at the nodes that `ask_all` covers, and print the answers as `show_answers` does."""
-    answers = ask_all(config, admin, build_call(method, request, keep_ids=as_json))
-    show_answers(answers, as_json, render, headings=headings)
-
-
-def show_one(
-    config: Path,
-    admin: str | None,
-    as_json: bool,
-    method: str,
-    request: dict[str, Any],
-    render: Renderer,
-    *,
-    keep_ids: bool = False,
-) -> None:
-    """Make one admin call at this machine's first worker, or at the node that --node names, and print the answer.
-
-    Set `keep_ids` if the text is for programs, so that the ids of peers are not replaced with names.
-    """
-    call = build_call(method, request, keep_ids=as_json or keep_ids)
-    answers = ask_cluster(config, admin, call) if read_option(NAMED) else ask_first(config, admin, call)
-    show_answers(answers, as_json, render)
 
 
 def show_answers(answers: list[NodeAnswer], as_json: bool, render: Renderer, *, headings: bool = True) -> None:

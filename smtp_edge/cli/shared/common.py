@@ -98,8 +98,6 @@ _WORKER = click.option(
 ADMIN = combine(_ADMIN, _WORKER)
 """The options that choose the process that a command talks to."""
 JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
-CALL = combine(CONFIG, ADMIN, JSON)
-"""The options of every command that makes an admin call and prints the answer."""
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]

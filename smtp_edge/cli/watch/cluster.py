@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from smtp_edge.admin.wording import name_node, omit_events
-from smtp_edge.cli.shared.all_nodes import CALL_ONE, show_one
+from smtp_edge.cli.shared.all_nodes import CALL_ONE, Caller
 from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, EXIT_UNREACHABLE, fail, to_json_line
 from smtp_edge.cli.shared.endpoints import open_client
 from smtp_edge.cli.shared.tables import count_of, duration, latency, pairs, table, wrap
@@ -31,9 +31,9 @@ NAME_WIDTH = 12
 @click.command()
 @CALL_ONE
 @click.option("--wide", is_flag=True, help="Show ids, zones, tags and addresses too.")
-def nodes(config: Path, admin: str | None, as_json: bool, wide: bool) -> None:
+def nodes(caller: Caller, wide: bool) -> None:
     """List the nodes of the cluster, as this node sees them."""
-    show_one(config, admin, as_json, "ListNodes", {}, partial(show_nodes, wide=wide))
+    caller.show_one("ListNodes", {}, partial(show_nodes, wide=wide))
 
 
 @click.group()
@@ -43,9 +43,9 @@ def gossip() -> None:
 
 @gossip.command("stats")
 @CALL_ONE
-def gossip_stats(config: Path, admin: str | None, as_json: bool) -> None:
+def gossip_stats(caller: Caller) -> None:
     """Show this node's current gossip state, and its counters since it started."""
-    show_one(config, admin, as_json, "GetGossipStats", {}, show_gossip_stats)
+    caller.show_one("GetGossipStats", {}, show_gossip_stats)
 
 
 @click.command()

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import json
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
 from smtp_edge.base.monitoring.findings import UNKNOWN, Finding
-from smtp_edge.cli.shared.all_nodes import CALL_MANY, LOCAL, ask_all, read_option
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, LOCAL, Caller, read_option
 from smtp_edge.cli.shared.common import Duration
 from smtp_edge.cli.watch.status_text import name_finding
 
@@ -54,9 +53,7 @@ def health(
     crit_waiting: int | None,
     warn_oldest: float | None,
     crit_oldest: float | None,
-    config: Path,
-    admin: str | None,
-    as_json: bool,
+    caller: Caller,
 ) -> None:
     """Check the node's health, as a Nagios plugin does.
 
@@ -69,10 +66,10 @@ def health(
 
     bounds = Bounds(warn_waiting, crit_waiting, warn_oldest, crit_oldest)
     try:
-        answers = ask_all(config, admin, lambda client: ask_node(client, bounds))
+        answers = caller.ask_all(lambda client: ask_node(client, bounds))
     except SystemExit:  # the configuration was refused, and the reason has been printed
         sys.exit(UNKNOWN)
-    _end(merge_answers(answers, bounds, compare=not read_option(LOCAL)), as_json=as_json)
+    _end(merge_answers(answers, bounds, compare=not read_option(LOCAL)), as_json=caller.as_json)
 
 
 def _end(report: HealthReport, *, as_json: bool) -> NoReturn:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import click
@@ -17,7 +16,7 @@ from smtp_edge.admin.wording import (
     name_hop,
     reword_routing,
 )
-from smtp_edge.cli.shared.all_nodes import CALL_ONE, show_one
+from smtp_edge.cli.shared.all_nodes import CALL_ONE, Caller
 from smtp_edge.cli.shared.tables import duration, latency, percent, table, wrap
 from smtp_edge.cli.watch.what_if import Rate, Slow, show_what_if
 
@@ -55,15 +54,7 @@ SAMPLES_MEASURED = 10
 @click.option("--wide", is_flag=True, help="Also show the figures from which the router computes its choice.")
 @click.option("--all", "everything", is_flag=True, help=f"Show all domains, not only the first {DOMAINS_SHOWN}.")
 @CALL_ONE
-def routes(
-    class_id: str,
-    graph_format: str | None,
-    wide: bool,
-    everything: bool,
-    config: Path,
-    admin: str | None,
-    as_json: bool,
-) -> None:
+def routes(class_id: str, graph_format: str | None, wide: bool, everything: bool, caller: Caller) -> None:
     """Show the routing table, with reasons for each next hop.
 
     A class is all mail that can use the same exits. It is either a [[route]] of the configuration, or one domain
@@ -71,18 +62,18 @@ def routes(
     most waiting mail or have failed.
     """
     if graph_format is None:
-        wanted = {"class_id": class_id, "domains_max": 0 if everything or as_json else DOMAINS_SHOWN}
-        show_one(config, admin, as_json, "GetRoutes", wanted, partial(show_routes, wide=wide))
+        wanted = {"class_id": class_id, "domains_max": 0 if everything or caller.as_json else DOMAINS_SHOWN}
+        caller.show_one("GetRoutes", wanted, partial(show_routes, wide=wide))
     else:
         request = {"class_id": class_id, "format": graph_format}
-        show_one(config, admin, as_json, "GetGraph", request, lambda answer: str(answer.text), keep_ids=True)
+        caller.show_one("GetGraph", request, lambda answer: str(answer.text), keep_ids=True)
 
 
 @click.command()
 @CALL_ONE
-def links(config: Path, admin: str | None, as_json: bool) -> None:
+def links(caller: Caller) -> None:
     """Show the measured quality of every node's links."""
-    show_one(config, admin, as_json, "ListLinks", {}, show_links)
+    caller.show_one("ListLinks", {}, show_links)
 
 
 @click.command()
@@ -109,14 +100,12 @@ def explain(
     user: str,
     listener: str,
     header: tuple[str, ...],
-    config: Path,
-    admin: str | None,
-    as_json: bool,
+    caller: Caller,
 ) -> None:
     """Show where mail for ADDRESS would go now, and why."""
     request = {"address": address, "trace": list(trace), "size_bytes": size, "sender": sender, "user": user}
     request |= {"listener": listener, "headers": list(header)}
-    show_one(config, admin, as_json, "Explain", request, show_explanation)
+    caller.show_one("Explain", request, show_explanation)
 
 
 @click.command("what-if")
@@ -144,9 +133,7 @@ def what_if(
     load: float | None,
     at: tuple[str, ...],
     class_id: str,
-    config: Path,
-    admin: str | None,
-    as_json: bool,
+    caller: Caller,
 ) -> None:
     """Predict where mail would go if something failed.
 
@@ -162,7 +149,7 @@ def what_if(
         "class_id": class_id,
         "current_load": load is None,
     }
-    show_one(config, admin, as_json, "WhatIf", request, show_what_if)
+    caller.show_one("WhatIf", request, show_what_if)
 
 
 def show_routes(answer: Any, *, wide: bool = False) -> str:

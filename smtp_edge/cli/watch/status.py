@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import time
-from pathlib import Path
 from typing import Any
 
 import click
 
-from smtp_edge.cli.shared.all_nodes import CALL_MANY, ask_all, show_all
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, Caller
 from smtp_edge.cli.shared.common import EXIT_TRY_AGAIN, Duration, fail
 from smtp_edge.cli.watch.status_text import show_status
 
@@ -25,25 +24,25 @@ JOIN_S = 10.0
     "--timeout", type=Duration(), default="60s", show_default=True, help="With --wait: give up after this long."
 )
 @CALL_MANY
-def status(wait: bool, timeout: float, config: Path, admin: str | None, as_json: bool) -> None:
+def status(wait: bool, timeout: float, caller: Caller) -> None:
     """Show a node's identity, listeners and free capacity."""
     if wait:
-        wait_ready(config, admin, timeout)
-    show_all(config, admin, as_json, "GetStatus", {}, show_status, headings=False)
+        wait_ready(caller, timeout)
+    caller.show_all("GetStatus", {}, show_status, headings=False)
 
 
-def wait_ready(config: Path, admin: str | None, timeout_s: float) -> None:
+def wait_ready(caller: Caller, timeout_s: float) -> None:
     """Wait until the node is ready. If `timeout_s` passes first, print the reason and exit with 75."""
     deadline = time.monotonic() + timeout_s
-    while missing := find_missing(config, admin):
+    while missing := find_missing(caller):
         if time.monotonic() >= deadline:
             fail(f"not ready after {timeout_s:.0f} s: {missing}", EXIT_TRY_AGAIN)
         time.sleep(POLL_S)
 
 
-def find_missing(config: Path, admin: str | None) -> str:
+def find_missing(caller: Caller) -> str:
     """Return the reason why one of the node's workers is not ready, or an empty string if all are ready."""
-    answers = ask_all(config, admin, _ask)
+    answers = caller.ask_all(_ask)
     for answer in answers:
         if reason := answer.reason or answer.value:
             return f"{answer.node}: {reason}" if len(answers) > 1 else str(reason)
