@@ -23,7 +23,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.admin.client.cluster import Cluster, Entry
+from smtp_edge.admin.client.answers import Entry
+from smtp_edge.admin.client.cluster import Cluster
 from smtp_edge.admin.client.queue_pages import change_queue
 from smtp_edge.admin.client.search import find_mail, find_timeline, gather_report
 from smtp_edge.base.monitoring.logs import configure_logs

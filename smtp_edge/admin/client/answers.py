@@ -1,4 +1,4 @@
-"""Defines `NodeAnswer`, the result of an admin call at one of several nodes.
+"""Defines `Entry`, the place at which admin calls enter a cluster, and `NodeAnswer`, the result of one at a node.
 
 This module imports no gRPC, so that commands that only print their help start quickly.
 """
@@ -9,6 +9,19 @@ import enum
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
+
+from smtp_edge.config.values.endpoints import ClusterFiles
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """An admin service to which the caller connects directly."""
+
+    address: str
+    files: ClusterFiles | None = None
+    """The certificate files to connect with, or None if the address needs no certificate."""
+    worker: str = ""
+    """The node's name according to the caller's configuration. Empty if only the address is known."""
 
 
 class Failure(enum.Enum):

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
 
-from smtp_edge.admin.client.answers import Failure, NodeAnswer
+from smtp_edge.admin.client.answers import Entry, Failure, NodeAnswer
 from smtp_edge.admin.client.connection import TIMEOUT_S, AdminClient, CallError, UnreachableError
 from smtp_edge.admin.wording import omit_events
 from smtp_edge.config.values.endpoints import ClusterFiles, Endpoint
@@ -30,17 +30,6 @@ FAILURES = {
 """The meaning of gRPC status codes. Any other code is `Failure.REFUSED`."""
 OTHER_NODES = "other nodes"
 """The name under which the rest of the cluster is reported if no entry can list its members."""
-
-
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """An admin service to which the caller connects directly."""
-
-    address: str
-    files: ClusterFiles | None = None
-    """The certificate files to connect with, or None if the address needs no certificate."""
-    worker: str = ""
-    """The node's name according to the caller's configuration. Empty if only the address is known."""
 
 
 class Call(Protocol):

@@ -41,7 +41,7 @@ def postqueue(mode: str | None, config: Path) -> None:
     This command also works through a link named postqueue or mailq. The exit code is 69 if the node does not answer,
     and 77 if the caller is neither root nor the node's user.
     """
-    from smtp_edge.admin.client.connection import CallError, UnreachableError
+    from smtp_edge.admin.client.connection import AdminClient, CallError, UnreachableError
     from smtp_edge.cli.shared.endpoints import find_endpoints, read_location
 
     if not mode:
@@ -51,7 +51,7 @@ def postqueue(mode: str | None, config: Path) -> None:
             os.listdir(read_location(config).data_dir)
         dropped = list(_list_dropped(drop_folder.find_folder()))
         with contextlib.ExitStack() as stack:
-            clients = [stack.enter_context(endpoint.open()) for endpoint in find_endpoints(config, None)]
+            clients = [stack.enter_context(AdminClient(it.address, it.files)) for it in find_endpoints(config, None)]
             messages = chain(dropped, *map(_list_queued, clients))
             for line in format_queue(messages) if mode == "text" else map(json.dumps, messages):
                 click.echo(line)

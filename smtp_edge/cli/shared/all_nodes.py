@@ -88,10 +88,10 @@ class Caller:
 
     def ask_first(self, ask: Ask) -> list[NodeAnswer]:
         """Call `ask` for this machine's first worker, or for the one that an option names."""
-        from smtp_edge.admin.client.cluster import Cluster, Entry  # imports gRPC, which `--help` does not need
+        from smtp_edge.admin.client.cluster import Cluster  # imports gRPC, which `--help` does not need
 
         first = find_endpoints(self.config, self.admin)[0]
-        with Cluster([Entry(first.address, first.cluster)]) as cluster:
+        with Cluster([replace(first, worker="")]) as cluster:
             return cluster.ask_entries(ask)
 
     def ask_all(self, ask: Ask) -> list[NodeAnswer]:
@@ -146,11 +146,9 @@ class Caller:
 
         Unless `with_certificate` is False, nodes that refuse forwarded calls are called at their own network address.
         """
-        from smtp_edge.admin.client.cluster import Cluster, Entry
+        from smtp_edge.admin.client.cluster import Cluster
 
-        entries = [
-            Entry(found.address, found.cluster, found.worker) for found in find_endpoints(self.config, self.admin)
-        ]
+        entries = find_endpoints(self.config, self.admin)
         files = read_location(self.config).cluster if with_certificate and self.config.is_file() else None
         return Cluster(entries, files)
 

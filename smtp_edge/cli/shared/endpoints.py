@@ -18,6 +18,7 @@ from typing import Any
 
 import click
 
+from smtp_edge.admin.client.answers import Entry
 from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, WORKER_KEY, fail
 from smtp_edge.config.environment import expand_environment
 from smtp_edge.config.text_files import TextFileError, read_text
@@ -129,32 +130,18 @@ def _read_sections(text: str) -> dict[str, Any]:
     return found
 
 
-@dataclass(frozen=True, slots=True)
-class AdminEndpoint:
-    """The address and credentials of one process's admin service."""
-
-    address: str
-    worker: str
-    """The worker's name. Empty if `--admin` or `--worker` selected the process."""
-    cluster: ClusterFiles | None = None
-    """The certificate files to connect with, or None if the address needs no certificate."""
-
-    def open(self) -> Any:
-        """Return a client for this admin service. Raises CallError or UnreachableError."""
-        from smtp_edge.admin.client.connection import AdminClient
-
-        return AdminClient(self.address, self.cluster)
-
-
 def open_client(config: Path, admin: str | None, *, hint: str = "--admin") -> Any:
     """Return an admin client for the node's first process. Raises CallError or UnreachableError.
 
     `hint` is the option that supplied `admin`, for use in error messages.
     """
-    return find_endpoints(config, admin, hint=hint)[0].open()
+    from smtp_edge.admin.client.connection import AdminClient
+
+    first = find_endpoints(config, admin, hint=hint)[0]
+    return AdminClient(first.address, first.files)
 
 
-def find_endpoints(config: Path, admin: str | None, *, hint: str = "--admin") -> list[AdminEndpoint]:
+def find_endpoints(config: Path, admin: str | None, *, hint: str = "--admin") -> list[Entry]:
     """Return the endpoints of all the node's processes in order, or only the one that `--worker` or `--admin` names."""
     context = click.get_current_context(silent=True)
     chosen = context.meta.get(WORKER_KEY) if context is not None else None
@@ -164,7 +151,7 @@ def find_endpoints(config: Path, admin: str | None, *, hint: str = "--admin") ->
         raise click.UsageError(f"{hint} and --worker both name a process: leave one out")
     if fault := find_fault(admin):
         raise click.BadParameter(f"{admin!r}: {fault}", param_hint=f"'{hint}'")
-    return [AdminEndpoint(admin, "", locate(config).cluster if needs_certificates(admin) else None)]
+    return [Entry(admin, locate(config).cluster if needs_certificates(admin) else None)]
 
 
 def locate(config: Path) -> NodeLocation:
@@ -178,7 +165,7 @@ def locate(config: Path) -> NodeLocation:
         fail(f"{config}: cannot be read: {error.strerror}", EXIT_BAD_CONFIGURATION)
 
 
-def _list_endpoints(config: Path, chosen: int | None) -> list[AdminEndpoint]:
+def _list_endpoints(config: Path, chosen: int | None) -> list[Entry]:
     node = locate(config)
     numbers = list(node.list_workers()) if chosen is None else [chosen]
     endpoints = []
@@ -189,5 +176,5 @@ def _list_endpoints(config: Path, chosen: int | None) -> list[AdminEndpoint]:
             fail(f"{config}: admin.listen: {error}", EXIT_BAD_CONFIGURATION)
         at_socket = address.startswith(UNIX)
         cluster = node.cluster_of(number) if needs_certificates(node.admin_listen) and not at_socket else None
-        endpoints.append(AdminEndpoint(address, "" if chosen else node.name_of(number), cluster))
+        endpoints.append(Entry(address, cluster, "" if chosen else node.name_of(number)))
     return endpoints

@@ -30,11 +30,10 @@ def web(port: int, read_only: bool, addresses: tuple[str, ...], config: Path) ->
     """
     import asyncio
 
-    from smtp_edge.admin.client.cluster import Cluster, Entry
+    from smtp_edge.admin.client.cluster import Cluster
     from smtp_edge.tools.web.server import WebError, serve_console
 
-    found = [endpoint for given in addresses or (None,) for endpoint in find_endpoints(config, given)]
-    entries = [Entry(endpoint.address, endpoint.cluster, endpoint.worker) for endpoint in found]
+    entries = [entry for given in addresses or (None,) for entry in find_endpoints(config, given)]
     try:
         with Cluster(entries, None if addresses else locate(config).cluster_of(1)) as cluster:
             asyncio.run(serve_console(cluster, port, click.echo, read_only=read_only))

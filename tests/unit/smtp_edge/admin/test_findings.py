@@ -16,8 +16,8 @@ from structlog.testing import capture_logs
 
 from gossip.status import MemberState
 from router.decision import HopState
-from smtp_edge.admin.client.answers import Failure, NodeAnswer
-from smtp_edge.admin.client.cluster import Cluster, Entry
+from smtp_edge.admin.client.answers import Entry, Failure, NodeAnswer
+from smtp_edge.admin.client.cluster import Cluster
 from smtp_edge.admin.client.health import merge_answers
 from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.admin.metrics.sample import read_sample

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession, CookieJar, web
 
-from smtp_edge.admin.client.cluster import Cluster, Entry
+from smtp_edge.admin.client.answers import Entry
+from smtp_edge.admin.client.cluster import Cluster
 from smtp_edge.admin.client.queue_pages import change_queue
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.tools.web import orders, queries
