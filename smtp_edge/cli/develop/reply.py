@@ -12,7 +12,7 @@ import click
 
 from router.reading import ABOUT_A_LIMIT, About, Reading, Stage, blames_address
 from router.refusals import Evidence, Step, decide, decide_at_mx
-from smtp_edge.cli.shared.common import EXIT_NOT_DONE, fail, load_for_reading
+from smtp_edge.cli.shared.common import EXIT_NOT_DONE, FILE, fail, load_for_reading
 from smtp_edge.cli.shared.tables import duration, pairs
 
 STEPS = {
@@ -52,9 +52,7 @@ HOLDS = {
     show_default=True,
     help="Who gave the reply: a smart host, or an MX host.",
 )
-@click.option(
-    "--config", type=click.Path(path_type=Path, dir_okay=False), help="Also use this file's [[reply]] entries."
-)
+@click.option("--config", type=FILE, help="Also use this file's [[reply]] entries.")
 @click.option(
     "--host", "name", default="", metavar="NAME", help="The smart host's name, for entries that have `hosts`."
 )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, EXIT_NOT_DONE, EXIT_UNREACHABLE, fail
+from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, EXIT_NOT_DONE, EXIT_UNREACHABLE, FILE, fail
 from smtp_edge.cli.watch.what_if import Rate
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.argument("mesh", type=click.Path(path_type=Path, dir_okay=False), required=False)
+@click.argument("mesh", type=FILE, required=False)
 @click.option(
     "--from-live",
     "live",
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--config",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=FILE,
     default=Path("node.toml"),
     show_default=True,
     help="With --from-live HOST:PORT: the configuration that names the certificates to use.",
@@ -45,12 +45,10 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--write",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=FILE,
     help="With --from-live: write the cluster to a file that you can edit and simulate later.",
 )
-@click.option(
-    "--scenario", type=click.Path(path_type=Path, dir_okay=False), help="File that says what fails, and when."
-)
+@click.option("--scenario", type=FILE, help="File that says what fails, and when.")
 @click.option(
     "--duration", type=click.FloatRange(min=0.1), help="Virtual seconds to simulate. [default: duration_s of the file]"
 )
@@ -65,7 +63,7 @@ if TYPE_CHECKING:
 @click.option("--seeds", type=click.IntRange(min=1), help="With --random-faults: try this many seeds. [default: 1]")
 @click.option("--only", metavar="NUMBER,...", help="With --random-faults: inject only the faults with these numbers.")
 @click.option(
-    "--plot", "plots", type=click.Path(path_type=Path, dir_okay=False), multiple=True,
+    "--plot", "plots", type=FILE, multiple=True,
     help="Write a chart (.png, .svg) or a page (.html). Can be repeated.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the timeline.")

@@ -11,6 +11,7 @@ import click
 
 from smtp_edge.cli.shared.common import (
     CONFIG,
+    EXISTING_FILE,
     EXIT_BAD_CONFIGURATION,
     EXIT_NOT_DONE,
     fail,
@@ -59,9 +60,7 @@ def explain_sinks(message: str, config: Path) -> None:
 
 @sinks_group.command("try")
 @click.argument("name")
-@click.option(
-    "--eml", type=click.Path(exists=True, dir_okay=False, path_type=Path), required=True, help="File with the message."
-)
+@click.option("--eml", type=EXISTING_FILE, required=True, help="File with the message.")
 @click.option("--from", "sender", default="sender@example.net", show_default=True, help="Envelope sender.")
 @click.option(
     "--to",

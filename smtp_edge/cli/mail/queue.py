@@ -26,6 +26,7 @@ from smtp_edge.cli.shared.all_nodes import (
 )
 from smtp_edge.cli.shared.common import (
     CONFIG,
+    EXISTING_FILE,
     EXIT_NOT_DONE,
     EXIT_TRY_AGAIN,
     Duration,
@@ -243,7 +244,7 @@ def queue_export(file: Path, worker: int, config: Path) -> None:
 
 
 @queue_group.command("import")
-@click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.argument("file", type=EXISTING_FILE)
 @WORKER
 @CONFIG
 def queue_import(file: Path, worker: int, config: Path) -> None:

@@ -16,6 +16,7 @@ import click
 
 from smtp_edge.cli.shared.all_nodes import CALL, Caller, drop_absent, exit_on_failure
 from smtp_edge.cli.shared.common import (
+    EXISTING_FILE,
     EXIT_NOT_DONE,
     EXIT_TRY_AGAIN,
     EXIT_UNREACHABLE,
@@ -53,11 +54,7 @@ POLL_S = 0.25
     help="How to encrypt the connection. [default: the listener's setting]",
 )
 @click.option("--user", help="Log in with this user name (SMTP AUTH). Requires TLS.")
-@click.option(
-    "--password-file",
-    type=click.Path(path_type=Path, dir_okay=False, exists=True),
-    help="Read the password for --user from this file.",
-)
+@click.option("--password-file", type=EXISTING_FILE, help="Read the password for --user from this file.")
 @click.option("--wait", is_flag=True, help="Wait until the message is delivered or bounced, and show the result.")
 @click.option(
     "--timeout", type=Duration(), default="60s", show_default=True, help="With --wait: give up after this long."

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail, load_settings, write_container_config
+from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, FOLDER, fail, load_settings, write_container_config
 
 
 @click.command()
@@ -104,11 +104,7 @@ def run_worker(config: Path, number: int, count: int | None, supervisor: int | N
 @click.command()
 @click.option("--json", "as_json", is_flag=True, help="Print the outcome of all messages as one JSON object.")
 @click.option("--keep", is_flag=True, help="Keep the cluster running until Ctrl-C, so that you can send mail to it.")
-@click.option(
-    "--directory",
-    type=click.Path(path_type=Path, file_okay=False),
-    help="Folder for the cluster's files. [default: a temporary folder]",
-)
+@click.option("--directory", type=FOLDER, help="Folder for the cluster's files. [default: a temporary folder]")
 @click.option(
     "--scene",
     type=click.Choice(["mail", "replication"]),

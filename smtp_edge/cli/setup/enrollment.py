@@ -17,7 +17,16 @@ from typing import TYPE_CHECKING
 import click
 
 from smtp_edge.cli.operate.drain import drain_node, node_group
-from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, EXIT_TRY_AGAIN, SYSTEM_CONFIG, Duration, fail
+from smtp_edge.cli.shared.common import (
+    CONFIG,
+    EXISTING_FOLDER,
+    EXIT_NOT_DONE,
+    EXIT_TRY_AGAIN,
+    FOLDER,
+    SYSTEM_CONFIG,
+    Duration,
+    fail,
+)
 from smtp_edge.config.values.endpoints import AUTHORITY_PORT
 
 if TYPE_CHECKING:
@@ -31,7 +40,7 @@ if TYPE_CHECKING:
 AUTHORITY_FOLDER = click.option(
     "--from",
     "parent",
-    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    type=EXISTING_FOLDER,
     help="Folder with ca.crt and ca.key. [default: the folder of the configuration]",
 )
 LISTEN = click.option(
@@ -231,7 +240,7 @@ WORKERS = click.option(
 
 @click.command()
 @click.argument("token", envvar="SMTPMESH_INVITATION")
-@click.argument("folder", required=False, type=click.Path(path_type=Path, file_okay=False))
+@click.argument("folder", required=False, type=FOLDER)
 @click.option(
     "--name", default="", help="The node's name. [default: the name in the invitation, or the machine's name]"
 )

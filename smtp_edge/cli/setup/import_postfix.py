@@ -10,7 +10,15 @@ from pathlib import Path
 
 import click
 
-from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, EXIT_NOT_DONE, JSON, fail, to_json_object
+from smtp_edge.cli.shared.common import (
+    EXISTING_FOLDER,
+    EXIT_BAD_CONFIGURATION,
+    EXIT_NOT_DONE,
+    FOLDER,
+    JSON,
+    fail,
+    to_json_object,
+)
 
 
 def _parse_address(text: str) -> str:
@@ -30,12 +38,12 @@ def import_group() -> None:
 @click.option(
     "--to",
     "folder",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=FOLDER,
     help="Write node.toml, keys and password files to this folder. Without it, only the report is shown.",
 )
 @click.option(
     "--instance",
-    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    type=EXISTING_FOLDER,
     help="The configuration folder of another installed instance, as in `postconf -c`.",
 )
 @click.option(

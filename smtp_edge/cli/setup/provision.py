@@ -11,13 +11,13 @@ from pathlib import Path
 
 import click
 
-from smtp_edge.cli.setup.enrollment import WORKERS, start_service
-from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
+from smtp_edge.cli.setup.enrollment import AUTHORITY_FOLDER, DAYS, WORKERS, start_service
+from smtp_edge.cli.shared.common import CONFIG, EXISTING_FILE, EXISTING_FOLDER, EXIT_NOT_DONE, FILE, FOLDER, fail
 from smtp_edge.config.worker_files import number_file
 
 
 @click.command()
-@click.argument("folder", required=False, type=click.Path(path_type=Path, file_okay=False))
+@click.argument("folder", required=False, type=FOLDER)
 @click.option(
     "--system",
     is_flag=True,
@@ -32,7 +32,7 @@ from smtp_edge.config.worker_files import number_file
 @click.option(
     "--from",
     "parent",
-    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    type=EXISTING_FOLDER,
     help="Join the cluster of the node in this folder, which must hold ca.key, instead of creating a new cluster. Its "
     "cluster.toml with the files that it names, or else its smart hosts, routes and client restrictions are copied.",
 )
@@ -55,7 +55,7 @@ from smtp_edge.config.worker_files import number_file
     "--smart-host-password-file",
     "password_files",
     multiple=True,
-    type=click.Path(path_type=Path, dir_okay=False, exists=True),
+    type=EXISTING_FILE,
     help="File with each user's password, which is copied. [default: SMTPMESH_SMART_HOST_PASSWORD, else ask]",
 )
 @click.option(
@@ -180,22 +180,16 @@ def _read_password(path: Path | None, prompt: str) -> str:
 AUTHORITY = click.option(
     "--from",
     "parent",
-    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    type=EXISTING_FOLDER,
     required=True,
     help="Folder that holds the cluster's ca.crt and ca.key.",
 )
 
 
 @click.command()
-@click.argument("folder", type=click.Path(path_type=Path, file_okay=False, exists=True))
+@click.argument("folder", type=EXISTING_FOLDER)
 @AUTHORITY
-@click.option(
-    "--days",
-    default=825,
-    show_default=True,
-    type=click.IntRange(1, 3650),
-    help="How many days the new certificate is valid.",
-)
+@DAYS
 def renew(folder: Path, parent: Path, days: int) -> None:
     """Renew the cluster certificate of the node in FOLDER.
 
@@ -212,12 +206,7 @@ def renew(folder: Path, parent: Path, days: int) -> None:
 @click.command()
 @click.argument("count", metavar="N", type=click.IntRange(1, 64))
 @CONFIG
-@click.option(
-    "--from",
-    "parent",
-    type=click.Path(path_type=Path, file_okay=False, exists=True),
-    help="Folder that holds ca.key. [default: the folder of the configuration]",
-)
+@AUTHORITY_FOLDER
 def workers(count: int, config: Path, parent: Path | None) -> None:
     """Configure a node to use N processes and processor cores.
 
@@ -235,12 +224,7 @@ def workers(count: int, config: Path, parent: Path | None) -> None:
 @click.command()
 @click.argument("node", metavar="NODE_ID|CERTIFICATE")
 @AUTHORITY
-@click.option(
-    "-o",
-    "--output",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="File to write. [default: NODE_ID.revoked]",
-)
+@click.option("-o", "--output", type=FILE, help="File to write. [default: NODE_ID.revoked]")
 @click.option("--reason", default="", help="A note on why the node is revoked: one line of at most 200 characters.")
 def revoke(node: str, parent: Path, output: Path | None, reason: str) -> None:
     """Exclude a node permanently by revoking its certificate.

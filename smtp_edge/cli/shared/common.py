@@ -34,6 +34,11 @@ Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 SYSTEM_CONFIG = Path("/etc/smtpmesh/node.toml")
 """The configuration file of a node that runs as a system service."""
 
+FILE = click.Path(path_type=Path, dir_okay=False)
+EXISTING_FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
+FOLDER = click.Path(path_type=Path, file_okay=False)
+EXISTING_FOLDER = click.Path(path_type=Path, file_okay=False, exists=True)
+
 
 def combine(*options: Decorator) -> Decorator:
     """Return a decorator that adds several options to a command. `--help` lists them in this order."""
@@ -65,7 +70,7 @@ def _choose_config(context: click.Context, _option: click.Parameter, config: Pat
 
 CONFIG = click.option(
     "--config",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=FILE,
     default=find_config,
     show_default=f"./node.toml, else {SYSTEM_CONFIG}",
     envvar="SMTPMESH_CONFIG",
