@@ -80,6 +80,11 @@ class HeldExits:
         record = self._records.get((hop, class_id))
         return record.find_hold(sender) if record is not None else None
 
+    def find_account_refusal(self, hop: Hop, class_id: str) -> Refusal | None:
+        """Return a refusal of the account since the exit last accepted mail of the class, even if it is not held."""
+        run = self._records[hop, class_id].all.refused.values() if self.watches(hop, class_id) else ()
+        return next((item for item in run if item.reading.about is About.ACCOUNT), None)
+
     def find_closed(self, class_id: str) -> dict[Hop, Run]:
         """Return the exits that are held for all mail of a class, and that are not due to be tested."""
         phases = self._held.get(class_id, {})

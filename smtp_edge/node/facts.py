@@ -17,6 +17,8 @@ from router.engine import RoutingEngine
 from router.links.measured_link import MeasuredLink
 from router.policy import DIRECT_PREFIX, DestinationClass, RouteTable
 from router.reading import About
+from router.refusals import Refusal
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.descriptors import count_open, find_client_limit
@@ -168,12 +170,11 @@ def _read_route(
         view = engine.view(class_id, now)
         ways = [(way.edge, way.exits) for way in view.find_ways(())]
         ways += [(edge, view.beyond.get(edge.hop.name, frozenset())) for edge in view.neighbours]
-        # Gossip does not tell that a host defers all mail, and the router does not look for another way to it.
-        deferring = {link.hop for link in links if link.deferrals is not None and link.deferrals.are_of_all_mail}
+        # Gossip tells neither that a host defers all mail nor of one refusal, and the router seeks no other way to it.
+        futile = {link.hop for link in links if link.deferrals is not None and link.deferrals.are_of_all_mail}
+        futile.update(link.hop for link in links if backlog and _find_stopping_refusal(node, link.hop, class_id))
         failed = dict(_find_failed_elsewhere(wanted, others))
-        is_relayed = any(
-            ends - deferring - failed.keys() for edge, ends in ways if edge.open and peer in (None, edge.hop)
-        )
+        is_relayed = any(ends - futile - failed.keys() for edge, ends in ways if edge.open and peer in (None, edge.hop))
         exits = exits or ([] if is_relayed else list(failed.values()))
     is_limited = len(links) < len(named) or wanted.policy.judges_relays or wanted.too_large or pin is not None
     route = Route(
@@ -213,9 +214,18 @@ def _read_use(node: Parts, link: MeasuredLink, class_id: str, *, has_mail: bool)
         return Exit(exit_.name, HopState.REFUSING, str(hold.cause), advise(hold) if hold.firm else "")
     if exit_.state is not HopState.UP:
         return exit_
+    if has_mail and (refusal := _find_stopping_refusal(node, link.hop, class_id)):
+        return Exit(exit_.name, HopState.REFUSING, str(refusal))
     limiters = {exit_.name: link.limiter} | ({f"the site {domain.site.name}": domain.site.limiter} if domain else {})
     limits = (f"{name}: {why}" for name, limiter in limiters.items() if limiter and (why := limiter.explain(now)))
     return replace(exit_, reason=next(limits, exit_.reason))
+
+
+def _find_stopping_refusal(node: Parts, hop: Hop, class_id: str) -> Refusal | None:
+    """Return an exit's refusal of the account if refused mail is stuck. A single message does not get an exit held."""
+    refusal = node.engine.refusals.find_account_refusal(hop, class_id)
+    is_stuck = refusal and any(it.cause == Cause.MAIL_REFUSED and it.critical for it in node.problems.current())
+    return refusal if is_stuck else None
 
 
 def _find_failed_elsewhere(wanted: DestinationClass, others: Sequence[NodeRecord]) -> Iterator[tuple[Hop, Exit]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.bench.findings import describe
-from tests.bench.lab.lasting_faults import draw_plan
+from tests.bench.lab.lasting_faults import Fault, Kind, Plan, draw_plan
 from tests.bench.lab.planted import JUDGE_BUGS, plant
 from tests.bench.lab.truth import check
 
@@ -38,6 +38,23 @@ FOUND_BY = {
 @pytest.mark.parametrize("seed", SEEDS, ids=SEEDS.get)
 def test_the_findings_are_true(seed: int) -> None:
     verdict = check(draw_plan(seed))
+    assert not verdict.broken, describe(verdict)
+
+
+@pytest.mark.slow
+def test_a_route_whose_only_message_is_refused_with_the_account_has_no_way_out() -> None:
+    """The frozen relay has the clients of `default`, so one refusal is all that `b` gets, and it holds no exit."""
+    paused = ("554 5.7.1 Sending is paused for this account", "dot")
+    plan = Plan(
+        seed=7406,
+        exits={"a": [], "b": ["one"], "c": ["one"]},
+        routes={"special": ["one"], "default": ["one"]},
+        backups=(),
+        copies=1,
+        entries={"special": ["c", "a", "b"], "default": ["a", "b", "c"]},
+        faults=[Fault(Kind.ACCOUNT_REFUSED, 12, 88, hop="one", reply=paused), Fault(Kind.FREEZE, 14, 84, relay="a")],
+    )
+    verdict = check(plan)
     assert not verdict.broken, describe(verdict)
 
 
