@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -31,7 +32,7 @@ from smtp_edge.features.copies.cluster import Cluster, Connection, Stream, ask
 from smtp_edge.features.copies.owner import Group, Owner
 from smtp_edge.features.copies.parts import build_parts, decode_mark, encode_mark
 from smtp_edge.features.copies.record import CopiesRecord
-from smtp_edge.features.copies.states import Flaws, descends_from, find_sure_until, rank_keepers
+from smtp_edge.features.copies.states import SURE_S, Flaws, descends_from, find_sure_until, rank_keepers
 from smtp_edge.features.copies.store import CopiedStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
@@ -61,6 +62,8 @@ SURVEY_S = 2.0
 """How long a relay that has started waits for absent relays, to ask whether they have copies of its mail."""
 OPEN_S = 60.0
 """How long a keeper of copies may take to accept a new session. It first finishes any takeover in progress."""
+HELLO_S = 1.0
+"""The time in which a running relay acknowledges a hello of gossip, also if this relay has just thawed."""
 CHECK_S = 2.0
 """The time between two checks whether a different relay should keep the second copies of this relay's mail."""
 MOVE_PAUSE_MAX_S = 3600.0
@@ -268,11 +271,13 @@ class Feed:
     async def judge(self) -> None:
         """Check several times a second whether another relay could have taken over the mail. Runs until cancelled."""
         waited: tuple[bool, ...] = ()
-        heard = set[NodeId]()
+        heard, was_away, judged_at = set[NodeId](), False, -math.inf
         while True:
             now, owner, standing = self._now(), self._owner, self._cluster.standing()
             alone = self._settings().copies_takeover == "alone"
-            others = None if alone else {*standing.heard_at, *standing.away_s}
+            # A keeper that fails while this relay runs has taken nothing. After a start or a freeze, nobody knows.
+            was_away, judged_at = alone and (now - judged_at > SURE_S or (was_away and bool(owner.unasked))), now
+            others = None if alone and not was_away else {*standing.heard_at, *standing.away_s}
             for node in standing.heard_at.keys() - heard:
                 owner.note_return(node, now)
             heard = set(standing.heard_at)
@@ -481,11 +486,15 @@ class Feed:
         return stream
 
     async def _while_there(self, node: NodeId, call: Coroutine[Any, Any, T]) -> T:
-        """Await a call to a relay. Raises ConnectionError if the relay becomes unreachable, or after `OPEN_S`."""
-        task, deadline = asyncio.create_task(call), self._now() + OPEN_S
+        """Await a call to a relay. Raises ConnectionError if the relay falls silent, or after `OPEN_S`.
+
+        Gossip can take longer to declare a relay unreachable than clients wait for another keeper.
+        """
+        task, began = asyncio.create_task(call), self._now()
         try:
             while not (await asyncio.wait({task}, timeout=TICK_S))[0]:
-                if node not in self._cluster.standing().heard_at or self._now() >= deadline:
+                heard_at, now = self._cluster.standing().heard_at.get(node), self._now()
+                if heard_at is None or now >= min(began + OPEN_S, max(began + HELLO_S, heard_at + SURE_S)):
                     raise ConnectionError("the relay does not answer")
         finally:
             task.cancel()
