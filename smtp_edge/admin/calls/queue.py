@@ -29,6 +29,8 @@ from smtp_edge.config.own_classes import EXPANSION, REFUSED
 from smtp_edge.control.moves import keeps_route
 from smtp_edge.control.queue_commands import QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.core.dispatch.blocked import NOT_SURE
+from smtp_edge.core.dispatch.class_queues import QueuePosition
 from smtp_edge.core.queue.age_histogram import BOUNDS_S, AgeHistogramRow, ShapeBy
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import Claim, DeliveryState, MessageHistory, QueuedDelivery
@@ -82,7 +84,8 @@ async def get_queue(node: Node, request: pb.GetQueueRequest) -> pb.GetQueueRespo
 @reads
 async def get_message(node: Node, request: pb.GetMessageRequest) -> pb.GetMessageResponse:
     """Return the history of one message."""
-    return convert.convert_history(await _find_history(node, request.queue_id))
+    history = await _find_history(node, request.queue_id)
+    return convert.convert_history(history, partial(_find_position, node))
 
 
 @reads
@@ -185,13 +188,20 @@ async def _list(node: Node, response: pb.GetQueueResponse, selection: Selection,
 
 
 def _show(node: Node, claim: Claim, recipients_max: int) -> pb.QueuedDelivery:
-    shown = convert.convert_delivery(claim, recipients_max)
-    position = node.dispatcher.standing(claim.delivery.queue_id, claim.delivery.copy)
-    if position is not None:
-        shown.stage, shown.reason = position.stage, position.reason
-    else:
-        shown.reason = reword_hold(claim.delivery.wait.describe())
+    shown = convert.convert_delivery(claim, _find_position(node, claim.delivery), recipients_max)
+    shown.reason = shown.reason or reword_hold(claim.delivery.wait.describe())
     return shown
+
+
+def _find_position(node: Node, delivery: QueuedDelivery) -> QueuePosition | None:
+    """Return why a delivery waits in memory, or why this node cannot send it wherever it is. Otherwise return None."""
+    position = node.dispatcher.standing(delivery.queue_id, delivery.copy)
+    if delivery.state is DeliveryState.HELD or delivery.state.final or (position is not None and position.hop):
+        return position
+    obstacle = node.overload.readings.trouble if position is None or position.stage == "resting" else ""
+    if obstacle or not node.store.may_attempt(delivery.queue_id):
+        return QueuePosition("waiting", obstacle or NOT_SURE.words, 0.0, is_blocked=True)
+    return position
 
 
 async def _find_history(node: Node, name: str) -> MessageHistory:
@@ -215,7 +225,7 @@ def _read_context(node: Node, history: MessageHistory, delivery: QueuedDelivery,
     if waits and delivery.class_id not in (EXPANSION, REFUSED):  # these go to no hop
         query = build_query(node.dispatcher.request_of(Claim(history.entry, delivery, 0)))
         decision = node.engine.decide(replace(query, peers_only=False), node.context.now())
-    position = node.dispatcher.standing(delivery.queue_id, delivery.copy)
+    position = _find_position(node, delivery)
     expanders = _find_expanders(node, history, delivery) if delivery.class_id == EXPANSION else ()
     return DeliveryContext(at, position, decision, node.dispatcher.count_of(delivery.class_id), expanders)
 

@@ -5,7 +5,7 @@ This module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
 from gossip.linkstate import LinkState, LinkStatus, Load, NodeRecord, SessionStatus
@@ -20,6 +20,7 @@ from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
 from smtp_edge.base.runtime.descriptors import count_open, find_client_limit
 from smtp_edge.control.overrides_file import OverrideOrder, PinOrder, StoredOverrides
+from smtp_edge.core.dispatch.class_queues import QueuePosition
 from smtp_edge.core.queue.entry import (
     Claim,
     ClassBacklog,
@@ -356,7 +357,7 @@ def convert_summary(summary: QueueSummary, at: datetime) -> pb.GetQueueResponse:
     )
 
 
-def convert_delivery(claim: Claim, recipients_max: int = 0) -> pb.QueuedDelivery:
+def convert_delivery(claim: Claim, position: QueuePosition | None, recipients_max: int = 0) -> pb.QueuedDelivery:
     """Convert a queued delivery to a protobuf message with at most `recipients_max` recipients (0 means all)."""
     entry, delivery = claim.entry, claim.delivery
     note = delivery.wait.refusal
@@ -365,7 +366,9 @@ def convert_delivery(claim: Claim, recipients_max: int = 0) -> pb.QueuedDelivery
         copy=delivery.copy,
         class_id=delivery.class_id,
         state=delivery.state.value,
-        stage=name_departure(delivery),
+        stage=position.stage if position else name_departure(delivery),
+        reason=position.reason if position else "",
+        blocked=position is not None and position.is_blocked,
         sender=entry.envelope.sender,
         recipients=[recipient.address for recipient in delivery.recipients[: recipients_max or None]],
         recipient_count=len(delivery.recipients),
@@ -402,7 +405,9 @@ def convert_damaged(item: Damaged) -> pb.DamagedDelivery:
     )
 
 
-def convert_history(history: MessageHistory) -> pb.GetMessageResponse:
+def convert_history(
+    history: MessageHistory, find_position: Callable[[QueuedDelivery], QueuePosition | None]
+) -> pb.GetMessageResponse:
     """Convert a queued message, with its deliveries and the events in its history, to a protobuf message."""
     entry = history.entry
     return pb.GetMessageResponse(
@@ -413,7 +418,7 @@ def convert_history(history: MessageHistory) -> pb.GetMessageResponse:
         expires_at=convert_time(entry.expires_at),
         size_bytes=entry.data.size_bytes,
         client=entry.client,
-        deliveries=[convert_delivery(Claim(entry, delivery, 0)) for delivery in history.deliveries],
+        deliveries=[convert_delivery(Claim(entry, it, 0), find_position(it)) for it in history.deliveries],
         history=[_convert_note(note) for note in history.notes],
     )
 

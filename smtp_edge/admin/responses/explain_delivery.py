@@ -51,7 +51,7 @@ class DeliveryContext:
 
     at: datetime
     position: QueuePosition | None
-    """Where the delivery waits in the dispatcher's memory, and why. None if it is only on disk."""
+    """Where the delivery waits, and why. None if it is only on disk, and nothing keeps the node from sending it."""
     decision: Decision | None
     """What the router would decide if the delivery were attempted now. None if the delivery is not to be routed."""
     in_memory: int
@@ -68,9 +68,7 @@ class DeliveryContext:
 def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context: DeliveryContext) -> pb.DeliveryReason:
     """Explain to an operator why one delivery of a message is in its current state, and what happens next."""
     answer, following = _explain(history, delivery, context)
-    shown = convert.convert_delivery(Claim(history.entry, delivery, 0))
-    if context.position is not None:
-        shown.stage, shown.reason = context.position.stage, context.position.reason
+    shown = convert.convert_delivery(Claim(history.entry, delivery, 0), context.position)
     fates = _find_fates(history, delivery)
     if delivery.state is DeliveryState.RELAYED and fates:
         shown.stage, answer = PARTLY_BOUNCED, f"{PARTLY_BOUNCED}; the other recipients were {answer}"
@@ -127,6 +125,8 @@ def describe_need(candidate: Candidate) -> pb.HopNeed:
 
 
 def _explain(history: MessageHistory, delivery: QueuedDelivery, context: DeliveryContext) -> tuple[str, str]:
+    if context.position is not None and context.position.is_blocked:
+        return context.position.reason, "it is sent as soon as that changes; see `smtpmesh health`"
     if delivery.class_id == EXPANSION and not delivery.state.final:
         return _explain_expansion(history, delivery, context)
     match delivery.state:

@@ -106,6 +106,8 @@ def _show_next_try(delivery: Any, at: datetime) -> str:
     """Format the time until a delivery's next attempt. Held and finished mail has none."""
     if delivery.state not in WAITING_STATES:
         return "-"
+    if delivery.blocked:
+        return "blocked"
     due_s = (datetime.fromisoformat(delivery.next_attempt_at) - at).total_seconds() if delivery.next_attempt_at else 0
     return f"in {duration(due_s)}" if due_s >= 1 else "now"
 
@@ -167,6 +169,7 @@ def show_message(node: str, answer: Any) -> str:
     for item in answer.deliveries:
         due = item.next_attempt_at and item.state in WAITING_STATES
         waits = f", next attempt {_show_time(item.next_attempt_at)}" if due else ""
+        waits = f", blocked: {reword_routing(item.reason)}" if item.blocked else waits
         waits += f", {item.priority} priority" if item.priority not in ("", "normal") else ""
         rows.append((_show_state(item), f"{shorten(item.recipients)}  ({count_of(item.attempts, 'attempt')}{waits})"))
     notes = [
@@ -208,13 +211,13 @@ def _show_reason(item: Any) -> str:
         ("reason", reword_routing(item.answer)),
         ("next", item.next),
     ]
-    if delivery.state == "claimed" and delivery.last_reply:
+    if (delivery.state == "claimed" or delivery.blocked) and delivery.last_reply:
         rows.insert(3, ("last reply", reword_routing(delivery.last_reply)))
     if item.site:
         rows.append(("site", item.site))
     if not item.HasField("route"):
         return pairs(rows)
-    if delivery.state == "deferred":
+    if delivery.state == "deferred" and not delivery.blocked:
         chosen = "".join(f"it would go to {hop.label}: " for hop in item.route.next_hops if hop.verdict == "chosen")
         rows.append(("if due now", chosen + reword_routing(item.route.rule)))
     needs = [(need.label or name_hop(need.hop), reword_routing(describe_need(need, delivery))) for need in item.needs]

@@ -108,4 +108,4 @@ def show_left(answer: Any) -> str:
 
 
 def _show_due(delivery: Any) -> str:
-    return "" if delivery.state == "held" else f", next attempt {delivery.next_attempt_at or 'now'}"
+    return f", next attempt {delivery.next_attempt_at}" if delivery.next_attempt_at and delivery.state != "held" else ""

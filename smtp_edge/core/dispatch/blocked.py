@@ -56,6 +56,11 @@ class Blocked:
     stays_on_disk: bool = False
     """True if a delivery that was moved to disk for the same reason goes back there at once."""
 
+    @property
+    def lasts(self) -> bool:
+        """True if the wait does not end by itself, as one for a connection, a rate or a look-up does."""
+        return bool(self.words) and self.patience in (Patience.NONE, Patience.SHORT)
+
     def give_up(self) -> Obstructed:
         """Return the answer with which the delivery is moved to disk."""
         retry_in_s = TRIAL_FIRST_S if self.patience is Patience.NONE else None
@@ -63,6 +68,7 @@ class Blocked:
 
 
 NOT_BLOCKED = Blocked()
+NOT_SURE = Blocked("the database or a relay has not confirmed that it may be sent", patience=Patience.UNLIMITED)
 _WAYS_OF_WAITING: dict[WaitReason, Blocked] = {
     WaitReason.NO_PATH: Blocked(ends_cut_through=True, stays_on_disk=True, pause=Pause.BY_AGE),
     WaitReason.OVER_QUOTA: Blocked(ends_cut_through=True, pause=Pause.BY_AGE),

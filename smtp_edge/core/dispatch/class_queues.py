@@ -474,6 +474,8 @@ class QueuePosition:
     for_s: float
     hop: str = ""
     """The id of the next hop to which the delivery is being sent, or empty if it is waiting."""
+    is_blocked: bool = False
+    """True if the delivery waits for more than its turn, so that no time can be given for its next attempt."""
 
 
 def explain_standing(waiting: WaitingDelivery, queue: ClassQueue | None, now: float) -> QueuePosition:
@@ -493,9 +495,10 @@ def explain_standing(waiting: WaitingDelivery, queue: ClassQueue | None, now: fl
             "resting", f"{doubt} may have it already and is asked first, for {left_s:.0f} s more", since_s
         )
     pauses = [f"{hop} for {until - now:.0f} s" for hop, (until, _) in waiting.avoid.items() if now < until]
-    if queue is None or waiting in queue.resting:
-        reason = f"backs off from {', '.join(pauses)}" if pauses else "is about to be tried again"
-        return QueuePosition("resting", reason, since_s)
+    if pauses and (queue is None or waiting in queue.resting):
+        return QueuePosition("resting", f"backs off from {', '.join(pauses)}", since_s)
+    if queue is None:
+        return QueuePosition("resting", "waits until its last result is decided and stored", since_s)
     before = queue.waiting.index(waiting) if waiting in queue.waiting else 0
-    behind = f", {before} before it" if before else ""
-    return QueuePosition("waiting", f"{queue.blocked.words or 'waits for its turn'}{behind}", since_s)
+    reason = (queue.blocked.words or "waits for its turn") + (f", {before} before it" if before else "")
+    return QueuePosition("waiting", reason, since_s, is_blocked=queue.blocked.lasts)

@@ -1837,6 +1837,7 @@ class QueuedDelivery(_message.Message):
     RECIPIENT_COUNT_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     ABOUT_FIELD_NUMBER: _builtins.int
+    BLOCKED_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.str
     copy: _builtins.int
     class_id: _builtins.str
@@ -1861,6 +1862,8 @@ class QueuedDelivery(_message.Message):
     """high, normal or low"""
     about: _builtins.str
     """what the last refusal of a waiting delivery was about, such as "account"; empty: not known"""
+    blocked: _builtins.bool
+    """it is not attempted until `reason` has gone, whatever next_attempt_at says"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1887,10 +1890,11 @@ class QueuedDelivery(_message.Message):
         recipient_count: _builtins.int = ...,
         priority: _builtins.str = ...,
         about: _builtins.str = ...,
+        blocked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "attempts", b"attempts", "class_id", b"class_id", "copy", b"copy", "in_doubt_hop", b"in_doubt_hop", "last_hop", b"last_hop", "last_reply", b"last_reply", "next_attempt_at", b"next_attempt_at", "priority", b"priority", "queue_id", b"queue_id", "reason", b"reason", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "sender", b"sender", "size_bytes", b"size_bytes", "stage", b"stage", "state", b"state", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "attempts", b"attempts", "blocked", b"blocked", "class_id", b"class_id", "copy", b"copy", "in_doubt_hop", b"in_doubt_hop", "last_hop", b"last_hop", "last_reply", b"last_reply", "next_attempt_at", b"next_attempt_at", "priority", b"priority", "queue_id", b"queue_id", "reason", b"reason", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "sender", b"sender", "size_bytes", b"size_bytes", "stage", b"stage", "state", b"state", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,7 +21,7 @@ from router.decision import MX, PEER, Hop
 from router.policy import ANY_WAY
 from router.waiting import NO_PATH
 from smtp_edge.config.routes import find_classes
-from smtp_edge.core.dispatch.blocked import Blocked, Patience, describe_wait
+from smtp_edge.core.dispatch.blocked import NOT_SURE, Blocked, Patience, describe_wait
 from smtp_edge.core.dispatch.class_queues import Attempt, ClassQueue, ClassQueues, Turn, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.schedule.attempts import Attempts
@@ -50,9 +50,6 @@ PARK_AFTER_S = 5.0
 QUEUES_PER_TURN = 25
 """Most queues that are served in one turn of the event loop. Each may have to find its paths anew."""
 SWEEP_S = 1.0
-NOT_SURE = Blocked(
-    "the queue's database does not confirm that the mail is still this relay's", patience=Patience.UNLIMITED
-)
 
 
 class Offered(enum.Enum):

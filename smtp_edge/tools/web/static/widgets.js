@@ -19,7 +19,8 @@ export const badge = (text, tone = toneOf(text)) => h("span.badge", { class: ton
  * Show the state of a queued delivery. The queue's internal states of mail that waits for its turn all mean "due".
  * Mail that was taken over or exported is stored as "failed", and its stage says what really happened.
  */
-export function deliveryBadge({ state, stage }) {
+export function deliveryBadge({ state, stage, blocked }) {
+  if (blocked) return badge("blocked", "bad");
   if (state === "failed" && stage) return badge(stage, "info");
   return badge(stage === "attempted" ? "being sent" : ["queued", "claimed"].includes(state) ? "due" : state);
 }

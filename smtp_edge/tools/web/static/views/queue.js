@@ -59,16 +59,17 @@ function showList({ cluster, query, data, memory }) {
   ];
 }
 
-function showReason({ state, reason, last_reply: reply, about, attempts }) {
+function showReason({ state, reason, last_reply: reply, about, attempts, blocked }) {
   if (state === "held") return ["It is held until it is released.", detail(reply)];
-  const text = (state === "deferred" && reply) || reason;
+  const text = (state === "deferred" && !blocked && reply) || reason;
   const reading = about && about !== "unknown" && `the last reply was about the ${about}`;
   const notes = [attempts > 0 && count(attempts, "attempt"), reading];
   return [text || "It waits for its turn.", detail(notes.filter(Boolean).join("; "))];
 }
 
-function describeNext({ state, next_attempt_at: at }) {
-  return state === "deferred" && at && (secondsUntil(at) >= 1 ? `retry in ${duration(secondsUntil(at))}` : "due now");
+function describeNext({ state, next_attempt_at: at, blocked }) {
+  if (state !== "deferred" || !at || blocked) return false;
+  return secondsUntil(at) >= 1 ? `retry in ${duration(secondsUntil(at))}` : "due now";
 }
 
 /** Show a box that selects `rows`. `picks` holds the selected rows by node and queue id, so a refresh keeps them. */

@@ -124,7 +124,7 @@ def test_waiting_mail_shows_its_reason_in_the_list(served: Served) -> None:
     take_in(served, new)
     deferred = defer(served, minutes=10)
     text = show(served, "queue")
-    assert cells(text, new.entry.queue_id)[1:5] == ["relay-a", "waiting", "0", "now"]
+    assert cells(text, new.entry.queue_id)[1:5] == ["relay-a", "waiting", "0", "blocked"]
     assert cells(text, deferred)[1:5] == ["relay-a", "deferred", "1", "in 10 min"]
     assert [line for line in text.splitlines() if line.startswith(" ")] == [
         "    no next hop can take it now",

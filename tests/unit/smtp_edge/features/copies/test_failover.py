@@ -14,8 +14,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from smtp_edge.admin.calls.queue import get_message, get_queue, why
 from smtp_edge.admin.responses.drain_progress import read_progress
 from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.cli.mail.queue_tables import show_message, show_queue
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction
@@ -23,6 +25,7 @@ from smtp_edge.control.restored_queue import order_hold
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.features.copies import kept_queue
 from smtp_edge.features.copies.cluster import Cluster
+from smtp_edge.features.copies.feed import Feed
 from smtp_edge.features.copies.keeper import Keeper
 from smtp_edge.features.copies.kept_queue import FOLDER, SUFFIX, KeptQueue
 from smtp_edge.features.copies.record import FILE, CopiesRecord
@@ -32,6 +35,7 @@ from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.machine.disk import Backup, DiskFault
 from smtp_edge.simulation.settings import QUEUE
 from smtp_edge.simulation.smtp.host import HostReply
+from smtpmesh.admin.v1 import admin_pb2 as pb
 
 pytestmark = pytest.mark.slow
 
@@ -266,6 +270,83 @@ def test_a_returning_owner_asks_its_keeper_even_if_it_holds_nothing_in_doubt(bui
     site.relays["b"].disk.commit_s = 0.2
     site.mesh.restart("a")
     assert site.deliver() == [1]
+
+
+@pytest.mark.parametrize("owner", ["killed", "frozen"])
+@pytest.mark.parametrize("then", ["the heir returns", "the heir is forgotten"])
+def test_an_owner_that_was_away_waits_for_its_dead_heir_even_with_alone(build, owner, then) -> None:
+    site = build("ab", copies_takeover="alone")
+    site.send()
+    if owner == "killed":
+        site.mesh.kill("a")
+    else:
+        site.mesh.freeze("a", 15)
+    site.until(lambda: len(site.waiting("b")) == 5)
+    site.mesh.run(1)
+    site.mesh.kill("b")
+    site.mesh.run(15)
+    if owner == "killed":
+        site.mesh.restart("a")
+    assert site.deliver() == [0]
+    assert "older mail is not sent, because b may have taken it over" in site.problems("a")
+    if then == "the heir returns":
+        site.mesh.restart("b")
+    else:
+        site.forget("b", at="a")
+    assert site.deliver() == [1]
+
+
+def test_mail_that_waits_for_an_absent_keeper_is_shown_as_blocked(build) -> None:
+    site = build("ab")
+    site.send()
+    site.mesh.kill("b")
+    site.mesh.restart("a")
+    site.mesh.run(15)
+    assert "older mail is not sent" in site.problems("a")
+    queue = site.call("a", lambda node: get_queue.function(node, pb.GetQueueRequest()))
+    name = queue.deliveries[0].queue_id
+    message = site.call("a", lambda node: get_message.function(node, pb.GetMessageRequest(queue_id=name)))
+    (reason,) = site.call("a", lambda node: why.function(node, pb.WhyRequest(queue_id=name))).deliveries
+    assert [it.blocked for it in (*queue.deliveries, *message.deliveries, reason.delivery)] == [True] * 7
+    listed = show_queue({"a": queue}, 10, site.relays["a"].wall())
+    assert (listed.count(" blocked "), listed.count("has not confirmed"), " now " in listed) == (5, 5, False)
+    assert "next attempt" not in show_message("a", message)
+    assert ("has not confirmed" in reason.answer, "smtpmesh health" in reason.next) == (True, True)
+    site.mesh.restart("b")
+    site.mesh.run(15)
+    assert not any(
+        it.blocked for it in site.call("a", lambda node: get_queue.function(node, pb.GetQueueRequest())).deliveries
+    )
+
+
+def test_an_owner_that_has_outlived_its_keeper_ends_the_wait_with_alone(build) -> None:
+    site = build("ab", copies_takeover="alone")
+    site.send()
+    site.mesh.restart("a")
+    site.keeper_of("a")
+    site.mesh.kill("b")
+    assert site.deliver() == [1]
+
+
+def test_mail_gets_its_copy_elsewhere_if_the_next_keeper_falls_silent_before_it_answers(build, monkeypatch) -> None:
+    """After a freeze, gossip needs longer to miss a relay than clients wait for a copy."""
+    site = build("abcd")
+    first, open_session, silent = site.keeper_of("a"), Feed._open, list[str]()
+
+    async def open_in_vain(feed: Feed, node: Any, connection: Any) -> Any:
+        if feed._name == "a" and not silent:
+            silent.extend(name for name, relay in site.relays.items() if relay.node_id == node)
+            site.relays[silent[0]].freeze(60)
+        return await open_session(feed, node, connection)
+
+    site.mesh.freeze("a", 13)
+    site.mesh.kill(first)
+    monkeypatch.setattr(Feed, "_open", open_in_vain)
+    site.until(lambda: silent)
+    site.mesh.send("a", "ann@example.org", at=site.mesh.now)
+    site.until(lambda: site.mesh.accepted)
+    (last,) = site.others("a", first, *silent)
+    assert len(site.relays[last].read_copies()) == 1
 
 
 def test_a_damaged_file_is_reported_and_its_owner_makes_new_copies(build) -> None:
