@@ -77,6 +77,18 @@ def _provide_folder(request: pytest.FixtureRequest) -> Iterator[Path]:
         print(f"kept: {path}")
 
 
+@pytest.fixture(scope="module", autouse=True)
+def collect_garbage() -> Iterator[None]:
+    """Make the warnings about a module's leaks appear in that module, and not whenever the collector happens to run.
+
+    What is left of earlier modules is frozen, so that a collection takes milliseconds.
+    """
+    gc.collect()
+    gc.freeze()
+    yield
+    gc.collect()
+
+
 @pytest.fixture
 def steady_monotonic(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make `time.monotonic` follow the event loop's clock. Not for code that compares its readings with a thread's."""
@@ -137,7 +149,7 @@ def pytest_collection_finish() -> None:
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Choose the event loop of an asynchronous test. Tests of real processes use the real clock."""
-    return {"real": asyncio.new_event_loop} if item.path.parent in SLOW_FOLDERS else {"steady": steady_loop.SteadyLoop}
+    return {"real": steady_loop.TidyLoop} if item.path.parent in SLOW_FOLDERS else {"steady": steady_loop.SteadyLoop}
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

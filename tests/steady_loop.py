@@ -15,7 +15,9 @@ from __future__ import annotations
 import asyncio
 import math
 import selectors
+from functools import partial
 from time import monotonic as real_monotonic
+from typing import Any
 
 ITERATION_MAX_S = 0.001
 """Most time that the work of one iteration counts for. With none, a loop that is never idle would fire no timers."""
@@ -36,8 +38,40 @@ class _Selector(selectors.DefaultSelector):
         return ready
 
 
-class SteadyLoop(asyncio.SelectorEventLoop):
-    """An ordinary event loop with that clock."""
+class TidyLoop(asyncio.SelectorEventLoop):
+    """An ordinary event loop that ends the connections of the tests' own servers when it shuts down.
+
+    Whether the handler of an `asyncio.start_server` gets to close its connection before its test ends is a matter of
+    timing, and so would be the ResourceWarning. The servers of a node are left alone, so their leaks are reported.
+    """
+
+    def __init__(self, selector: selectors.BaseSelector | None = None) -> None:
+        super().__init__(selector)
+        self._accepted: list[Any] = []
+
+    async def create_server(self, protocol_factory: Any, *args: Any, **options: Any) -> asyncio.Server:
+        return await super().create_server(partial(self._accept, protocol_factory), *args, **options)
+
+    async def create_unix_server(self, protocol_factory: Any, *args: Any, **options: Any) -> asyncio.Server:
+        return await super().create_unix_server(partial(self._accept, protocol_factory), *args, **options)
+
+    def _accept(self, protocol_factory: Any) -> asyncio.BaseProtocol:
+        protocol = protocol_factory()
+        handler = getattr(protocol, "_client_connected_cb", None)
+        if handler is not None and not handler.__module__.startswith("smtp_edge"):
+            self._accepted.append(protocol)
+        return protocol
+
+    async def shutdown_asyncgens(self) -> None:
+        await super().shutdown_asyncgens()
+        for protocol in self._accepted:
+            if protocol._transport is not None:
+                protocol._transport.abort()
+        await asyncio.sleep(0)
+
+
+class SteadyLoop(TidyLoop):
+    """An event loop with the steady clock."""
 
     def __init__(self) -> None:
         self._clock = _Selector()

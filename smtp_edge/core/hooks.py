@@ -60,8 +60,8 @@ class Admission(Protocol):
         """Return a refusal for RCPT if the message would be refused anyway."""
         ...
 
-    def check(self, message: ReceivedMessage, ticket: Ticket) -> Awaitable[Reply | None] | None:
-        """Fill in `ticket`. Return None if that is done, or else an awaitable whose result is None or a reply.
+    def check(self, message: ReceivedMessage, ticket: Ticket) -> Callable[[], Awaitable[Reply | None]] | None:
+        """Fill in `ticket`. Return None if that is done, or else a coroutine function that returns None or a reply.
 
         A message that gets a reply here is not kept.
         """

@@ -8,6 +8,7 @@ import faulthandler
 import gc
 import signal
 import sys
+import warnings
 from collections.abc import Coroutine
 from pathlib import Path
 
@@ -68,11 +69,14 @@ def run_node(settings: Settings, config_path: Path, worker: Worker = ONLY_WORKER
 def _run_loop(main: Coroutine[None, None, int]) -> int:
     """Run `main` on uvloop if that is installed, and on asyncio's own loop otherwise."""
     try:
-        import uvloop
+        from uvloop import new_event_loop
     except ImportError:
-        return asyncio.run(main)
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(main)
+        from asyncio import new_event_loop  # type: ignore[assignment]
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        try:
+            return runner.run(main)
+        finally:  # the process does not wait for remotes to answer its QUIT, so those connections end with it
+            warnings.simplefilter("ignore", ResourceWarning)
 
 
 async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:

@@ -279,9 +279,12 @@ def build(
     """Return a mesh that is ready to run. Raises MeshError if its names do not fit together."""
     stored = {"copies": topology.copies, "copies_takeover": topology.copies_takeover} if topology.copies > 1 else {}
     mesh = Mesh(seed=topology.seed if seed is None else seed, **stored | arguments)
-    declare(mesh, topology)
-    if scenario is not None:
-        plan(mesh, scenario)
+    try:
+        declare(mesh, topology)
+        plan(mesh, scenario or ScenarioFile())
+    except BaseException:
+        mesh.close()
+        raise
     return mesh
 
 

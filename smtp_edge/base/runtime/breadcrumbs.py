@@ -17,6 +17,7 @@ import asyncio
 import faulthandler
 import itertools
 import mmap
+import os
 import re
 import threading
 import types
@@ -26,6 +27,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
+
+from smtp_edge.base.runtime.task_variables import setting
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -82,13 +85,14 @@ class Breadcrumbs:
         with (folder / MARKS_FILE).open("w+b", buffering=0) as file:
             file.write(_EMPTY * SLOTS_COUNT)
             self._marks = mmap.mmap(file.fileno(), 0)
-        self._traceback = (folder / TRACEBACK_FILE).open("wb")
+        self._traceback = folder / TRACEBACK_FILE
+        self._traceback.write_bytes(b"")
         self._slots = itertools.cycle(range(FIRST_OTHER_SLOT, SLOTS_COUNT))
         self._thread = threading.local()
 
     def install(self) -> None:
         """Start recording which message the tasks and executor jobs of the running event loop are working on."""
-        faulthandler.enable(self._traceback)
+        faulthandler.enable(os.open(self._traceback, os.O_WRONLY))  # it stays open until the process ends
         loop = asyncio.get_running_loop()
         loop.set_task_factory(self)
         loop.set_default_executor(MarkingExecutor(thread_name_prefix="asyncio"))
@@ -133,13 +137,12 @@ async def working_on(queue_id: str, work: Coroutine[Any, Any, T]) -> T:
     breadcrumbs = asyncio.get_running_loop().get_task_factory()
     if not isinstance(breadcrumbs, Breadcrumbs):
         return await work
-    outer, job = _job.get(), _Job(breadcrumbs, queue_id)
-    _job.set(job)
+    job = _Job(breadcrumbs, queue_id)
     try:
-        return await _mark_steps(job, work)
+        with setting(_job, job):
+            return await _mark_steps(job, work)
     finally:
         job.queue_id = ""
-        _job.set(outer)
 
 
 def call_for(queue_id: str, work: Callable[[], T]) -> T:

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -258,14 +259,14 @@ class Canaries:
     def check_recipient(self, client: Client, submission: Submission) -> None:
         """Refuse nothing. This method and `check` implement the hook `admit`."""
 
-    def check(self, message: ReceivedMessage, ticket: Ticket) -> Awaitable[Reply] | None:
+    def check(self, message: ReceivedMessage, ticket: Ticket) -> Callable[[], Awaitable[Reply]] | None:
         """Answer a message to the canaries' address, so that it is neither queued nor relayed. Ignore all others."""
         assert self._settings is not None
         recipients, own = message.envelope.recipients, self._settings.canary.own_address
         if message.client.peer_id or len(recipients) != 1 or canonical_address(recipients[0].address) != own:
             return None
         ticket.is_taken = True
-        return self._take(message)
+        return partial(self._take, message)
 
     async def _take(self, message: ReceivedMessage) -> Reply:
         content = b""

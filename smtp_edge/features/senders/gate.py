@@ -109,8 +109,8 @@ class Gate:
             return None
         return self._refuse(above[0], above[1].key[1], above[0].section.action)
 
-    def check(self, message: ReceivedMessage, ticket: Ticket) -> Awaitable[Reply | None] | None:
-        """Count a message, and add its holds to `ticket`. Return None, or a decision that has to be awaited."""
+    def check(self, message: ReceivedMessage, ticket: Ticket) -> Callable[[], Awaitable[Reply | None]] | None:
+        """Count a message, and add its holds to `ticket`. Return None, or a coroutine function that decides."""
         client = message.client
         if self._stops.names and (name := self._find_stop(message)):
             ticket.holds += (Hold(Holder.STOP, name),)
@@ -120,7 +120,7 @@ class Gate:
         wanted = self._list_demands(sender, client.listener, message.stranger, recipients)
         if not wanted or self._reserve([it for _, it in wanted], ticket) is Answer.TAKEN:
             return None
-        return self._decide(wanted, ticket)
+        return partial(self._decide, wanted, ticket)
 
     async def take(self, demands: Sequence[Demand], ticket: Ticket) -> Answer:
         """Count something in its limits if it fits them, and ask the other relays if that is needed to know."""

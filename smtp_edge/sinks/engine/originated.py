@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import NoReturn
 
 import structlog
 
+from smtp_edge.base.runtime.task_variables import setting
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.sections.listeners import SENDMAIL
 from smtp_edge.envelope import Client, Envelope, MailData
@@ -27,14 +28,9 @@ answered: ContextVar[int] = ContextVar("answered", default=0)
 """The `QueueEntry.generation` of the message about which the running task is asking a sink."""
 
 
-@contextmanager
-def answering(generation: int) -> Iterator[None]:
+def answering(generation: int) -> AbstractContextManager[None]:
     """Count the mail that sinks submit within the block as an answer to a message of this generation."""
-    token = answered.set(generation)
-    try:
-        yield
-    finally:
-        answered.reset(token)
+    return setting(answered, generation)
 
 
 async def edit_originated(

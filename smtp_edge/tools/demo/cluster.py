@@ -42,7 +42,7 @@ RESERVATION_OFFSET = 15_000
 
 Other clusters then leave the TCP port alone, even before its server has started or after it was killed.
 """
-_reservations: deque[socket.socket] = deque()
+_reservations: deque[int] = deque()
 RESERVATIONS_MAX = 200
 """Most port reservations that are kept, because each is an open file. Beyond this, the oldest is released."""
 PORT_TRIES_MAX = 200
@@ -446,9 +446,9 @@ def _reserve(port: int) -> bool:
     except OSError:
         reservation.close()
         return False
-    _reservations.append(reservation)
+    _reservations.append(reservation.detach())
     if len(_reservations) > RESERVATIONS_MAX:
-        _reservations.popleft().close()
+        os.close(_reservations.popleft())
     return True
 
 

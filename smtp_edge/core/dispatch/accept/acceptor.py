@@ -238,7 +238,7 @@ class QueueAcceptor:
 
     async def _keep_after(
         self,
-        verdicts: Sequence[Awaitable[Reply | None]],
+        verdicts: Sequence[Callable[[], Awaitable[Reply | None]]],
         message: ReceivedMessage,
         ticket: Ticket,
         groups: Groups,
@@ -247,7 +247,7 @@ class QueueAcceptor:
         classifier: Classifier,
     ) -> Reply:
         """Wait for the verdicts of the hook `admit`, and then refuse, hold or store the message."""
-        for refusal in await asyncio.gather(*verdicts):
+        for refusal in await asyncio.gather(*(verdict() for verdict in verdicts)):
             if refusal is not None:
                 return await self._give_up(message, ticket, refusal)
         at_once = not ticket.holds and self._may_be_claimed(message, groups)

@@ -7,6 +7,7 @@ TLS, and only after both sides have shown a certificate of the cluster.
 from __future__ import annotations
 
 import ssl
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -247,7 +248,8 @@ def load_context(settings: ListenerSettings, *, legacy: bool = False) -> ssl.SSL
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     oldest = ssl.TLSVersion.TLSv1_3 if settings.tls_version_min == "1.3" else ssl.TLSVersion.TLSv1_2
-    context.minimum_version = ssl.TLSVersion.TLSv1 if legacy else oldest
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # the operator has asked for TLS 1.0
+        context.minimum_version = ssl.TLSVersion.TLSv1 if legacy else oldest
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_COMPRESSION
     if legacy:
         context.set_ciphers(LEGACY_CIPHERS)

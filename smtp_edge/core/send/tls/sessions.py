@@ -10,10 +10,10 @@ from __future__ import annotations
 import contextlib
 import ssl
 import sys
-from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from smtp_edge.base.runtime.task_variables import setting
 from smtp_edge.core.send.tls.policy import Level, TlsDemand
 
 LIFETIME_S = 3600.0
@@ -69,14 +69,9 @@ class ResumingTls(ssl.SSLObject):
         super().do_handshake()
 
 
-@contextlib.contextmanager
-def offering(session: ssl.SSLSession | None) -> Iterator[None]:
+def offering(session: ssl.SSLSession | None) -> contextlib.AbstractContextManager[None]:
     """Offer `session` for resumption on the connections that this task opens inside the block."""
-    token = _offered.set(session)
-    try:
-        yield
-    finally:
-        _offered.reset(token)
+    return setting(_offered, session)
 
 
 class TlsSessions:

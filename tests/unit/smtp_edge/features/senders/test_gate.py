@@ -45,7 +45,7 @@ async def submit(
     transfer = Transfer(TOKEN, submitter=via) if via else None
     ticket = Ticket()
     waiting = gate.check(ReceivedMessage(who, envelope, MailData(0, b""), transfer, stranger=stranger), ticket)
-    refusal = waiting and await waiting
+    refusal = waiting and await waiting()
     return str(refusal.code) if refusal else "; ".join(map(str, ticket.holds))
 
 

@@ -132,6 +132,7 @@ async def test_sessions_of_a_listener_that_is_removed_go_on_and_nobody_else_come
             await dial(address)
         assert (await client.say("QUIT")).startswith("221 ")
         assert await client.reply() == ""
+        client.close()
         await listeners.tidy()
         assert listeners.session_count == 0
 

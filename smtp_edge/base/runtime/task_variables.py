@@ -1,0 +1,22 @@
+"""Sets a context variable for a block that awaits."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+@contextmanager
+def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
+    """Give a variable a value within the block."""
+    token, is_abandoned = variable.set(value), False
+    try:
+        yield
+    except GeneratorExit:  # the garbage collector closes an abandoned task, in the context of whichever is running
+        is_abandoned = True
+        raise
+    finally:
+        if not is_abandoned:
+            variable.reset(token)
