@@ -177,4 +177,4 @@ class Nameservers:
 def _end(process: subprocess.Popen[bytes] | None) -> None:
     if process is not None:
         process.kill()
-        process.wait(10)
+        process.wait(30)

@@ -53,7 +53,7 @@ def pgbouncer(server: PostgreSQL, mode: str, size: int = 3) -> Iterator[int]:
         yield port
     finally:
         process.kill()
-        process.wait(10)
+        process.wait(30)
         shutil.rmtree(folder, ignore_errors=True)
 
 

@@ -37,9 +37,18 @@ def admin_calls(cluster: Cluster) -> AdminCalls:
 
 
 def wait_members(cluster: Cluster, calls: AdminCalls, timeout_s: float = 60.0) -> None:
-    """Wait until every relay has a session with every other."""
+    """Wait until every relay has met every other, knows what was taken over, and has a keeper if it wants one.
+
+    Call this after each start of several relays. A relay accepts mail before that, but cannot yet confirm an order.
+    """
+
+    def is_ready(relay: str) -> bool:
+        status = calls.call(relay, "GetStatus")
+        return status is not None and not status.copies.asks and bool(status.copies.keeper or not status.copies.wanted)
+
     count = len(cluster.relays)
     wait_until(lambda: all(calls.members(relay) == count for relay in cluster.relays), timeout_s, "a full mesh")
+    wait_until(lambda: all(map(is_ready, cluster.relays)), timeout_s, "each relay can confirm an order")
 
 
 def wait_no_way(calls: AdminCalls, relays: Collection[str], peer_count: int) -> None:

@@ -17,7 +17,7 @@ from tests.e2e.api_provider import Call, Fault, Provider
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send, wait_kept
 from tests.e2e.releases import from_release, unpack_release
-from tests.e2e.scene import events, wait_until
+from tests.e2e.scene import admin_calls, events, wait_members, wait_until
 from tests.e2e.test_drain import smtpmesh
 
 QUICK = "[queue]\nretry_first_s = 1\nretry_max_s = 2\n"
@@ -165,6 +165,7 @@ def test_a_relay_of_an_earlier_release_routes_through_the_api_exit_of_a_new_one(
         old.server.command = from_release(release, old.server.command)
         new = route(cluster.relays["relay B"], ["api"], provider.configure("mailgun", folder))
         cluster.start()
+        wait_members(cluster, admin_calls(cluster))
         assert send(old, FOR_A_LIST)[0] == 250
         wait_until(lambda: "queued as provider-id-1" in new.server.log.read_text(), 60, "the provider's id in the log")
         wait_until(lambda: "ann@demo.test" in smtpmesh(new, "find", "provider-id-1").stdout, 20, "the id in `find`")

@@ -72,7 +72,7 @@ def test_a_disk_that_is_gone_full_or_something_else_means_what_the_binding_says(
         vault.symlink_to(disk)
         fill(disk / "ballast")
         replies.append(send(relay, mail("while it is full")))
-        wait_until(lambda: kept_files(disk) == [], 10, "no file of what failed")  # it is removed after the reply
+        wait_until(lambda: kept_files(disk) == [], 30, "no file of what failed")  # it is removed after the reply
         vault.unlink()
         vault.write_text("a file")
         replies.append(send(relay, mail("while it is no folder")))

@@ -224,7 +224,7 @@ def through_three_faults(folder: Path, policy: str, temperror: str) -> None:
         replies = [send(relay, mail, sender="sue@plain.test")]
         unbound.send_signal(signal.SIGCONT)
         unbound.kill()
-        unbound.wait(10)
+        unbound.wait(30)
         replies.append(send(relay, mail, sender="sue@plain.test"))
         with mad(servers.port):
             replies.append(send(relay, mail, sender="sue@plain.test"))

@@ -75,7 +75,7 @@ async def test_mail_waits_for_the_primary_in_every_arrangement_of_preferences(fo
             return "".join(relay.server.log.read_text() for relay in relays)
 
         cluster.start()
-        wait_members(cluster, admin_calls(cluster), 60)
+        wait_members(cluster, admin_calls(cluster))
         recipients = await asyncio.to_thread(submit, port, domains)
         await asyncio.to_thread(
             wait_until, lambda: read_logs().count("Connection refused") >= len(recipients), 90, "tries"

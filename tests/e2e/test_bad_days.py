@@ -138,7 +138,7 @@ def test_what_a_dead_machine_held_is_known_to_the_others(folder: Path) -> None:
             )
         cluster.start()
         calls = admin_calls(cluster)
-        wait_members(cluster, calls, 30)
+        wait_members(cluster, calls)
         wait_no_way(calls, ["relay B"], 1)
         left, dead = cluster.relays.values()
         assert [send(dead, MAIL % number)[0] for number in range(3)] == [250] * 3

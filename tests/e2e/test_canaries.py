@@ -19,7 +19,7 @@ from aiosmtpd.controller import Controller
 
 from smtp_edge.tools.demo.cluster import Cluster, find_port
 from tests.e2e.forked import run_command
-from tests.e2e.scene import admin_calls, events, wait_until
+from tests.e2e.scene import admin_calls, events, wait_members, wait_until
 from tests.e2e.test_maildir import dovecot, make_mailbox
 
 TO = "canary@box.test"
@@ -107,6 +107,7 @@ def test_canaries_come_back_through_a_listener_and_only_real_ones_count(folder, 
             provider.deliver = lambda content: send(other, [TO.upper()], content, "bounces@provider.test")
         cluster.start()
         calls = admin_calls(cluster)
+        wait_members(cluster, calls)
         wait_judged(calls, cluster)
         assert providers["a"].canaries[0].startswith(b"DKIM-Signature:")
         assert providers["b"].canaries[0].startswith(b"X-B: 1\r\nDKIM-Signature:")

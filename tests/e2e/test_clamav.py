@@ -85,7 +85,7 @@ class Clamd:
 
     def kill(self) -> None:
         self.process.kill()
-        self.process.wait(10)
+        self.process.wait(30)
 
 
 @contextlib.contextmanager

@@ -92,8 +92,6 @@ def test_each_message_arrives_once(folder: Path, net: Halves) -> None:
         cluster.start()
         wait_members(cluster, admin_calls(cluster))
         relay, *others = cluster.relays.values()
-        for item in cluster.relays.values():
-            wait_until(lambda log=item.server.log: events(log, "copies.whole"), LIMIT_S, "a keeper")  # type: ignore[misc]
         submit(net, relay, range(30))
         net.part()
         wait_until(lambda: any(events(item.server.log, "copies.taken_over") for item in others), LIMIT_S, "a takeover")

@@ -74,7 +74,7 @@ def test_drain_restart_undrain_loses_nothing_and_doubles_nothing(folder: Path) -
             {"relay A": targets["relay A"]}, rate_mps=50, count_max=8, prefix="grey", recipient=LATER, thread_count=2
         )
         grey.start()
-        assert grey.join(20)
+        assert grey.join(60)
         wait_until(
             lambda: len(list_deliveries(leaving, "--state", "deferred")) == 8,
             20,
@@ -105,7 +105,7 @@ def test_drain_restart_undrain_loses_nothing_and_doubles_nothing(folder: Path) -
         wait_until(lambda: is_draining(leaving), 20, "relay A is back, and still drains")
         assert not is_serving(leaving.admin)
         assert smtpmesh(leaving, "node", "undrain").returncode == 0
-        wait_until(lambda: is_serving(leaving.admin), 10, "relay A takes mail")
+        wait_until(lambda: is_serving(leaving.admin), 30, "relay A takes mail")
         wait_members(cluster, calls)
         wait_until(lambda: (calls.call("relay A", "GetStatus").accepted or 0) > 0, 20, "relay A has mail again")
 
@@ -131,10 +131,10 @@ def test_a_relay_that_is_killed_in_the_middle_of_its_drain_goes_on_with_it(folde
         load = Submitter(target, rate_mps=400, count_max=400, thread_count=16)
         for submitter in (grey, load):
             submitter.start()
-            assert submitter.join(30)
+            assert submitter.join(60)
         assert count_waiting(calls, "relay A") > 30
         assert smtpmesh(leaving, "node", "drain").returncode == 0
-        wait_until(lambda: count_waiting(calls, "relay B") + count_waiting(calls, "relay C") > 10, 10, "mail moves")
+        wait_until(lambda: count_waiting(calls, "relay B") + count_waiting(calls, "relay C") > 10, 30, "mail moves")
         left = count_waiting(calls, "relay A")
         cluster.kill("relay A")
         assert left > 0

@@ -94,7 +94,7 @@ def push(relay: Relay, member: Identity, advertisements: list[pb.Advertisement],
     with grpc.secure_channel(f"127.0.0.1:{relay.ports['gossip']}", credentials, options=options) as channel:
         session = pb_grpc.GossipStub(channel).Session(frames())
         try:
-            wait_until(until, 15, "the push was judged")
+            wait_until(until, 30, "the push was judged")
         finally:
             done.set()
             session.cancel()

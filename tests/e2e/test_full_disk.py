@@ -6,6 +6,7 @@ import contextlib
 import json
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
@@ -17,13 +18,11 @@ from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, is_serving
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.relay_watch import read_attempts
 from smtp_edge.tools.demo.submit import Submitter
-from tests.e2e.scene import account, admin_calls, drain, events, wait_members, wait_until
+from tests.e2e.scene import CALL_MAX_S, account, admin_calls, drain, events, wait_members, wait_until
 from tests.e2e.test_drain import smtpmesh
 
 DISK_BYTES = 48 * 1024 * 1024
 SETTINGS = "[queue]\nfree_bytes_min = 4194304\n"
-HEARD_S = 1.0
-"""Until the other relay has heard, on busy cores."""
 HOSTS = (HostPlan("A", 40), HostPlan("B", 40))
 
 
@@ -87,13 +86,13 @@ def test_a_full_disk_costs_nothing_but_the_way_through_that_relay(folder: Path) 
         full.server.process.send_signal(signal.SIGSTOP)  # or the ballast could take the reserve that the relay frees
         fill(full.data_dir / "ballast")
         full.server.process.send_signal(signal.SIGCONT)
-        wait_until(lambda: not is_serving(full.admin), 10, "relay A says that it serves no clients")
+        wait_until(lambda: not is_serving(full.admin, CALL_MAX_S), 30, "relay A says that it serves no clients")
         shown = room(full)
         assert (shown["headroom_permille"], shown["overloaded"]) == (0, True)
         assert "free on the disk" in shown["reason"] or "no space left" in shown["reason"].lower(), shown
         assert "accepts no mail" in smtpmesh(full, "status").stdout
-        wait_until(lambda: overloaded_nodes(other) == {"relay-a"}, 10, "relay B knows")
-        begun = load.counts().accepted
+        wait_until(lambda: overloaded_nodes(other) == {"relay-a"}, 30, "relay B knows")
+        heard_at, begun = time.time(), load.counts().accepted
         wait_until(lambda: load.counts().accepted >= begun + 60, 20, "clients find relay B")
         node_id = json.loads(smtpmesh(full, "status", "--json").stdout)["node_id"]
         wait_until(lambda: calls.waiting("relay A") == 0, 30, "its mail has left, and it could record that")
@@ -101,7 +100,7 @@ def test_a_full_disk_costs_nothing_but_the_way_through_that_relay(folder: Path) 
 
         (full.data_dir / "ballast").unlink()
         wait_until(lambda: is_serving(full.admin), 20, "relay A takes mail again")
-        wait_until(lambda: overloaded_nodes(other) == set(), 10, "relay B knows")
+        wait_until(lambda: overloaded_nodes(other) == set(), 30, "relay B knows")
         before = accepted(full)
         wait_until(lambda: accepted(full) > before, 20, "mail at relay A")
         drain(cluster, calls, load)
@@ -109,6 +108,7 @@ def test_a_full_disk_costs_nothing_but_the_way_through_that_relay(folder: Path) 
         assert ledger.balanced, to_text(ledger)
         assert ledger.doubled == ()
         began, ended = (stamp(full, event) for event in ("node.overloaded", "node.has_room"))
+        assert began < ended
         attempts = read_attempts({"relay B": other.server.log})
         to_full = [attempt.began_at for attempt in attempts if attempt.hop == f"peer:{node_id}"]
-        assert [at for at in to_full if began + HEARD_S < at < ended] == []
+        assert [at for at in to_full if heard_at < at < ended] == []

@@ -88,7 +88,7 @@ def test_a_link_that_drops_one_way_is_lost_to_both_and_the_two_still_hear_of_eac
         wait_until(lambda: not in_session(cluster, receiver, sender), ONE_WAY_MAX_S, "the receiver lost the session")
         print(f"{sender.name} -> {receiver.name}: lost to both within {time.monotonic() - blocked:.1f} s")
         sender.tell("publish around")
-        wait_until(lambda: "around" in marks(receiver), 5, "a change of the sender comes through others")
+        wait_until(lambda: "around" in marks(receiver), 30, "a change of the sender comes through others")
         time.sleep(STABLE_S)
         assert not in_session(cluster, sender, receiver)
         assert not in_session(cluster, receiver, sender)

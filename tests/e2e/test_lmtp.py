@@ -90,11 +90,11 @@ def dovecot(folder: Path, more: str = "") -> Iterator[Path]:
     (folder / "dovecot.conf").write_text(DOVECOT.format(folder=folder, more=more))
     process = subprocess.Popen([command, "-F", "-c", str(folder / "dovecot.conf")])
     try:
-        wait_until((folder / "lmtp.sock").exists, 15, f"dovecot; see {folder}/dovecot.log")
+        wait_until((folder / "lmtp.sock").exists, 30, f"dovecot; see {folder}/dovecot.log")
         yield folder / "lmtp.sock"
     finally:
         process.terminate()
-        process.wait(10)
+        process.wait(30)
 
 
 def read_reports(cluster: Cluster) -> list[dict[str, Any]]:

@@ -29,10 +29,8 @@ def count_events(cluster: Cluster, event: str) -> int:
 
 
 def restart(cluster: Cluster, relay: Relay) -> None:
-    """Start a killed relay, and wait until it has a keeper. It logs that again whenever it finds a better one."""
-    before = len(events(relay.server.log, "copies.whole"))
     cluster.restart(relay.name)
-    wait_until(lambda: len(events(relay.server.log, "copies.whole")) > before, LIMIT_S, "it has a keeper again")
+    wait_members(cluster, admin_calls(cluster))
 
 
 def test_another_relay_delivers_the_mail_of_one_that_died(folder: Path) -> None:
@@ -41,7 +39,6 @@ def test_another_relay_delivers_the_mail_of_one_that_died(folder: Path) -> None:
         wait_members(cluster, admin_calls(cluster))
         relay = cluster.relays["relay A"]
         others = [other for other in cluster.relays.values() if other is not relay]
-        wait_until(lambda: all(events(log, "copies.whole") for log in cluster.logs().values()), LIMIT_S, "keepers")
         cluster.kill("smart host K")
         submit(relay, range(20))
         cluster.kill(relay.name)

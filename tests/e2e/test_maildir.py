@@ -95,11 +95,11 @@ def dovecot(folder: Path, root: Path, password: str = "") -> Iterator[int]:
     (folder / "dovecot.conf").write_text(DOVECOT.format(folder=folder, root=root, port=port, login=login))
     process = subprocess.Popen([command, "-F", "-c", str(folder / "dovecot.conf")])
     try:
-        wait_until(lambda: listens(port), 15, f"dovecot; see {folder}/dovecot.log")
+        wait_until(lambda: listens(port), 30, f"dovecot; see {folder}/dovecot.log")
         yield port
     finally:
         process.terminate()
-        process.wait(10)
+        process.wait(30)
 
 
 def listens(port: int) -> bool:

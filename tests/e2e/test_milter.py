@@ -147,7 +147,7 @@ class Filter:
         """And whatever it has started."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait(10)
+        self.process.wait(30)
 
 
 @contextlib.contextmanager

@@ -47,7 +47,7 @@ class Hook:
 
     def kill(self) -> None:
         self.process.kill()
-        self.process.wait(10)
+        self.process.wait(30)
 
     def settings(self, policy: str, *stages: str) -> str:
         return SINK.format(policy=policy, port=self.port, stages=", ".join(f'"{stage}"' for stage in stages))

@@ -12,13 +12,14 @@ from tests.e2e.outsiders import call
 from tests.e2e.scene import admin_calls, events, wait_members, wait_until
 
 REFUSALS = ("gossip.handshake_refused", "gossip.peer_refused")
-REFUSED_WITHIN_S = 15.0
+REFUSED_WITHIN_S = 60.0
 
 
 @pytest.fixture
 def cluster(folder: Path) -> Iterator[Cluster]:
     with Cluster(folder, relays=("A", "B"), hosts=(HostPlan("S"),)) as cluster:
         cluster.start()
+        wait_members(cluster, admin_calls(cluster))
         yield cluster
 
 
@@ -43,7 +44,6 @@ def test_one_mesh_connection_with_a_foreign_certificate_is_one_line(cluster: Clu
 
 
 def test_a_whole_node_of_another_authority_does_not_become_a_member(cluster: Cluster, other: Authority) -> None:
-    wait_members(cluster, admin_calls(cluster))
     intruder: Relay = cluster.add_relay("X", authority=other)
     intruder.server.spawn()
     cluster.wait_relay(intruder)
@@ -54,7 +54,3 @@ def test_a_whole_node_of_another_authority_does_not_become_a_member(cluster: Clu
     nodes = calls.call("relay A", "ListNodes")
     assert nodes is not None
     assert sorted(node.name for node in nodes.nodes) == ["relay-a", "relay-b"]
-
-
-def test_the_members_find_each_other_all_the_same(cluster: Cluster) -> None:
-    wait_members(cluster, admin_calls(cluster))

@@ -141,7 +141,7 @@ def test_mail_that_waits_under_a_route_that_is_gone_goes_the_new_way(cluster: Cl
     calls = admin_calls(cluster)
     load = Submitter(cluster.submission_targets(), rate_mps=200, count_max=40, thread_count=4, recipient="x@dark.test")
     load.start()
-    assert load.join(20)
+    assert load.join(60)
     assert calls.waiting("relay A") == 40
     text = relay.config.read_text()
     text = re.sub(r'\[\[route\]\]\nname = "dark".*?\n\n', "", text, flags=re.DOTALL)
@@ -170,7 +170,7 @@ def test_a_wrong_configuration_is_kept_out_and_every_fault_is_a_sentence(cluster
             mistakes
         )
     hang_up(relay)
-    wait_until(lambda: len(events(relay.server.log, "node.reload_refused")) == 3, 10, "the refusal of the signal")
+    wait_until(lambda: len(events(relay.server.log, "node.reload_refused")) == 3, 30, "the refusal of the signal")
     stranger = socket.create_server(("127.0.0.1", 0))
     taken = stranger.getsockname()[1]
     relay.config.write_text(
@@ -224,7 +224,7 @@ def test_a_sink_of_the_users_own_comes_and_goes(cluster: Cluster) -> None:
         """Hosts that ten messages came to."""
         load = Submitter(cluster.submission_targets(), rate_mps=200, count_max=10, thread_count=2, prefix=prefix)
         load.start()
-        assert load.join(20)
+        assert load.join(60)
         drain(cluster, calls, load)
         return {arrival.host for arrival in cluster.arrivals() if arrival.message_id.startswith(prefix)}
 

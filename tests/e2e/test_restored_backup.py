@@ -56,7 +56,7 @@ def test_a_restored_node_sends_only_what_still_waited(folder: Path) -> None:
             relay.config.write_text(text.replace(f"port = {keeper.port}", f"port = {port}"))
         cluster.start()
         calls = admin_calls(cluster)
-        wait_members(cluster, calls, 30)
+        wait_members(cluster, calls)
         wait_no_way(calls, ["relay A"], 2)
         node = relays[0]
         assert [send(node, MAIL % number)[0] for number in range(3)] == [250] * 3

@@ -67,7 +67,7 @@ def test_a_rolling_upgrade_loses_nothing_and_doubles_nothing(folder: Path, relea
         for name, relay in relays.items():
             (desk / name).symlink_to(relay.folder)
         cluster.start()
-        wait_members(cluster, admin_calls(cluster), 30)
+        wait_members(cluster, admin_calls(cluster))
         clients = Submitter(cluster.submission_targets(), rate_mps=5, thread_count=6)
         clients.start()
         wait_until(lambda: clients.counts().accepted >= 20, 30, "mail flows")

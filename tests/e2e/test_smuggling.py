@@ -133,6 +133,7 @@ class Smuggler:
         """Nothing more was said."""
         self._socket.sendall(b"QUIT\r\n")
         assert self._lines.read() == b"221 2.0.0 Bye\r\n"
+        self._lines.close()
         self._socket.close()
 
     def _say(self, data: bytes) -> bytes:

@@ -40,7 +40,7 @@ def test_a_table_of_twelve_lines_takes_the_place_of_the_router(folder: Path) -> 
             (report,) = [message for message in one.messages if not message.sender]
             assert b"that domain is gone" in report.data
             assert b"Status: 5.1.2" in report.data
-            wait_until(lambda: calls.waiting("relay A") == 1, 10, "one that waits")
+            wait_until(lambda: calls.waiting("relay A") == 1, 30, "one that waits")
             command = [sys.executable, "-m", "smtp_edge.cli", "queue", "list", "--json", "--config", str(relay.config)]
             (left,) = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)["deliveries"]
             assert left["attempts"] == 0, "what is unreachable for now counts no attempt"

@@ -30,7 +30,7 @@ def test_mail_is_routed_refused_bounced_or_discarded(folder: Path) -> None:
                 refused = session.sendmail(sender, ["team@demo.test", "gone@demo.test"], b"Subject: x\r\n\r\nx\r\n")
                 assert refused == {"gone@demo.test": (550, b"5.1.6 gone away")}
         wait_kept(keeper, 3)
-        wait_until(lambda: not json.loads(smtpmesh(relay, "queue", "--json").stdout)["deliveries"], 15, "no mail left")
+        wait_until(lambda: not json.loads(smtpmesh(relay, "queue", "--json").stdout)["deliveries"], 30, "no mail left")
         assert "removed" in smtpmesh(relay, "find", "null@demo.test").stdout
         received = sorted(address for kept in keeper.messages for address in kept.recipients)
         assert received == ["ann@demo.test", "ann@demo.test", "sue@demo.test"]

@@ -62,7 +62,7 @@ class Endpoint:
 
     def kill(self) -> None:
         self.process.kill()
-        self.process.wait(10)
+        self.process.wait(30)
 
     def lines(self) -> list[dict[str, Any]]:
         return records(self.ledger) if self.ledger.exists() else []

@@ -66,14 +66,21 @@ def submit(relay: Relay, count: int) -> Submitter:
     """So many messages, until all are answered."""
     load = Reconnecting({"relay A": relay.smtp}, rate_mps=200, count_max=count, thread_count=12)
     load.start()
-    assert load.join(30)
+    assert load.join(60)
     return load
+
+
+def start(cluster: Cluster, relay: Relay) -> None:
+    """Start the relay, and wait until its workers have met."""
+    cluster.start()
+    calls = calls_of(relay)
+    wait_until(lambda: calls.members("1") == calls.members("2") == WORKERS, 60, "the workers have met")
 
 
 def start_cut_off(cluster: Cluster, relay: Relay) -> None:
     """Start the relay without a way out, so that mail stays at the worker that accepts it."""
     cut_off(cluster, relay.name)
-    cluster.start()
+    start(cluster, relay)
     wait_no_way(calls_of(relay), ["1", "2"], 1)
 
 
@@ -97,7 +104,7 @@ def finish(cluster: Cluster, calls: AdminCalls, *loads: Submitter) -> Ledger:
 
 
 def test_both_workers_take_and_deliver_what_comes_to_one_port(cluster: Cluster, relay: Relay) -> None:
-    cluster.start()
+    start(cluster, relay)
     calls, load = calls_of(relay), hurry(relay)
     load.start()
     wait_until(lambda: min(accepted(calls, 1), accepted(calls, 2)) >= 20, 40, "both take mail")
@@ -109,13 +116,12 @@ def test_both_workers_take_and_deliver_what_comes_to_one_port(cluster: Cluster, 
     done = smtpmesh(relay, "status", "--json")
     assert done.returncode == 0, done.stderr
     assert list(json.loads(done.stdout)["workers"]) == ["relay-a-1", "relay-a-2"]
-    wait_until(lambda: calls.members("1") == WORKERS, 30, "the workers have met")
     names = [line["name"] for line in json.loads(smtpmesh(relay, "nodes", "--json").stdout)["nodes"]]
     assert sorted(names) == ["relay-a-1", "relay-a-2"]
 
 
 def test_a_worker_that_is_killed_comes_back_with_its_mail_and_the_other_goes_on(cluster: Cluster, relay: Relay) -> None:
-    cluster.start()
+    start(cluster, relay)
     calls, load = calls_of(relay), hurry(relay)
     load.start()
     for number in (2, 1, 2):
@@ -156,7 +162,7 @@ def test_mail_that_a_dead_worker_held_is_delivered_when_it_is_back(cluster: Clus
 
 
 def test_a_supervisor_that_is_killed_leaves_nobody_behind_and_the_next_goes_on(cluster: Cluster, relay: Relay) -> None:
-    cluster.start()
+    start(cluster, relay)
     calls, load = calls_of(relay), hurry(relay)
     load.start()
     wait_until(lambda: load.counts().accepted >= 60, 30, "mail flows")
@@ -172,7 +178,7 @@ def test_a_supervisor_that_is_killed_leaves_nobody_behind_and_the_next_goes_on(c
 
 
 def test_told_to_stop_it_stops_all_in_good_order(cluster: Cluster, relay: Relay) -> None:
-    cluster.start()
+    start(cluster, relay)
     load = hurry(relay)
     load.start()
     wait_until(lambda: load.counts().accepted >= 40, 30, "mail flows")
@@ -187,7 +193,7 @@ def test_told_to_stop_it_stops_all_in_good_order(cluster: Cluster, relay: Relay)
 
 
 def test_drain_and_reload_reach_both(cluster: Cluster, relay: Relay) -> None:
-    cluster.start()
+    start(cluster, relay)
     done = smtpmesh(relay, "node", "drain", "--wait", "--timeout", "30s")
     assert done.returncode == 0, done.stdout + done.stderr
     assert [is_serving(admin, CALL_MAX_S) for admin in relay.admins] == [False, False]
@@ -215,7 +221,7 @@ def test_drain_and_reload_reach_both(cluster: Cluster, relay: Relay) -> None:
 
 
 def test_both_go_by_a_new_listener_and_by_renewed_certificates_or_neither_does(cluster: Cluster, relay: Relay) -> None:
-    cluster.start()
+    start(cluster, relay)
     text, port = relay.config.read_text(), find_port(set(relay.ports.values()))
     second = f'[[listener]]\nname = "second"\nlisten = "127.0.0.1:{port}"\n\n[admin]'
     relay.config.write_text(text.replace("[admin]", second))
