@@ -1,4 +1,4 @@
-"""Real relays under a random mix of overlapping faults: is any accepted mail lost or stuck?
+"""Real relays under a random mix of overlapping faults: is any accepted mail lost, stuck or doubled?
 
     python3 deploy/run.py bench chaos [--queue default|copies|postgres] [--workers 2] [--events] [--limits] [--mixed]
                                       [--minutes 8] [--seed N] [--rate 4]
@@ -9,9 +9,10 @@ time, with copies once every relay has a keeper. The seed decides the mail and t
 
 When the faults are over, held mail is released, as an operator would do. A recipient that got 250 and has then neither
 arrived nor bounced is stuck if a queue lists it, and lost if none does. The exit code is 1 if any is lost or stuck,
-if one that has left has no final event, if a relay logs a bug, or if a sender got more than one message for each node
-beyond its limit (shares are rounded up, and a lost disk takes its last counts along). The folder with logs, queues and
-`faults.log` is then kept. Needs root, for network namespaces.
+if one has arrived twice without a cause that the manual lists, if one that has left has no final event, if a relay logs
+a bug, or if a sender got more than one message for each node beyond its limit (shares are rounded up, and a lost disk
+takes its last counts along). The folder is then kept, with logs, queues, `faults.log`, and `doubled.txt`, which names
+the fault and the cause of each duplicate. Needs root, for network namespaces.
 """
 
 from __future__ import annotations
@@ -24,18 +25,19 @@ import random
 import shutil
 import signal
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from smtp_edge.simulation.faults.history import Trouble
 from tests.bench.lab import testbed, traffic
 from tests.bench.lab.cluster import LabError
-from tests.bench.lab.namespaces import Halves, enter, unavailable
-from tests.bench.lab.testbed import DATABASE, OUTSIDE, Relay, Testbed, send_signal, wait_for
-from tests.bench.lab.traffic import RECIPIENT, Exit, Ledger, build_mail, submit
+from tests.bench.lab.duplicates import report_duplicates, show_time
+from tests.bench.lab.namespaces import Halves, enter
+from tests.bench.lab.testbed import DATABASE, OUTSIDE, START_MAX_S, Relay, Testbed, run_in_folder, send_signal, wait_for
+from tests.bench.lab.traffic import RECIPIENT, Ledger, build_mail, submit
 from tests.e2e.event_endpoint import EventEndpoint
 from tests.e2e.postgresql import postgresql
 from tests.e2e.releases import RELEASES, unpack_release
@@ -49,7 +51,6 @@ BETWEEN_S = 4.0
 """Mean time from one fault to the next. It is less than their mean duration, so they overlap."""
 DURATION_S = (0.5, 14.0)
 """Some faults end before the others notice them, and some after a takeover."""
-START_MAX_S = 120.0
 CALM_MAX_S = 30.0
 CALM_S = 5.0
 """Time without faults before a disk with copies is lost. In it, relays notice that their keeper has gone."""
@@ -81,7 +82,7 @@ class Faults:
     def note(self, text: str) -> None:
         """Append a line to faults.log, with the time in UTC as in the relays' logs."""
         with (self._bed.folder / "faults.log").open("a") as file:
-            print(time.strftime("%H:%M:%S", time.gmtime()), text, file=file)
+            print(show_time(time.time()), text, file=file)
 
     async def play(self, seconds: float) -> None:
         """Begin faults for so long, and return when the last has ended."""
@@ -129,10 +130,11 @@ class Faults:
     async def _down(self, relay: Relay, *, orderly: bool) -> AsyncIterator[None]:
         """End a relay's process, and start it again afterwards."""
         relay.busy = True
-        await asyncio.to_thread(relay.end, orderly=orderly)
-        yield
-        relay.spawn()
-        await wait_for(lambda: not relay.server.alive or self._bed.call(relay, "GetStatus"), START_MAX_S)
+        with self._bed.history.during(Trouble.STOPPED if orderly else Trouble.KILLED, relay.name):
+            await asyncio.to_thread(relay.end, orderly=orderly)
+            yield
+            relay.spawn()
+            await wait_for(lambda: not relay.server.alive or self._bed.call(relay, "GetStatus"), START_MAX_S)
         relay.busy = False
 
     # -- the faults ----------------------------------------------------------------------------------------------------
@@ -145,9 +147,10 @@ class Faults:
         """Kill one worker of a relay. Its supervisor starts it again."""
         relay = fault.relay
         relay.busy = True
-        send_signal(relay.list_processes()[1:][-1:], signal.SIGKILL)
-        await asyncio.sleep(fault.duration_s)
-        await wait_for(lambda: self._bed.call(relay, "GetStatus"), START_MAX_S)
+        with self._bed.history.during(Trouble.KILLED, relay.name):
+            send_signal(relay.list_processes()[1:][-1:], signal.SIGKILL)
+            await asyncio.sleep(fault.duration_s)
+            await wait_for(lambda: self._bed.call(relay, "GetStatus"), START_MAX_S)
         relay.busy = False
 
     async def refuse_events(self, fault: Fault) -> None:
@@ -167,9 +170,10 @@ class Faults:
     async def freeze(self, fault: Fault) -> None:
         relay, processes = fault.relay, fault.relay.list_processes()
         relay.busy = True
-        send_signal(processes, signal.SIGSTOP)
-        await asyncio.sleep(fault.duration_s)
-        send_signal(processes, signal.SIGCONT)
+        with self._bed.history.during(Trouble.FROZEN, relay.name):
+            send_signal(processes, signal.SIGSTOP)
+            await asyncio.sleep(fault.duration_s)
+            send_signal(processes, signal.SIGCONT)
         relay.busy = False
 
     async def cut_one_way(self, fault: Fault) -> None:
@@ -189,9 +193,10 @@ class Faults:
 
     async def lose_replies(self, fault: Fault) -> None:
         """Break a connection to a relay's mesh port in place of its next reply, once a second."""
-        for _ in range(int(fault.duration_s) + 1):
-            fault.relay.replies_to_lose = 1
-            await asyncio.sleep(1)
+        with self._bed.history.during(Trouble.RESETS, fault.relay.name):
+            for _ in range(int(fault.duration_s) + 1):
+                fault.relay.replies_to_lose = 1
+                await asyncio.sleep(1)
         fault.relay.replies_to_lose = 0
 
     async def drain(self, fault: Fault) -> None:
@@ -229,6 +234,7 @@ class Faults:
 
     async def lose_disk(self, fault: Fault) -> None:
         async with self._down(fault.relay, orderly=False):
+            self._bed.history.add(Trouble.NEW_DISK, fault.relay.name)
             shutil.rmtree(fault.relay.folder / "data")
             (fault.relay.folder / "data").mkdir(mode=0o700)
             await asyncio.sleep(fault.duration_s)
@@ -236,6 +242,7 @@ class Faults:
     async def restore_disk(self, fault: Fault) -> None:
         folder = fault.relay.folder
         async with self._down(fault.relay, orderly=False):
+            self._bed.history.add(Trouble.NEW_DISK, fault.relay.name)
             shutil.rmtree(folder / "data")
             shutil.copytree(folder / "backup", folder / "data")
             await asyncio.sleep(fault.duration_s)
@@ -268,57 +275,50 @@ def find_unreported(ledger: Ledger, endpoint: EventEndpoint | None) -> set[str]:
     if endpoint is None:
         return set()
     final = {event["data"]["recipient"] for event in endpoint.events[:] if event["type"] in ("relayed", "failed")}
-    return ledger.accepted - ledger.find_missing() - final
+    return ledger.accepted.keys() - ledger.find_missing() - final
 
 
-async def settle(bed: Testbed, ledger: Ledger, endpoint: EventEndpoint | None) -> set[str]:
-    """Release held mail, and wait while missing mail or events arrive. Return the missing recipients that were held."""
+async def settle(bed: Testbed, ledger: Ledger, endpoint: EventEndpoint | None) -> None:
+    """Release held mail, and wait while missing mail or events arrive."""
 
     def find_awaited() -> tuple[set[str], set[str]]:
         return ledger.find_missing(), find_unreported(ledger, endpoint)
 
-    held: set[str] = set()
     progress_at = time.monotonic()
     while any(awaited := find_awaited()) and time.monotonic() - progress_at < STALL_MAX_S:
         if await wait_for(lambda: find_awaited() != awaited, 20):
             progress_at = time.monotonic()
-        elif (found := await list_queued(bed, "--state", "held") & awaited[0]) or awaited[1]:
-            held |= found
+        elif (held := await list_queued(bed, "--state", "held")) & awaited[0] or awaited[1]:
+            ledger.released = dict.fromkeys(held, time.time()) | ledger.released
             await asyncio.gather(*(relay.run("queue", "release", "--all") for relay in bed.relays.values()))
     await wait_for(lambda: all(bed.calls.waiting(node) == 0 for node in bed.nodes), 20)  # for late duplicates
-    return held
 
 
-async def start(bed: Testbed, host: Exit, database_port: int, endpoint: EventEndpoint | None) -> asyncio.Server:
-    """Start the relays, wait until they form a mesh, and return the smart host's server."""
-    server = await asyncio.start_server(host.serve, bed.net.host(OUTSIDE), testbed.SMTP_PORT, limit=2**20)
+async def prepare(bed: Testbed, database_port: int, endpoint: EventEndpoint | None) -> None:
+    """Give the relays their ways to the database and to the endpoint, and a first backup."""
     if database_port:
         await bed.forward(DATABASE, testbed.DATABASE_PORT, ("127.0.0.1", database_port))
     for name, relay in bed.relays.items():
-        for ahead in range(len(relay.nodes)):
-            await bed.forward(name, testbed.FORWARDED_PORT + ahead, (bed.net.host(name), testbed.MESH_PORT + ahead))
         if endpoint is not None:
             await bed.forward(name, endpoint.port, ("127.0.0.1", endpoint.port), loopback=True)
         shutil.copytree(relay.folder / "data", relay.folder / "backup")
-        relay.spawn()
-    if not await wait_for(lambda: all(bed.calls.members(node) == len(bed.nodes) for node in bed.nodes), START_MAX_S):
-        raise LabError("the relays form no mesh")
-    return server
 
 
 async def run(bed: Testbed, options: argparse.Namespace, database_port: int, endpoint: EventEndpoint | None) -> bool:
     """Play one run and print its ledger. Return True if it has passed."""
     ledger, done = Ledger(), asyncio.Event()
-    host, faults = Exit(ledger), Faults(bed, options.queue, endpoint, random.Random(f"faults {options.seed}"))
-    with contextlib.closing(bed), contextlib.closing(await start(bed, host, database_port, endpoint)):
+    faults = Faults(bed, options.queue, endpoint, random.Random(f"faults {options.seed}"))
+    with contextlib.closing(bed):
+        await prepare(bed, database_port, endpoint)
+        host = await bed.start(ledger)
         async with asyncio.TaskGroup() as group:
             supervisor = group.create_task(faults.supervise())
             mail = group.create_task(send_mail(bed, ledger, options, done))
             await faults.play(options.minutes * 60)
             done.set()
             await mail
-            host.defers = False
-            held = await settle(bed, ledger, endpoint)
+            host.defer_s = 0
+            await settle(bed, ledger, endpoint)
             queued = await list_queued(bed)
             supervisor.cancel()
         stuck, lost = ledger.find_missing() & queued, ledger.find_missing() - queued
@@ -328,25 +328,29 @@ async def run(bed: Testbed, options: argparse.Namespace, database_port: int, end
     kinds = ", ".join(f"{kind} {count}" for kind, count in faults.played.most_common())
     print(f"faults: {kinds}; {faults.overlapping} began during another")
     print(
-        f"bounced {len(ledger.bounced)}, held and released {len(held)}, changed {ledger.changed},"
+        f"bounced {len(ledger.bounced)}, held and released {len(ledger.released)}, changed {ledger.changed},"
         f" refused but delivered {len(ledger.refused & ledger.arrived.keys())},"
         f" second copies left in a queue {len(queued & ledger.arrived.keys())}"
     )
     if endpoint is not None:
         print(f"events {len(endpoint.events)}, recipients without a final event {len(unreported)}")
-    if bugs := Counter(f"{name} {event}" for name, relay in bed.relays.items() for event in relay.list_bugs()):
+    if bugs := bed.list_bugs():
         print(f"bugs in the logs: {dict(bugs)}")
     peak, doubled = ledger.find_bulk_peak(), ledger.find_doubled()
     if options.limits:
         print(
             f"under a limit of {traffic.BULK_PER_MINUTE} a minute: accepted {len(ledger.bulk)}, at most {peak} in one"
         )
-    print(f"accepted {len(ledger.accepted)}, lost {len(lost)}, doubled {len(doubled)}, stuck {len(stuck)}")
-    for title, recipients in {"lost": lost, "stuck": stuck, "doubled": doubled, "unreported": unreported}.items():
+    unexplained = report_duplicates(bed, ledger)
+    print(
+        f"accepted {len(ledger.accepted)}, lost {len(lost)}, stuck {len(stuck)},"
+        f" doubled {len(doubled)}, of them without a cause {len(unexplained)}"
+    )
+    for title, recipients in {"lost": lost, "stuck": stuck, "unreported": unreported}.items():
         (bed.folder / f"{title}.txt").write_text("".join(f"{recipient}\n" for recipient in sorted(recipients)))
     if not ledger.accepted:
         raise LabError("no mail was accepted")
-    return not (lost or stuck or unreported or bugs or peak > traffic.BULK_PER_MINUTE + len(bed.nodes))
+    return not (lost or stuck or unexplained or unreported or bugs or peak > traffic.BULK_PER_MINUTE + len(bed.nodes))
 
 
 def set_up_and_run(folder: Path, options: argparse.Namespace) -> bool:
@@ -390,18 +394,7 @@ def main() -> int:
     parser.add_argument("--rate", type=float, default=4.0, help="messages a second")
     parser.add_argument("--relays", type=int, choices=(3, 4, 5), default=3)
     parser.add_argument("--keep", action="store_true", help="keep the folder also if the run passes")
-    options = parser.parse_args()
-    if reason := unavailable():
-        sys.exit(f"bench chaos {reason}")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that processes and namespaces are removed
-    folder = Path(tempfile.mkdtemp(prefix="smtpmesh-chaos-"))
-    print(f"--queue {options.queue} --seed {options.seed} in {folder}", flush=True)
-    passed = set_up_and_run(folder, options)
-    if passed and not options.keep:
-        shutil.rmtree(folder)
-    else:
-        print(f"kept: {folder}")
-    return int(not passed)
+    return run_in_folder("chaos", parser.parse_args(), set_up_and_run)
 
 
 if __name__ == "__main__":

@@ -134,6 +134,12 @@ class Halves(Names):
         """Words before a command that is to run there."""
         return ["ip", "netns", "exec", self._spaces[member]]
 
+    def add_address(self, member: str, alias: str) -> str:
+        """Give a member a further address and return it. `block` can drop what is sent to it, by the name `alias`."""
+        self.members.append(alias)
+        ip("-n", self._spaces[member], "addr", "add", f"{self.host(alias)}/24", "dev", "eth0")
+        return self.host(alias)
+
     def part(self) -> None:
         """Nothing passes between the halves; nobody's own interface goes down."""
         ip("-n", self._middle, "link", "set", "cable", "down")

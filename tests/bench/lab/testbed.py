@@ -1,4 +1,4 @@
-"""The relays of `bench chaos`, each in a network namespace of its own, with the means to break and mend them.
+"""Real relays, each in a network namespace of its own, with the means to break and mend them.
 
 This process moves into one more namespace, from which it plays clients and smart host. It also forwards the
 connections to each relay's mesh port, so that it can lose replies, and those to the database and to the endpoint
@@ -7,28 +7,36 @@ for delivery events.
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import json
+import math
 import os
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 from gossip.pki.identity import Authority
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import list_workers
+from smtp_edge.simulation.faults.history import FaultHistory, Trouble
 from smtp_edge.tools.demo.cluster import SOURCE_ROOT, DemoProcess, issue_identity
 from smtp_edge.tools.demo.relay_watch import AdminCalls, LogReader
 from tests.bench.lab.account import descendants, is_alive
-from tests.bench.lab.namespaces import Halves, call_inside
+from tests.bench.lab.cluster import LabError
+from tests.bench.lab.namespaces import Halves, call_inside, unavailable
+from tests.bench.lab.traffic import Exit, Ledger
 from tests.e2e.releases import from_release
 
 OUTSIDE, DATABASE = "outside", "database"
@@ -36,7 +44,8 @@ OUTSIDE, DATABASE = "outside", "database"
 SMTP_PORT, GOSSIP_PORT, MESH_PORT, FORWARDED_PORT, DATABASE_PORT = 2525, 7946, 2600, 2700, 5432
 """Further workers use the ports that follow those of gossip, of the mesh, and of its forwarder."""
 POLL_S = 0.25
-COMMAND_MAX_S = 300.0
+START_MAX_S, COMMAND_MAX_S = 120.0, 300.0
+IN_DOUBT_HOLD_S = 5
 CONFIGURATION = """\
 [node]
 name = "{name}"
@@ -88,7 +97,7 @@ format = "json"
 {sections}
 [queue]
 retry_first_s = 2
-in_doubt_hold_s = 5
+in_doubt_hold_s = {IN_DOUBT_HOLD_S}
 """
 
 
@@ -109,9 +118,10 @@ class Relay:
     busy: bool = False
     """A fault has control of its process."""
     replies_to_lose: int = 0
-    keepers: dict[str, str] = field(default_factory=dict)
-    """For each of its workers, the node that has a copy of all that worker's mail, according to the log."""
     log: LogReader = field(init=False)
+    _lines: list[dict[str, Any]] = field(default_factory=list)
+    _started: int = 0
+    """The number of lines that its log had at its last start."""
 
     def __post_init__(self) -> None:
         self.log = LogReader(self.name, self.server.log)
@@ -125,23 +135,37 @@ class Relay:
 
     def has_keeper(self) -> bool:
         """Return True if its log says that other relays have a copy of all its mail."""
-        for line in self.log.read():
+        keepers: dict[str, str] = {}
+        for line in self._read_log()[self._started :]:
             event, node = line.get("event"), line.get("node", "")
             if event == "copies.whole":
-                self.keepers[node] = line["keeper"]
-            elif event == "queue.open" or (event == "copies.no_keeper" and line["relay"] == self.keepers.get(node)):
-                self.keepers.pop(node, None)
-        return all(self.keepers.get(node) for node in self.nodes)
+                keepers[node] = line["keeper"]
+            elif event == "queue.open" or (event == "copies.no_keeper" and line["relay"] == keepers.get(node)):
+                keepers.pop(node, None)
+        return all(keepers.get(node) for node in self.nodes)
 
     def spawn(self) -> None:
         """Start its process."""
-        self.has_keeper()  # skips the lines of the process before
-        self.keepers.clear()
+        self._started = len(self._read_log())
         self.server.spawn()
+
+    def list_events(self, event: str) -> list[dict[str, Any]]:
+        """Return the lines of its log that have this event, each with its Unix time in `at`."""
+        lines = (line for line in self._read_log() if line.get("event") == event)
+        return [line | {"at": _parse_time(line["timestamp"])} for line in lines]
+
+    def list_lost_spans(self) -> list[tuple[float, float]]:
+        """Return the spans of Unix time of which it has reported that the database lost their commits."""
+        lines = self.list_events("queue.database_lost_commits")
+        return [(_parse_time(line["since"]), _parse_time(line["until"])) for line in lines if "since" in line]
+
+    def _read_log(self) -> list[dict[str, Any]]:
+        self._lines += self.log.read()
+        return self._lines
 
     def list_bugs(self) -> list[str]:
         """Return the event of each line in its log that reports an exception in its own code."""
-        events = (str(line.get("event")) for line in LogReader(self.name, self.server.log).read())
+        events = (str(line.get("event")) for line in self._read_log())
         return [event for event in events if event.endswith(".bug") or event == "task.failed"]
 
     def list_processes(self) -> list[int]:
@@ -185,8 +209,10 @@ class Testbed:
     ) -> None:
         """Write the files of each relay in `releases`. All get the keys `queue` in `[queue]`, and `sections`."""
         self.folder, self.net, self._workers, self._sections = folder, net, list_workers(workers), sections
+        self.history = FaultHistory(time.time)
+        """The faults that were played. The testbed records cuts; whoever plays another fault records it."""
         self._blocked: Counter[tuple[str, str]] = Counter()
-        self._forwarders: list[asyncio.Server] = []
+        self._servers: list[asyncio.Server] = []
         authority = Authority.create("chaos", at=datetime.now(UTC))
         self.relays = {name: self._add(name, authority, releases, queue) for name in releases}
         sockets = {
@@ -215,6 +241,7 @@ class Testbed:
             join=json.dumps([f"{self.net.host(other)}:{GOSSIP_PORT}" for other in releases if other != name]),
             exit=exit_keys,
             gate=exit_keys if name == next(iter(releases)) else "elsewhere = true",
+            IN_DOUBT_HOLD_S=IN_DOUBT_HOLD_S,
             SMTP_PORT=SMTP_PORT,
             GOSSIP_PORT=GOSSIP_PORT,
             MESH_PORT=MESH_PORT,
@@ -225,17 +252,33 @@ class Testbed:
         nodes = [worker.name_of(name) for worker in self._workers]
         return Relay(name, folder, releases[name], server, common, {"retry_max_s": 10} | queue, nodes)
 
+    async def start(self, ledger: Ledger, defer_s: float = math.inf) -> Exit:
+        """Start the smart host and the relays, wait until they form a mesh, and return the smart host."""
+        host = Exit(ledger, {self.net.host(name): name for name in self.relays}, defer_s)
+        self._servers.append(await asyncio.start_server(host.serve, self.net.host(OUTSIDE), SMTP_PORT, limit=2**20))
+        for name, relay in self.relays.items():
+            for ahead in range(len(relay.nodes)):
+                await self.forward(name, FORWARDED_PORT + ahead, (self.net.host(name), MESH_PORT + ahead))
+            relay.spawn()
+        if not await wait_for(lambda: {self.calls.members(it) for it in self.nodes} == {len(self.nodes)}, START_MAX_S):
+            raise LabError("the relays form no mesh")
+        return host
+
     def close(self) -> None:
-        """Kill the relays and stop forwarding."""
+        """Kill the relays, and stop the smart host and the forwarders."""
         for relay in self.relays.values():
             relay.end()
-        for forwarder in self._forwarders:
-            forwarder.close()
+        for server in self._servers:
+            server.close()
         self.calls.close()
 
     def call(self, relay: Relay, method: str) -> bool:
         """Call the admin service of each worker of a relay, and return True if all have answered. This blocks."""
         return None not in [self.calls.call(node, method) for node in relay.nodes]
+
+    def list_bugs(self) -> Counter[str]:
+        """Count the lines in the logs that report an exception in a relay's own code, by relay and event."""
+        return Counter(f"{name} {event}" for name, relay in self.relays.items() for event in relay.list_bugs())
 
     @contextlib.contextmanager
     def cut(self, pairs: Sequence[tuple[str, str]]) -> Iterator[None]:
@@ -243,9 +286,13 @@ class Testbed:
         for pair in pairs:
             self._blocked[pair] += 1
             self.net.block(*pair)
+        ends = {end for pair in pairs for end in (pair, pair[::-1])}  # TCP needs both directions
+        spells = [self.history.add(Trouble.CUT, *end, math.inf) for end in sorted(ends)]
         try:
             yield
         finally:
+            for spell in spells:
+                spell.ended = time.time()
             for pair in pairs:
                 self._blocked[pair] -= 1
                 if not self._blocked[pair]:
@@ -261,7 +308,22 @@ class Testbed:
                 await asyncio.gather(_pump(reader, requests, None), _pump(replies, writer, source))
 
         listener = call_inside(self.net.space(member), lambda: socket.create_server((host, port)))
-        self._forwarders.append(await asyncio.start_server(serve, sock=listener))
+        self._servers.append(await asyncio.start_server(serve, sock=listener))
+
+
+def run_in_folder(bench: str, options: argparse.Namespace, run: Callable[[Path, argparse.Namespace], bool]) -> int:
+    """Run a benchmark in a new folder, which is kept if `run` returns False or with `--keep`. Return the exit code."""
+    if reason := unavailable():
+        sys.exit(f"bench {bench} {reason}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that processes and namespaces are removed
+    folder = Path(tempfile.mkdtemp(prefix=f"smtpmesh-{bench}-"))
+    print(f"--seed {options.seed} in {folder}", flush=True)
+    passed = run(folder, options)
+    if passed and not options.keep:
+        shutil.rmtree(folder)
+    else:
+        print(f"kept: {folder}")
+    return int(not passed)
 
 
 def build_command(folder: Path, release: Path | None, *words: str | Path) -> list[str]:
@@ -285,6 +347,10 @@ async def wait_for(condition: Callable[[], object], limit_s: float) -> bool:
             return False
         await asyncio.sleep(POLL_S)
     return True
+
+
+def _parse_time(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
 
 
 async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: Relay | None) -> None:
