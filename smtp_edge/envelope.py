@@ -67,7 +67,7 @@ class Recipient:
         object.__setattr__(self, "domain", domain.lower() if at else "")
 
 
-@value
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class MailData:
     """The dot-stuffed content of a message, either in memory (`inline`) or in a spool file (`path`)."""
 
@@ -77,6 +77,13 @@ class MailData:
     path: Path | None = None
     header: bytes = b""
     """Up to `HEADER_KEPT_MAX` bytes of the header with its empty line, kept for bounces and loop detection."""
+    has_no_dots: bool = field(default=False, compare=False)
+    """True if the data is known to have no line that begins with a dot, so that it needs no unstuffing."""
+    is_plain: bool = field(default=False, compare=False)
+    """True if the data is known to be 7-bit text in lines of at most 998 bytes, which every server accepts.
+
+    Both facts are found while the data arrives, and spare later steps a scan. They are not stored in the queue.
+    """
 
 
 HEADER_KEPT_MAX = 64 * 1024

@@ -34,6 +34,7 @@ from tests.unit.smtp_edge.core.receive.listening import (
     HOSTNAME,
     QUEUE,
     Remembering,
+    SmallMailMemory,
     build_identity,
     chain_of,
     open_listener,
@@ -149,7 +150,7 @@ async def _open(script: Script, door: Open, directory: Path, scenery: Scenery) -
     access = tuple(parse_section(AccessSettings, rule) for rule in settings.pop("access", ()))
     sections = settings.pop("sink", ())
     sinks = chain_of(directory, *sections) if sections else None
-    shared = SharedListenerOptions(HOSTNAME, QUEUE, access=access, sinks=sinks)
+    shared = SharedListenerOptions(HOSTNAME, QUEUE, memory=SmallMailMemory(), access=access, sinks=sinks)
     answers = {key: _reply(settings.pop(key)) for key in ("admission", "answer") if key in settings}
     if settings.get("tls", "none") != "none":
         settings |= {"certificate": scenery.certificate, "key": scenery.key}

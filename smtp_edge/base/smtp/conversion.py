@@ -10,14 +10,15 @@ Only the parts and fields that need it are changed. That may break a DKIM signat
 CannotConvert is raised for a local part beyond ASCII, which only its own host could spell differently, for
 multipart/signed, whose signature would break, and for a message beyond the limits below.
 
-Time and memory are linear in the size of the message. That can still be seconds, so convert in a thread. The work is
-done in small pieces, which lets the event loop run meanwhile (see `transfer_encoding`).
+Time is linear in the size of the message. That can still be seconds, so convert in a thread. The work is done in small
+pieces (see `views`), which lets the event loop run meanwhile. `convert_body` needs no more memory than a few pieces.
 """
 
 from __future__ import annotations
 
 import contextlib
 import re
+from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
@@ -31,15 +32,14 @@ from smtp_edge.base.smtp.header_encoding import (
     find_parameter,
     guess_charset,
 )
-from smtp_edge.base.smtp.line_ends import has_bare
+from smtp_edge.base.smtp.line_ends import has_bare, skip_short_lines
 from smtp_edge.base.smtp.transfer_encoding import (
-    PIECE_BYTES,
     decode_quoted_printable,
     encode_base64,
     encode_quoted_printable,
     rewrap_base64,
-    split_pieces,
 )
+from smtp_edge.base.smtp.views import PIECE_BYTES, View, split_pieces
 
 __all__ = [
     "ANY_TEXT",
@@ -51,12 +51,13 @@ __all__ = [
     "Conversion",
     "FormCheck",
     "convert_address",
+    "convert_body",
     "convert_message",
     "convert_stuffed",
 ]
 
 CONVERTED_BYTES_MAX = 64 * 1024 * 1024
-"""The largest message that callers should convert. Conversion needs several times the message's size in memory."""
+"""The largest message that callers should convert. `convert_stuffed` needs several times that size in memory."""
 PARTS_DEPTH_MAX = 50
 """The deepest nesting of MIME parts that is converted. It bounds the recursion, and how often a byte is scanned."""
 PARTS_COUNT_MAX = 10_000
@@ -65,7 +66,7 @@ HEADER_BYTES_MAX = 1024 * 1024
 
 _FIELD_NAME = re.compile(rb"([!-9;-~]{1,900})[ \t]*:")
 _FIELD_END = re.compile(rb"\r\n(?![ \t])")
-_DELIMITER_END = re.compile(rb"(--)?[ \t]*(\r\n|\Z)")
+_DELIMITER_END = re.compile(rb"(--)?[ \t]*(?:\r\n|\r?\Z)")
 _FIELD_BLOCKS = ("message/delivery-status", "message/disposition-notification", "message/feedback-report")
 """The media types whose body consists of header fields, and must not get a transfer encoding."""
 _PLAIN_BYTES = bytes(byte if byte < 0x80 else ord("?") for byte in range(256)).translate(
@@ -84,20 +85,15 @@ class Capabilities:
     line_bytes_max: int = LINE_BYTES_MAX
     """The longest line that the server accepts, without its CRLF; 0 for no limit."""
 
-    def take(self, data: bytes | memoryview) -> bool:
+    def take(self, data: bytes | View) -> bool:
         """Return True if these body lines can be sent unchanged."""
         check = FormCheck(self)
         return all(map(check.feed, split_pieces(data))) and check.finish()
 
     def take_lines(self, data: bytes) -> bool:
         """Return True if no line is too long."""
-        start = 0
-        while 0 < self.line_bytes_max < len(data) - start:
-            end = data.rfind(b"\r\n", start, start + self.line_bytes_max + 2)
-            if end < 0:
-                return False
-            start = end + 2
-        return True
+        limit = self.line_bytes_max
+        return not 0 < limit < len(data) or len(data) - skip_short_lines(data, limit) <= limit
 
 
 SEVEN_BIT = Capabilities()
@@ -106,10 +102,13 @@ ANY_TEXT = Capabilities(eight_bit=True, line_bytes_max=0)
 
 
 class FormCheck:
-    """Checks whether a server can take text that arrives in chunks without conversion."""
+    """Checks whether a server can take text that arrives in chunks without conversion.
 
-    def __init__(self, server: Capabilities) -> None:
-        self._server = server
+    `has_crlf_only` says that the caller has checked the line ends already.
+    """
+
+    def __init__(self, server: Capabilities, *, has_crlf_only: bool = False) -> None:
+        self._server, self._has_crlf_only = server, has_crlf_only
         self._line = b""
         """The end of the previous chunk, as far as the next chunk can make it an overlong line or a CRLF."""
 
@@ -118,7 +117,8 @@ class FormCheck:
         server, data = self._server, self._line + chunk
         text = data.removesuffix(b"\r")
         self._line = data[max(text.rfind(b"\n") + 1, len(text) - server.line_bytes_max) :]
-        return (server.eight_bit or text.isascii()) and server.take_lines(text) and _is_text(text)
+        fits = (server.eight_bit or text.isascii()) and server.take_lines(text)
+        return fits and (b"\0" not in text if self._has_crlf_only else _is_text(text))
 
     def finish(self) -> bool:
         """Return False if the text ends in a bare CR."""
@@ -142,6 +142,17 @@ def convert_message(content: bytes, server: Capabilities) -> Conversion:
     return Conversion(converted, ("DKIM",) if signed else ())
 
 
+def convert_body(header: bytes, body: View, server: Capabilities) -> Iterator[bytes]:
+    """Convert a message that is given as its header, with the empty line, and its body. Neither is dot-stuffed.
+
+    Yield the whole new header, and then the new body in pieces. Raises CannotConvert, possibly after some pieces.
+    """
+    fields, blank, rest = _split(memoryview(header))
+    if rest:
+        raise CannotConvert("the name of a header field is too long")
+    return _Converter(server).convert_split(fields, blank, body, 0, is_message=True)
+
+
 def convert_stuffed(stuffed: bytes, server: Capabilities) -> Conversion:
     """Convert dot-stuffed mail data. The result is dot-stuffed too, and ends in CRLF. Raises CannotConvert."""
     unstuff = Unstuff()
@@ -158,22 +169,33 @@ class _Converter:
         self._parts_count = 0
 
     def convert_entity(
-        self, content: memoryview, depth: int, *, is_message: bool = False, default_kind: str = "text/plain"
+        self, content: View, depth: int, *, is_message: bool = False, default_kind: str = "text/plain"
     ) -> Iterator[bytes]:
         """Yield the converted header and body of a message or a part. `default_kind` applies without Content-Type."""
+        return self.convert_split(*_split(content), depth, is_message=is_message, default_kind=default_kind)
+
+    def convert_split(
+        self,
+        fields: list[bytes],
+        blank: bytes,
+        body: View,
+        depth: int,
+        *,
+        is_message: bool,
+        default_kind: str = "text/plain",
+    ) -> Iterator[bytes]:
+        """Do as `convert_entity` does, for content that is split already. The first piece is the whole header."""
         self._count_part(depth)
-        fields, blank, body = _split(content)
         pieces, encoding = self._convert_body(fields, body, depth, default_kind)
-        for field in fields:
-            if not (encoding and _name(field) == b"content-transfer-encoding"):
-                yield self._convert_field(field)
+        kept = [field for field in fields if not (encoding and _name(field) == b"content-transfer-encoding")]
+        header = [self._convert_field(field) for field in kept]
         if encoding:
             if is_message and _find(fields, b"mime-version") is None:
-                yield b"MIME-Version: 1.0\r\n"
+                header.append(b"MIME-Version: 1.0\r\n")
             if _find(fields, b"content-type") is None and default_kind == "text/plain":
-                yield f"Content-Type: text/plain; charset={guess_charset(*split_pieces(body))}\r\n".encode()
-            yield f"Content-Transfer-Encoding: {encoding}\r\n".encode()
-        yield b"\r\n" if encoding else blank
+                header.append(f"Content-Type: text/plain; charset={guess_charset(split_pieces(body))}\r\n".encode())
+            header.append(f"Content-Transfer-Encoding: {encoding}\r\n".encode())
+        yield b"".join([*header, b"\r\n" if encoding else blank])
         yield from pieces
 
     def _count_part(self, depth: int) -> None:
@@ -182,7 +204,7 @@ class _Converter:
             raise CannotConvert("the message has too many parts, or they are nested too deeply")
 
     def _convert_body(
-        self, fields: list[bytes], body: memoryview, depth: int, default_kind: str
+        self, fields: list[bytes], body: View, depth: int, default_kind: str
     ) -> tuple[Iterable[bytes], str]:
         """Return the body and its new transfer encoding, which is empty if the declared one stays."""
         server = self._server
@@ -208,33 +230,31 @@ class _Converter:
             return self.convert_entity(body, depth + 1, is_message=True), identity
         if kind == "message/global":
             with contextlib.suppress(CannotConvert):  # unlike message/rfc822, this type may be encoded as a whole
-                return list(self.convert_entity(body, depth + 1, is_message=True)), identity
+                deque(self.convert_entity(body, depth + 1, is_message=True), maxlen=0)
+                return self.convert_entity(body, depth + 1, is_message=True), identity
         return _encode_body(body, kind, encoding)
 
-    def _convert_parts(self, body: memoryview, kind: str, boundary: str, depth: int) -> Iterator[bytes]:
+    def _convert_parts(self, body: View, kind: str, boundary: str, depth: int) -> Iterator[bytes]:
         """Yield the converted parts of a multipart, with the delimiters, the preamble and the epilogue."""
         delimiter = b"--" + boundary.encode("utf-8", "surrogateescape")
         if not (boundary.isascii() and boundary.isprintable()) or len(delimiter) + 2 > LINE_BYTES_MAX:
             raise CannotConvert("a MIME boundary is longer than a line, or is not ASCII")
         default_kind = "message/rfc822" if kind == "multipart/digest" else "text/plain"  # RFC 2046 section 5.1.5
 
-        def convert(text: memoryview) -> Iterable[bytes]:
+        def convert(text: View) -> Iterable[bytes]:
             return self.convert_entity(text, depth, default_kind=default_kind) if in_part else self._to_plain(text)
 
         start, in_part = 0, False
-        for at in _find_lines(body, delimiter):
-            found = _DELIMITER_END.match(body, at + len(delimiter))
-            if found is None:
-                continue
+        for at, is_last, line_end, after in _find_delimiters(body, delimiter):
             end = max(start, at - 2)  # the CRLF before a delimiter belongs to the delimiter
             yield from convert(body[start:end])
-            yield bytes(body[end:at]) + delimiter + (found[1] or b"") + found[2]
-            start, in_part = found.end(), not found[1]
+            yield bytes(body[end:at]) + delimiter + b"--" * is_last + line_end
+            start, in_part = after, not is_last
             if not in_part:
                 break
         yield from convert(body[start:])
 
-    def _convert_blocks(self, body: memoryview, depth: int) -> Iterator[bytes]:
+    def _convert_blocks(self, body: View, depth: int) -> Iterator[bytes]:
         """Yield the converted blocks of fields of a report, such as the delivery status in a bounce."""
         while body:
             self._count_part(depth)
@@ -252,7 +272,7 @@ class _Converter:
         found = _FIELD_NAME.match(field)
         return encode_field(found[1].decode(), field[found.end() :]) if found else _force_seven_bit(field)
 
-    def _to_plain(self, text: memoryview) -> Iterator[bytes]:
+    def _to_plain(self, text: View) -> Iterator[bytes]:
         """Yield text that readers ignore, such as a preamble, in a form that the server accepts."""
         if self._server.take(text):
             yield from split_pieces(text)
@@ -261,18 +281,21 @@ class _Converter:
             yield b"\r\n" * bool(number) + _force_seven_bit(piece).replace(b"\r\n--", b"\r\n__")
 
 
-def _encode_body(body: memoryview, kind: str, encoding: str) -> tuple[Iterable[bytes], str]:
+def _encode_body(body: View, kind: str, encoding: str) -> tuple[Iterable[bytes], str]:
     """Return a body that has the media type `kind` and the transfer encoding `encoding` in a 7-bit encoding."""
     if encoding == "base64":
         return rewrap_base64(split_pieces(body)), "base64"
     if "uue" in encoding:
         raise CannotConvert("a uuencoded part has 8-bit text or overlong lines")
-    pieces = list(decode_quoted_printable(split_pieces(body)) if encoding == "quoted-printable" else split_pieces(body))
-    is_text = (kind.startswith("text/") or encoding == "quoted-printable") and all(map(_is_text, pieces))
+
+    def decode() -> Iterator[bytes]:
+        return decode_quoted_printable(split_pieces(body)) if encoding == "quoted-printable" else split_pieces(body)
+
+    is_text = (kind.startswith("text/") or encoding == "quoted-printable") and all(map(_is_text, decode()))
     # Quoted-printable triples each 8-bit byte, so base64 is shorter if more than a sixth of the bytes are such.
-    if is_text and (len(body) < PIECE_BYTES or 6 * sum(len(p.translate(None, _ASCII)) for p in pieces) < len(body)):
-        return encode_quoted_printable(pieces), "quoted-printable"
-    return encode_base64(pieces), "base64"
+    if is_text and (len(body) < PIECE_BYTES or 6 * sum(len(p.translate(None, _ASCII)) for p in decode()) < len(body)):
+        return encode_quoted_printable(decode()), "quoted-printable"
+    return encode_base64(decode()), "base64"
 
 
 def _is_text(data: bytes) -> bool:
@@ -288,27 +311,42 @@ def _force_seven_bit(text: bytes) -> bytes:
     )
 
 
-def _find_lines(text: memoryview, beginning: bytes) -> Iterator[int]:
-    """Yield the offset of each line that begins with `beginning`."""
-    if bytes(text[: len(beginning)]) == beginning:
+def _find_delimiters(body: View, delimiter: bytes) -> Iterator[tuple[int, bool, bytes, int]]:
+    """Yield for each delimiter line its offset, whether it is the last, its line end, and the offset after it."""
+    for at in _find_lines(body, delimiter):
+        is_last = bytes(body[at + len(delimiter) :][:2]) == b"--"
+        end = at + len(delimiter) + 2 * is_last
+        while (padded := bytes(body[end : end + LINE_BYTES_MAX])).startswith((b" ", b"\t")):
+            end += len(padded) - len(padded.lstrip(b" \t"))
+        if padded[:2] in (b"\r\n", b""):
+            yield at, is_last, padded[:2], end + len(padded[:2])
+
+
+def _find_lines(body: View, delimiter: bytes) -> Iterator[int]:
+    """Yield the offset of each line that is a delimiter line, as far as the piece that it begins in can show."""
+    if bytes(body[: len(delimiter)]) == delimiter:
         yield 0
-    wanted = b"\r\n" + beginning
-    for start in range(0, len(text), PIECE_BYTES):
-        window, at = bytes(text[start : start + PIECE_BYTES + len(wanted) - 1]), -1
-        while (at := window.find(wanted, at + 1)) >= 0:
-            yield start + at + 2
+    wanted = b"\r\n" + delimiter
+    for start in range(0, len(body), PIECE_BYTES):
+        window, at = bytes(body[start : start + PIECE_BYTES + len(wanted) + len(b"--")]), -1
+        while b"-" in window and (at := window.find(wanted, at + 1, PIECE_BYTES + len(wanted) - 1)) >= 0:
+            if _DELIMITER_END.match(window, at + len(wanted)):
+                yield start + at + 2
 
 
-def _split(content: memoryview) -> tuple[list[bytes], bytes, memoryview]:
+def _split(content: View) -> tuple[list[bytes], bytes, View]:
     """Return the header fields, the empty line and the body. A line that is not a field also begins the body."""
     fields, start = [], 0
-    header = content[:HEADER_BYTES_MAX]
-    while _FIELD_NAME.match(header, start) or (not start and bytes(header[:5]) == b"From "):  # as in an mbox file
+    for size_bytes in (4096, PIECE_BYTES, HEADER_BYTES_MAX):  # most headers are short, and there may be many parts
+        header = bytes(content[:size_bytes])
+        if header.startswith(b"\r\n") or b"\r\n\r\n" in header:
+            break
+    while _FIELD_NAME.match(header, start) or (not start and header.startswith(b"From ")):  # as in an mbox file
         found = _FIELD_END.search(header, start)
         end = found.end() if found else len(header)
         if end == HEADER_BYTES_MAX:
             raise CannotConvert("a header is too large to be converted")
-        fields.append(bytes(header[start:end]))
+        fields.append(header[start:end])
         start = end
     blank = b"\r\n" if bytes(content[start : start + 2]) == b"\r\n" else b""
     return fields, blank, content[start + len(blank) :]

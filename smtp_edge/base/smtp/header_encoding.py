@@ -116,18 +116,17 @@ def find_keyword(value: str) -> str:
     return "".join(token.strip() for token in _split_tokens(value.partition(";")[0]) if token[0] != "(").lower()
 
 
-def guess_charset(*pieces: bytes) -> str:
+def guess_charset(pieces: Iterable[bytes]) -> str:
     """Return `us-ascii`, `utf-8`, or `unknown-8bit` (RFC 1428) for a text that is given in pieces."""
-    if all(piece.isascii() for piece in pieces):
-        return "us-ascii"
-    decoder = codecs.getincrementaldecoder("utf-8")()
+    decoder, is_ascii = codecs.getincrementaldecoder("utf-8")(), True
     try:
         for piece in pieces:
+            is_ascii = is_ascii and piece.isascii()
             decoder.decode(piece)
         decoder.decode(b"", final=True)
     except UnicodeDecodeError:
         return "unknown-8bit"
-    return "utf-8"
+    return "us-ascii" if is_ascii else "utf-8"
 
 
 def _split_tokens(text: str) -> Iterator[str]:
@@ -222,7 +221,7 @@ def _encode_text(text: str, needs_encoding: Callable[[str], bool]) -> str:
 def encode_words(text: str) -> Iterator[str]:
     """Yield the whole text as encoded words (RFC 2047)."""
     raw = text.encode("utf-8", "surrogateescape")
-    charset, start = guess_charset(raw), 0
+    charset, start = guess_charset([raw]), 0
     while start < len(raw):
         end = start + ENCODED_BYTES_MAX
         while charset == "utf-8" and end < len(raw) and raw[end] & 0xC0 == 0x80:  # never cut a character in two
@@ -278,7 +277,7 @@ def _encode_parameter(name: str, prefix: str, value: bytes) -> str:
         if len(sections[-1]) >= SECTION_CHARACTERS_MAX:
             sections.append("")
         sections[-1] += quote(character, safe="", errors="surrogateescape")
-    sections[0] = (prefix or f"{guess_charset(value)}''") + sections[0]
+    sections[0] = (prefix or f"{guess_charset([value])}''") + sections[0]
     if len(sections) == 1:
         return f"; {name}*={sections[0]}"
     return "".join(f"; {name}*{number}*={section}" for number, section in enumerate(sections))

@@ -8,10 +8,11 @@ server can read one message as two (SMTP smuggling, CVE-2023-51764).
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import lru_cache
 from io import IncrementalNewlineDecoder
 
-from smtp_edge.base.smtp.dot_stuffing import DotStuffing
+from smtp_edge.base.smtp.dot_stuffing import DotCount, DotStuffing
 
 CRS_MAX = 8
 """Most CRs that belong to one line end. This bounds what is held back until the next chunk arrives."""
@@ -43,6 +44,18 @@ def has_bare(chunk: bytes) -> bool:
     return decoder.newlines not in (None, "\r\n")
 
 
+def skip_short_lines(data: bytes, bytes_max: int, end: bytes = b"\r\n") -> int:
+    """Return the offset of the first line that lacks its `end`, or has more than `bytes_max` bytes before it."""
+    found = _compile_short_lines(bytes_max, end).match(data)
+    return found.end() if found else 0
+
+
+@lru_cache(maxsize=16)
+def _compile_short_lines(bytes_max: int, end: bytes) -> re.Pattern[bytes]:
+    # Each repetition jumps ahead by the limit and looks back for a line end, so most bytes are never read.
+    return re.compile(rb"(?s:.{0,%d}%b)*" % (bytes_max, end))
+
+
 @dataclass(slots=True)
 class LineEnds:
     """Checks or repairs the line ends of data that arrives in chunks. `bare` is True once a bare CR or LF was seen.
@@ -56,6 +69,12 @@ class LineEnds:
     _carry: bytes = b""
     _tail: bytes = b"\r\n"
     """The last bytes of the previous output, kept to detect a lone dot whose line spans two chunks."""
+    _dots: DotCount = field(default_factory=DotCount)
+
+    @property
+    def dots_count(self) -> int:
+        """The number of lines so far that begin with a dot, if the data is `stuffed`."""
+        return self._dots.count
 
     def feed(self, chunk: bytes) -> bytes:
         """Return the chunk as it may be stored. Trailing CRs are held back until the next byte is known."""
@@ -68,7 +87,12 @@ class LineEnds:
             self.bare = True
             if self.repair:
                 chunk = end_lines(chunk, stuffed=self.stuffed)
-        return self._stuff(chunk) if self.repair and self.stuffed else chunk
+        if self.stuffed:
+            self._dots.feed(chunk)
+            if self.repair and self._dots.count:
+                chunk = self._stuff(chunk)
+            self._tail = (self._tail + chunk[-4:])[-4:]
+        return chunk
 
     def finish(self) -> bytes:
         """Return the bytes that were held back, at the end of the data."""
@@ -82,9 +106,7 @@ class LineEnds:
         joined = self._tail + chunk
         while LONE_DOT in joined:
             joined = joined.replace(LONE_DOT, b"\r\n..\r\n")
-        stuffed = joined[len(self._tail) :]
-        self._tail = joined[-4:]
-        return stuffed
+        return joined[len(self._tail) :]
 
 
 class TextChunks:
@@ -98,6 +120,11 @@ class TextChunks:
     def bare(self) -> bool:
         """True if the data had a bare CR or LF."""
         return self._line_ends.bare
+
+    @property
+    def dots_count(self) -> int:
+        """The number of dots that have been added."""
+        return self._dot_stuffing.dots_count
 
     def feed(self, chunk: bytes) -> bytes:
         """Add octets and return the stuffed text that can be stored now."""

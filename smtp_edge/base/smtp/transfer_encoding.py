@@ -1,7 +1,6 @@
 """Encodes and decodes the bodies of MIME parts as quoted-printable and base64 (RFC 2045 section 6).
 
-Bodies are handled in pieces. A call into C keeps Python's global lock until it returns, so one call on a whole large
-body would stall the event loop even from another thread.
+Bodies are handled in pieces (see `views`).
 """
 
 from __future__ import annotations
@@ -12,8 +11,6 @@ import re
 import string
 from collections.abc import Iterable, Iterator
 
-PIECE_BYTES = 57 * 1024
-"""The size of a piece. It is a multiple of 57, the number of bytes in one line of base64."""
 ENCODED_LINE_BYTES_MAX = 76
 SOFT_BREAK = b"=\r\n"
 
@@ -21,16 +18,6 @@ _NOT_BASE64 = bytes(set(range(256)) - set(f"{string.ascii_letters}{string.digits
 _OVERLONG_LINE = re.compile(rb"\n[^\r]{%d,}" % (ENCODED_LINE_BYTES_MAX + 1))
 _ESCAPED_STARTS = ((b"\n.", b"\n=2E"), (b"\nFrom ", b"\n=46rom "), (b"\n--", b"\n=2D-"))
 """The beginnings of lines that are escaped, because SMTP, mbox files or MIME boundaries give them a meaning."""
-
-
-def split_pieces(data: bytes | memoryview) -> Iterator[bytes]:
-    """Yield data in pieces of about `PIECE_BYTES`. A CRLF is never split."""
-    view, start = memoryview(data), 0
-    while start < len(view):
-        end = start + PIECE_BYTES
-        end += bytes(view[end - 1 : end + 1]) == b"\r\n"
-        yield bytes(view[start:end])
-        start = end
 
 
 def encode_quoted_printable(pieces: Iterable[bytes]) -> Iterator[bytes]:

@@ -12,7 +12,7 @@ The store syncs a file just before it commits an entry that names it. Mail that 
 entry without its file cannot result from a crash.
 
 `write` is synchronous: it fills the page cache in microseconds, less than a thread would cost. What may wait for the
-disk (`commit`, `abort`, `discard`) runs in a thread."""
+disk, or takes longer the larger the message is, runs in a thread (`run_in_disk_thread`)."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ import asyncio
 import contextlib
 import os
 import uuid
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from smtp_edge.base.smtp.transfer_encoding import split_pieces
+from smtp_edge.base.runtime.content_threads import run_in_disk_thread
+from smtp_edge.base.smtp.views import FileView, View, split_pieces
 from smtp_edge.base.storage.disk_faults import FULL_ERRORS
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
@@ -34,6 +35,8 @@ INCOMING = "incoming"
 TRIAL = "trial"
 BUFFER_BYTES = 32 * 1024
 """The size of the write buffer. Larger chunks are written without being copied into it."""
+COPY_BYTES = 256 * 1024
+"""The size of the chunks in which a thread reads mail data."""
 TRIAL_BYTES = 256 * 1024
 """Size of the test write after a disk error; larger than a commit, so that it also meets a quota."""
 
@@ -49,6 +52,8 @@ class Spool:
         """Create the file for a message that is being received. Raises StoreFull or StoreError."""
         name = uuid.uuid4().hex
         try:
+            with contextlib.suppress(FileNotFoundError):
+                return SpoolWriter(self._incoming / name, self.path / name)
             create_directories(self.path.parent)
             return SpoolWriter(self._incoming / name, self.path / name)
         except OSError as error:
@@ -57,7 +62,7 @@ class Spool:
     async def discard(self, data: MailData) -> None:
         """Remove the file of mail data that was not stored, if there is one."""
         if data.path is not None:
-            await asyncio.to_thread(_unlink, data.path)
+            await run_in_disk_thread(_unlink, data.path)
 
 
 class SpoolWriter:
@@ -79,22 +84,30 @@ class SpoolWriter:
             raise translate_os_error(error, self._incoming) from error
         self.size_bytes += len(chunk)
 
-    async def commit(self, header: bytes) -> MailData:
-        """Complete the file. If that fails, the file is removed and StoreFull or StoreError is raised."""
+    async def commit(self, header: bytes, rest: Iterable[bytes] = ()) -> MailData:
+        """Append `rest`, which is iterated in a thread, and complete the file. If that fails, the file is removed.
+
+        Raises StoreFull, StoreError, or what `rest` raises.
+        """
         try:
-            await asyncio.to_thread(self._commit)
-        except OSError as error:
+            await run_in_disk_thread(self._commit, rest)
+        except BaseException:
             await self.abort()
-            raise translate_os_error(error, self._incoming) from error
+            raise
         return MailData(self.size_bytes, path=self._final, header=header[:HEADER_KEPT_MAX])
 
     async def abort(self) -> None:
         """Remove the file. A second call does nothing."""
-        await asyncio.to_thread(self._abort)
+        await run_in_disk_thread(self._abort)
 
-    def _commit(self) -> None:
-        self._file.close()
-        self._incoming.rename(self._final)
+    def _commit(self, rest: Iterable[bytes]) -> None:
+        for chunk in rest:
+            self.write(chunk)
+        try:
+            self._file.close()
+            self._incoming.rename(self._final)
+        except OSError as error:
+            raise translate_os_error(error, self._incoming) from error
 
     def _abort(self) -> None:
         with contextlib.suppress(OSError):  # closing flushes, which can fail again on a full disk
@@ -105,15 +118,7 @@ class SpoolWriter:
 
 async def write_whole(directory: Path, data: MailData) -> MailData:
     """Write inline mail data to a spool file. Raises StoreFull or StoreError, and then leaves no file."""
-    writer = Spool(directory).begin()
-    try:
-        for piece in split_pieces(data.inline or b""):
-            writer.write(piece)
-            await asyncio.sleep(0)  # a bounce can have megabytes, which must not block the event loop
-    except BaseException:
-        await writer.abort()
-        raise
-    return await writer.commit(data.header)
+    return await Spool(directory).begin().commit(data.header, [data.inline or b""])
 
 
 def read_whole(data: MailData, bytes_max: int) -> bytes | None:
@@ -198,6 +203,25 @@ class MailDataLost(Exception):
     """Stored mail data cannot be read; `str()` says why. This is not the next hop's fault."""
 
 
+@contextlib.contextmanager
+def open_view(data: MailData) -> Iterator[View]:
+    """Give random access to mail data. Reading a spool file blocks, and raises MailDataLost if it fails."""
+    if data.path is None:
+        yield memoryview(data.inline or b"")
+        return
+    try:
+        with data.path.open("rb", buffering=0) as file:
+            yield FileView(file, range(data.size_bytes))
+    except OSError as error:
+        raise MailDataLost(f"its mail data cannot be read: {data.path.name}: {error.strerror}") from error
+
+
+def read_blocking(data: MailData, start: int = 0) -> Iterator[bytes]:
+    """Yield mail data from the offset `start` in chunks. Blocks for a spool file. Raises MailDataLost."""
+    with open_view(data) as view:
+        yield from split_pieces(view[start:], COPY_BYTES)
+
+
 async def read_stored(data: MailData, chunk_bytes: int) -> AsyncGenerator[bytes, None]:
     """Yield mail data in chunks, from memory or from its spool file, and let other tasks run in between.
 
@@ -217,7 +241,7 @@ async def read_stored(data: MailData, chunk_bytes: int) -> AsyncGenerator[bytes,
             whole = os.fstat(number).st_size == data.size_bytes
             while whole and at < data.size_bytes:
                 size = min(chunk_bytes, data.size_bytes - at)
-                chunk = _read_cached(number, size, at) or await asyncio.to_thread(os.pread, number, size, at)
+                chunk = _read_cached(number, size, at) or await run_in_disk_thread(os.pread, number, size, at)
                 at += len(chunk)
                 whole = bool(chunk)
                 if chunk:

@@ -58,8 +58,6 @@ The peer first waits for its own next hop, and may then have to store the messag
 """
 EXTENDED_COUNT_MAX = 32
 """Cut-through is suspended for a class when more messages in a row than this needed extra time for a slow peer."""
-PASS_BYTES_MAX = 1024 * 1024
-"""Cut-through sends mail up to this size from memory, and larger mail from its spool file."""
 LARGE_BYTES = 64 * 1024
 """Mail data of at least this size is freed as soon as the next hop has accepted the message.
 

@@ -23,7 +23,7 @@ from router.limits.limit import Limit
 from router.reading import About
 from smtp_edge.base.replies.phrases import remove_echo
 from smtp_edge.base.runtime.breadcrumbs import working_on
-from smtp_edge.base.runtime.content_thread import run_in_content_thread
+from smtp_edge.base.runtime.content_threads import run_in_content_thread
 from smtp_edge.config.settings import Settings, SmartHostSettings
 from smtp_edge.config.text_files import TextFileError
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget

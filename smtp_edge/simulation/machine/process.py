@@ -12,6 +12,7 @@ from concurrent.futures import Executor
 from contextvars import Context
 from typing import Any, TypeVar, cast
 
+from smtp_edge.base.runtime.content_threads import disk_executor
 from smtp_edge.simulation.machine.disk import COMMIT_S, Disk
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 
@@ -141,13 +142,13 @@ class Process(asyncio.AbstractEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
-        """Run a job a little later, without a thread. The jobs of one executor keep their order."""
+        """Run a job a little later, without a thread. The jobs of an executor with one thread keep their order."""
         done: asyncio.Future[T] = self.create_future()
         if self.ended:
             self.call_soon(self._run_job, done, func, args)
             return done
         at = self.time() + max(0.0, self.disk.commit_s - (1 - JOB_SHARE) * COMMIT_S)
-        if executor is not None:
+        if executor is not None and executor is not disk_executor():
             at = self._free_at[executor] = max(at, self._free_at.get(executor, 0.0))
         self.call_at(at, self._run_job, done, func, args)
         return done

@@ -257,7 +257,7 @@ class SessionHooks:
         return result
 
     async def _screen(self, message: ReceivedMessage, begin_file: Callable[[], SpoolWriter]) -> ReceivedMessage | Reply:
-        scratch = Scratch(begin_file)
+        scratch = Scratch(begin_file, len(message.data.inline or b""))
         try:
             work = await self._begin(message, scratch)
             async with within(TOTAL_S):

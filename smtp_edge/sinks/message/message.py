@@ -19,15 +19,15 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from router.addresses import canonical_domain, unquote
-from smtp_edge.base.runtime.content_thread import run_in_content_thread
+from smtp_edge.base.runtime.content_threads import iterate_in_content_thread
 from smtp_edge.base.smtp.address import parse_mailbox
-from smtp_edge.base.smtp.conversion import CONVERTED_BYTES_MAX, SEVEN_BIT, CannotConvert, FormCheck, convert_stuffed
+from smtp_edge.base.smtp.conversion import CONVERTED_BYTES_MAX, SEVEN_BIT, CannotConvert, FormCheck, convert_body
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff, unstuff
-from smtp_edge.base.smtp.transfer_encoding import split_pieces
-from smtp_edge.base.storage.spool import SpoolWriter, read_whole
+from smtp_edge.base.storage.spool import SpoolWriter, open_view, read_blocking
 from smtp_edge.envelope import HEADER_KEPT_MAX, Client, Envelope, MailData, Notify, Recipient
 from smtp_edge.sinks.message.fields import Field, Header, join_header, make_field, split_header
 from smtp_edge.sinks.message.mime import content_of, media_type_of, with_content
@@ -48,7 +48,6 @@ from smtp_edge.sinks.message.protection import (
 if TYPE_CHECKING:  # it imports the library for cryptography, which is large
     from smtp_edge.sinks.message.smime import SmimeIdentity
 
-CHUNK_BYTES = 64 * 1024
 MODIFIED = "X-smtpmesh-Modified"
 """The name of the header field that tells recipients why a signature no longer verifies after a sink's edit."""
 _EMPTY_LINES = b"\r\n\r\n"
@@ -120,15 +119,12 @@ def parse_header(stored: bytes) -> tuple[Header, int]:
 
 def _read_header(data: MailData) -> bytes:
     """Read a spool file up to and including its first empty line, or all of it if it has none."""
-    assert data.path is not None
     found = bytearray()
-    with data.path.open("rb") as file:
-        while chunk := file.read(CHUNK_BYTES):
-            searched = max(0, len(found) - 3)
-            found += chunk
-            end = found.find(_EMPTY_LINES, searched)
-            if end >= 0:
-                return bytes(found[: end + 4])
+    for chunk in read_blocking(data):
+        searched = max(0, len(found) - 3)
+        found += chunk
+        if (end := found.find(_EMPTY_LINES, searched)) >= 0:
+            return bytes(found[: end + 4])
     return bytes(found)
 
 
@@ -376,20 +372,29 @@ class Message:
         """
         if self.editing is None:
             return
-        check = FormCheck(SEVEN_BIT)
-        async with aclosing(self.body()) as chunks:
-            fits = check.feed(join_header(self.fields))
-            while fits and (chunk := await anext(chunks, None)) is not None:
-                fits = check.feed(chunk)
-        if (fits and check.finish()) or self.protected.signatures & {Mark.DKIM, Mark.ARC}:
+        stored, body_at = self._find_body()
+        if stored.size_bytes > CONVERTED_BYTES_MAX or await self._is_seven_bit():
             return
-        new = self.editing.body
-        stored, body_at = (self._content.data, self._content.body_at) if new is None else (new.data, 0)
+        if self.protected.signatures & {Mark.DKIM, Mark.ARC}:
+            return
+        if not stored.has_no_dots:
+            stored, body_at = await self.editing.scratch.keep_raw(self.body()), 0
         try:
-            fields, body = await run_in_content_thread(_convert, self.fields, stored, body_at)
+            async with aclosing(iterate_in_content_thread(_convert(self.fields, stored, body_at))) as pieces:
+                fields = split_header(await anext(pieces)).fields
+                body = await self.editing.scratch.keep_converted(pieces)
         except CannotConvert:
             return
-        await self._put(fields, await self.editing.scratch.keep_converted(body), self.editing.guarded)
+        await self._put(fields, body, self.editing.guarded)
+
+    async def _is_seven_bit(self) -> bool:
+        check = FormCheck(SEVEN_BIT)
+        fits = check.feed(join_header(self.fields))
+        if not self._find_body()[0].is_plain:
+            async with aclosing(self.body()) as chunks:
+                while fits and (chunk := await anext(chunks, None)) is not None:
+                    fits = check.feed(chunk)
+        return fits and check.finish()
 
     def _check_choice(self, found: Protection, signed: Signed | None, key: SmimeIdentity | None) -> None:
         if signed is None:
@@ -426,12 +431,18 @@ class Message:
 
     async def body(self) -> AsyncGenerator[bytes, None]:
         """Yield the body in chunks, without stuffed dots. If it has been replaced, yield the new one."""
-        new = None if self.editing is None else self.editing.body
+        stored, body_at = self._find_body()
         dots = Unstuff()
-        async with aclosing(self._content.body() if new is None else new.stuffed()) as chunks:
+        async with aclosing(read_stuffed(stored, body_at)) as chunks:
             async for chunk in chunks:
-                yield dots.feed(chunk)
-        yield dots.finish()
+                yield chunk if stored.has_no_dots else dots.feed(chunk)
+        if rest := dots.finish():
+            yield rest
+
+    def _find_body(self) -> tuple[MailData, int]:
+        """Return the mail data that contains the current body, and the body's offset in it."""
+        new = None if self.editing is None else self.editing.body
+        return (self._content.data, self._content.body_at) if new is None else (new.data, 0)
 
     @property
     def _is_as_it_came(self) -> bool:
@@ -443,15 +454,15 @@ class Message:
         return b"\r\n"[2 - (self._content.header.length - raw) :]
 
 
-def _convert(fields: tuple[Field, ...], stored: MailData, body_at: int) -> tuple[tuple[Field, ...], memoryview]:
-    """Return the fields and the dot-stuffed body of a message in 7-bit form. This blocks. Raises CannotConvert."""
-    stuffed = read_whole(stored, CONVERTED_BYTES_MAX)
-    if stuffed is None:
-        raise CannotConvert("the message is too large to be converted")
-    header = DotStuffing().feed(join_header(fields))
-    converted = convert_stuffed(b"".join([header, *split_pieces(memoryview(stuffed)[body_at:])]), SEVEN_BIT).content
-    parsed, new_body_at = parse_header(converted[: converted.find(_EMPTY_LINES) + len(_EMPTY_LINES)])
-    return parsed.fields, memoryview(converted)[new_body_at:]
+def _convert(fields: tuple[Field, ...], unstuffed: MailData, body_at: int) -> Iterator[bytes]:
+    """Yield the header in 7-bit form, and then the body in pieces. This blocks. Raises CannotConvert."""
+    with open_view(unstuffed) as view:
+        end = b"\r\n"
+        for piece in convert_body(join_header(fields), view[body_at:], SEVEN_BIT):
+            end = (end + piece[-2:])[-2:]
+            yield piece
+    if end != b"\r\n":  # only binary mail can lack it
+        yield b"\r\n"
 
 
 async def rewrite(
@@ -462,20 +473,11 @@ async def rewrite(
     A body that is in a spool file goes to a new file. The caller removes the old one when it is no longer needed.
     """
     header = DotStuffing().feed(join_header(fields))
-    data = content.data
-    rest = body.data.inline if body is not None else None if data.inline is None else data.inline[content.body_at :]
-    if rest is not None:
-        inline = header + rest
-        return MailData(len(inline), inline=inline, header=header[:HEADER_KEPT_MAX])
-    writer = begin_file()
-    try:
-        writer.write(header)
-        async for chunk in content.body() if body is None else body.stuffed():
-            writer.write(chunk)
-    except BaseException:
-        await writer.abort()
-        raise
-    return await writer.commit(header)
+    stored, body_at = (content.data, content.body_at) if body is None else (body.data, 0)
+    if stored.inline is None:
+        return await begin_file().commit(header, chain([header], read_blocking(stored, body_at)))
+    inline = header + memoryview(stored.inline)[body_at:]
+    return MailData(len(inline), inline=inline, header=header[:HEADER_KEPT_MAX])
 
 
 def _fold_mailbox(address: str) -> str:

@@ -9,18 +9,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
-from smtp_edge.base.smtp.dot_stuffing import Unstuff
+from smtp_edge.base.runtime.content_threads import run_in_disk_thread
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
 from smtp_edge.base.smtp.line_ends import TextChunks, has_bare
-from smtp_edge.base.smtp.transfer_encoding import split_pieces
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import SpoolWriter, read_stored
 from smtp_edge.envelope import BodyType, MailData
 
-CHUNK_BYTES = 64 * 1024
+CHUNK_BYTES = 256 * 1024
 MEMORY_BYTES_MAX = 100 * 1024
-"""The largest replacement body that is kept in memory. A larger one goes to a spool file."""
+"""The most by which a replacement body in memory may exceed the message in memory. A larger one goes to a file."""
 BODY_BYTES_MAX = 1 << 30
 """The largest replacement body that a sink may write. This stops a sink that writes endlessly."""
 
@@ -87,9 +88,12 @@ async def chunks_of(source: Source) -> AsyncIterator[bytes]:
 class Scratch:
     """Temporary storage for the replacement bodies that sinks write for one message, until it is queued or refused."""
 
-    def __init__(self, begin_file: Callable[[], SpoolWriter] | None) -> None:
-        """Use `begin_file` to create spool files for large bodies. Without it, all bodies are kept in memory."""
-        self._begin_file = begin_file
+    def __init__(self, begin_file: Callable[[], SpoolWriter] | None, inline_bytes: int = 0) -> None:
+        """Use `begin_file` to create spool files for large bodies. Without it, all bodies are kept in memory.
+
+        `inline_bytes` is the size of the message if that is in memory.
+        """
+        self._begin_file, self._memory_bytes_max = begin_file, inline_bytes + MEMORY_BYTES_MAX
         self._kept: list[MailData] = []
         self._closed = False
         self.fault: StoreError | None = None
@@ -116,12 +120,14 @@ class Scratch:
         data = await self.keep_raw(text())
         return NewBody(data, eight_bit)
 
-    async def keep_converted(self, stuffed: memoryview) -> NewBody:
-        """Store a body that is already dot-stuffed 7-bit text. Raises the same errors as `keep`."""
-        return NewBody(await self.keep_raw(chunks_of(split_pieces(stuffed))), eight_bit=False)
+    async def keep_converted(self, chunks: AsyncIterable[bytes]) -> NewBody:
+        """Store a body that is 7-bit text with CRLF already, and stuff its dots. Raises the same errors as `keep`."""
+        dots = DotStuffing()
+        data = await self.keep_raw(dots.feed(chunk) async for chunk in chunks)
+        return NewBody(replace(data, has_no_dots=not dots.dots_count, is_plain=True), eight_bit=False)
 
     async def keep_raw(self, chunks: AsyncIterable[bytes]) -> MailData:
-        """Store `chunks` unchanged, in memory up to `MEMORY_BYTES_MAX` and otherwise in a spool file.
+        """Store `chunks` unchanged, in memory if they are small and otherwise in a spool file.
 
         Raises StoreError, ValueError if they exceed `BODY_BYTES_MAX`, and RuntimeError after `close`.
         """
@@ -133,7 +139,7 @@ class Scratch:
                 size += len(chunk)
                 if size > BODY_BYTES_MAX:
                     raise ValueError(f"a body of more than {BODY_BYTES_MAX} bytes")
-                if writer is None and size > MEMORY_BYTES_MAX and self._begin_file is not None:
+                if writer is None and size > self._memory_bytes_max and self._begin_file is not None:
                     writer = self._begin_file()
                     writer.write(bytes(small))
                     small.clear()
@@ -163,4 +169,4 @@ class Scratch:
 async def remove(data: MailData) -> None:
     """Delete the spool file of mail data that will not be queued, if the data has such a file."""
     if data.path is not None:
-        await asyncio.to_thread(data.path.unlink, missing_ok=True)
+        await run_in_disk_thread(partial(data.path.unlink, missing_ok=True))

@@ -39,7 +39,7 @@ from email.utils import format_datetime
 
 import structlog
 
-from smtp_edge.base.runtime.content_thread import run_in_content_thread
+from smtp_edge.base.runtime.content_threads import run_in_content_thread
 from smtp_edge.base.smtp.conversion import SEVEN_BIT, CannotConvert, convert_stuffed
 from smtp_edge.base.smtp.dot_stuffing import unstuff
 from smtp_edge.config.own_classes import EXPANSION

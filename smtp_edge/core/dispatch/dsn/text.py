@@ -12,7 +12,8 @@ from smtp_edge.base.smtp.address import encode_utf8_address
 from smtp_edge.base.smtp.conversion import ANY_TEXT, Capabilities
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing
 from smtp_edge.base.smtp.header_encoding import guess_charset
-from smtp_edge.base.smtp.transfer_encoding import encode_base64, encode_quoted_printable, split_pieces
+from smtp_edge.base.smtp.transfer_encoding import encode_base64, encode_quoted_printable
+from smtp_edge.base.smtp.views import split_pieces
 
 LINE_BYTES_MAX = 990
 """The length in bytes at which a line of a bounce is cut, to stay below the 998 octets that RFC 5322 allows."""
@@ -61,7 +62,7 @@ def encode_part(kind: str, text: bytes) -> bytes:
     charset = (
         ""
         if international or (kind != "text/plain" and text.isascii())
-        else f"; charset={guess_charset(*split_pieces(text))}"
+        else f"; charset={guess_charset(split_pieces(text))}"
     )
     pieces = split_pieces(text)
     fields = [f"Content-Type: {kind}{charset}"]

@@ -18,6 +18,7 @@ from typing import TypeVar
 
 import structlog
 
+from smtp_edge.base.runtime.content_threads import run_in_disk_thread
 from smtp_edge.base.storage.disk_faults import FULL_ERRORS, translate
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.base.storage.spool import (
@@ -210,7 +211,7 @@ class SQLiteStore(DatabaseStore):
         try_disk(self._directory)
 
     async def _sync_file(self, path: Path) -> None:
-        await asyncio.to_thread(make_durable, path)
+        await run_in_disk_thread(make_durable, path)
 
     async def _ask(self, query: Callable[[Connection], T]) -> T:
         reader = self._reader

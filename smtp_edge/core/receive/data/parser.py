@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 
-from smtp_edge.base.smtp.dot_stuffing import DOT_LINE, DotStuffing
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing, has_dot
 from smtp_edge.base.smtp.line_ends import CRS_MAX, LINE_END, LONE_DOT, TextChunks
 
 END = LONE_DOT
@@ -40,7 +40,7 @@ class DataReader:
     def feed(self, chunk: bytes | bytearray) -> bytes:
         """Add received bytes and return the mail data among them, up to and including the LF before the final dot."""
         joined = self._held + chunk
-        if not self._any_line_end and (end := find_end(joined)) >= 0:
+        if not self._any_line_end and has_dot(joined) and (end := joined.find(END)) >= 0:
             data, self._held, self.rest = joined[: end + 2], b"", joined[end + len(END) :]
         elif self._any_line_end and (found := _ANY_END.search(joined)):
             data, self._held, self.rest = joined[: found.start() + 1], b"", joined[found.end() :]
@@ -50,19 +50,6 @@ class DataReader:
             skipped, self._skip = min(self._skip, len(data)), max(0, self._skip - len(data))
             return data[skipped:]
         return data
-
-
-def find_end(joined: bytes) -> int:
-    """Return the index of the first CRLF.CRLF, or -1.
-
-    The search runs backwards, which is faster: in most segments no line begins with a dot, or only the last one.
-    """
-    last = joined.rfind(DOT_LINE)
-    if last < 0:
-        return -1
-    if joined.rfind(DOT_LINE, 0, last) >= 0:
-        return joined.find(END)
-    return last if joined.startswith(END, last) else -1
 
 
 class BinaryChunks(DotStuffing):

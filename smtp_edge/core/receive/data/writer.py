@@ -1,7 +1,7 @@
 """Checks and keeps incoming mail data: in memory, or in a spool file if it is large or memory is short.
 
-Mail that may be passed on without being stored stays in memory up to `kept_bytes_max`, because writing it to a file and
-reading it back costs much more. Its memory is counted until the last reference to it is gone.
+Mail stays in memory up to `kept_bytes_max`, because sinks and cut-through would otherwise write and read its file
+several times. Its memory is counted until the client has its reply and the last reference to the data is gone.
 
 Size, lines, header and line ends are checked while the data arrives. After a refusal the rest is only counted, so that
 the client gets the reply at the end. Nothing is decoded. Line ends may be repaired (`bare_newlines`), and so may the
@@ -18,14 +18,13 @@ from typing import Literal
 
 import structlog
 
-from smtp_edge.base.smtp.dot_stuffing import DotCount
-from smtp_edge.base.smtp.line_ends import CRS_MAX, LineEnds, has_bare
+from smtp_edge.base.smtp.conversion import SEVEN_BIT, FormCheck
+from smtp_edge.base.smtp.line_ends import CRS_MAX, LineEnds, has_bare, skip_short_lines
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.core.queue.cut_through import PASS_BYTES_MAX
-from smtp_edge.core.receive.data.parser import BdatConversion
+from smtp_edge.core.receive.data.parser import BdatConversion, BinaryChunks
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.data.repair import EMPTY_LINE, CannotRepair, read_header
 from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
@@ -41,6 +40,8 @@ HEADER_TOO_LARGE = Reply(552, "the header is too large", "5.3.4", setting="limit
 TOO_MANY_FIELDS = Reply(552, "the header has too many fields", "5.3.4", setting="limits.header_fields_max")
 LOOPING = Reply(554, "too many hops, this message is looping", "5.4.6", setting="limits.hops_max")
 HEADER_REFUSALS = (HEADER_TOO_LARGE, TOO_MANY_FIELDS, LOOPING)
+KEPT_BYTES_MAX = 1024 * 1024
+"""Larger mail is written to a spool file as it arrives, unless `queue.inline_bytes_max` is higher."""
 PARTS_MAX = 64
 """When a message in memory consists of more pieces than this, they are joined, since tiny pieces waste memory."""
 _FIELD = re.compile(rb"^([!-9;-~]+)[ \t]*:", re.MULTILINE)
@@ -69,7 +70,7 @@ class MailDataOptions:
     header_fields_max: int = 1_000_000
     hops_max: int = 50
     kept_bytes_max: int = 0
-    """Large messages up to this size stay in memory, in case they can be passed on without being stored.
+    """Large messages up to this size stay in memory until the queue stores them.
 
     With 0, every message above `inline_bytes_max` is written to a spool file as it arrives.
     """
@@ -85,7 +86,7 @@ class MailDataOptions:
             header_bytes_max=limits.header_bytes_max,
             header_fields_max=limits.header_fields_max,
             hops_max=limits.hops_max,
-            kept_bytes_max=PASS_BYTES_MAX if queue.cut_through else 0,
+            kept_bytes_max=KEPT_BYTES_MAX,
         )
 
 
@@ -140,11 +141,10 @@ class MailDataWriter:
         """Whether this message's memory counts against the separate limit for large messages."""
         self.size_bytes = 0
         """Bytes received so far, including those after a refusal."""
-        self._dot_count: DotCount | None = None
-        """Counts the dots added by dot-stuffing, which do not count towards the size limit.
-
-        None without a spool file.
-        """
+        self._kept: weakref.ref[MailData] | None = None
+        """The complete data of a large message in memory."""
+        self._form = FormCheck(SEVEN_BIT, has_crlf_only=not isinstance(conversion, BinaryChunks))
+        self._is_plain = True
         self._line_bytes = 0
         self._spool_writer: SpoolWriter | None = None
         self.refusal: Reply | None = None
@@ -184,10 +184,9 @@ class MailDataWriter:
             return None
         if self.refusal is not None:
             return self.refusal
-        data = MailData(self.size_bytes, b"".join(self._parts), None, self._header)
-        if self._large:  # it stays in memory after the transaction, and is counted until nothing uses it
-            weakref.finalize(data, self._memory.give_back_large, self._taken_bytes).atexit = False
-            self._taken_bytes = 0
+        data = MailData(self.size_bytes, b"".join(self._parts), None, self._header, *self._list_facts())
+        self._parts.clear()
+        self._kept = weakref.ref(data) if self._large else None
         return data
 
     async def finish_file(self) -> MailData | Reply:
@@ -198,9 +197,10 @@ class MailDataWriter:
         assert self._spool_writer is not None
         writer, self._spool_writer = self._spool_writer, None  # `abort` must not remove a file that an entry may name
         try:
-            return await writer.commit(self._header or b"")
+            data = await writer.commit(self._header or b"")
         except StoreError as error:
             return _refuse(error)
+        return MailData(data.size_bytes, None, data.path, data.header, *self._list_facts())
 
     async def abort(self) -> None:
         """Delete the message."""
@@ -213,8 +213,15 @@ class MailDataWriter:
         """Release the memory of this message."""
         self._parts.clear()
         give_back = self._memory.give_back_large if self._large else self._memory.give_back
-        give_back(self._taken_bytes)
-        self._taken_bytes = 0
+        if self._kept is not None and (data := self._kept()) is not None:  # an attempt may still be sending it
+            weakref.finalize(data, give_back, self._taken_bytes).atexit = False
+        else:
+            give_back(self._taken_bytes)
+        self._taken_bytes, self._kept = 0, None
+
+    def _list_facts(self) -> tuple[bool, bool]:
+        """Return `has_no_dots` and `is_plain` of the complete data."""
+        return not self._conversion.dots_count, self._is_plain and self._form.finish()
 
     def _repair_header(self, *, is_whole: bool) -> bytes:
         """Return the data that was held back, with its header repaired and edited, or refuse the message."""
@@ -241,7 +248,8 @@ class MailDataWriter:
         if self.refusal is not None or not chunk:
             return
         options, refusal = self._options, None
-        if self.size_bytes > options.size_bytes_max and self._exceeds(chunk):
+        self._is_plain = self._is_plain and self._form.feed(chunk)
+        if self.size_bytes - self._conversion.dots_count > options.size_bytes_max:  # RFC 1870 section 6
             refusal = TOO_LARGE
         elif self._header is None:
             so_far, searched = self._header_so_far, max(0, len(self._header_so_far) - 2)
@@ -261,22 +269,14 @@ class MailDataWriter:
         else:
             self._write_to_file(chunk)
 
-    def _exceeds(self, chunk: bytes) -> bool:
-        """Return True if the message with this chunk is too large. Doubled dots do not count (RFC 1870 section 6)."""
-        dots = self._dot_count or DotCount()
-        if self._dot_count is None:
-            for part in self._parts:
-                dots.feed(part)
-        dots_count = dots.count + dots.peek(chunk)
-        return self.size_bytes - dots_count > self._options.size_bytes_max
-
     def _overlong(self, chunk: bytes) -> bool:
         """Return True if the chunk makes a line longer than allowed, counting its CRLF."""
-        first, *others = chunk.split(b"\n")
-        if self._line_bytes + len(first) + bool(others) > self._options.line_bytes_max:
-            return True
-        self._line_bytes = len(others[-1]) if others else self._line_bytes + len(first)
-        return any(len(line) >= self._options.line_bytes_max for line in others)
+        bytes_max, first_end = self._options.line_bytes_max, chunk.find(b"\n") + 1
+        self._line_bytes += first_end or len(chunk)
+        if not first_end or self._line_bytes > bytes_max:
+            return self._line_bytes > bytes_max
+        self._line_bytes = len(chunk) - skip_short_lines(chunk, bytes_max - 1, b"\n")
+        return self._line_bytes >= bytes_max
 
     def _reserve_memory(self, size_bytes: int) -> bool:
         """Reserve memory for another piece. Return False if the message has to go to a spool file."""
@@ -296,10 +296,9 @@ class MailDataWriter:
     def _write_to_file(self, chunk: bytes) -> None:
         """Append a piece to the spool file. The first call creates the file and moves the earlier pieces there."""
         try:
-            if self._spool_writer is None or self._dot_count is None:
-                self._spool_writer, self._dot_count = self._begin_spool(), DotCount()
+            if self._spool_writer is None:
+                self._spool_writer = self._begin_spool()
             for part in (*self._parts, chunk):
-                self._dot_count.feed(part)
                 self._spool_writer.write(part)
         except StoreError as error:
             self.refusal = _refuse(error)

@@ -18,15 +18,13 @@ does, the message is converted (`downgrade`).
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 
 from smtp_edge.base.smtp.dot_stuffing import DotCount
 from smtp_edge.base.smtp.peer_extension import build_parameters
-from smtp_edge.base.smtp.transfer_encoding import split_pieces
-from smtp_edge.base.storage.spool import MailDataLost
+from smtp_edge.base.storage.spool import read_blocking
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.core.send.connection.connector import SmtpConnection
-from smtp_edge.envelope import NOTIFY_DEFAULT, SEVEN_BIT, BodyType, MailData, Notify, Recipient
+from smtp_edge.envelope import NOTIFY_DEFAULT, SEVEN_BIT, BodyType, Notify, Recipient
 from smtp_edge.reply import Reply
 
 TOO_LARGE = Reply(552, "message is larger than the next hop takes", "5.3.4")
@@ -35,7 +33,6 @@ NO_BINARY = Reply(554, "the next hop does not take binary mail", "5.6.1")
 NO_UTF8 = Reply(553, "the next hop does not take internationalised addresses", "5.6.7")
 NO_REQUIRETLS = Reply(554, "the sender requires TLS all the way, which the next hop does not promise", "5.7.30")
 NO_TLS = Reply(554, "the sender requires TLS all the way, and no session with the next hop can be secured", "5.7.10")
-SCAN_BYTES = 256 * 1024
 
 _BEYOND_ASCII = re.compile(r"[^\x00-\x7f]")
 
@@ -58,7 +55,7 @@ def find_obstacle(connection: SmtpConnection, job: DeliveryJob) -> Reply | None:
 def needs_scan(connection: SmtpConnection, job: DeliveryJob) -> bool:
     """Return True if `scan` must read the mail data to find out whether the remote can take it."""
     eight_bit = job.envelope.body_type is BodyType.EIGHT_BIT_MIME and "8bitmime" not in connection.extensions
-    return eight_bit or 0 < connection.size_max < size_of(job)
+    return (eight_bit and not job.data.is_plain) or 0 < connection.size_max < size_of(job)
 
 
 def scan(connection: SmtpConnection, job: DeliveryJob) -> Reply | None:
@@ -67,25 +64,13 @@ def scan(connection: SmtpConnection, job: DeliveryJob) -> Reply | None:
     Blocks for a spool file. Doubled dots do not count against SIZE (RFC 1870 section 6). Raises MailDataLost.
     """
     dots, seven_bit = DotCount(), True
-    for chunk in _chunks(job.data):
+    for chunk in read_blocking(job.data):
         dots.feed(chunk)
         seven_bit = seven_bit and chunk.isascii()
     if 0 < connection.size_max < size_of(job) - dots.count:
         return TOO_LARGE
     eight_bit = job.envelope.body_type is BodyType.EIGHT_BIT_MIME and not seven_bit
     return NO_EIGHT_BIT if eight_bit and "8bitmime" not in connection.extensions else None
-
-
-def _chunks(data: MailData) -> Iterator[bytes]:
-    if data.path is None:
-        yield from split_pieces(data.inline or b"")
-        return
-    try:
-        with data.path.open("rb") as file:
-            while chunk := file.read(SCAN_BYTES):
-                yield chunk
-    except OSError as error:
-        raise MailDataLost(f"its mail data cannot be read: {data.path.name}: {error.strerror}") from error
 
 
 def build_mail(connection: SmtpConnection, job: DeliveryJob) -> str:

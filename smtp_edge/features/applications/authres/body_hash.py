@@ -37,7 +37,7 @@ class BodyHash:
     def feed(self, piece: bytes) -> None:
         """Add the next chunk of the body to the hash."""
         text = self._tail + piece
-        if self._key.relaxed:
+        if self._key.relaxed and (b" " in text or b"\t" in text):  # base64 has neither, which is quickly seen
             text = text.replace(b"\t", b" ")
             if b"  " in text:  # the pattern stops at every blank, which is seven times slower
                 text = _BLANKS.sub(b" ", text)

@@ -15,7 +15,7 @@ import asyncio, os, re, resource, signal, sys, threading, uvloop
 from pathlib import Path
 from smtp_edge.base.runtime import busy_loop
 from smtp_edge.base.runtime.breadcrumbs import Breadcrumbs, call_for, working_on
-from smtp_edge.base.runtime.content_thread import run_in_content_thread
+from smtp_edge.base.runtime.content_threads import run_in_content_thread
 
 def kill(): os.kill(os.getpid(), signal.SIGKILL)
 async def kill_in_task(): kill()

@@ -6,8 +6,10 @@ import base64
 import email
 import email.header
 import quopri
+import tempfile
 from email import policy
 from email.message import Message
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,6 +19,7 @@ from hypothesis import strategies as st
 from smtp_edge.base.smtp import conversion, transfer_encoding
 from smtp_edge.base.smtp.conversion import SEVEN_BIT, CannotConvert, Capabilities, convert_message, convert_stuffed
 from smtp_edge.base.smtp.header_encoding import encode_field
+from smtp_edge.base.smtp.views import FileView, split_pieces
 
 NO_UTF8 = Capabilities(eight_bit=True, line_bytes_max=0)
 WORDS = [
@@ -141,14 +144,31 @@ def describe(content: bytes) -> list[tuple[str, object]]:
     return [(part.get_content_type(), None if part.is_multipart() else part.get_payload(decode=True)) for part in parts]
 
 
+def convert_from_file(content: bytes, server: Capabilities) -> bytes:
+    body_at = 2 if content.startswith(b"\r\n") else content.index(b"\r\n\r\n") + 4
+    with tempfile.TemporaryFile(buffering=0) as file:
+        file.write(content)
+        return b"".join(
+            conversion.convert_body(content[:body_at], FileView(file, range(len(content)))[body_at:], server)
+        )
+
+
+@pytest.mark.parametrize("padding", [b"", b" \t", b" " * 998, b" " * 100_000])
+def test_a_delimiter_may_be_followed_by_any_number_of_blanks(padding: bytes) -> None:
+    parts = b"--b%b\r\n\r\n\xff\r\n--b%bx\r\n--b--%b" % (padding, padding[:10], padding)
+    converted = convert_from_file(b"Content-Type: multipart/mixed; boundary=b\r\n\r\n" + parts, SEVEN_BIT)
+    assert describe(converted) == [("multipart/mixed", None), ("text/plain", b"\xff\r\n--b%bx" % padding[:10])]
+
+
 @settings(max_examples=150)
 @given(entities(), st.sampled_from([SEVEN_BIT, NO_UTF8]), st.sampled_from([11, 57 * 1024]))
 def test_parts_keep_their_types_and_every_byte(entity: bytes, server: Capabilities, piece_bytes: int) -> None:
     content = entity + b"\r\n"
     with pytest.MonkeyPatch.context() as patch:
-        for module in (conversion, transfer_encoding):
-            patch.setattr(module, "PIECE_BYTES", piece_bytes)
+        patch.setattr(conversion, "PIECE_BYTES", piece_bytes)
+        patch.setattr(conversion, "split_pieces", partial(split_pieces, size_bytes=piece_bytes))
         converted = convert_message(content, server).content
+        assert convert_from_file(content, server) == converted
     assert describe(converted) == describe(content)
     assert server.take(converted)
     assert converted.endswith(b"\r\n")

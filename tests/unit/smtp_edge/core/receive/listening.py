@@ -28,7 +28,17 @@ from smtp_edge.sinks.engine.chain import SinkChain
 
 HOSTNAME = "relay.test"
 INLINE_BYTES_MAX = 10_000
-QUEUE = QueueSettings(inline_bytes_max=INLINE_BYTES_MAX, cut_through=False)
+QUEUE = QueueSettings(inline_bytes_max=INLINE_BYTES_MAX)
+
+
+class SmallMailMemory(ReceiveMemory):
+    """Has no room for large messages, so that all mail above `INLINE_BYTES_MAX` goes to a spool file."""
+
+    def __init__(self) -> None:
+        super().__init__(64 * 1024 * 1024)
+
+    def take_large(self, size_bytes: int) -> bool:
+        return False
 
 
 class Node:
@@ -183,7 +193,7 @@ async def open_listener(
         settings["limits"] = guards | settings.get("limits", {})
     acceptor = Remembering(directory)
     section = parse_section(ListenerSettings, {"listen": "127.0.0.1:0", "allow_networks": ["127.0.0.0/8"], **settings})
-    shared = shared or SharedListenerOptions(HOSTNAME, QUEUE)
+    shared = shared or SharedListenerOptions(HOSTNAME, QUEUE, memory=SmallMailMemory())
     listener = Listener(section, acceptor, shared)
     listener.apply(listener.prepare(section, shared))
     door = OpenListener(acceptor, await listener.start(), listener)
@@ -206,7 +216,7 @@ async def open_peer_listener(
 ) -> AsyncIterator[OpenListener]:
     """The peers' listener."""
     acceptor = Remembering(directory)
-    shared = SharedListenerOptions(HOSTNAME, QUEUE, memory=ReceiveMemory(64 * 1024 * 1024), sinks=sinks)
+    shared = SharedListenerOptions(HOSTNAME, QUEUE, memory=SmallMailMemory(), sinks=sinks)
     listener = MeshListener("127.0.0.1:0", identity, acceptor, shared, 1_000_000)
     door = OpenListener(acceptor, await listener.start(), listener)
     try:

@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 
 from smtp_edge.base.smtp.dot_stuffing import DotCount
 from smtp_edge.base.smtp.line_ends import LineEnds, has_bare
-from smtp_edge.core.receive.data import parser as data_parser
 from smtp_edge.core.receive.data.parser import DataReader
 
 PIECES = st.lists(st.sampled_from([b"\r", b"\n", b".", b"\r\n", b"a", b"\x00", b"\r\n.", b"\n."]), max_size=30)
@@ -101,12 +100,6 @@ def test_bare_line_ends_are_found_at_every_place_of_small_and_large_segments(
     bare = not chunk.count(b"\r\n") == chunk.count(b"\n") == chunk.count(b"\r")
     assert has_bare(chunk + padding) is bare
     assert has_bare(padding + chunk) is bare
-
-
-@given(st.lists(st.sampled_from([b".", b"\r\n", b"x", b"\r\n.\r\n", b"\r\n.", b"\r", b"\n"]), max_size=20))
-def test_the_first_end_is_found(pieces: list[bytes]) -> None:
-    joined = b"".join(pieces)
-    assert data_parser.find_end(joined) == joined.find(data_parser.END)
 
 
 def test_a_repair_leaves_no_lone_dot_even_in_consecutive_lines() -> None:

@@ -6,7 +6,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
+from smtp_edge.base.smtp.line_ends import TextChunks
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.base.storage.spool import Spool, SpoolWriter
 from smtp_edge.core.receive.data.parser import BinaryChunks
@@ -84,6 +87,44 @@ async def test_past_that_bound_or_past_its_share_of_the_memory_it_goes_to_a_file
     assert data.path is not None
     assert data.path.read_bytes() == HEADER + b"".join(body)
     assert (room.memory.kept_bytes, room.memory.large_bytes) == (taken_bytes, taken_bytes)
+
+
+async def test_large_mail_counts_until_the_reply_even_if_a_sink_has_replaced_it(room: Room) -> None:
+    writer = room.writer(kept_bytes_max=50_000)
+    await take(writer, b"x" * 40_000)
+    assert room.memory.large_bytes == 40_000
+    writer.close()
+    assert (room.memory.kept_bytes, room.memory.large_bytes) == (0, 0)
+
+
+ATOMS = [b"\r\n", b"\r\n", b"\r", b"\n", b".", b"x", b"x" * 499, b"x" * 998, b"\0", b"\xff"]
+CHUNKS = st.lists(st.lists(st.sampled_from(ATOMS), max_size=3).map(b"".join), max_size=5)
+
+
+@given(CHUNKS, st.sampled_from([lambda: None, lambda: TextChunks(repair=True), BinaryChunks]))
+@example([b"x" * 998, b"\r", b"\n"], lambda: None)
+@example([b"x" * 998, b"x"], lambda: None)
+@example([b"x\n", b".x"], lambda: None)
+@example([b"x\r", b"\n", b".x"], BinaryChunks)
+@example([b"x\nx"], BinaryChunks)
+@example([b"\0"], lambda: None)
+def test_the_facts_about_the_data_are_true_however_it_is_cut(chunks: list[bytes], conversion) -> None:
+    options = MailDataOptions(100_000, 100_000, "normalise")
+    writer = MailDataWriter(options, None, ReceiveMemory(1_000_000), conversion())
+    for chunk in (HEADER, *chunks, b"\r\n"):
+        writer.feed(chunk)
+    data = writer.finish()
+    lines = data.inline.split(b"\r\n")
+    assert data.has_no_dots == (not any(line.startswith(b".") for line in lines))
+    assert data.is_plain == all(len(line) <= 998 and set(line) <= set(b"Subject: x.") for line in lines)
+
+
+@given(st.lists(st.lists(st.sampled_from([b"\r\n", b"x", b"x" * 6]), max_size=9).map(b"".join), max_size=5))
+def test_a_long_line_is_refused_however_it_is_cut(chunks: list[bytes]) -> None:
+    writer = MailDataWriter(MailDataOptions(100_000, 100_000, line_bytes_max=14), None, ReceiveMemory(1_000_000))
+    for chunk in (HEADER, *chunks, b"\r\n"):
+        writer.feed(chunk)
+    assert isinstance(writer.finish(), Reply) == (b"x" * 13 in b"".join(chunks))
 
 
 async def test_large_mail_that_is_given_up_counts_no_more(room: Room) -> None:
