@@ -15,15 +15,17 @@ import os
 import socket
 import ssl
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from ipaddress import ip_address
 
 import aiosmtplib
 import structlog
 
 from gossip.pki.identity import Identity
-from router.decision import HopKind, OutcomeKind
+from router.decision import Hop, HopKind, OutcomeKind
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import TextFileError
@@ -31,6 +33,7 @@ from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.core.send.connection.access_tokens import AccessTokens, TokenFault
 from smtp_edge.core.send.connection.handshake import Handshake, HandshakeRefused
 from smtp_edge.core.send.connection.limits_extension import NO_LIMITS, PeerLimits, read_limits
+from smtp_edge.core.send.connection.login_gate import LoginGate
 from smtp_edge.core.send.connection.reply_stream import OUT_OF_TURN, ConnectionLost, ReplyStream
 from smtp_edge.core.send.connection.sockets import HEAD_START_S, connect_first
 from smtp_edge.core.send.credential_files import CredentialFiles
@@ -165,6 +168,7 @@ class _Opening:
     demand: TlsDemand
     secret: str = field(repr=False)
     """The password or access token to log in with."""
+    began: float
     stage: str = CONNECT
     connected: socket.socket | None = None
     """The TCP connection that won the race between the server's addresses, until a session takes it over."""
@@ -197,9 +201,12 @@ class ConnectTimeouts:
         usual_s = self._usual_s.get(endpoint, took_s)
         self._note(endpoint, max(took_s, usual_s + USUAL_WEIGHT * (took_s - usual_s)))
 
-    def note_timeout(self, endpoint: Endpoint, *, accepted: bool = False) -> None:
-        """Record that no session was opened in time. `accepted` is true if the TCP connection was established."""
-        allowed_s = self.allow(endpoint)
+    def note_timeout(self, endpoint: Endpoint, waited_s: float = math.inf, *, accepted: bool = False) -> None:
+        """Record that no session was opened in time. `accepted` is true if the TCP connection was established.
+
+        With `waited_s`, connections that were opened together double the timeout once, instead of once each.
+        """
+        allowed_s = min(waited_s, self.allow(endpoint))
         if accepted or (endpoint in self._usual_s and allowed_s < self.first_s):
             most_s = self.most_s if accepted else self.first_s
             self._note(endpoint, min(most_s, 2 * allowed_s) / USUAL_FACTOR)
@@ -220,13 +227,14 @@ class Connector:
         self._timeouts = ConnectTimeouts(settings.queue.connect_timeout_s, settings.queue.greeting_timeout_s)
         self._contexts = TlsContexts(identity, settings.outbound, files)
         self._sessions = TlsSessions()
+        self._logins: defaultdict[Hop, LoginGate] = defaultdict(LoginGate)
 
     async def open(self, target: DeliveryTarget, server: ServerAddress) -> SmtpConnection:
         """Open a session with a server. Raises ConnectFailed.
 
         The password or access token is obtained first, so that the server sees no session that cannot log in.
         """
-        opening = _Opening(target, server, server.demands[0], await self._find_secret(target))
+        opening = _Opening(target, server, server.demands[0], await self._find_secret(target), time.monotonic())
         if server.others:
             opening.connected, address = await self._connect(target, server.addresses)
             opening.server = replace(server, address=address, others=())
@@ -248,7 +256,7 @@ class Connector:
                 return await connect_first(addresses, target.port, target.source)
         except OSError as error:
             for endpoint in endpoints if isinstance(error, TimeoutError) else ():
-                timeouts.note_timeout(endpoint)
+                timeouts.note_timeout(endpoint, allowed_s)
             raise _translate(error, CONNECT) from error
 
     async def _open_with_fresh_token(self, opening: _Opening) -> SmtpConnection:
@@ -316,11 +324,11 @@ class Connector:
             async with asyncio.timeout(allowed_s * 3):
                 connection = await self._open(opening, allowed_s)
         except TimeoutError:
-            self._timeouts.note_timeout(endpoint, accepted=True)
+            self._timeouts.note_timeout(endpoint, allowed_s, accepted=True)
             raise ConnectFailed(OutcomeKind.TIMEOUT, "timeout before the session was ready") from None
         except ConnectFailed:
             if opening.stage != CONNECT and time.monotonic() - began >= allowed_s:
-                self._timeouts.note_timeout(endpoint, accepted=True)
+                self._timeouts.note_timeout(endpoint, allowed_s, accepted=True)
             raise
         self._timeouts.note_session(endpoint, time.monotonic() - began)
         return connection
@@ -411,7 +419,8 @@ class Connector:
                 raise TlsRefused("STARTTLS is not offered, and TLS is demanded for this host")
         if target.user:
             opening.stage = "AUTH"
-            await _log_in(handshake, target, opening.secret)
+            log_in = partial(_log_in, handshake, target, opening.secret)
+            await self._logins[target.hop].enter(log_in, opening.secret, opening.began)
         if not stream.usable:  # an extra reply would be taken for the answer to MAIL
             raise ConnectionLost(OUT_OF_TURN)
         connection = _adopt(stream, target, server, demand, extensions, checked)

@@ -399,6 +399,33 @@ async def test_passwords_come_from_a_file_and_a_refusal_is_the_hosts(
         assert (result.kind, result.reason[:5]) == (OutcomeKind.LOGIN_REFUSED, "AUTH:")
 
 
+@pytest.mark.parametrize(
+    ("reply", "kind", "logins"),
+    [
+        ("235 2.7.0 welcome", OutcomeKind.ACCEPTED, 10),
+        ("535 5.7.8 no", OutcomeKind.LOGIN_REFUSED, 1),
+        ("454 4.7.0 no", OutcomeKind.HOP_TEMPFAIL, 3),
+    ],
+)
+async def test_connections_that_open_together_do_not_all_try_a_wrong_password(
+    patient_client: DeliveryClient,
+    tmp_path: Path,
+    server_context: ssl.SSLContext,
+    reply: str,
+    kind: OutcomeKind,
+    logins: int,
+) -> None:
+    secret = tmp_path / "password"
+    write_new(secret, b"secret\n", mode=0o600)
+    script = Script(keywords=("STARTTLS", "AUTH PLAIN"), context=server_context, auth=reply)
+    async with smtp_server(script) as server:
+        chosen = target(server, user="sue", password_file=secret, tls="encrypted")
+        results = await asyncio.gather(*(send_and_wait(patient_client, chosen, job()) for _ in range(10)))
+        assert ({result.kind for result in results}, len(server.seen.said("AUTH"))) == ({kind}, logins)
+        script.auth = "235 2.7.0 welcome"
+        assert (await send_and_wait(patient_client, chosen, job())).kind is OutcomeKind.ACCEPTED
+
+
 @pytest.mark.parametrize("tls", ["none", "opportunistic"])
 @pytest.mark.rfc("4954 4h")
 async def test_a_password_never_goes_out_in_the_clear(client: DeliveryClient, tmp_path: Path, tls: str) -> None:

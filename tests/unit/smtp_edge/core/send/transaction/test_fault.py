@@ -42,6 +42,14 @@ def test_a_peer_says_when_it_is_at_fault_and_an_exit_does_not(
     assert find_fault(HopKind.SMART_HOST, reply, stage).kind is MESSAGE
 
 
+def test_connections_that_time_out_together_double_the_timeout_once() -> None:
+    told = ConnectTimeouts(10, 300)
+    told.note_session(HERE, 0.5)
+    for _ in range(40):
+        told.note_timeout(HERE, 2.0, accepted=True)
+    assert told.allow(HERE) == 4
+
+
 @pytest.mark.rfc("5321 4.5.3.2b")
 def test_a_known_host_gets_a_few_usual_times_and_more_after_a_timeout() -> None:
     told = ConnectTimeouts(10)
