@@ -144,6 +144,17 @@ class RevealedLimits:
 NO_LIMITS = RevealedLimits()
 
 
+@dataclass(frozen=True, slots=True)
+class TakenConnections:
+    """The number of connections that a smart host took from a node between two Unix times, in its last backlog."""
+
+    count: int
+    since: int
+    at: int
+    account: str
+    """A hash of the host's address and login."""
+
+
 DIGESTS_MAX = 200
 DISTANCE_MAX = 10.0
 """The largest `LinkState.distance`, which stands for a round-trip time of one second or more."""
@@ -214,6 +225,7 @@ class LinkState:
     """The classes whose mail the smart host refuses, as the advertising node has found out itself."""
     share_ppm: int = 0
     """The part of the mail of its routes that the smart host gets at least, in millionths."""
+    taken: TakenConnections | None = None
 
 
 @dataclass(frozen=True, slots=True)

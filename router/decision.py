@@ -422,7 +422,7 @@ class RoutingChanges:
     """The states or measurements of this node's links have changed enough to be advertised to other relays again."""
     refusals: tuple[RefusalChange, ...] = ()
     limits_changed: bool = False
-    """Whether a host has revealed a limit, or the use of a quota should be saved."""
+    """Whether a host has revealed a limit, or something else about its limits should be saved."""
     slots_freed: bool = False
     """Whether a limit that may have held mail back allows another message now."""
 
@@ -464,6 +464,8 @@ class ExitHop:
     """The share of each quota that only mail of high priority may use."""
     share: float = 0.0
     """The part of the mail of each of its routes that the exit gets at least, whatever its cost."""
+    account: str = ""
+    """A hash of a smart host's address and login. What was measured under another one does not apply."""
 
     @property
     def all_limits(self) -> tuple[Limit, ...]:

@@ -28,7 +28,7 @@ import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
-from gossip.linkstate import LinkState, Load, NodeId, Snapshot
+from gossip.linkstate import LinkState, Load, NodeId, Snapshot, TakenConnections
 from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
@@ -208,6 +208,10 @@ class RoutingEngine:
     def set_wall_clock(self, wall: float, now: float) -> None:
         """Record that the monotonic time `now` is the Unix time `wall`, by which quotas are counted."""
         self.limits.set_wall_clock(wall, now)
+
+    def restore_connections(self, known: Mapping[str, TakenConnections], listens_until: float) -> None:
+        """Adopt the saved reports on the connections that smart hosts took (`WarmStart.restore`)."""
+        self.limits.warm_start.restore(known, listens_until)
 
     def set_backlog(self, class_id: str, count: int) -> None:
         """Set the number of messages of a class that this node stores."""

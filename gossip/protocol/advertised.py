@@ -87,6 +87,7 @@ def _configured(link: LinkState) -> tuple[object, ...]:
         link.revealed.recipients_max,
         link.revealed.is_of_account,
         link.refusals,
+        link.taken,
     )
 
 

@@ -33,6 +33,7 @@ from gossip.linkstate import (
     RelayCounts,
     RevealedLimits,
     Sessions,
+    TakenConnections,
     TlsLevel,
     WaitingMail,
 )
@@ -185,6 +186,7 @@ def _encode_link(link: LinkState) -> pb.LinkPayload:
         size_bytes_max=link.size_bytes_max,
         sustained_mmps=link.sustained_mmps,
         share_ppm=link.share_ppm,
+        taken=None if link.taken is None else pb.TakenConnectionsPayload(**asdict(link.taken)),
     )
 
 
@@ -200,6 +202,7 @@ def _decode_link(message: pb.LinkPayload) -> LinkState:
     status = LinkStatus(message.status) if known else LinkStatus.UNKNOWN
     if len(message.classes) > CLASSES_MAX:
         raise WireError("too many classes")
+    taken = message.taken
     return LinkState(
         hop=message.hop,
         status=status,
@@ -220,6 +223,7 @@ def _decode_link(message: pb.LinkPayload) -> LinkState:
         sustained_mmps=min(CAPACITY_MAX_MMPS, message.sustained_mmps),
         share_ppm=min(10**6, message.share_ppm),
         revealed=_decode_revealed(message.revealed) if message.HasField("revealed") else NO_LIMITS,
+        taken=TakenConnections(taken.count, taken.since, taken.at, _text(taken.account)) if taken.count else None,
     )
 
 

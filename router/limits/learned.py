@@ -50,6 +50,8 @@ IDLE_S = 0.3
 """If nothing was under way for this long, the time says nothing about the host's rate."""
 GROW_FIRST_S, GROW_MAX_S = 1.0, 300.0
 """The shortest and the longest wait before more connections are tried. Each failed test doubles the wait."""
+TEST_TIMEOUTS = 3
+"""A test of a host that ignores surplus connections lasts this many of the last timeout, since the next is longer."""
 
 
 class LearnedRate:
@@ -210,11 +212,14 @@ class LearnedConnections:
         """During a test, the number that had worked before, and by how many connections it was raised."""
         self._pause = Pause(GROW_FIRST_S)
         self._cut_at = -math.inf
+        self._test_s = GROW_FIRST_S
+        """How long a test must go without a refusal to count as a success."""
 
-    def refuse(self, others: int, began: float, now: float) -> None:
-        """Record that the host refused a connection while `others` are open."""
+    def refuse(self, others: int, began: float, now: float, *, silent: bool = False) -> None:
+        """Record that the host refused a connection while `others` are open. If it was `silent`, it gave no reply."""
         if began > self._cut_at:  # otherwise the attempt was under way at the last refusal, which stands for both
-            self._pause.double(now, GROW_FIRST_S, GROW_MAX_S if self._step <= 1 else GROW_FIRST_S)
+            self._test_s = max(GROW_FIRST_S, TEST_TIMEOUTS * (now - began) if silent else 0.0)
+            self._pause.double(now, self._test_s, GROW_MAX_S if self._step <= 1 else self._test_s)
             self._proven = self._proven if self._step else 0
             self._cut_at, self._step = now, 0
         self.most = max(1, self._proven, min(others, self.most or others))
@@ -230,7 +235,7 @@ class LearnedConnections:
             self.forget()
         elif full:
             self._proven, self._step = self.most, max(1, 2 * self._step)
-            self.most, self._pause.until = self.most + self._step, now + GROW_FIRST_S
+            self.most, self._pause.until = self.most + self._step, now + self._test_s
 
     def forget(self) -> None:
         """Drop the limit."""

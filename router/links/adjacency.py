@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 
-from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeRecord, Snapshot
+from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeRecord, Snapshot, TakenConnections
 from router.decision import (
     MX,
     NO_CHANGES,
@@ -100,6 +100,8 @@ class Adjacency:
         """
         self.recipients_told: dict[str, int] = {}
         """The limits on the recipients of a message that other relays have learned from exits, by hop id."""
+        self.connections_told: dict[str, list[TakenConnections | None]] = {}
+        """The report on the connections of an exit from each other relay that uses it, by hop id."""
         self._advertised: tuple[tuple[object, ...], ...] = ()
         self._drift_at = self._scan_at = self._check_at = -math.inf
         self._active: set[MeasuredLink] = set()
@@ -290,7 +292,7 @@ class Adjacency:
         A report can make this node probe an exit, but never marks the exit as down. A changed report is heeded only if
         it is recent; an unchanged one stays valid however old it is.
         """
-        self.recipients_told = {}
+        self.recipients_told, self.connections_told = {}, {}
         if not others:
             self._reported = {}
             return ()
@@ -300,6 +302,7 @@ class Adjacency:
             for link in node.links:
                 if (edge := self._edges.get(link.hop)) is None or not edge.exit:
                     continue
+                self.connections_told.setdefault(link.hop, []).append(link.taken)
                 if most := link.revealed.recipients_max:
                     self.recipients_told[link.hop] = min(most, self.recipients_told.get(link.hop, most))
                 is_heeded = fresh or before.get(link.hop, {}).get(node.node_id) is link.status

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossip.linkstate import NO_LIMITS, LimitUse, RevealedLimits, Snapshot
-from router.decision import ACCEPTED, AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, RoutingChanges
+from router.decision import ACCEPTED, CANCELLED, AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, RoutingChanges
 from router.limits.learned import LONG_PAUSE_S
 from router.limits.limit import UNITS_S, Limit
 from router.limits.limiter import THROTTLED, Ending, Limiter, describe_rate
@@ -21,6 +21,7 @@ from router.limits.quota import Quota
 from router.limits.scope import RateScope
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
+from router.links.warm_start import WarmStart
 from router.reading import ABOUT_A_LIMIT, About, Stage
 
 ROUND_S = 0.4
@@ -34,6 +35,8 @@ MILLI = 1000
 RECIPIENTS_KEPT_S = 86_400.0
 SAVE_SHARE = 0.002
 """The counts of a quota are saved at once when this share of the quota has been used since they were last saved."""
+SURPLUS_FAILURES = frozenset({OutcomeKind.CONNECT_FAILED, OutcomeKind.HOP_TEMPFAIL})
+"""The ways in which a host can turn away a connection that it has no room for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +54,7 @@ class ClusterLimits:
     def __init__(self, node_id: str, adjacency: Adjacency) -> None:
         self._node_id, self._adjacency = node_id, adjacency
         self.limiters: dict[Hop, Limiter] = {}
+        self.warm_start = WarmStart(adjacency)
         self.quotas: dict[str, Quota] = {}
         """All quotas that were configured since the start, by key, so that no reload loses their counts."""
         self.forgotten: Collection[str] = ()
@@ -86,6 +90,7 @@ class ClusterLimits:
         before, self._exits, self._recipients = self.limiters, {item.hop: item for item in exits}, {}
         self._shares_connections = any(item.shared_window for item in exits)
         self.limiters = {}
+        self.warm_start.configure(exits)
         for link in self._adjacency.all():
             link.limiter, link.revealed = None, NO_LIMITS
         for item in exits:
@@ -149,12 +154,15 @@ class ClusterLimits:
         something should be saved or shown.
         """
         edge = self._adjacency.get(outcome.hop)
-        if edge is None or outcome.probe or not edge.exit:
+        if edge is None or not edge.exit:
             return outcome, False
+        is_surplus = _is_surplus(outcome, edge)
+        if outcome.probe:
+            return replace(outcome, kind=CANCELLED) if is_surplus else outcome, False
         news = bool(outcome.recipients_max) and self._learn_recipients(edge.hop, outcome.recipients_max, now)
         ending, limiter = _read_ending(outcome, edge, now), edge.limiter
         wait_s = outcome.retry_after_s if outcome.reading is not None else 0.0  # a refused login is for the breaker
-        if limiter is None and (ending in THROTTLED or ending is Ending.UNEXPLAINED or wait_s):
+        if limiter is None and (ending in THROTTLED or ending is Ending.UNEXPLAINED or wait_s or is_surplus):
             limiter, news = self._attach(edge, now), True
         if limiter is None:
             return outcome, news
@@ -162,6 +170,12 @@ class ClusterLimits:
             limiter.reply, news = outcome.reason, True
             if outcome.reading is not None and outcome.reading.about in ABOUT_A_LIMIT:
                 outcome = replace(outcome, kind=OutcomeKind.MESSAGE_REFUSED)
+        elif is_surplus:  # the others may have ended while this one waited, so `open_count` would be too low
+            edge.crowd -= 1
+            limiter.connections.refuse(edge.crowd, outcome.began, now, silent=True)
+            limiter.reply, news = outcome.reason, True
+        if is_surplus and outcome.kind in SURPLUS_FAILURES:
+            outcome = replace(outcome, kind=CANCELLED)
         if wait_s:
             limiter.rate.wait(wait_s, now)
         return outcome, news or self.needs_saving(edge.hop)
@@ -292,6 +306,8 @@ class ClusterLimits:
 
     def on_timer(self, changes: RoutingChanges, now: float) -> RoutingChanges:
         """Let limits follow the time and the demand. Return `changes` with the effects on waiting mail added."""
+        if self.warm_start.on_timer(now, int(now + self._wall_offset_s)):
+            changes = replace(changes, links_changed=True, limits_changed=True)
         if not (self.limiters or self._recipients):
             return changes
         freed, self._served_at = any(at <= now for at in self._find_gap_ends()), now
@@ -356,6 +372,21 @@ def describe_limits(limits: RevealedLimits) -> str:
         limits.recipients_max and f"{limits.recipients_max} recipients",
     )
     return ", ".join(text for text in found if text)
+
+
+def _is_surplus(outcome: AttemptOutcome, edge: MeasuredLink) -> bool:
+    """Return True if a smart host has turned away one of many connections, and may well be serving the others.
+
+    That is no failure of the link. If the host is down, the last of the connections or a stall shows it.
+    """
+    reading = outcome.reading
+    if outcome.kind not in SURPLUS_FAILURES or edge.hop.kind is not HopKind.SMART_HOST or not edge.open:
+        return False
+    if outcome.kind is OutcomeKind.HOP_TEMPFAIL and not (outcome.probe or (reading and reading.stage is Stage.CONNECT)):
+        return False
+    are_many = edge.crowd > edge.settings.window_first_smart_host or (edge.limiter and edge.limiter.connections.most)
+    has_others = edge.inflight > (0 if outcome.probe else 1) and not edge.stalled
+    return bool(are_many) and (has_others or edge.breaker.succeeded_at > outcome.began)
 
 
 def _read_ending(outcome: AttemptOutcome, edge: MeasuredLink, now: float) -> Ending:

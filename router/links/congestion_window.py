@@ -15,7 +15,8 @@ a small window. But the reply times of real hosts also vary widely without any q
    round, which becomes the new baseline. All relays do this at the same instants by the wall clock, because each would
    otherwise take the queue that the others cause for the hop's normal latency.
 
-A window that this node does not fill says nothing about the next hop, and does not grow (RFC 7661).
+A window that this node does not fill says nothing about the next hop, and does not grow (RFC 7661). An idle
+window may be set to a remembered size (`router.links.warm_start`).
 """
 
 from __future__ import annotations
@@ -94,6 +95,8 @@ class CongestionWindow:
 
     They are chosen by their start, because the first replies to arrive would be the quickest ones.
     """
+    _first_replies: int = TRIPLES_MAX
+    """The first baseline is complete after this many replies."""
     _last: float = 0.0
     _seen: int = 0
     _size_before_check: int = 0
@@ -105,6 +108,11 @@ class CongestionWindow:
     def settled(self) -> bool:
         """Whether the window has reached the next hop's limit or `size_max`, and is not halved for a measurement."""
         return not self._size_before_check and (not self.starting or self.size >= self.size_max)
+
+    @property
+    def is_new(self) -> bool:
+        """Whether no transaction has succeeded or failed yet."""
+        return self.starting and not self._seen
 
     @property
     def baseline_s(self) -> float:
@@ -135,7 +143,7 @@ class CongestionWindow:
             self._begin_round()
             return
         self._round_size = self._round_size or self.size
-        if seen < TRIPLES_MAX:
+        if seen < self._first_replies:
             if not seen or (seen < FIRST_REPLIES and (not self._filled or self.size < FIRST_REPLIES)):
                 self._first_until = wall_s
             if not seen or wall_s - latency_s < self._first_until - SAME_TIME_S:
@@ -165,15 +173,23 @@ class CongestionWindow:
         self._size_before_check, self._check_at = 0, math.inf
         self._begin_round()
 
+    def resume(self, size: int) -> None:
+        """Start again from a remembered size, unless the window has that size."""
+        if size != self.size:
+            self.reopen(size)
+            if self._seen < FIRST_REPLIES:  # a whole window begins at once, and its quickest replies come first
+                self._first_replies = max(TRIPLES_MAX, 2 * size)
+
     def _adjust(self, wall_s: float) -> None:
         """Compare the finished round with the baseline, and move the window halfway to the size that fits."""
         baseline, replies, size = self._baseline, self._round, self._round_size
         slower = replies.mean - baseline.mean
         chance = STANDARD_ERRORS * math.sqrt(self._variance * (1 / replies.count + 1 / baseline.count))
-        growing = self.size > size  # then quick replies are overrepresented, since the slow ones are still to come
+        # In a window that has just grown or was resumed, quick replies are overrepresented: slow ones are to come.
+        growing = self.size > size or TRIPLES_MAX <= self._seen < self._first_replies
         if slower < -chance and not growing:
             self._baseline = replies
-        if self._seen < TRIPLES_MAX and growing:
+        if self._seen < self._first_replies and growing:
             chance = math.inf  # the baseline and the variance are not complete yet
         fitting = int(size * SLACK * math.exp(min(0.0, chance - slower)) + self.queued)
         if fitting < size:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import exp
 
-from gossip.linkstate import DISTANCE_MAX, NO_LIMITS, LinkState, LinkStatus, RevealedLimits
+from gossip.linkstate import DISTANCE_MAX, NO_LIMITS, LinkState, LinkStatus, RevealedLimits, TakenConnections
 from router.decision import (
     ACCEPTED,
     HALF_OPEN,
@@ -139,6 +139,8 @@ class MeasuredLink:
     delay: Delay = field(default_factory=Delay)
     speed: Speed = field(default_factory=Speed)
     inflight: int = 0
+    crowd: int = 0
+    """The most connections in use since the link was last idle, less those that the host has turned away."""
     is_alone: bool = False
     """Whether the transaction that began last has had the link to itself, without even a stranded one."""
     full_until: float = -math.inf
@@ -189,6 +191,8 @@ class MeasuredLink:
     """Enforces the hop's configured and learned limits; None while it has none (`router.links.cluster_limits`)."""
     revealed: RevealedLimits = NO_LIMITS
     """The limits that the host has shown by its replies, as they are advertised."""
+    taken: TakenConnections | None = None
+    """The connections that a smart host took in the last backlog, as they are advertised and saved."""
     planned: float = 0.0
     """The cached result of `plan_weight`, valid until `planned_until`."""
     planned_until: float = -math.inf
@@ -401,9 +405,10 @@ class MeasuredLink:
         """Record the start of `count` transactions that have `size_bytes` of mail data together."""
         self.watch.begin(self.inflight, size_bytes, now)
         if not self.inflight:
-            self.planned_until = -math.inf
+            self.planned_until, self.crowd = -math.inf, 0
         self.is_alone = self.open_count + count == 1
         self.inflight += count
+        self.crowd = max(self.crowd, min(self.inflight, self.window.size))
         self.sent = self.faded_sent(now) + count
         self.sent_at = self.used_at = now
         self._note_full(now)
@@ -488,6 +493,8 @@ class MeasuredLink:
         if state is HopState.DOWN:
             self.down_at = now
             self._strand(now)
+            if self.limiter is not None:  # the outage may have been mistaken for a limit
+                self.limiter.connections.forget()
         if state is HopState.HALF_OPEN:
             self.window.reopen(self.settings.window_first)
         if state in (HopState.HALF_OPEN, HopState.SUSPECT):
@@ -578,6 +585,7 @@ class MeasuredLink:
             size_bytes_max=terms.size_bytes_max,
             sustained_mmps=0 if useless else round(1000 * self.capacity.sustained(now)),
             revealed=self.revealed,
+            taken=self.taken,
         )
 
     def advert_key(self, now: float) -> tuple[object, ...]:

@@ -6,6 +6,7 @@ verified certificate, `encrypted` promises only encryption, and `opportunistic` 
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 
 from msgspec.structs import asdict, replace
@@ -116,6 +117,7 @@ def build_exits(settings: Settings) -> list[ExitHop]:
             urgent_reserve=reserves.get(host.name, 0.0),
             recipients_max=host.recipients_max,
             share=host.share,
+            account=_hash_account(host),
         )
         for host in settings.smart_host
         if not host.elsewhere
@@ -144,17 +146,18 @@ def build_site_policy(settings: Settings) -> SitePolicy:
 
 
 def find_other_machines(before: Settings, after: Settings) -> tuple[Hop, ...]:
-    """Return the smart hosts whose address differs between two configurations although their name is the same.
+    """Return the smart hosts whose address or login differs between two configurations although their name is the same.
 
     What the router has measured about such a host no longer applies.
     """
-    old = {host.name: _place(host) for host in before.smart_host}
-    others = [host.name for host in after.smart_host if host.name in old and old[host.name] != _place(host)]
+    old = {host.name: _hash_account(host) for host in before.smart_host}
+    others = [host.name for host in after.smart_host if host.name in old and old[host.name] != _hash_account(host)]
     return tuple(Hop(HopKind.SMART_HOST, name) for name in others)
 
 
-def _place(host: SmartHostSettings) -> tuple[object, ...]:
-    return host.host, host.mx_lookup, host.port, host.socket, host.protocol, host.sink
+def _hash_account(host: SmartHostSettings) -> str:
+    parts = host.host, host.mx_lookup, host.port, host.socket, host.protocol, host.sink, host.user
+    return hashlib.sha256(" ".join(map(str, parts)).encode()).hexdigest()[:16]
 
 
 def limit_sizes(listeners: Iterable[ListenerSettings], table: RouteTable) -> list[ListenerSettings]:

@@ -1,8 +1,8 @@
 """Saves the state of a node's sending limits across restarts, and reports on them in the log and in `health`.
 
 Two small JSON files in data_dir hold the state. `quotas.json` has what all relays have used of each quota.
-`limits.json` has the limits on recipients that hosts have revealed. Earlier releases also kept learned rates there,
-which are ignored: a rate is learned again within seconds.
+`limits.json` has the limits on recipients that hosts have revealed, and the connections that smart hosts last took.
+Earlier releases also kept learned rates there, which are ignored: a rate is learned again within seconds.
 """
 
 from __future__ import annotations
@@ -12,13 +12,17 @@ import contextlib
 import json
 import os
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+import msgspec
 import structlog
 
 from gossip.durable_file import replace_file
+from gossip.linkstate import TakenConnections
+from router.choice.forwarding import LISTEN_S
 from router.decision import Hop, HopKind
 from router.engine import RoutingEngine
 from router.limits.limiter import Limiter, describe_rate
@@ -40,6 +44,7 @@ PAUSE_LOGGED_S = 3.0
 LOGGED_RATIO = 2.0
 """A learned limit is logged again when it has changed by more than this factor."""
 DAMAGE = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
+T = TypeVar("T")
 
 
 class LimitKeeper:
@@ -73,8 +78,9 @@ class LimitKeeper:
         self._write_failed = False
         self._stored_quotas = self._load(QUOTAS_FILE, dict)
         """The saved counts of the quotas that have not been configured since the start."""
-        self._recipients = self._load(LIMITS_FILE, _decode_recipients)
+        self._recipients, self._taken = self._load(LIMITS_FILE, _decode_limits)
         engine.limits.recall_recipients(self._recipients, now())
+        engine.restore_connections(self._taken, now())
         self.note_change()
 
     def note_change(self) -> None:
@@ -91,8 +97,10 @@ class LimitKeeper:
     def expect_others(self) -> None:
         """Hold back mail that has a quota until the other relays have reported, because they may have used it up.
 
-        Call this before the first delivery if the node has not found its cluster yet.
+        Remembered connections wait too, because they are divided among the relays. Call this before the first delivery
+        if the node has not found its cluster yet.
         """
+        self._engine.restore_connections(self._taken, self._now() + LISTEN_S)
         wall = self._set_clock()
         for quota in self._engine.limits.quotas.values():
             quota.expect_others(wall)
@@ -122,8 +130,8 @@ class LimitKeeper:
             if self._write_failed or any(quota.unsaved for quota in limits.quotas.values()):
                 wall = self._clock().timestamp()
                 files[QUOTAS_FILE] = self._stored_quotas | {key: it.dump(wall) for key, it in limits.quotas.items()}
-            if (recipients := limits.recipients_known()) != self._recipients:
-                files[LIMITS_FILE], self._recipients = _encode_recipients(recipients), recipients
+            if (known := (limits.recipients_known(), limits.warm_start.known())) != (self._recipients, self._taken):
+                files[LIMITS_FILE], (self._recipients, self._taken) = _encode_limits(*known), known
             for name, content in files.items():
                 await self._write(name, json.dumps(content).encode())
 
@@ -140,14 +148,14 @@ class LimitKeeper:
             text = f"{path} cannot be written, so a restart would forget how much of the quotas is used: {failure}"
             self._problems.show(Cause.STATE_FILE, name, text, lasts_s=SHOWN_S if failure else 0)
 
-    def _load(self, name: str, decode: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
+    def _load(self, name: str, decode: Callable[[Any], T]) -> T:
         try:
             return decode(json.loads((self._folder / name).read_bytes()))
         except FileNotFoundError:
-            return {}
+            return decode({})
         except DAMAGE as error:
             self._report_damage(name, error)
-            return {}
+            return decode({})
 
     def _report_damage(self, name: str, error: Exception) -> None:
         log.warning("limits.damaged", path=str(self._folder / name), reason=describe_error(error))
@@ -254,11 +262,17 @@ def _differs(logged: float, current: float) -> bool:
     return max(logged, current) > LOGGED_RATIO * min(logged, current)
 
 
-def _encode_recipients(known: Mapping[str, int]) -> dict[str, dict[str, int]]:
+def _encode_limits(recipients: Mapping[str, int], taken: Mapping[str, TakenConnections]) -> dict[str, object]:
     """Return the content of `limits.json`, with the keys that earlier releases need to read it."""
     unused = {"messages_per_minute": 0, "finding": 0, "confirmed": 0, "connections_max": 0}
-    return {name: unused | {"recipients_max": count} for name, count in sorted(known.items())}
+    dumped = {name: asdict(report) for name, report in taken.items()}
+    names = sorted({*recipients, *taken})
+    return {name: {**unused, "recipients_max": recipients.get(name, 0), "taken": dumped.get(name)} for name in names}
 
 
-def _decode_recipients(found: Any) -> dict[str, int]:
-    return {Hop.parse(name).id: count for name, item in found.items() if (count := int(item["recipients_max"])) > 0}
+def _decode_limits(found: Any) -> tuple[dict[str, int], dict[str, TakenConnections]]:
+    counts = {Hop.parse(name).id: count for name, item in found.items() if (count := int(item["recipients_max"])) > 0}
+    taken = {name: msgspec.convert(it["taken"], TakenConnections) for name, it in found.items() if it.get("taken")}
+    if not all(0 < it.count < 2**32 and 0 <= it.since <= it.at < 2**63 for it in taken.values()):  # as in gossip
+        raise ValueError("a number of connections or its time is out of range")
+    return counts, taken

@@ -36,7 +36,7 @@ TOLD = (
     "apply", "peer_session", "set_backlog", "note_arrivals", "ensure_class", "pick", "decide", "begin",
     "burst", "record", "record_accepted", "on_timer", "probes_due", "links", "load", "row",
     "rows", "drain_hop", "undrain_hop", "pin", "unpin", "set_aside", "reconfigure",
-    "note_pipelining", "set_wall_clock", "tell_room", "note_errand",
+    "note_pipelining", "set_wall_clock", "restore_connections", "tell_room", "note_errand",
     "begin_trial", "note_refused", "note_accepted",
     "configure_sites", "take_lookups", "locate", "next_turn",
 )  # fmt: skip

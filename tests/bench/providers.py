@@ -12,7 +12,8 @@ message in 200 after 5 s). A case is a load and the connections that a relay may
 With 50 connections smtpmesh has its default settings. The relays take turns, and each starts cold. The rate counts from
 the moment at which 30 % of the mail has arrived until 90 % has. The limit is the rate at one round trip a message
 on all connections, or that of the providers' workers. Delays count from the moment at which a client wanted to submit.
-The start is the rate of the first 10 s, as a share of the later rate.
+The start is the rate of the first 10 s, as a share of the later rate. After a burst, smtpmesh is killed and started
+again, and gets the same burst: that is the row `smtpmesh, restarted`.
 The command exits with 1 if a message was lost or arrived twice.
 """
 
@@ -162,8 +163,22 @@ async def submit(connect: Connect, due: Mapping[int, float], sender: str = "app"
     await asyncio.gather(*(run_client() for _ in range(clients)))
 
 
-async def measure(contender: Contender, load: str, connections: int, seed: int, folder: Path) -> Run:
-    """Start the providers and one relay, send the mail of one case, and wait until it has arrived."""
+async def measure(contender: Contender, load: str, connections: int, seed: int, folder: Path) -> dict[str, Run]:
+    """Start one relay and send it the mail of one case. Return the figures by the name of their row."""
+    relay, runs = Relay(contender, folder / contender.name), {}
+    restarts = load == "burst" and contender.name == "smtpmesh"
+    try:
+        runs[contender.name] = await run_load(relay, load, connections, seed, folder)
+        if restarts:
+            relay.kill()
+            runs[f"{contender.name}, restarted"] = await run_load(relay, load, connections, seed, folder)
+    finally:
+        await asyncio.to_thread(relay.stop)
+    return runs
+
+
+async def run_load(relay: Relay, load: str, connections: int, seed: int, folder: Path) -> Run:
+    """Start the providers and the relay, send the mail of one case, and wait until it has arrived."""
     tls, workers = server_context(folder / "provider.pem"), QUEUES_WORKERS if load == "queues" else 0
     providers = [
         Provider(address, round_trip_s, tls, random.Random(f"{seed} {address}"), workers)
@@ -172,8 +187,6 @@ async def measure(contender: Contender, load: str, connections: int, seed: int, 
     async with contextlib.AsyncExitStack() as stack:
         for provider in providers:
             await stack.enter_async_context(provider.serving(SINK_PORT))
-        relay = Relay(contender, folder / contender.name)
-        stack.push_async_callback(asyncio.to_thread, relay.stop)
         await asyncio.to_thread(relay.start)
         await asyncio.sleep(SETTLE_S)
         began = time.monotonic()
@@ -181,6 +194,7 @@ async def measure(contender: Contender, load: str, connections: int, seed: int, 
         await submit(lambda: asyncio.open_connection("127.0.0.1", PORT), dict(enumerate(due)))
         while sum(len(item.arrivals) for item in providers) < len(due) and time.monotonic() < began + PATIENCE_S:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
+        await asyncio.sleep(SETTLE_S)  # a relay that is killed before it has stored the last replies sends again
     return evaluate(providers, due, connections)
 
 
@@ -247,9 +261,10 @@ def main() -> int:
         for load, connections in arguments.cases:
             rivals = [] if left_out else [build_postfix(connections * len(ROUND_TRIPS_S))]
             contenders = [build_smtpmesh(connections), *rivals]
-            runs: dict[str, list[Run]] = {contender.name: [] for contender in contenders}
+            runs: dict[str, list[Run]] = {}
             for seed, contender in itertools.product(range(arguments.rounds), contenders):
-                runs[contender.name].append(asyncio.run(measure(contender, load, connections, seed, folders.disk)))
+                for name, run in asyncio.run(measure(contender, load, connections, seed, folders.disk)).items():
+                    runs.setdefault(name, []).append(run)
             rows += [describe(f"{load}:{connections}", name, found) for name, found in runs.items()]
     print(table(rows))
     return int(any(row[-1] != "0" for row in rows[1:]))

@@ -842,6 +842,7 @@ class LinkPayload(_message.Message):
     REFUSALS_FIELD_NUMBER: _builtins.int
     DISTANCE_PERCENT_FIELD_NUMBER: _builtins.int
     SHARE_PPM_FIELD_NUMBER: _builtins.int
+    TAKEN_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     status: _builtins.int
     availability_permille: _builtins.int
@@ -872,6 +873,10 @@ class LinkPayload(_message.Message):
 
     @_builtins.property
     def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassRefusalPayload]: ...
+    @_builtins.property
+    def taken(self) -> Global___TakenConnectionsPayload:
+        """absent: the origin has had no backlog for this smart host"""
+
     def __init__(
         self,
         *,
@@ -892,14 +897,48 @@ class LinkPayload(_message.Message):
         refusals: _abc.Iterable[Global___ClassRefusalPayload] | None = ...,
         distance_percent: _builtins.int = ...,
         share_ppm: _builtins.int = ...,
+        taken: Global___TakenConnectionsPayload | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["revealed", b"revealed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["revealed", b"revealed", "taken", b"taken"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "capacity_mmps", b"capacity_mmps", "classes", b"classes", "cost", b"cost", "distance_percent", b"distance_percent", "hop", b"hop", "latency_us", b"latency_us", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "capacity_mmps", b"capacity_mmps", "classes", b"classes", "cost", b"cost", "distance_percent", b"distance_percent", "hop", b"hop", "latency_us", b"latency_us", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LinkPayload: _TypeAlias = LinkPayload  # noqa: Y015
+
+@_typing.final
+class TakenConnectionsPayload(_message.Message):
+    """The connections that a smart host took from the origin in its last backlog."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    since: _builtins.int
+    """Unix seconds"""
+    at: _builtins.int
+    """Unix seconds"""
+    account: _builtins.str
+    """a hash of the host's address and login"""
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        since: _builtins.int = ...,
+        at: _builtins.int = ...,
+        account: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "at", b"at", "count", b"count", "since", b"since"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TakenConnectionsPayload: _TypeAlias = TakenConnectionsPayload  # noqa: Y015
 
 @_typing.final
 class RevealedLimitsPayload(_message.Message):

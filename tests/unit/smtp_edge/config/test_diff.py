@@ -85,6 +85,11 @@ def test_a_host_elsewhere_is_another_machine_and_one_with_other_limits_is_not() 
     assert [hop.id for hop in find_other_machines(build(), moved)] == ["host:a"]
 
 
+def test_a_host_with_another_login_is_measured_anew() -> None:
+    ann, bob = (build(smart_host=[{**HOSTS[0], "user": user, "password_file": "p"}, HOSTS[1]]) for user in "ab")
+    assert [hop.id for hop in find_other_machines(ann, bob)] == ["host:a"]
+
+
 def test_a_default_that_is_written_out_is_a_difference_where_that_changes_its_meaning() -> None:
     for_the_cluster = build(smart_host=[{**HOSTS[0], "connections_max": 20}, HOSTS[1]])
     assert compare(build(), for_the_cluster).live == ("smart_host[a].connections_max",)

@@ -72,6 +72,20 @@ def test_a_rate_that_an_earlier_release_learned_does_not_bind(tmp_path: Path) ->
     assert (node.applied, node.engine.limits.limiters) == ([{"host:a": 50}], {})
 
 
+@pytest.mark.parametrize(
+    ("change", "slots"),
+    [({}, 18), ({"count": -1}, 5), ({"count": 2**40}, 5), ({"count": "x"}, 5), ({"at": 1e999}, 5), ({"since": -1}, 5)],
+)
+def test_saved_connections_are_used_unless_they_are_damaged(
+    tmp_path: Path, change: dict[str, object], slots: int
+) -> None:
+    taken = {"count": 18, "since": 1_799_999_000, "at": 1_799_999_100, "account": ""} | change
+    (tmp_path / "limits.json").write_text(json.dumps({"host:a": {"recipients_max": 0, "taken": taken}}))
+    engine = Node(tmp_path).engine
+    engine.on_timer(1.0)
+    assert engine.free_slots(host("a"), 1.0) == slots
+
+
 @pytest.mark.parametrize("text", ["[{", "[1]", '{"host:a": 5, "host:a messages/day": {"counts": {"x": [[1e999, 1]]}}}'])
 def test_damaged_files_do_not_stop_mail(tmp_path: Path, text: str) -> None:
     for name in ("limits.json", "quotas.json"):

@@ -1,0 +1,120 @@
+"""Lets a backlog begin with as many connections as a smart host took during the last one. This module does no I/O.
+
+Each relay advertises and stores only what it has seen itself, so relays cannot keep old evidence alive by repeating it.
+The newest report counts, together with those about the same time. Their sum is divided among all relays that use the
+host, because its limit may be the account's, and all of them may get a backlog at once.
+
+MX hosts are left out. They are countless, and they judge a sender by how it treats them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+from gossip.linkstate import TakenConnections
+from router.decision import UP, ExitHop, HopKind, HopState
+from router.links.adjacency import PER_LINK_S, Adjacency
+from router.links.measured_link import MeasuredLink
+
+HALVES_S = 2 * 86_400
+"""The remembered number is halved whenever this time has passed. A daily batch therefore finds all of it."""
+GAP_S = 3
+"""A longer time without a full link ends a backlog."""
+SKEW_S = 60
+"""A report from further in the future is ignored, because it would outrank all others and never age."""
+QUIET_S = 30.0
+"""For this long after a backlog or an outage, the window itself knows the host better than any report does."""
+REPORT_S = 10.0
+"""The shortest time between two reports, unless the number has changed by more than the first window."""
+
+
+class WarmStart:
+    """Samples how many connections the smart hosts take, and sets the windows of idle links accordingly."""
+
+    def __init__(self, adjacency: Adjacency) -> None:
+        self._adjacency = adjacency
+        self._hosts: dict[MeasuredLink, str] = {}
+        """The links to smart hosts, each with its `ExitHop.account`."""
+        self._sampled: dict[MeasuredLink, TakenConnections] = {}
+        """The samples that have not been reported yet."""
+        self._round_at = self._reported_at = self._listens_until = -math.inf
+
+    def configure(self, exits: Sequence[ExitHop]) -> None:
+        """Follow the links to these exits, which must exist."""
+        links = ((self._adjacency.get(it.hop), it.account) for it in exits if it.hop.kind is HopKind.SMART_HOST)
+        self._hosts = {link: account for link, account in links if link is not None}
+
+    def known(self) -> dict[str, TakenConnections]:
+        """Return this relay's own reports, by hop id."""
+        return {link.hop.id: link.taken for link in self._hosts if link.taken is not None}
+
+    def restore(self, known: Mapping[str, TakenConnections], listens_until: float) -> None:
+        """Adopt this relay's reports from before a restart, except those about another address or login.
+
+        Nothing is recalled before the time `listens_until`, unless other relays have been heard.
+        """
+        self._listens_until = listens_until
+        for link, account in self._hosts.items():
+            if link.hop.id in known and known[link.hop.id].account == account:
+                link.taken = known[link.hop.id]
+
+    def on_timer(self, now: float, wall: int) -> bool:
+        """Sample the busy links and prepare the idle ones. Return True if a report has changed."""
+        if now < self._round_at + PER_LINK_S * len(self._hosts):
+            return False
+        others = self._adjacency.connections_told
+        for link, account in self._hosts.items():
+            window, breaker, first = link.window, link.breaker, link.settings.window_first_smart_host
+            if breaker.state not in (UP, HopState.UNKNOWN) or window.size_max <= first:
+                continue
+            own = self._sampled.get(link, link.taken)
+            reports = [it for it in others.get(link.hop.id, ()) if it is None or it.account == account]
+            part = min(window.size_max, recall(own, reports, wall))
+            last = own if own is not None and 0 <= wall - own.at <= GAP_S else None
+            if count := _count_taken(link, max(first, part, last.count if last else 0), self._round_at):
+                since = last.since if last and count <= last.count else wall
+                self._sampled[link] = TakenConnections(count, since, wall, account)
+            is_idle = not link.open_count and (own is None or abs(wall - own.at) > QUIET_S)
+            may_know = others or now >= self._listens_until
+            if (is_idle or window.is_new) and may_know and now - breaker.trial_at > QUIET_S:
+                window.resume(part if part > first else min(window.size, first))
+        self._round_at = now
+        return self._report(now)
+
+    def _report(self, now: float) -> bool:
+        """Publish the samples on their links if that is due. Return True in that case."""
+        is_news = any(
+            abs(sample.count - (link.taken.count if link.taken else 0)) > link.settings.window_first_smart_host
+            for link, sample in self._sampled.items()
+        )
+        if not (is_news or (self._sampled and now - self._reported_at >= REPORT_S)):
+            return False
+        for link, sample in self._sampled.items():
+            link.taken = sample
+        self._sampled, self._reported_at = {}, now
+        return True
+
+
+def recall(own: TakenConnections | None, others: Sequence[TakenConnections | None], wall: int) -> int:
+    """Return this relay's part of the connections that a host took in the cluster's last backlog; 0 if unknown."""
+    reports = [it for it in (own, *others) if it is not None and it.at <= wall + SKEW_S]
+    if not reports:
+        return 0
+    newest = max(reports, key=lambda it: (it.at, -it.since))
+    together = [it for it in reports if it.at >= newest.since]
+    part = sum(it.count for it in together) // (1 + len(others))
+    if own is not None and own in together:  # the host may allow this relay's address fewer than the others
+        part = min(part, own.count)
+    return part >> max(0, wall - newest.at) // HALVES_S
+
+
+def _count_taken(link: MeasuredLink, expected: int, since: float) -> int:
+    """Return the connections of a link that has accepted mail `since` a time, or 0 if their number tells nothing.
+
+    It tells something if it is above the `expected` one, or if the host rather than the supply of mail has set it.
+    """
+    window, learned = link.window, link.limiter.connections.most if link.limiter is not None else 0
+    count = min(link.inflight, window.size, learned or window.size)
+    is_limit = count == learned or (count == window.size and window.settled)
+    return count if link.breaker.succeeded_at > since and (is_limit or count > expected) else 0
