@@ -114,6 +114,6 @@ def run_worker(config: Path, number: int, count: int | None, supervisor: int | N
 )
 def demo(as_json: bool, keep: bool, directory: Path | None, scene: str) -> None:
     """Run a small local cluster and make parts of it fail."""
-    from smtp_edge.tools.demo import run_demo
+    from smtp_edge.tools.demo.run import run_demo
 
     sys.exit(run_demo(json_output=as_json, keep=keep, directory=directory, scene=scene))

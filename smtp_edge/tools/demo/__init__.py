@@ -1,5 +1,6 @@
 """The demo: it starts a real cluster on loopback, breaks parts of it, and accounts for every message.
 
+    run             plays one of the two scenes, and cleans up afterwards
     failover        the default scene: a smart host and a relay are killed, a host swallows mail, and a burst comes
     replication     the second scene: a database table is copied by mail, over `cuttable_links`
     cluster         creates, starts, kills and restarts the processes of relays and smart hosts
@@ -11,21 +12,3 @@
 
 The end-to-end tests also use `cluster`, `submit`, `smart_host` and `ledger`. This package is quick to import.
 """
-
-from __future__ import annotations
-
-from pathlib import Path
-
-
-def run_demo(*, json_output: bool, keep: bool, directory: Path | None, scene: str) -> int:
-    """Run a scene of the demo and return the exit code, which is 0 if every message is accounted for.
-
-    With `keep`, the cluster stays up until Ctrl-C.
-    """
-    if scene == "replication":
-        from smtp_edge.tools.demo import replication
-
-        return replication.run(json_output=json_output, keep=keep, directory=directory)
-    from smtp_edge.tools.demo.failover import run
-
-    return run(json_output=json_output, keep=keep, directory=directory)

@@ -13,17 +13,14 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
-import signal
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
 from smtp_edge.base.monitoring.findings import Cause
-from smtp_edge.tools.demo.cluster import Cluster, ClusterError, HostPlan
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import Ledger, build_ledger, to_json, to_text
 from smtp_edge.tools.demo.relay_watch import (
     AdminCalls,
@@ -33,7 +30,7 @@ from smtp_edge.tools.demo.relay_watch import (
     measure_reroute,
     read_attempts,
 )
-from smtp_edge.tools.demo.screen import DemoSnapshot, Screen, choose_screen, describe_routes
+from smtp_edge.tools.demo.screen import DemoSnapshot, Screen, describe_routes
 from smtp_edge.tools.demo.submit import Submitter
 
 HOSTS = tuple(
@@ -50,7 +47,6 @@ This is 90 % of the smart hosts' total capacity, so that the hosts' shares must 
 REDUCED_MPS = 40.0
 """The load while smart host C is dead. It is below the 60 msg/s of the other two, so that the backlog drains."""
 
-MEMBERS_TIMEOUT_S = 10.0
 WARM_UP_S = 5.0
 """Seconds from the first message until the demo begins to measure each smart host's share of the mail.
 
@@ -67,38 +63,16 @@ REROUTE_WAIT_S = 5.0
 QUIET_S = 0.5
 """How long all queues must stay empty before they count as drained."""
 
-EXIT_BALANCED, EXIT_UNBALANCED, EXIT_INTERRUPTED = 0, 1, 130
 
-
-def run(*, json_output: bool, keep: bool, directory: Path | None) -> int:
-    """Run the failover scene and return the command's exit code."""
-    folder = directory or Path(tempfile.mkdtemp(prefix="smtpmesh-demo-"))
-    screen = choose_screen(json_output)
-    balanced = False
-    try:
-        with terminate_as_interrupt(), Cluster(folder, hosts=HOSTS, settings=CANARY) as cluster:
-            story = Story(cluster, screen)
-            ledger = story.tell()
-            balanced = ledger.balanced
-            screen.close()
-            _print_ledger(ledger, screen, json_output)
-            _print_next(cluster, screen, keep)
-            if keep:
-                signal.pause()
-    except ClusterError as error:
+@contextlib.contextmanager
+def play(folder: Path, screen: Screen, *, json_output: bool, keep: bool) -> Iterator[bool]:
+    """Play the scene and print its ledger. Yield whether the ledger balances, while the cluster is still up."""
+    with Cluster(folder, hosts=HOSTS, settings=CANARY) as cluster:
+        ledger = Story(cluster, screen).tell()
         screen.close()
-        screen.say(f"the demo could not run: {error}")
-    except KeyboardInterrupt:
-        screen.close()
-        screen.say("stopped")
-        return EXIT_BALANCED if balanced else EXIT_INTERRUPTED
-    finally:
-        screen.close()
-        if directory is None and balanced:
-            shutil.rmtree(folder, ignore_errors=True)
-    if not balanced:
-        screen.say(f"logs and ledgers are kept in {folder}")
-    return EXIT_BALANCED if balanced else EXIT_UNBALANCED
+        _print_ledger(ledger, screen, json_output)
+        _print_next(cluster, screen, keep)
+        yield ledger.balanced
 
 
 class Story:
@@ -123,7 +97,7 @@ class Story:
         self._cluster.start()
         self._calls = AdminCalls({name: relay.admin for name, relay in self._cluster.relays.items()})
         try:
-            self._meet()
+            self._calls.await_members()
             say(f"ready after {time.monotonic() - started:.1f} s: every relay sees {len(self._cluster.relays)} members")
             say(f"watch it in your browser: {self._cluster.open_page()}")
             self._say_routes("relay A")
@@ -145,20 +119,12 @@ class Story:
 
     # -- chapters ------------------------------------------------------------------------------------------------------
 
-    def _meet(self) -> None:
-        deadline = time.monotonic() + MEMBERS_TIMEOUT_S
-        relays = list(self._cluster.relays)
-        while not all(self._calls.members(relay) == len(relays) for relay in relays):
-            if time.monotonic() > deadline:
-                raise ClusterError(f"the relays did not find each other within {MEMBERS_TIMEOUT_S:.0f} s")
-            time.sleep(0.1)
-
     def _host_dies(self) -> None:
-        say, hop = self._screen.say, self._cluster.hosts[VICTIM_HOST].plan.hop
+        hop = self._cluster.hosts[VICTIM_HOST].plan.hop
         self._until(KILL_HOST_S)
         watch = DownWatch(self._calls, self._cluster.relays, hop)
         watch.start()
-        say(f"{self._elapsed_s():5.1f} s  kill -9 {VICTIM_HOST} (57 % of the capacity)")
+        self._say(f"kill -9 {VICTIM_HOST} (57 % of the capacity)")
         killed_at = self._cluster.kill(VICTIM_HOST)
         watch.finish(REROUTE_WAIT_S)
         self._watched = (watch, killed_at, hop)
@@ -168,52 +134,46 @@ class Story:
         self._say_routes("relay A")
         self._until(HOST_BACK_S)
         self._cluster.restart(VICTIM_HOST)
-        say(f"{self._elapsed_s():5.1f} s  {VICTIM_HOST} is back; relays try single messages, then more and more")
+        self._say(f"{VICTIM_HOST} is back; relays try single messages, then more and more")
         self._until(SPEED_UP_S)
         self._set_rate(FULL_MPS, "as before")
 
     def _relay_dies(self) -> None:
-        say = self._screen.say
         self._until(KILL_RELAY_S)
         waiting = self._calls.waiting(VICTIM_RELAY)
         self._cluster.kill(VICTIM_RELAY)
-        say(f"{self._elapsed_s():5.1f} s  kill -9 {VICTIM_RELAY} with {waiting} messages in its queue")
+        self._say(f"kill -9 {VICTIM_RELAY} with {waiting} messages in its queue")
         self._until(RELAY_BACK_S)
         self._cluster.restart(VICTIM_RELAY)
-        say(f"{self._elapsed_s():5.1f} s  {VICTIM_RELAY} is back with its queue, and delivers what it had accepted")
+        self._say(f"{VICTIM_RELAY} is back with its queue, and delivers what it had accepted")
 
     def _host_swallows(self) -> None:
-        say = self._screen.say
         self._until(SWALLOW_S)
         self._cluster.set_swallowing(SWALLOWING_HOST, True)
-        say(f"{self._elapsed_s():5.1f} s  {SWALLOWING_HOST} answers 250 but delivers nothing; only canaries can tell")
+        self._say(f"{SWALLOWING_HOST} answers 250 but delivers nothing; only canaries can tell")
         finding = self._await_verdict(is_set_aside=True)
-        say(f"{self._elapsed_s():5.1f} s  health: {finding or 'nothing was noticed'}")
+        self._say(f"health: {finding or 'nothing was noticed'}")
         self._cluster.set_swallowing(SWALLOWING_HOST, False)
         outcome = "is still set aside" if self._await_verdict(is_set_aside=False) else "delivers and gets mail again"
-        say(f"{self._elapsed_s():5.1f} s  {SWALLOWING_HOST} {outcome}")
+        self._say(f"{SWALLOWING_HOST} {outcome}")
 
     def _await_verdict(self, *, is_set_aside: bool) -> str:
         """Wait until a smart host is set aside or none is. Return the text of the finding, if there is one."""
         until_s = self._elapsed_s() + CANARY_WAIT_S
         while True:
             answer = self._calls.call(BURST_RELAY, "GetStatus")
-            found = (
-                [it.text for it in answer.findings if it.cause == Cause.EXIT_SET_ASIDE and it.level != "note"]
-                if answer
-                else []
-            )
+            findings = answer.findings if answer else ()
+            found = [it.text for it in findings if it.cause == Cause.EXIT_SET_ASIDE and it.level != "note"]
             if bool(found) == is_set_aside or self._elapsed_s() > until_s:
                 return "; ".join(found)
             self._until(self._elapsed_s() + 0.25)
 
     def _burst_arrives(self) -> None:
-        say = self._screen.say
         self._submitter.stop()
         self._rate_mps = 0.0
-        say(f"{self._elapsed_s():5.1f} s  the clients stop; waiting for the queues to drain")
+        self._say("the clients stop; waiting for the queues to drain")
         self._drain()
-        say(f"{self._elapsed_s():5.1f} s  a newsletter: {BURST_RELAY} gets {BURST_COUNT} messages at once")
+        self._say(f"a newsletter: {BURST_RELAY} gets {BURST_COUNT} messages at once")
         self._burst.start()
         while not self._burst.join(0.2):
             self._show_if_due()
@@ -255,10 +215,13 @@ class Story:
 
     # -- telling -------------------------------------------------------------------------------------------------------
 
+    def _say(self, text: str) -> None:
+        self._screen.say(f"{self._elapsed_s():5.1f} s  {text}")
+
     def _set_rate(self, rate_mps: float, why: str) -> None:
         self._rate_mps = rate_mps
         self._submitter.set_rate(rate_mps)
-        self._screen.say(f"{self._elapsed_s():5.1f} s  clients now offer {rate_mps:.0f} msg/s ({why})")
+        self._say(f"clients now offer {rate_mps:.0f} msg/s ({why})")
 
     def _say_reroute(self, watch: DownWatch, killed_at: float) -> None:
         for relay, at in watch.seen_at.items():
@@ -303,20 +266,6 @@ class Story:
                 relays=self._calls.views(),
             )
         )
-
-
-@contextlib.contextmanager
-def terminate_as_interrupt() -> Iterator[None]:
-    """Turn SIGTERM into KeyboardInterrupt within the block, so that child processes are stopped."""
-
-    def interrupt(_number: int, _frame: object) -> None:
-        raise KeyboardInterrupt
-
-    before = signal.signal(signal.SIGTERM, interrupt)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, before)
 
 
 def _print_ledger(ledger: Ledger, screen: Screen, json_output: bool) -> None:

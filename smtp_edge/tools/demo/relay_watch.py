@@ -10,17 +10,20 @@ import contextlib
 import json
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from smtp_edge.admin.client.grpc_target import open_target
+from smtp_edge.tools.demo.cluster import ClusterError
 from smtp_edge.tools.demo.ledger import Doubt, Reroute
 
 CALL_TIMEOUT_S = 1.0
 POLL_S = 0.05
+SETTLE_MAX_S = 15.0
+"""How long the relays may take after their start until a scene can begin."""
 UNUSABLE = frozenset({"down", "half-open"})
 """The states in which a next hop gets no ordinary mail. A half-open hop gets only single trial messages."""
 
@@ -72,6 +75,11 @@ class AdminCalls:
         answer = self.call(relay, "ListNodes")
         return sum(1 for node in answer.nodes if node.self or node.session) if answer else 0
 
+    def await_members(self) -> None:
+        """Wait until every relay has a gossip session with all others. Raises ClusterError."""
+        relays = self._addresses
+        await_relays(lambda: all(self.members(relay) == len(relays) for relay in relays), "find each other")
+
     def waiting(self, relay: str) -> int | None:
         """Return the number of waiting and held deliveries in a relay's queue, or None if it does not answer."""
         answer = self.call(relay, "GetQueue", limit=1)
@@ -80,6 +88,15 @@ class AdminCalls:
     def close(self) -> None:
         """Close all channels."""
         self._channels.close()
+
+
+def await_relays(condition: Callable[[], bool], what: str) -> None:
+    """Wait until a condition holds. Raises ClusterError, which says that the relays did not do `what`."""
+    deadline = time.monotonic() + SETTLE_MAX_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise ClusterError(f"the relays did not {what} within {SETTLE_MAX_S:.0f} s")
+        time.sleep(0.1)
 
 
 class DownWatch:

@@ -16,23 +16,19 @@ from __future__ import annotations
 
 import json
 import random
-import shutil
-import signal
 import sqlite3
 import sys
-import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import Cluster, ClusterError, Relay
+from smtp_edge.tools.demo.cluster import Cluster, Relay
 from smtp_edge.tools.demo.cuttable_links import CuttableLinks, link_relays
-from smtp_edge.tools.demo.failover import EXIT_BALANCED, EXIT_INTERRUPTED, EXIT_UNBALANCED, terminate_as_interrupt
-from smtp_edge.tools.demo.relay_watch import AdminCalls, LogReader
-from smtp_edge.tools.demo.screen import Screen, choose_screen
+from smtp_edge.tools.demo.relay_watch import AdminCalls, LogReader, await_relays
+from smtp_edge.tools.demo.screen import Screen
 
 CHANGES = 10_000
 CHANGES_PER_S = 800
@@ -46,7 +42,7 @@ KILL_A_AT, CUT_AT, KILL_B_AT = 0.25, 0.5, 0.75
 DOWN_S, CUT_S = 1.0, 4.0
 AGAIN = 500
 """The number of database changes that the replication demo marks as unsent, so that they are sent twice."""
-MEMBERS_TIMEOUT_S, DRAIN_MAX_S = 15.0, 180.0
+DRAIN_MAX_S = 180.0
 LOCK_S = 30.0
 SEED = 7
 
@@ -147,36 +143,18 @@ class Account:
         ]
 
 
-def run(*, json_output: bool, keep: bool, directory: Path | None, changes: int = CHANGES) -> int:
-    """Run the replication scene and return the command's exit code."""
-    folder = directory or Path(tempfile.mkdtemp(prefix="smtpmesh-demo-"))
-    screen = choose_screen(json_output)
-    balanced = False
-    try:
-        with terminate_as_interrupt(), mesh(folder) as (cluster, ways):
-            account = Scene(cluster, ways, screen, changes).tell()
-            balanced = account.balanced
-            if json_output:
-                sys.stdout.write(json.dumps(asdict(account) | {"balanced": balanced}, indent=2) + "\n")
-            else:
-                screen.say("\n" + "\n".join(account.lines()) + "\n")
-            if keep:
-                screen.say(
-                    f"the cluster stays up until Ctrl-C; change the table: sqlite3 {folder}/a.db; see {folder}/b.db"
-                )
-                signal.pause()
-    except (ClusterError, sqlite3.Error) as error:
-        screen.say(f"the demo could not run: {error}")
-    except KeyboardInterrupt:
-        screen.say("stopped")
-        return EXIT_BALANCED if balanced else EXIT_INTERRUPTED
-    finally:
-        screen.close()
-        if directory is None and balanced:
-            shutil.rmtree(folder, ignore_errors=True)
-    if not balanced:
-        screen.say(f"logs and databases are kept in {folder}")
-    return EXIT_BALANCED if balanced else EXIT_UNBALANCED
+@contextmanager
+def play(folder: Path, screen: Screen, *, json_output: bool, keep: bool) -> Iterator[bool]:
+    """Play the scene and print its account. Yield whether the account balances, while the cluster is still up."""
+    with mesh(folder) as (cluster, ways):
+        account = Scene(cluster, ways, screen, CHANGES).tell()
+        if json_output:
+            sys.stdout.write(json.dumps(asdict(account) | {"balanced": account.balanced}, indent=2) + "\n")
+        else:
+            screen.say("\n" + "\n".join(account.lines()) + "\n")
+        if keep:
+            screen.say(f"the cluster stays up until Ctrl-C; change the table: sqlite3 {folder}/a.db; see {folder}/b.db")
+        yield account.balanced
 
 
 @contextmanager
@@ -229,9 +207,8 @@ class Scene:
         self._cluster.start()
         calls = AdminCalls({name: relay.admin for name, relay in self._cluster.relays.items()})
         try:
-            relays = self._cluster.relays
-            self._wait(lambda: all(calls.members(name) == len(relays) for name in relays), MEMBERS_TIMEOUT_S, "meet")
-            self._wait(self._has_outbox, MEMBERS_TIMEOUT_S, "install the triggers")
+            calls.await_members()
+            await_relays(self._has_outbox, "install the triggers")
             self._began = time.monotonic()
             self._say(f"{self._changes:,} changes begin on A, {CHANGES_PER_S} a second, over {KEYS} rows")
             writer = threading.Thread(target=self._write, daemon=True)
@@ -342,13 +319,6 @@ class Scene:
     def _wait_made(self, share: float) -> None:
         while self._made < share * self._changes:
             time.sleep(0.02)
-
-    def _wait(self, condition: Callable[[], bool], timeout_s: float, what: str) -> None:
-        deadline = time.monotonic() + timeout_s
-        while not condition():
-            if time.monotonic() > deadline:
-                raise ClusterError(f"the relays did not {what} within {timeout_s:.0f} s")
-            time.sleep(0.1)
 
     def _say(self, text: str) -> None:
         self._screen.say(f"{time.monotonic() - self._began:5.1f} s  {text}")

@@ -1,0 +1,46 @@
+"""Runs a scene of the demo in a folder, until it has ended or the operator stops it."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import sqlite3
+import tempfile
+from pathlib import Path
+
+from smtp_edge.tools.demo import failover, replication
+from smtp_edge.tools.demo.cluster import ClusterError
+from smtp_edge.tools.demo.screen import choose_screen
+
+EXIT_BALANCED, EXIT_UNBALANCED, EXIT_INTERRUPTED = 0, 1, 130
+
+
+def run_demo(*, json_output: bool, keep: bool, directory: Path | None, scene: str) -> int:
+    """Run a scene of the demo and return the exit code, which is 0 if every message is accounted for.
+
+    With `keep`, the cluster stays up until Ctrl-C. SIGTERM acts like Ctrl-C, so that the child processes are stopped.
+    """
+    play, evidence = (replication.play, "databases") if scene == "replication" else (failover.play, "ledgers")
+    folder = directory or Path(tempfile.mkdtemp(prefix="smtpmesh-demo-"))
+    screen = choose_screen(json_output)
+    balanced = False
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with play(folder, screen, json_output=json_output, keep=keep) as balanced:
+            if keep:
+                signal.pause()
+    except (ClusterError, sqlite3.Error) as error:
+        screen.close()
+        screen.say(f"the demo could not run: {error}")
+    except KeyboardInterrupt:
+        screen.close()
+        screen.say("stopped")
+        return EXIT_BALANCED if balanced else EXIT_INTERRUPTED
+    finally:
+        signal.signal(signal.SIGTERM, before)
+        screen.close()
+        if directory is None and balanced:
+            shutil.rmtree(folder, ignore_errors=True)
+    if not balanced:
+        screen.say(f"logs and {evidence} are kept in {folder}")
+    return EXIT_BALANCED if balanced else EXIT_UNBALANCED
