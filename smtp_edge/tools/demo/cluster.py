@@ -228,7 +228,7 @@ class Cluster:
         (folder / "data").mkdir(mode=0o700)
         ports = {use: self._take_port() for use in ("smtp", *(("mesh", "gossip") if self._workers == 1 else ()))}
         if self._workers > 1:
-            ports |= {use: self._take_ports(self._workers) for use in ("mesh", "gossip")}
+            ports |= {use: find_ports(self._workers) for use in ("mesh", "gossip")}
         issuer = authority or self.authority
         for number in range(1, self._workers + 1):
             issue_identity(issuer, folder, name.replace(" ", "-").lower(), number, relay_hostname(letter))
@@ -243,26 +243,13 @@ class Cluster:
     def _plan_host(self, plan: HostPlan) -> Host:
         stem = self.directory / f"smart-host-{plan.letter.lower()}"
         ledger, ready, port = stem.with_suffix(".ledger"), stem.with_suffix(".ready"), self._take_port()
-        command = [
-            sys.executable,
-            "-m",
-            "smtp_edge.tools.demo.smart_host",
-            "--ledger",
-            str(ledger),
-            "--port",
-            str(port),
-        ]
+        command = [sys.executable, "-m", "smtp_edge.tools.demo.smart_host"]
+        command += ["--ledger", str(ledger), "--port", str(port)]
         command += ["--rate", str(plan.rate_mps), "--workers", str(plan.workers), "--ready-file", str(ready)]
         command += ["--spread", str(plan.spread), "--per-second-max", str(plan.per_second_max)]
         command += [word for local_part in plan.refuse for word in ("--refuse", local_part)]
         command += [word for local_part in plan.greylist for word in ("--greylist", local_part)]
         return Host(plan, port, ledger, ready, DemoProcess(plan.name, command, stem.with_suffix(".log")))
-
-    def _take_ports(self, count: int) -> int:
-        """Reserve `count` consecutive ports and return the first."""
-        first = find_ports(count)
-        self._taken |= set(range(first, first + count))
-        return first
 
     def _take_port(self) -> int:
         port = find_port(self._taken)
@@ -317,9 +304,9 @@ class Cluster:
         for relay in self.relays.values():
             self.wait_relay(relay)
 
-    def wait_relay(self, relay: Relay, timeout_s: float = READY_TIMEOUT_S) -> None:
+    def wait_relay(self, relay: Relay) -> None:
         """Wait until the relay's health says SERVING."""
-        deadline = time.monotonic() + timeout_s
+        deadline = time.monotonic() + READY_TIMEOUT_S
         for admin in relay.admins:
             while not is_serving(admin):
                 self._demand_alive(relay.server, deadline)

@@ -40,16 +40,13 @@ class CuttableLinks:
 
     def heal(self) -> None:
         """Forward new connections again after a cut."""
-        self._loop.call_soon_threadsafe(self._mend)
+        self._cut = False
 
     def close(self) -> None:
         """Close all connections and stop the forwarding thread."""
         self.cut()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(START_S)
-
-    def _mend(self) -> None:
-        self._cut = False
 
     async def _break(self) -> None:
         self._cut = True
