@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import click
 
-from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
+from smtp_edge.cli.shared.common import CONFIG
 from smtp_edge.cli.shared.endpoints import find_endpoints, locate
 
 
@@ -31,13 +32,9 @@ def web(port: int, read_only: bool, addresses: tuple[str, ...], config: Path) ->
     import asyncio
 
     from smtp_edge.admin.client.cluster import Cluster
-    from smtp_edge.tools.web.server import WebError, serve_console
+    from smtp_edge.tools.web.server import serve_console
 
     entries = [entry for given in addresses or (None,) for entry in find_endpoints(config, given)]
-    try:
-        with Cluster(entries, None if addresses else locate(config).cluster_of(1)) as cluster:
-            asyncio.run(serve_console(cluster, port, click.echo, read_only=read_only))
-    except WebError as error:
-        fail(str(error), EXIT_NOT_DONE)
-    except KeyboardInterrupt:
-        return
+    files = None if addresses else locate(config).cluster_of(1)
+    with suppress(KeyboardInterrupt), Cluster(entries, files) as cluster:
+        asyncio.run(serve_console(cluster, port, click.echo, read_only=read_only))

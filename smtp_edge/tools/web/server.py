@@ -31,6 +31,7 @@ import structlog
 from aiohttp import web
 
 from smtp_edge.admin.client.cluster import Cluster
+from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Nodes, RequestError
 from smtp_edge.tools.web.orders import QueueOrders, change_drain, change_sender
@@ -79,16 +80,12 @@ class ActBody(msgspec.Struct):
     reason: str = ""
 
 
-class WebError(Exception):
-    """The console cannot be served. The exception's text gives the reason."""
-
-
 async def serve_console(cluster: Cluster, port: int, on_ready: Callable[[str], None], *, read_only: bool) -> None:
-    """Serve the console until cancelled. `on_ready` is called with its URL, including the token. Raises WebError."""
+    """Serve the console until cancelled. `on_ready` is called with its URL and token. Raises ExplainedError."""
     try:
         listening = socket.create_server((ADDRESS, port))
     except OSError as error:
-        raise WebError(f"cannot listen on {ADDRESS}:{port}: {error.strerror}") from error
+        raise ExplainedError(f"cannot listen on {ADDRESS}:{port}: {error.strerror}") from error
     token = secrets.token_urlsafe(16)
     application = build_application(LivePage(Nodes(cluster), read_only=read_only), token)
     runner = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
