@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 
 import structlog
 
-from smtp_edge.features.applications.replication.databases import Conflict, NotYet, Unavailable
+from smtp_edge.features.applications.replication.databases import Conflict, NotYet, Unavailable, apply_message
 from smtp_edge.features.applications.replication.open_database import open_database
 from smtp_edge.features.applications.replication.table_changes import (
     Poisoned,
@@ -87,7 +87,7 @@ class Applier(Sink):
 
     async def _apply(self, delivery: Delivery, key: str, changes: Sequence[RowChange]) -> Reply | Quarantine:
         try:
-            applied = await self._database.apply(key, changes)
+            applied = await apply_message(self._database, key, changes)
         except Poisoned as error:
             log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
             return Quarantine(str(error))

@@ -62,13 +62,11 @@ class OutboxRow:
 class Database(Protocol):
     """A database whose tables are replicated. Every method raises Unavailable on a failure or timeout."""
 
-    async def apply(self, key: str, changes: Sequence[RowChange]) -> Applied:
-        """Apply the changes of a message, unless a message with this `key` has been applied before.
+    async def apply(self, key: str, steps: Sequence[Sequence[RowChange]], count: int) -> Applied:
+        """Apply a message with `count` changes, unless a message with this `key` has been applied before.
 
-        Normally only the newest change of each row is applied. If that violates a unique constraint, all changes are
-        applied in their original order, because rows that swap values need the steps in between.
-
-        Raises Poisoned, NotYet or Conflict; nothing is applied then.
+        `steps` has the changes that may take effect, in groups in which no two concern the same row. Raises Poisoned,
+        NotYet or Conflict; nothing is applied then.
         """
         ...
 
@@ -93,6 +91,21 @@ class Database(Protocol):
         ...
 
 
+async def apply_message(database: Database, key: str, changes: Sequence[RowChange]) -> Applied:
+    """Apply the changes of a message. Raises what `Database.apply` raises.
+
+    Normally only the newest change of each row is applied. If that violates a unique constraint, all changes are
+    applied in their original order, because rows that swap values need the steps in between.
+    """
+    newest = select_newest(changes)
+    try:
+        return await database.apply(key, [newest], len(changes))
+    except Conflict:
+        if len(newest) == len(changes):
+            raise
+        return await database.apply(key, [[change] for change in changes], len(changes))
+
+
 def select_newest(changes: Sequence[RowChange]) -> list[RowChange]:
     """Return only the newest change of each row, keeping their order."""
     newest: dict[tuple[str, int | str], RowChange] = {}
@@ -110,6 +123,18 @@ def quote(name: str) -> str:
     The name must already have been validated by `parse_tables`.
     """
     return ".".join(f'"{part}"' for part in name.split("."))
+
+
+def build_upsert(table: ReplicatedTable, change: RowChange, values: str) -> str:
+    """Build the SQL statement that inserts a row, or updates the columns that the change names.
+
+    `values` is the clause that gives the values of these columns, in the order of their names.
+    """
+    columns = sorted(change.row)
+    listed = ", ".join(map(quote, columns))
+    others = [f"{quote(column)} = excluded.{quote(column)}" for column in columns if column != table.key]
+    action = f"UPDATE SET {', '.join(others)}" if others else "NOTHING"
+    return f"INSERT INTO {quote(table.name)} ({listed}) {values} ON CONFLICT ({quote(table.key)}) DO {action}"
 
 
 def key_text(change: RowChange) -> str:

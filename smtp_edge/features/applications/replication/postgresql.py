@@ -24,10 +24,10 @@ from smtp_edge.features.applications.replication.databases import (
     NotYet,
     OutboxRow,
     Unavailable,
+    build_upsert,
     key_text,
     parse_outbox_row,
     quote,
-    select_newest,
 )
 from smtp_edge.features.applications.replication.table_changes import Poisoned, ReplicatedTable, RowChange, dump_row
 from smtp_edge.sinks.api import Watched
@@ -143,20 +143,11 @@ class PostgreSQL:
             raise ValueError(f"PostgreSQL needs asyncpg: {advise_extra('postgres')}")
         self._address, self._password, self._timeout_s = address, password, timeout_s
         self._begin = BEGIN.format(statement_ms=round(timeout_s * 1000), idle_ms=round(timeout_s * 1000 * MARGIN))
-        self._effects = {table.name: _statements(table) for table in tables.values()}
+        self._tables = tables
         self._idle: list[Any] = []
         self._made = False
 
-    async def apply(self, key: str, changes: Sequence[RowChange]) -> Applied:
-        newest = select_newest(changes)
-        try:
-            return await self._try(key, [newest], len(changes))
-        except Conflict:
-            if len(newest) == len(changes):
-                raise
-            return await self._try(key, [[change] for change in changes], len(changes))
-
-    async def _try(self, key: str, steps: Sequence[Sequence[RowChange]], count: int) -> Applied:
+    async def apply(self, key: str, steps: Sequence[Sequence[RowChange]], count: int) -> Applied:
         """Apply a message in one transaction, and retry if the server aborts it because of a deadlock."""
         for _ in range(DEADLOCKS_MAX):
             try:
@@ -191,12 +182,8 @@ class PostgreSQL:
         newer = {(row["table_name"], row["key"]) for row in rows}
         for change in changes:
             if (change.table, key_text(change)) in newer:
-                await self._take_effect(connection, change)
+                await connection.execute(_build_statement(self._tables[change.table], change), dump_row(change.row))
         return len(newer)
-
-    async def _take_effect(self, connection: Any, change: RowChange) -> None:
-        table, delete = self._effects[change.table]
-        await connection.execute(delete if change.op == "delete" else _upsert(table, change), dump_row(change.row))
 
     async def forget(self, days: float) -> None:
         async with self._transaction() as connection:
@@ -216,7 +203,7 @@ class PostgreSQL:
 
     async def read_outbox(self, limit: int) -> list[OutboxRow]:
         async with self._transaction() as connection:
-            rows = await connection.fetch(OUTBOX, list(self._effects), limit)
+            rows = await connection.fetch(OUTBOX, list(self._tables), limit)
         return [parse_outbox_row(*row) for row in rows]
 
     async def mark_sent(self, ids: Sequence[int], queue_id: str) -> None:
@@ -292,24 +279,13 @@ class PostgreSQL:
             connection.terminate()
 
 
-def _statements(table: ReplicatedTable) -> tuple[ReplicatedTable, str]:
-    """Return the table together with the SQL statement that deletes one of its rows."""
+def _build_statement(table: ReplicatedTable, change: RowChange) -> str:
+    """Build the SQL statement that makes a change. Its parameter is the row as JSON."""
     name, key = quote(table.name), quote(table.key)
-    row = f"(SELECT {key} FROM jsonb_populate_record(NULL::{name}, $1::jsonb))"
-    return table, f"DELETE FROM {name} WHERE {key} = {row}"
-
-
-def _upsert(table: ReplicatedTable, change: RowChange) -> str:
-    """Build the SQL statement that inserts a row or updates the columns that the change names."""
-    name, key = quote(table.name), quote(table.key)
-    columns = sorted(change.row)
-    listed = ", ".join(map(quote, columns))
-    others = [f"{quote(column)} = excluded.{quote(column)}" for column in columns if column != table.key]
-    action = f"UPDATE SET {', '.join(others)}" if others else "NOTHING"
-    return (
-        f"INSERT INTO {name} ({listed}) SELECT {listed} FROM jsonb_populate_record(NULL::{name}, $1::jsonb) "
-        f"ON CONFLICT ({key}) DO {action}"
-    )
+    row = f"jsonb_populate_record(NULL::{name}, $1::jsonb)"
+    if change.op == "delete":
+        return f"DELETE FROM {name} WHERE {key} = (SELECT {key} FROM {row})"
+    return build_upsert(table, change, f"SELECT {', '.join(map(quote, sorted(change.row)))} FROM {row}")
 
 
 def _translate(error: BaseException) -> BaseException:

@@ -23,10 +23,10 @@ from smtp_edge.features.applications.replication.databases import (
     NotYet,
     OutboxRow,
     Unavailable,
+    build_upsert,
     key_text,
     parse_outbox_row,
     quote,
-    select_newest,
 )
 from smtp_edge.features.applications.replication.table_changes import Poisoned, ReplicatedTable, RowChange
 
@@ -96,20 +96,11 @@ class SQLite:
         self._thread = ThreadPoolExecutor(1, "smtpmesh-sqlite")
         self._connection: sqlite3.Connection | None = None
 
-    async def apply(self, key: str, changes: Sequence[RowChange]) -> Applied:
-        newest = select_newest(changes)
-        try:
-            return await self._apply(key, newest, len(changes))
-        except Conflict:
-            if len(newest) == len(changes):
-                raise
-            return await self._apply(key, changes, len(changes))
-
-    async def _apply(self, key: str, changes: Sequence[RowChange], count: int) -> Applied:
+    async def apply(self, key: str, steps: Sequence[Sequence[RowChange]], count: int) -> Applied:
         def work(connection: sqlite3.Connection) -> Applied:
             if connection.execute(CLAIM, (key,)).fetchone()[0]:
                 return Applied(repeated=True)
-            done = sum(self._take_effect(connection, change) for change in changes)
+            done = sum(self._take_effect(connection, change) for step in steps for change in step)
             connection.execute(COUNT, (done, count - done, key))
             return Applied(changes=done, stale=count - done)
 
@@ -124,7 +115,8 @@ class SQLite:
         if change.op == "delete":
             connection.execute(f"DELETE FROM {quote(table.name)} WHERE {quote(table.key)} = ?", (change.key,))
         else:
-            connection.execute(_upsert(table, change), [_value(table, *item) for item in sorted(change.row.items())])
+            statement = build_upsert(table, change, f"VALUES ({', '.join('?' * len(change.row))})")
+            connection.execute(statement, [_value(table, *item) for item in sorted(change.row.items())])
         return True
 
     async def forget(self, days: float) -> None:
@@ -216,14 +208,6 @@ def _translated() -> Iterator[None]:
         raise _CONSTRAINTS.get(error.sqlite_errorcode, Poisoned)(f"SQLite: {error}") from error
     except sqlite3.Error as error:
         raise Unavailable(f"SQLite: {error}") from error
-
-
-def _upsert(table: ReplicatedTable, change: RowChange) -> str:
-    columns = sorted(change.row)
-    others = [f"{quote(column)} = excluded.{quote(column)}" for column in columns if column != table.key]
-    action = f"UPDATE SET {', '.join(others)}" if others else "NOTHING"
-    listed, marks = ", ".join(map(quote, columns)), ", ".join("?" * len(columns))
-    return f"INSERT INTO {quote(table.name)} ({listed}) VALUES ({marks}) ON CONFLICT ({quote(table.key)}) DO {action}"
 
 
 def _value(table: ReplicatedTable, column: str, value: object) -> object:
