@@ -14,15 +14,13 @@ from smtp_edge.cli.shared.all_nodes import (
     CALL,
     CALL_MANY,
     CALL_ONE,
-    EVERYWHERE,
     Caller,
     combine_json,
     drop_absent,
     exit_on_failure,
-    read_option,
     report_failures,
 )
-from smtp_edge.cli.shared.common import EXIT_NOT_DONE, Duration, fail, to_dict, to_json_object
+from smtp_edge.cli.shared.common import EXIT_NOT_DONE, Duration, fail, read_option, to_dict, to_json_object
 from smtp_edge.cli.watch.status_text import show_left, show_progress
 
 POLL_S = 1.0
@@ -176,7 +174,7 @@ def _order_host(method: str, name: str, caller: Caller, render: Callable[[str, A
     if not done or not missed:
         exit_on_failure(answers)
         return
-    if any(answer.local for answer in missed) and not read_option(EVERYWHERE):
+    if any(answer.local for answer in missed) and not read_option("--everywhere"):
         exit_on_failure(missed)
     report_failures(missed)
     verb, effect = ("drain", f"go on using {name}") if method == "DrainHost" else ("undrain", f"keep {name} drained")

@@ -24,10 +24,10 @@ from smtp_edge.cli.shared.common import (
     EXIT_TRY_AGAIN,
     EXIT_UNREACHABLE,
     JSON,
-    WORKER_KEY,
-    Decorator,
     Renderer,
     combine,
+    keep_option,
+    read_option,
     to_dict,
     to_json_object,
 )
@@ -37,17 +37,6 @@ from smtp_edge.cli.shared.tables import wrap
 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.cluster import Ask, Cluster
-
-NAMED, LOCAL, EVERYWHERE = (f"smtp_edge.cli.{name}" for name in ("node", "local", "everywhere"))
-"""The keys in click's `Context.meta` under which the values of --node, --local and --everywhere are kept."""
-
-
-def _keep_option(*names: str, **settings: Any) -> Decorator:
-    def keep(context: click.Context, option: click.Parameter, value: Any) -> None:
-        if value:
-            context.meta[f"smtp_edge.cli.{option.name}"] = value
-
-    return click.option(*names, expose_value=False, callback=keep, **settings)
 
 
 def _pass_caller(command: Callable[..., None]) -> Callable[..., None]:
@@ -60,19 +49,13 @@ def _pass_caller(command: Callable[..., None]) -> Callable[..., None]:
 
 CALL = combine(CONFIG, ADMIN, JSON, _pass_caller)
 """The options of every command that makes admin calls. The command gets their values as its argument `caller`."""
-NODE = _keep_option("--node", metavar="NAME", multiple=True, help="Ask only the node with this name.")
-_LOCAL = _keep_option("--local", is_flag=True, help="Ask only the node on this machine.")
-_EVERYWHERE = _keep_option("--everywhere", is_flag=True, help="Ask all nodes, and fail unless all of them answer.")
+NODE = keep_option("--node", metavar="NAME", multiple=True, help="Ask only the node with this name.")
+_LOCAL = keep_option("--local", is_flag=True, help="Ask only the node on this machine.")
+_EVERYWHERE = keep_option("--everywhere", is_flag=True, help="Ask all nodes, and fail unless all of them answer.")
 NODES = combine(NODE, _LOCAL, _EVERYWHERE)
 """The options that choose the nodes that a command covers."""
 CALL_ONE, CALL_MANY = combine(NODE, CALL), combine(NODES, CALL)
 """The options of a command that calls one node of the cluster, and of a command that can call several."""
-
-
-def read_option(key: str) -> Any:
-    """Return the value of the option that is kept under `key`, or None if it was not given."""
-    context = click.get_current_context(silent=True)
-    return context.meta.get(key) if context is not None else None
 
 
 # -- asking ------------------------------------------------------------------------------------------------------------
@@ -96,7 +79,7 @@ class Caller:
 
     def ask_all(self, ask: Ask) -> list[NodeAnswer]:
         """Call `ask` for each worker of this machine, or for the nodes that --node or --everywhere select."""
-        if read_option(NAMED) or read_option(EVERYWHERE):
+        if read_option("--node") or read_option("--everywhere"):
             return self.ask_cluster(ask)
         with self._open_cluster(with_certificate=False) as cluster:
             return cluster.ask_entries(ask)
@@ -107,9 +90,9 @@ class Caller:
         Set `changes` if `ask` changes something. Rights from `admin.operators` are then used only if an option selects
         other nodes, so that a command reaches no further than `admin.peers` says unless the operator asks for it.
         """
-        named, everywhere = read_option(NAMED) or (), read_option(EVERYWHERE)
-        local = read_option(LOCAL) or read_option(WORKER_KEY)
-        if sum(map(bool, (named, everywhere, read_option(LOCAL)))) > 1:
+        named, everywhere = read_option("--node") or (), read_option("--everywhere")
+        local = read_option("--local") or read_option("--worker")
+        if sum(map(bool, (named, everywhere, read_option("--local")))) > 1:
             raise click.UsageError("give only one of --node, --local and --everywhere")
         chosen = bool(named or everywhere)
         with self._open_cluster(with_certificate=chosen or not changes) as cluster:
@@ -138,7 +121,7 @@ class Caller:
         Set `keep_ids` if the text is for programs, so that the ids of peers are not replaced with names.
         """
         call = build_call(method, request, keep_ids=self.as_json or keep_ids)
-        answers = self.ask_cluster(call) if read_option(NAMED) else self.ask_first(call)
+        answers = self.ask_cluster(call) if read_option("--node") else self.ask_first(call)
         show_answers(answers, self.as_json, render)
 
     def _open_cluster(self, *, with_certificate: bool) -> Cluster:

@@ -77,13 +77,22 @@ CONFIG = click.option(
     callback=_choose_config,
     help="The node's configuration. [env SMTPMESH_CONFIG]",
 )
-WORKER_KEY = "smtp_edge.cli.worker"
-"""The key in click's `Context.meta` under which the value of --worker is kept."""
 
 
-def _note_worker(context: click.Context, _option: click.Parameter, number: int | None) -> None:
-    if number is not None:
-        context.meta[WORKER_KEY] = number
+def keep_option(name: str, **settings: Any) -> Decorator:
+    """Return an option whose value is not passed to the command, but kept for `read_option` and for subcommands."""
+
+    def keep(context: click.Context, _option: click.Parameter, value: Any) -> None:
+        if value:
+            context.meta[f"smtp_edge.cli.{name}"] = value
+
+    return click.option(name, expose_value=False, callback=keep, **settings)
+
+
+def read_option(name: str) -> Any:
+    """Return the value of an option of `keep_option`, such as `--node`, or None if it was not given."""
+    context = click.get_current_context(silent=True)
+    return context.meta.get(f"smtp_edge.cli.{name}") if context is not None else None
 
 
 _ADMIN = click.option(
@@ -92,13 +101,8 @@ _ADMIN = click.option(
     envvar="SMTPMESH_ADMIN",
     help="Ask the admin service at unix:PATH or HOST:PORT. [default: $SMTPMESH_ADMIN, else admin.listen of --config]",
 )
-_WORKER = click.option(
-    "--worker",
-    type=click.IntRange(1),
-    metavar="K",
-    expose_value=False,
-    callback=_note_worker,
-    help="Ask only the K-th worker process of a node with several.",
+_WORKER = keep_option(
+    "--worker", type=click.IntRange(1), metavar="K", help="Ask only the K-th worker process of a node with several."
 )
 ADMIN = combine(_ADMIN, _WORKER)
 """The options that choose the process that a command talks to."""

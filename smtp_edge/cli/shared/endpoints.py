@@ -19,7 +19,7 @@ from typing import Any
 import click
 
 from smtp_edge.admin.client.answers import Entry
-from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, WORKER_KEY, fail
+from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, fail, read_option
 from smtp_edge.config.environment import expand_environment
 from smtp_edge.config.text_files import TextFileError, read_text
 from smtp_edge.config.toml_file import parse_toml
@@ -143,8 +143,7 @@ def open_client(config: Path, admin: str | None, *, hint: str = "--admin") -> An
 
 def find_endpoints(config: Path, admin: str | None, *, hint: str = "--admin") -> list[Entry]:
     """Return the endpoints of all the node's processes in order, or only the one that `--worker` or `--admin` names."""
-    context = click.get_current_context(silent=True)
-    chosen = context.meta.get(WORKER_KEY) if context is not None else None
+    chosen = read_option("--worker")
     if admin is None:
         return _list_endpoints(config, chosen)
     if chosen is not None:

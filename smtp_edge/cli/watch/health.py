@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from smtp_edge.base.monitoring.findings import UNKNOWN, Finding
-from smtp_edge.cli.shared.all_nodes import CALL_MANY, LOCAL, Caller, read_option
-from smtp_edge.cli.shared.common import Duration
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, Caller
+from smtp_edge.cli.shared.common import Duration, read_option
 from smtp_edge.cli.watch.status_text import name_finding
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ def health(
         answers = caller.ask_all(lambda client: ask_node(client, bounds))
     except SystemExit:  # the configuration was refused, and the reason has been printed
         sys.exit(UNKNOWN)
-    _end(merge_answers(answers, bounds, compare=not read_option(LOCAL)), as_json=caller.as_json)
+    _end(merge_answers(answers, bounds, compare=not read_option("--local")), as_json=caller.as_json)
 
 
 def _end(report: HealthReport, *, as_json: bool) -> NoReturn:
