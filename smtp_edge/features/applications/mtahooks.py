@@ -22,6 +22,7 @@ import aiohttp
 
 from smtp_edge.base.runtime.http_client import open_session, read_body
 from smtp_edge.base.runtime.tls_context import create_client_context
+from smtp_edge.features.applications.chunks import regroup
 from smtp_edge.features.applications.http_url import parse_http_url
 from smtp_edge.features.applications.milter.edits import apply_body
 from smtp_edge.features.applications.secret import load_password
@@ -201,14 +202,9 @@ async def _build_body(said: dict[str, Any], message: Message, *, contents: bool)
         yield json.dumps(decoder.decode(chunk))[1:-1].encode()
     yield json.dumps(decoder.decode(b"", final=True))[1:-1].encode()
     yield b'","raw":"'
-    rest = b""
-    async for chunk in message.content():
-        rest += chunk
-        whole = len(rest) - len(rest) % BASE64_BYTES
-        if whole:
-            yield base64.b64encode(rest[:whole])
-            rest = rest[whole:]
-    yield base64.b64encode(rest) + b'"}}'
+    async for piece in regroup(message.content(), BASE64_BYTES):
+        yield base64.b64encode(piece)
+    yield b'"}}'
 
 
 def _encode(said: dict[str, Any]) -> bytes:

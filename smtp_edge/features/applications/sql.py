@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import math
-from collections.abc import AsyncIterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -21,6 +20,7 @@ from router.addresses import list_spellings
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.config.values.database_urls import has_password
 from smtp_edge.config.values.extras import advise_extra
+from smtp_edge.features.applications.chunks import regroup
 from smtp_edge.features.applications.secret import load_password
 from smtp_edge.sinks.api import (
     Client,
@@ -145,7 +145,7 @@ class Sql(Sink):
             if identity is None:  # it was committed before
                 return
             number = 0
-            async for piece in _pieces(delivery):
+            async for piece in regroup(delivery.content(), CHUNK_BYTES):
                 await self._tables.append(connection, identity, number, piece)
                 limit.reschedule(asyncio.get_running_loop().time() + self._timeout_s)
                 number += 1
@@ -229,19 +229,6 @@ class _Tables:
         """Store `piece` as chunk `number` of the message with the id `identity`."""
         values = {"message_id": identity, "number": number, "content": piece}
         await connection.execute(self.chunk.insert().values(**values))
-
-
-async def _pieces(delivery: Delivery) -> AsyncIterator[bytes]:
-    """Yield the message's content in pieces of about `CHUNK_BYTES`."""
-    waiting: list[bytes] = []
-    length = 0
-    async for chunk in delivery.content():
-        waiting.append(chunk)
-        length += len(chunk)
-        if length >= CHUNK_BYTES:
-            yield b"".join(waiting)
-            waiting, length = [], 0
-    yield b"".join(waiting)
 
 
 def _open(url: str, password: Watched[str], timeout_s: float, connections_max: int) -> AsyncEngine:

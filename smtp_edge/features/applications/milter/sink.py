@@ -21,13 +21,14 @@ import io
 import math
 import secrets
 import tempfile
-from collections.abc import AsyncIterable, AsyncIterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import IO, Literal
 
 import structlog
 
 from smtp_edge import __version__
+from smtp_edge.features.applications.chunks import regroup
 from smtp_edge.features.applications.milter.connection import MilterConnection, connect, parse_address
 from smtp_edge.features.applications.milter.dialogue import Dialogue
 from smtp_edge.features.applications.milter.edits import apply_body, apply_changes
@@ -149,7 +150,7 @@ class MilterSession:
     async def _tell_body(self, message: Message) -> None:
         if not self.dialogue.wants(MilterCommand.BODY):
             return
-        async for chunk in regroup(message.body(), BODY_BYTES_MAX):
+        async for chunk in regroup(message.body(), BODY_BYTES_MAX):  # each piece costs a round trip
             await self._say(MilterCommand.BODY, chunk, {})
             if not self.dialogue.wants(MilterCommand.BODY):
                 return
@@ -164,18 +165,3 @@ class MilterSession:
             while not dialogue.hear(command, answer := await self._connection.receive()):
                 if isinstance(answer, ReplaceBody):
                     await offload(self._new_body.write, answer.chunk)
-
-
-async def regroup(chunks: AsyncIterable[bytes], size: int) -> AsyncIterator[bytes]:
-    """Yield the bytes of `chunks` again in pieces of `size` bytes. Only the last piece may be shorter.
-
-    Full pieces matter because each piece costs a round trip to the milter.
-    """
-    kept = bytearray()
-    async for chunk in chunks:
-        kept += chunk
-        while len(kept) >= size:
-            yield bytes(kept[:size])
-            del kept[:size]
-    if kept:
-        yield bytes(kept)
