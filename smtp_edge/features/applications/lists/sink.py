@@ -110,14 +110,14 @@ class Lists(Sink):
             return None
         if target.of.others == "refuse":
             return Reject(f"only {target.of.posts} may post to this list", 550, "5.7.1")
-        if await offload(self.store.ask(target.of.address).held_count) >= HELD_MAX:
+        if await offload(self.store.held_count, target.of.address) >= HELD_MAX:
             return TempFail("too many posts wait for the owners of this list", 452, "4.3.1")
         return None
 
     async def _may_post(self, of: MailingList, *authors: str) -> bool:
         if of.posts == "anyone" or of.is_owner(*authors):
             return True
-        return of.posts == "members" and await offload(self.store.ask(of.address).is_member, *authors)
+        return of.posts == "members" and await offload(self.store.is_member, of.address, *authors)
 
     # -- after it ------------------------------------------------------------------------------------------------------
 

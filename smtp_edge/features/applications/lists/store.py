@@ -238,9 +238,15 @@ class Store:
             (key,) = self._connection.execute("SELECT key FROM secrets WHERE list = ?", (list_id,)).fetchone()
         return str(key)
 
-    def ask(self, list_id: str) -> Reading:
-        """Return a read-only view of a list, for queries outside a transaction."""
-        return Reading(self._lock, State(self._connection, list_id, 0))
+    def is_member(self, list_id: str, *addresses: str) -> bool:
+        """Return True if any of the addresses is a member of a list."""
+        with self._lock:
+            return any(map(State(self._connection, list_id, 0).is_member, addresses))
+
+    def held_count(self, list_id: str) -> int:
+        """Return the number of held posts that wait for the decision of a list's owner."""
+        with self._lock:
+            return State(self._connection, list_id, 0).held_count()
 
     def held_path(self, identity: str) -> Path:
         """Return the path of the file that stores a held post."""
@@ -259,20 +265,3 @@ class Store:
             ).fetchall()
         for (identity,) in gone:
             self.held_path(identity).unlink(missing_ok=True)
-
-
-class Reading:
-    """A read-only view of one mailing list's stored state, for deciding at RCPT whether to accept a post."""
-
-    def __init__(self, lock: threading.Lock, state: State) -> None:
-        self._lock, self._state = lock, state
-
-    def is_member(self, *addresses: str) -> bool:
-        """Return True if any of the addresses is a member of the list."""
-        with self._lock:
-            return any(self._state.is_member(address) for address in addresses)
-
-    def held_count(self) -> int:
-        """Return the number of held posts that wait for an owner's decision."""
-        with self._lock:
-            return self._state.held_count()
