@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from smtp_edge.config.own_classes import EVENTS_CLASS
-from smtp_edge.config.sections.events import CLIENT, DOMAIN, EventSettings
+from smtp_edge.config.sections.events import CLIENT, DOMAIN, EVENTS_PER_ENTRY, EventSettings
 from smtp_edge.config.settings import RouteSettings, Settings, SinkSettings, SmartHostSettings, sink_names
 from smtp_edge.config.values.problem import Problem
 
@@ -40,12 +40,11 @@ def add_event_route(settings: Settings) -> Settings:
     if not events.url:
         return settings
     files = {"secret_file": str(events.secret_file), "ca_file": str(events.ca_file or "")}
-    options = {"client": CLIENT, "url": events.url, "timeout_s": events.timeout_s, **files}
-    options |= {"proxy": True} if events.proxy else {}  # otherwise the digest stays that of earlier releases
-    sink = SinkSettings(use=SINK, name=EVENTS_CLASS, timeout=f"{2 * events.timeout_s:f}s", with_=options)
-    host = SmartHostSettings(
-        name=EVENTS_CLASS, sink=EVENTS_CLASS, connections_max=events.connections_max, recipients_max=1
-    )
+    limits = {"timeout_s": events.timeout_s, "connections_max": events.connections_max}
+    options = {"client": CLIENT, "url": events.url, "proxy": events.proxy, **files, **limits}
+    timeout_s = 2 * EVENTS_PER_ENTRY * events.timeout_s  # the events of an entry may get only one connection
+    sink = SinkSettings(use=SINK, name=EVENTS_CLASS, timeout=f"{timeout_s:f}s", with_=options)
+    host = SmartHostSettings(name=EVENTS_CLASS, sink=EVENTS_CLASS, connections_max=events.connections_max)
     route = RouteSettings(name=EVENTS_CLASS, domains=(DOMAIN,), via=(EVENTS_CLASS,), transit=False)
     return replace(
         settings, sink=(*settings.sink, sink), smart_host=(*settings.smart_host, host), route=(*settings.route, route)

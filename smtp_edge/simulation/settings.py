@@ -26,7 +26,8 @@ def adapt(settings: Settings, endpoint: Endpoint, *, warn: bool = True) -> Setti
     if warn and (left_out := list(find_left_out(settings))):
         warnings.warn(f"the simulation of {node.name} leaves out {'; '.join(left_out)}", stacklevel=3)
     names = (*(section.strip("[]") for section in LEFT_OUT), "cluster", "gossip", "metrics", "log")
-    sink = SinkSettings(use=EVENT_SINK, name=EVENTS_CLASS, with_={"endpoint": endpoint})
+    options = {"endpoint": endpoint, "connections_max": settings.events.connections_max}
+    sink = SinkSettings(use=EVENT_SINK, name=EVENTS_CLASS, with_=options)
     return replace(
         replace(settings, **{name: getattr(defaults, name) for name in names}),
         node=replace(node, hostname=node.hostname or f"{node.name}.test"),

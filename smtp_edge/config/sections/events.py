@@ -16,6 +16,8 @@ DOMAIN = "events.0"
 """The domain to which queued events are addressed. DNS cannot hold it, so listeners refuse mail for it."""
 CLIENT = "delivery events"
 """What a queue entry with events has in place of a client's address. Mail from outside can never have this value."""
+EVENTS_PER_ENTRY = 50
+"""Most events that are stored, routed and settled together."""
 EventType = Literal["relayed", "delivered", "deferred", "failed", "held"]
 
 

@@ -17,6 +17,7 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import nullcontext
+from contextvars import Context
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -44,8 +45,8 @@ NOT_NOW = frozenset({408, 425, 429})
 DELIVERED = Reply(250, "delivered", "2.0.0")
 UNANSWERED = Reply(451, "the endpoint does not answer", "4.4.1")
 GONE = Reply(451, "the endpoint answered 410, and is not asked again until a restart or a change of [events]", "4.3.2")
-Body = Callable[[], AsyncIterator[bytes]]
-"""A function that yields the body of a request, and the same bytes each time that it is called."""
+Body = bytes | Callable[[], AsyncIterator[bytes]]
+"""The body of a request, or a function that yields it, with the same bytes each time that it is called."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +144,8 @@ class Webhook(Sink):
         except ServerOut as error:
             log.warning("webhook.unanswered", queue_id=queue_id, reason=str(error)[:300])
             return UNANSWERED
-        log.debug("webhook.answered", queue_id=queue_id, status=answer.status, text=answer.text)
+        if not answer.delivered:
+            log.debug("webhook.answered", queue_id=queue_id, status=answer.status, text=answer.text)
         if answer.wait_s and answer.later:
             self._wait_until = loop.time() + min(answer.wait_s, PAUSE_MAX_S)
         return answer
@@ -153,7 +155,7 @@ class Webhook(Sink):
         at = str(int(self._now()))
         signatures = [hmac.new(secret, f"{key}.{at}.".encode(), hashlib.sha256) for secret in self._secrets.value]
         length = 0
-        async for chunk in body():
+        async for chunk in _yield_whole(body) if isinstance(body, bytes) else body():
             for signature in signatures:
                 signature.update(chunk)
             length += len(chunk)
@@ -165,13 +167,14 @@ class Webhook(Sink):
             "Webhook-Timestamp": at,
             "Webhook-Signature": " ".join(f"v1,{base64.b64encode(one.digest()).decode()}" for one in signatures),
         }
-        url, tls = self._url, self._tls.value
+        url, tls, data = self._url, self._tls.value, body if isinstance(body, bytes) else body()
         async with self._server.call():
             with use_proxy(url) if self._proxy else nullcontext(dict[str, Any]()) as proxy:
-                post = self._session.post(url, data=body(), headers=header, allow_redirects=False, ssl=tls, **proxy)
+                post = self._session.post(url, data=data, headers=header, allow_redirects=False, ssl=tls, **proxy)
                 async with post as answer:
                     text = (await answer.content.read(ANSWER_BYTES_MAX)).decode("utf-8", "replace").partition("\n")[0]
-        text = hide_secrets(text, url.raw_path_qs, url.path, *url.query.values())  # a page for 404 often quotes them
+        if text:  # a page for 404 often quotes the URL
+            text = hide_secrets(text, url.raw_path_qs, url.path, *url.query.values())
         pause = answer.headers.get("Retry-After")
         wait_s = parse_retry_after(pause, datetime.fromtimestamp(self._now(), UTC)) if pause else 0.0
         return WebhookAnswer(answer.status, "".join(filter(str.isprintable, text))[:TEXT_MAX].strip(), wait_s)
@@ -180,31 +183,37 @@ class Webhook(Sink):
 class EventWebhook(Webhook):
     """Posts queued delivery events to the endpoint of `[events]`, one in each request.
 
-    The local part of each recipient is the number of the line that has its event. `client` is the `Delivery.client` of
-    the relay's own events. Other mail is refused, so that nobody can have a text of their own signed.
+    The events of a delivery are posted at the same time, as far as `connections_max` allows, and each has its own
+    result. The local part of each recipient is the number of the line that has its event. `client` is the
+    `Delivery.client` of the relay's own events. Other mail is refused, so that nobody can have a text signed.
     """
 
     _is_gone = False
     """True once the endpoint has answered 410, after which the specification tells senders to stop."""
 
     def __init__(
-        self, client: str, url: str, secret_file: str, timeout_s: float, ca_file: str, proxy: bool = False
+        self, client: str, url: str, secret_file: str, timeout_s: float, ca_file: str, proxy: bool, connections_max: int
     ) -> None:
         super().__init__(url, secret_file, timeout_s=timeout_s, ca_file=ca_file, proxy=proxy)
-        self._client = client
+        self._client, self._connections = client, asyncio.Semaphore(connections_max)
 
-    async def _deliver(self, delivery: Delivery, recipient: Recipient) -> Reply:
+    async def deliver(self, delivery: Delivery) -> Sequence[Reply]:
+        """Post the event of each recipient. Raises MailDataLost."""
+        recipients = delivery.envelope.recipients
         if delivery.client != self._client:
-            return Reply(550, "this address takes no mail", "5.1.1")
-        if self._is_gone:
-            return GONE
-        content = b"".join([chunk async for chunk in delivery.content()])
-        event = content.partition(b"\r\n\r\n")[2].splitlines()[int(recipient.address.partition("@")[0])]
+            return [Reply(550, "this address takes no mail", "5.1.1")] * len(recipients)
+        lines = (await delivery.read()).partition(b"\r\n\r\n")[2].splitlines()
+        events = [lines[int(recipient.address.partition("@")[0])] for recipient in recipients]
+        async with asyncio.TaskGroup() as group:
+            start = partial(Context().run, group.create_task)  # outside `working_on`, which would slow down each step
+            posts = [start(self._post_event(delivery.queue_id, event)) for event in events]
+        return [post.result() for post in posts]
 
-        async def body() -> AsyncIterator[bytes]:
-            yield event
-
-        answer = await self._ask(delivery.queue_id, json.loads(event)["id"], "application/json", body)
+    async def _post_event(self, queue_id: str, event: bytes) -> Reply:
+        async with self._connections:
+            if self._is_gone:
+                return GONE
+            answer = await self._ask(queue_id, json.loads(event)["id"], "application/json", event)
         if isinstance(answer, Reply):
             return answer
         if answer.status == 410:
@@ -250,6 +259,10 @@ async def build_body(delivery: Delivery, recipient: Recipient, boundary: str) ->
         if chunk:
             yield chunk
     yield f"\r\n--{boundary}--\r\n".encode()
+
+
+async def _yield_whole(content: bytes) -> AsyncIterator[bytes]:
+    yield content
 
 
 def parse_url(text: str) -> URL:

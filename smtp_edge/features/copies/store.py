@@ -151,7 +151,7 @@ class CopiedStore(SQLiteStore):
                     raise StoreUncopied(NO_COPY)
                 raise StoreError(NO_COPY)
         except (StoreUncopied, asyncio.CancelledError):
-            if stored.claims and not self._is_passing(new.entry.queue_id):  # otherwise its attempt is still running
+            if stored.claims and not self.is_passing(new.entry.queue_id):  # otherwise its attempt is still running
                 self._give_back(stored.claims)
             raise
         if not reserved:
@@ -188,10 +188,10 @@ class CopiedStore(SQLiteStore):
         return super().takes_mail and not self.feed.defers  # the keeper can be lost at any moment
 
     def owns(self, queue_id: str) -> bool:
-        return self.feed.owns(queue_id) or self._is_passing(queue_id)
+        return self.feed.owns(queue_id) or self.is_passing(queue_id)
 
     def may_attempt(self, queue_id: str) -> bool:
-        return self.feed.may_send(queue_id) or self._is_passing(queue_id)
+        return self.feed.may_send(queue_id) or self.is_passing(queue_id)
 
     async def confirm_changes(self) -> None:
         if not await self.feed.confirm() or self.feed.asks:

@@ -1,7 +1,6 @@
 """Turns what has happened to the recipients of a message into delivery events, and builds the queue entries for them.
 
-The entries are stored in the same transaction as the outcome that they describe, like bounces. Each has one line of
-JSON for each event, and one recipient for each line, so that the queue knows which events the endpoint has accepted.
+The entries are stored in the same transaction as the outcome that they describe, like bounces.
 """
 
 from __future__ import annotations
@@ -19,26 +18,23 @@ from router.decision import PEER
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.message_id import find_message_id
-from smtp_edge.config.own_classes import EVENTS_CLASS
-from smtp_edge.config.sections.events import CLIENT, DOMAIN, EventSettings, EventType
+from smtp_edge.config.sections.events import EVENTS_PER_ENTRY, EventSettings, EventType
 from smtp_edge.core.dispatch.dsn import Reporter, is_report
 from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,
     NewEntry,
-    QueuedDelivery,
     QueueEntry,
     RecipientFate,
     Settlement,
 )
-from smtp_edge.envelope import Envelope, MailData, Notify, Recipient
+from smtp_edge.core.queue.event_entries import enclose_events
+from smtp_edge.envelope import Recipient
 
 log = structlog.get_logger()
 
-EVENTS_PER_ENTRY = 50
-HEADER = b"Content-Type: application/jsonl\r\n\r\n"
 LOW_DISK_WAITING_MAX = 1000
-"""Most entries that may wait while disk space is low, so that events do not take the last room for mail."""
+"""Most attempts whose events may wait while disk space is low, so that they do not take the last room for mail."""
 DROPPED_SHOWN_S = 900.0
 """How long `smtpmesh health` reports that events were dropped."""
 _PROVIDER_ID = re.compile(r"2\d\d\b.*?(?:\bqueued as |\bid=)<?([^\s<>;,]+)|250 Ok ([0-9a-f-]{36,})$", re.IGNORECASE)
@@ -125,7 +121,7 @@ def _encode(event: Event, given: str, about: dict[str, str], origin: str, at: da
 
 @dataclass(frozen=True, slots=True)
 class EventWriter:
-    """Builds queue entries for the events that `settings` selects, unless too many such entries wait.
+    """Builds queue entries for the events that `settings` selects, unless too many events wait.
 
     Bounces and events cause no events.
     """
@@ -159,9 +155,4 @@ class EventWriter:
 
     def _enclose(self, lines: Sequence[bytes], at: datetime) -> NewEntry:
         queue_id = self.reporter.new_queue_id(at)
-        origin, content = f"{self.reporter.node_id}/{queue_id}", HEADER + b"".join(line + b"\r\n" for line in lines)
-        recipients = tuple(Recipient(f"{number}@{DOMAIN}", notify=Notify.NEVER) for number in range(len(lines)))
-        data, expires_at = MailData(len(content), inline=content, header=HEADER), at + self.reporter.lifetime
-        envelope = Envelope("", recipients)
-        entry = QueueEntry(queue_id, at, expires_at, envelope, data, origin=origin, client=CLIENT, has_events=True)
-        return NewEntry(entry, (QueuedDelivery(queue_id, 0, EVENTS_CLASS, recipients, transfer_token=f"{origin}/0"),))
+        return enclose_events(lines, queue_id, f"{self.reporter.node_id}/{queue_id}", at, at + self.reporter.lifetime)

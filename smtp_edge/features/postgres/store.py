@@ -296,13 +296,13 @@ class PostgresStore(DatabaseStore, FileOwner):
         writer = self._writer
         if isinstance(writer, PostgresWriter) and self._lease.is_sure() and not writer.stale:
             return True
-        return self._is_passing(queue_id)
+        return self.is_passing(queue_id)
 
     def may_attempt(self, queue_id: str) -> bool:
         writer = self._writer
         if isinstance(writer, PostgresWriter) and self._lease.is_sure() and writer.is_ready():
             return True
-        return self._is_passing(queue_id)
+        return self.is_passing(queue_id)
 
     def suspect(self, relay: str) -> None:
         self._lease.suspect(relay)

@@ -15,14 +15,16 @@ REQUEST_S = 0.01
 class ModelledWebhook(EventWebhook):
     """Posts events to the endpoint of a mesh, without signing them."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: Endpoint, connections_max: int) -> None:
         self._endpoint, self._client, self._wait_until, self._session = endpoint, CLIENT, 0.0, None
+        self._connections = asyncio.Semaphore(connections_max)
 
     async def start(self) -> None:
         """Do nothing, because there is no HTTP client."""
 
     async def _post(self, key: str, content_type: str, body: Body) -> WebhookAnswer:
+        assert isinstance(body, bytes)
         await asyncio.sleep(REQUEST_S)
         if self._endpoint.status == 200:
-            self._endpoint.events.append(json.loads(await anext(body())))
+            self._endpoint.events.append(json.loads(body))
         return WebhookAnswer(self._endpoint.status)

@@ -41,7 +41,6 @@ from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,
     HistoryNote,
-    NewEntry,
     RecipientFate,
     Reclassification,
     Settled,
@@ -65,6 +64,11 @@ GATHER_S = 0.5
 
 Each commit delays other mail. If the node is killed before the commit, these retries are tried once more.
 """
+EVENTS_GATHER_S = 0.01
+"""With delivery events, the shortest time between two commits of relayed mail, so that many events share an entry.
+
+An outcome that follows a quiet time is written at once. If the node is killed, the mail of this time is sent again.
+"""
 RETRY_S = 2.0
 """Pause before a write that the store has refused is repeated."""
 REFUSALS_MAX = 5
@@ -76,15 +80,6 @@ So mail is never stuck at the wrong relay, and yet gains only about ten Received
 """
 FAULT_SHOWN_S = 900.0
 """How long `smtpmesh health` warns of a failure of our own code or of a sink."""
-
-
-class Gathered:
-    """A group of delivery outcomes that are written to the store in one transaction."""
-
-    def __init__(self) -> None:
-        self.settlements: list[Settlement] = []
-        self.written = asyncio.Event()
-        self.error: Exception | None = None
 
 
 class ClaimCommitter:
@@ -109,7 +104,10 @@ class ClaimCommitter:
         self._submit = submit
         self._woken_at: dict[str, float] = {}
         """For each class id, the monotonic time at which its deferred mail was last made due early."""
-        self._gathered: Gathered | None = None
+        self._gathered: dict[bool, list[tuple[Attempt, Settlement]]] = {}
+        """The outcomes that wait for their commit: relayed deliveries under True, and deferred retries under False."""
+        self._relayed_at = -math.inf
+        """The monotonic time at which the last commit of relayed deliveries began."""
         self._bounces = JointBounces(context)
 
     def settle(self, settled: Sequence[tuple[Attempt, Settlement]]) -> None:
@@ -126,6 +124,8 @@ class ClaimCommitter:
             try:
                 if (not additions or attempt.hop.kind is PEER) and self._context.store.settle_relayed(settlement):
                     passed.append((waiting, settlement))
+                elif _may_gather(waiting, settlement) and not self._context.store.is_passing(settlement.queue_id):
+                    self._gather(attempt, settlement)
                 else:
                     work = self._write_outcome(waiting, settlement, classifier)
                     self.run_for(waiting, work, attempt, reads_mail=bool(settlement.reports))
@@ -208,7 +208,7 @@ class ClaimCommitter:
         since.
         """
         if isinstance(ending, Reclassification):
-            if await self._commit(waiting, ending, insist) is not None:
+            if await self._commit(ending, insist) is not None:
                 self._active.leave(waiting)
                 self._fetcher.note_unclaimed()
             return
@@ -220,17 +220,11 @@ class ClaimCommitter:
         untold = len(notes) > 1 and UNTOLD in [note.event for note in notes]  # it follows the note of the attempt
         if untold and not settlement.state.final and (await context.store.summary()).held >= REPORTS_HELD_MAX:
             settlement = replace(settlement, state=DeliveryState.FAILED)
-        if context.hooks.settling:
-            settlement = context.hooks.complete(waiting.claim, settlement, context.clock())
-        claim_reports = bool(settlement.reports) and self._admits_events(settlement.reports)
-        settled = await self._commit(waiting, settlement, insist, claim_reports=claim_reports)
+        settlement = context.hooks.complete(waiting.claim, settlement, context.clock())
+        settled = await self._commit(settlement, insist)
         if settled is None:
             return
-        self._note_settled([(waiting, settlement)])
-        if settled.claims:
-            self._submit(settled.claims)
-        elif settlement.reports:
-            self._fetcher.note_unclaimed()
+        self._note_written([(waiting, settlement)], settled)
         if untold:
             log.warning("dsn.nobody_told", queue_id=settlement.queue_id, reply=settlement.reply)
         if settlement.reports and classifier is not context.configuration.classifier:
@@ -244,9 +238,39 @@ class ClaimCommitter:
         self._woken_at = {name: at for name, at in self._woken_at.items() if now - at < WAKE_KEPT_S}
         self._woken_at.update(dict.fromkeys(class_ids, now))
 
-    def _admits_events(self, reports: Sequence[NewEntry]) -> bool:
-        lanes = [(EVENTS_CLASS, NORMAL, 0) for new in reports if new.entry.has_events]
-        return len(lanes) == len(reports) and self._active.admits(lanes)
+    def _gather(self, attempt: Attempt, settlement: Settlement) -> None:
+        is_relayed = settlement.state is IS_RELAYED
+        if is_relayed not in self._gathered:
+            self._gathered[is_relayed] = []
+            self._context.tasks.spawn(self._write_gathered(is_relayed=is_relayed))
+        self._gathered[is_relayed].append((attempt, settlement))
+
+    async def _write_gathered(self, *, is_relayed: bool) -> None:
+        """Write a group of outcomes in one transaction. If that fails, each is written, and may fail, by itself."""
+        context = self._context
+        if not is_relayed:
+            await context.tasks.pause(GATHER_S)
+        elif context.hooks.settling:
+            if (left_s := self._relayed_at + EVENTS_GATHER_S - context.now()) > 0:
+                await context.tasks.pause(left_s)
+            self._relayed_at = context.now()
+        group, at = self._gathered.pop(is_relayed), context.clock()
+        try:
+            ends = [(it.waiting, context.hooks.complete(it.waiting.claim, end, at)) for it, end in group]
+            settled = await self._store([end for _, end in ends])
+        except Exception:
+            for attempt, end in group:
+                self.run_for(attempt.waiting, self.write(attempt.waiting, end), attempt, reads_mail=False)
+        else:
+            self._note_written(ends, settled)
+
+    async def _store(self, settlements: Sequence[Settlement]) -> Settled:
+        """Commit outcomes. If their reports are all events, and memory has room, these are stored as claimed."""
+        are_events = [new.entry.has_events for settlement in settlements for new in settlement.reports]
+        claim = (
+            bool(are_events) and all(are_events) and self._active.admits([(EVENTS_CLASS, NORMAL, 0)] * len(are_events))
+        )
+        return await self._context.store.settle(settlements, claim_reports=claim)
 
     async def _park(self, waiting: WaitingDelivery, answer: Unreachable, asked_at: float) -> None:
         classifier = self._context.configuration.classifier
@@ -307,30 +331,15 @@ class ClaimCommitter:
             parking, wait=parking.wait and replace(parking.wait, may_return=may_return, route_failures=route_failures)
         )
 
-    async def _commit(
-        self,
-        waiting: WaitingDelivery,
-        ending: Settlement | Reclassification,
-        insist: bool,
-        *,
-        claim_reports: bool = False,
-    ) -> Settled | None:
+    async def _commit(self, ending: Settlement | Reclassification, insist: bool) -> Settled | None:
         """Write to the store, and repeat that while the disk refuses. Returns None if the node stops first."""
-        context, refusals, settled = self._context, 0, Settled()
-        for number in itertools.count():
+        context, refusals = self._context, 0
+        while True:
             try:
-                if isinstance(ending, Reclassification):
-                    await context.store.regroup([ending])
-                    return settled
-                if not number and waiting.retry and _may_wait(ending):
-                    await self._settle_together(ending)
-                else:
-                    settled = await context.store.settle([ending], claim_reports=claim_reports)
-                if not settled.was_stored:
-                    return settled  # a message that was cut through is in the store's tally already
-                if not (waiting.early and ending.state is DeliveryState.DEFERRED):  # an early offer is no deferral
-                    context.store.tally.add_settled(waiting.claim, ending, context.clock())
-                break
+                if isinstance(ending, Settlement):
+                    return await self._store([ending])
+                await context.store.regroup([ending])
+                return Settled()
             except Exception as error:
                 refusals = refusals + 1 if context.store.trouble is None else 0
                 if not insist and (refusals >= REFUSALS_MAX or not isinstance(error, StoreError)):
@@ -341,29 +350,19 @@ class ClaimCommitter:
                 if context.tasks.stopping:
                     return None
                 await asyncio.sleep(RETRY_S)
-        return settled
 
-    async def _settle_together(self, settlement: Settlement) -> None:
-        """Write a delivery's outcome in one transaction with the others that arrive within `GATHER_S` seconds.
-
-        Raises StoreError if the transaction fails.
-        """
-        group = self._gathered
-        if group is not None:
-            group.settlements.append(settlement)
-            await group.written.wait()
-        else:
-            group = self._gathered = Gathered()
-            group.settlements.append(settlement)
-            await self._context.tasks.pause(GATHER_S)
-            self._gathered = None
-            try:
-                await self._context.store.settle(group.settlements)
-            except Exception as error:
-                group.error = error
-            group.written.set()
-        if group.error is not None:
-            raise StoreError(str(group.error)) from group.error
+    def _note_written(self, ends: Sequence[tuple[WaitingDelivery, Settlement]], settled: Settled) -> None:
+        """Count stored outcomes for reports, remove their deliveries from memory, and have their reports sent."""
+        context, at = self._context, self._context.clock()
+        for waiting, end in ends if settled.was_stored else ():  # the store has counted what was cut through
+            if not (waiting.early and end.state is DeliveryState.DEFERRED):  # an early offer is no deferral
+                context.store.tally.add_settled(waiting.claim, end, at)
+        for _, alike in itertools.groupby(ends, lambda pair: pair[0].lane_key):
+            self._note_settled(list(alike))
+        if settled.claims:
+            self._submit(settled.claims)
+        elif any(end.reports for _, end in ends):
+            self._fetcher.note_unclaimed()
 
     def _note_settled(self, settled: Sequence[tuple[WaitingDelivery, Settlement]]) -> None:
         """Remove deliveries of one class from memory after their outcomes are stored; update counters and sinks."""
@@ -403,10 +402,11 @@ def _plan_unchanged(waiting: WaitingDelivery) -> Settlement:
     return Settlement(*waiting.key, waiting.claim.token, DeliveryState.QUEUED, notes=tuple(waiting.notes))
 
 
-def _may_wait(settlement: Settlement) -> bool:
-    """Return True if a host has only deferred the message once more, so that nothing depends on a quick write."""
-    again = settlement.state is DeliveryState.DEFERRED and settlement.attempted
-    return again and not (settlement.in_doubt_hop or settlement.reports)
+def _may_gather(waiting: WaitingDelivery, settlement: Settlement) -> bool:
+    """Return True if a host has accepted all recipients, or has only deferred them once more, and no DSN is due."""
+    again = settlement.state is DeliveryState.DEFERRED and waiting.retry and settlement.attempted
+    is_plain = not (settlement.in_doubt_hop or settlement.reports or settlement.recipients)
+    return is_plain and (again or settlement.state is IS_RELAYED)
 
 
 def _describe_outcomes(waiting: WaitingDelivery, settlement: Settlement) -> list[DeliveryOutcome]:

@@ -45,6 +45,8 @@ IN_DOUBT_RETRY_S = 1.0
 The pause is short because another relay recognises the repeat and only confirms it. Any other host may deliver every
 copy, so from its second lost reply on, the message follows the retry schedule.
 """
+EVENTS_RETRY_S = 1.0
+"""Seconds before delivery events are repeated if the endpoint has accepted others of their entry."""
 MEMORY_ATTEMPTS_MAX = 5
 """Most attempts that are made for a delivery in a row, without a pause. After that it is deferred to disk."""
 
@@ -431,6 +433,8 @@ def _next_state(
     soon = not doubted or doubted.startswith(f"{PEER}:")
     if result.kind is OutcomeKind.IN_DOUBT and soon and not result.own_reply:  # a sink's timeout follows the schedule
         return DeliveryState.DEFERRED, left, at + timedelta(seconds=IN_DOUBT_RETRY_S), False
+    if claim.entry.has_events and relayed:  # the router cannot retry them, because the attempt counts as a success
+        return DeliveryState.DEFERRED, left, at + timedelta(seconds=EVENTS_RETRY_S), False
     next_at = reporting.policy.next_attempt_at(claim.delivery.attempts + 1, at, rng)
     return DeliveryState.DEFERRED, left, next_at, _delay_due(claim, reporting, at)
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, NewEntry, Settlement, Stored, to_us
+from smtp_edge.core.queue.event_entries import join_events
 from smtp_edge.core.queue.sql.changes import Put, Settle
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.group_commit import Job, JobResult
@@ -62,7 +63,8 @@ class EndSet:
         self.incarnation, self.at_us = "", 0
         self.rows: list[Row] = []
         """One row with `END_COLUMNS` for each settlement."""
-        self._ends: dict[Key, tuple[Settlement, str, list[Claim], TotalsChanges]] = {}
+        self._keys: set[Key] = set()
+        self._changes: list[tuple[Settle, list[Claim], TotalsChanges]] = []
         self._done: Done = {}
         self._final: dict[str, TotalsChanges] = {}
         for job in batch:
@@ -72,11 +74,12 @@ class EndSet:
     def _add(self, job: Job[Any], change: Settle) -> None:
         claims: list[Claim] = []
         totals = TotalsChanges()
-        ends = {(end.queue_id, end.copy): (end, change.reports_by, claims, totals) for end in change.settlements}
-        if len(ends) == len(change.settlements) and self._ends.keys().isdisjoint(ends):
+        keys = {(end.queue_id, end.copy) for end in change.settlements}
+        if len(keys) == len(change.settlements) and self._keys.isdisjoint(keys):
             self.incarnation, self.at_us = change.incarnation, to_us(change.at)
             self.rows += [_build_end_row(end, self.at_us) for end in change.settlements]
-            self._ends |= ends
+            self._keys |= keys
+            self._changes.append((change, claims, totals))
             self._done[job] = JobResult(job, claims, totals)
 
     def note_current(self, current: Iterable[Row]) -> tuple[list[Row], list[str]]:
@@ -86,17 +89,22 @@ class EndSet:
         rows to insert, and the queue ids of the messages that may now be finished.
         """
         found, notes = {(queue_id, copy): rest for queue_id, copy, *rest in current}, list[Row]()
-        for key, (end, reports_by, claims, totals) in self._ends.items():
-            if key not in found:
-                log_stale(end)
-                continue
-            class_id, received_us = found[key]
-            totals.add(class_id, received_us, CLAIMED, end.state.value)
-            notes += [build_note_row(end.queue_id, note) for note in end.notes]
-            for report in end.reports:
-                claims.extend(self._new_rows.add(totals, report, None, reports_by, self.at_us))
-            if end.state.final:
-                self._final[end.queue_id] = totals
+        for change, claims, totals in self._changes:
+            reports: list[NewEntry] = []
+            for end in change.settlements:
+                if (row := found.get((end.queue_id, end.copy))) is None:
+                    log_stale(end)
+                    continue
+                class_id, received_us = row
+                totals.add(class_id, received_us, CLAIMED, end.state.value)
+                notes += [build_note_row(end.queue_id, note) for note in end.notes]
+                reports += end.reports
+                if end.state.final:
+                    self._final[end.queue_id] = totals
+            for report, count in join_events(reports):
+                claims.extend(self._new_rows.add(totals, report, None, change.reports_by, self.at_us))
+                if count > 1:
+                    totals.joined.append((to_us(report.entry.received_at), count - 1))
         return notes, list(self._final)
 
     def conclude(self, finished: Iterable[Row]) -> Done:

@@ -423,7 +423,7 @@ class DatabaseStore:
         """Return True if this process owns the message and could soon record the outcome of an attempt."""
         return True
 
-    def _is_passing(self, queue_id: str) -> bool:
+    def is_passing(self, queue_id: str) -> bool:
         """Return True for a cut-through message. It is not stored, so no other relay can have taken it over."""
         return self._cut is not None and queue_id in self._cut
 
@@ -691,7 +691,7 @@ class DatabaseStore:
         return self._totals.moving
 
     def count_event_entries(self) -> int:
-        """Return the number of undelivered entries with delivery events. `entries_count` does not include them."""
+        """Return the number of attempts whose delivery events wait. `entries_count` does not include them."""
         return self._totals.event_entries
 
     @property

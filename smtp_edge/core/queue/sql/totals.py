@@ -59,6 +59,8 @@ class TotalsChanges:
     """Spool files that new entries name."""
     unlinked: list[str] = field(default_factory=list)
     """Spool files that no entry names any more; they are removed after the commit."""
+    joined: list[tuple[int, int]] = field(default_factory=list)
+    """The time of each new entry with events into which others were joined, and the number of those."""
 
     def add(self, class_id: str, received_us: int, before: str, after: str) -> None:
         """Record the new state of one delivery."""
@@ -119,7 +121,11 @@ class Totals:
         self.entries = 0
         """The number of unfinished entries with mail."""
         self.event_entries = 0
-        """The number of unfinished entries with delivery events. They must not use up the room for mail."""
+        """The number of unfinished entries with delivery events. They must not use up the room for mail.
+
+        A joined entry counts as those that it has replaced, unless it was stored before the rows were last counted.
+        """
+        self._joined: Counter[int] = Counter()
         self.finished = 0
         """The number of finished entries whose history is still stored."""
         self._early: list[TotalsChanges] | None = []
@@ -142,6 +148,7 @@ class Totals:
         self.entries = self.event_entries = self.finished = self._bytes_stored = 0
         for counts in (self._states, self._event_states, self._backlog, self._deferred, self._ages, self._moving):
             counts.clear()
+        self._joined.clear()
         self._moving.update(passing)
         self._early = []
 
@@ -165,6 +172,9 @@ class Totals:
             self.entries += change.entries
             self.finished += change.finished
             self._bytes_stored += change.bytes_stored
+            for received_us, count in change.joined:
+                self._joined[received_us] += count
+                self.event_entries += count
             for delivery in change.deliveries:
                 if delivery.before:
                     self._count(delivery, delivery.before, -delivery.count)
@@ -220,6 +230,8 @@ class Totals:
     def _count(self, change: TotalsChange, state: str, count: int) -> None:
         class_id = change.class_id
         if class_id == EVENTS_CLASS:  # such an entry has exactly one delivery
+            if not change.after or change.after in FINAL_STATES:
+                self.event_entries -= self._joined.pop(change.received_us, 0)
             if state in FINAL_STATES:
                 return
             self.entries -= count

@@ -14,9 +14,11 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from smtp_edge.cli.develop.simulate import simulate
+from smtp_edge.features.applications.webhook import WebhookAnswer
 from smtp_edge.node.world import World
 from smtp_edge.simulation import HostReply, Mesh, MeshError
 from smtp_edge.simulation.settings import QUEUE
+from smtp_edge.simulation.smtp.endpoint import ModelledWebhook
 
 SPAM = "spam@example.net"
 NODE = '[node]\nname = "a"\n[[smart_host]]\nname = "out"\nhost = "out.example"\n[[route]]\nvia = ["out"]\n'
@@ -141,6 +143,26 @@ def test_events_wait_for_their_endpoint_and_are_not_counted_as_mail(mesh: Mesh) 
     assert mesh.run_until(lambda: len(mesh.delivery_events) == 2)
     told = {(event["type"], event["data"]["recipient"]) for event in mesh.delivery_events}
     assert told == {("relayed", "ann@example.org"), ("failed", "gone@example.org")}
+
+
+@pytest.mark.mesh(delivery_events=True, queue=replace(QUEUE, retry_first_s=600, retry_max_s=600))
+def test_the_events_of_a_burst_share_entries_and_one_that_fails_is_soon_repeated_alone(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask, entries = ModelledWebhook._ask, []
+
+    async def fail_once(sink, queue_id, *request):
+        entries.append(queue_id)
+        is_first_failure = entries.count(queue_id) == 2 and len(set(entries)) == len(entries) - 1
+        return WebhookAnswer(500) if is_first_failure else await ask(sink, queue_id, *request)
+
+    monkeypatch.setattr(ModelledWebhook, "_ask", fail_once)
+    declare(mesh, "a")
+    send(mesh, "a", 60)
+    assert mesh.run_until(lambda: len(mesh.delivery_events) == 60, limit_s=20)
+    assert len({event["id"] for event in mesh.delivery_events}) == 60
+    assert len(entries) == 61
+    assert len(set(entries)) < 30
 
 
 @pytest.mark.mesh(queue=replace(QUEUE, entries_max=4, cut_through=False))

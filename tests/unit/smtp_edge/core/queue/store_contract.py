@@ -28,6 +28,7 @@ from smtp_edge.core.queue.entry import (
     Reclassification,
     Settlement,
 )
+from smtp_edge.core.queue.event_entries import enclose_events
 from smtp_edge.core.queue.selection import FIRST, Selection
 from smtp_edge.core.queue.sql.requests import build_token
 from smtp_edge.core.queue.sql.store import DatabaseStore
@@ -348,6 +349,20 @@ class StoreContract:
         await store.settle([ends[0], *map(build_end, claims)])
         assert [claim.entry for claim in await store.claim(10, AT)] == [ends[0].reports[0].entry]
         assert len(await store.list()) == 1
+
+    async def test_the_events_of_current_outcomes_share_entries_and_count_singly(self, store: DatabaseStore) -> None:
+        ends = []
+        for number, (line, count) in enumerate([(b"stale", 1), (b"a", 1), (b"b", 48), (b"c", 2), (b"d", 1)]):
+            events = enclose_events([line] * count, f"event{number}", f"n/{number}", AT + timedelta(seconds=number), AT)
+            ends.append(build_end((await store.put(build_new())).claims[0], reports=(events,)))
+        await store.settle([replace(ends[0], token=9), *ends[1:]])
+        first, second = await store.claim(10, AT)
+        assert first.entry.data.inline.splitlines()[2:] == [b"a"] + [b"b"] * 48
+        assert second.entry.data.inline.splitlines()[2:] == [b"c", b"c", b"d"]
+        assert [item.address for item in second.delivery.recipients] == ["0@events.0", "1@events.0", "2@events.0"]
+        assert store.count_event_entries() == 4
+        await store.settle([build_end(first), build_deferral(second, 60)])
+        assert (store.entries_count, store.count_event_entries()) == (1, 2)
 
     async def test_settling_what_is_unknown_is_harmless(self, store: DatabaseStore) -> None:
         await store.settle([Settlement("unknown", 0, 1, DeliveryState.RELAYED)])

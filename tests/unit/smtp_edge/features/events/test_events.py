@@ -1,5 +1,6 @@
 """Which delivery events an outcome has, and what they say."""
 
+import asyncio
 import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -13,7 +14,7 @@ from smtp_edge.config.sections.events import CLIENT, EventSettings
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueuedDelivery, QueueEntry, RecipientFate, Settlement
 from smtp_edge.core.queue.wait import Wait
 from smtp_edge.envelope import Envelope, MailData, Original, Recipient
-from smtp_edge.features.applications.webhook import GONE
+from smtp_edge.features.applications.webhook import GONE, WebhookAnswer
 from smtp_edge.features.events.writer import Event, EventWriter, encode_events, list_events
 from smtp_edge.simulation.smtp.endpoint import ModelledWebhook
 
@@ -119,13 +120,45 @@ def test_only_a_second_hold_is_a_new_event(kind, ids) -> None:
     assert len({json.loads(line)["id"] for line in lines}) == ids
 
 
-async def test_an_endpoint_that_is_gone_is_not_asked_again() -> None:
-    async def content():
-        yield b'\r\n\r\n{"id": "msg_1"}\r\n'
+def make_delivery(*numbers, client=CLIENT):
+    """Return the delivery of some of ten events, in the form in which all releases store them."""
 
+    async def read():
+        return b"Content-Type: application/jsonl\r\n\r\n" + b"".join(b'{"id": "%d"}\r\n' % it for it in range(10))
+
+    envelope = Envelope("", tuple(Recipient(f"{number}@events.0") for number in numbers))
+    return SimpleNamespace(client=client, queue_id="q", envelope=envelope, read=read)
+
+
+async def test_an_endpoint_that_is_gone_is_not_asked_again() -> None:
     endpoint = SimpleNamespace(status=410, events=[])
-    sink, envelope = ModelledWebhook(endpoint), Envelope("", (Recipient("0@events.invalid"),))
-    delivery = SimpleNamespace(client=CLIENT, queue_id="q", envelope=envelope, content=content)
-    first = await sink.deliver(delivery)
+    sink = ModelledWebhook(endpoint, 1)
+    first = await sink.deliver(make_delivery(0))
     endpoint.status = 200
-    assert (first, await sink.deliver(delivery), endpoint.events) == ([GONE], [GONE], [])
+    assert (first, await sink.deliver(make_delivery(0)), endpoint.events) == ([GONE], [GONE], [])
+
+
+async def test_mail_to_the_address_of_events_is_not_posted() -> None:
+    endpoint = SimpleNamespace(status=200, events=[])
+    replies = await ModelledWebhook(endpoint, 1).deliver(make_delivery(0, 1, client="192.0.2.1"))
+    assert ([reply.code for reply in replies], endpoint.events) == ([550, 550], [])
+
+
+async def test_events_share_the_connections_and_one_that_fails_or_hangs_stops_no_other() -> None:
+    running, counts, last = set(), [], asyncio.Event()
+
+    class Endpoint(ModelledWebhook):
+        async def _post(self, key, content_type, body):
+            running.add(key)
+            counts.append(len(running))
+            await (last.wait() if key == "1" else asyncio.sleep(0))
+            if key == "9":
+                last.set()
+            running.remove(key)
+            return WebhookAnswer(500 if key == "2" else 204)
+
+    sink = Endpoint(None, 3)
+    async with asyncio.timeout(10):
+        both = await asyncio.gather(sink.deliver(make_delivery(1, 2, 4, 5)), sink.deliver(make_delivery(7, 8, 9)))
+    assert [[reply.code for reply in replies] for replies in both] == [[250, 451, 250, 250], [250, 250, 250]]
+    assert max(counts) == 3

@@ -152,6 +152,21 @@ async def test_a_bounce_that_the_store_never_takes_holds_the_mail(
     assert str(error) in (await wait_held(bench)).wait.summary
 
 
+async def test_outcomes_are_written_singly_if_their_joint_commit_fails(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settle, counts = bench.store.settle, list[int]()
+
+    async def refuse_groups(settlements, **options):
+        counts.append(len(settlements))
+        return await settle(settlements, **options) if len(settlements) == 1 else fail()
+
+    monkeypatch.setattr(bench.store, "settle", refuse_groups)
+    bench.dispatcher.submit([(await bench.store.put(build_new())).claims[0] for _ in range(2)])
+    await until(lambda: bench.counters.relayed == 2)
+    assert (counts, len(bench.client.attempts), bench.store.entries_count) == ([2, 1, 1], 2, 0)
+
+
 async def test_accepted_recipients_are_not_retried_after_a_bug(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtp_edge.core.dispatch.settle.settlement.build_dsn", fail)
     answers = [AttemptResult(OutcomeKind.ACCEPTED, (OK, GONE), OK)]
