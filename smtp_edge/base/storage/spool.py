@@ -24,6 +24,7 @@ from collections.abc import AsyncGenerator, Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from smtp_edge.base.runtime.chunk_line import chunk_line
 from smtp_edge.base.runtime.content_threads import run_in_disk_thread
 from smtp_edge.base.smtp.views import FileView, View, split_pieces
 from smtp_edge.base.storage.disk_faults import FULL_ERRORS
@@ -228,11 +229,12 @@ async def read_stored(data: MailData, chunk_bytes: int) -> AsyncGenerator[bytes,
     Raises MailDataLost if the file is unreadable or has the wrong size. That may happen after the last chunk, so do not
     send the final dot before the generator has ended: the next hop would accept a damaged message.
     """
+    line = chunk_line(asyncio.get_running_loop())
     if (path := data.path) is None:
         inline = data.inline or b""
         for at in range(0, len(inline), chunk_bytes):
             if at:  # a fast receiver never makes the caller wait
-                await asyncio.sleep(0)
+                await line.wait()
             yield inline[at : at + chunk_bytes]
         return
     try:
@@ -247,7 +249,7 @@ async def read_stored(data: MailData, chunk_bytes: int) -> AsyncGenerator[bytes,
                 if chunk:
                     yield chunk
                 if at < data.size_bytes:  # a cached read does not wait, so a large file would block the event loop
-                    await asyncio.sleep(0)
+                    await line.wait()
     except OSError as error:
         raise MailDataLost(f"its mail data cannot be read: {path.name}: {error.strerror}") from error
     if not whole:

@@ -32,6 +32,7 @@ import structlog
 from aiosmtpd.smtp import SMTP, Envelope, Session
 
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.runtime.chunk_line import chunk_line
 from smtp_edge.base.runtime.end_of_turn import end_of_turn
 from smtp_edge.base.smtp import peer_stream
 from smtp_edge.base.smtp.address import SyntaxFault
@@ -226,7 +227,7 @@ class SmtpSession(SMTP):
         if too_much and not self._reading_paused and not self._wire.is_closing():
             self._turn_bytes, self._reading_paused = 0, True
             self._wire.pause_reading()
-            self.loop.call_soon(self._resume_reading)
+            chunk_line(self.loop).call(self._resume_reading)
 
     def eof_received(self) -> bool:
         """Answer the commands received before the client closed its side, and then end the session.
