@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol, TypeVar
 
@@ -96,6 +96,18 @@ class Takeovers(OwnershipObserver):
         self._parts.context.counters.ownership_lost += 1
         self._parts.dispatcher.forget(lost)
         self._publish(f"was declared dead and is back; {left} messages are still its own")
+
+    def keep(self, is_void: Callable[[Claim], bool]) -> Sequence[Claim]:
+        return self._parts.dispatcher.forget(is_void)
+
+    def given_back(self) -> None:
+        self._parts.dispatcher.note_unclaimed()
+
+    def show(self, cause: Cause, subject: str, text: str, advice: str = "") -> None:
+        if text:
+            self._parts.context.problems.show(cause, subject, text, advice=advice)
+        else:
+            self._parts.context.problems.clear(cause, subject)
 
     def failed(self, relay: str, reason: str) -> None:
         """Show a failed takeover in `smtpmesh health`, until it has not been reported again for a while."""

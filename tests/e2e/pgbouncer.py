@@ -32,14 +32,14 @@ default_pool_size = {size}
 
 
 @contextlib.contextmanager
-def pgbouncer(server: PostgreSQL, mode: str, size: int = 3) -> Iterator[int]:
-    """Its port. `mode`: `session` or `transaction`."""
+def pgbouncer(server: PostgreSQL, mode: str, size: int = 3, more: str = "") -> Iterator[int]:
+    """Its port. `mode`: `session`, `transaction` or `statement`. `more` has further lines of its settings."""
     command = find_command("pgbouncer")
     assert command is not None
     folder, port = Path(tempfile.mkdtemp(prefix="sm-bouncer-")), find_port(set())
     (folder / "users").write_text(f'"mesh" "{server.password}"\n')
     settings = SETTINGS.format(server=server.port, port=port, folder=folder, mode=mode, size=size)
-    (folder / "pgbouncer.ini").write_text(settings)
+    (folder / "pgbouncer.ini").write_text(settings + more)
     demoted = {}
     if os.geteuid() == 0:  # it refuses to run as root
         user = pwd.getpwnam("nobody")

@@ -72,7 +72,9 @@ def test_mail_survives_the_loss_of_the_machine_and_a_restart_of_the_database(fol
         assert send(relay, MAIL % 3)[0] == 250, "mail that the next hop takes at once needs no database"
         finding = "the queue's database cannot be reached"
         wait_until(lambda: finding in smtpmesh(relay, "health").stdout, 30, "the operator hears of it")
-        assert smtpmesh(relay, "health").returncode == 2
+        health = smtpmesh(relay, "health")
+        assert (health.returncode, "on-call#queue-fails" in health.stdout) == (2, True)
+        assert "node-unreachable" not in health.stdout
         server.start()
         wait_until(lambda: smtpmesh(relay, "health").returncode == 0, 30, "all is well again")
         subjects = Counter(message.data.partition(b"Subject: ")[2][:1] for message in keeper.messages)
@@ -94,6 +96,8 @@ def test_mail_moves_from_the_disk_to_the_database(folder: Path) -> None:
         assert "3 messages moved" in smtpmesh(relay, "queue", "export", mail).stdout
         store = f'\n[queue]\nstore = "{server.url()}"\nstore_password_file = "{server.password_file}"\n'
         relay.config.write_text(text + store)
+        server.query(smtpmesh(relay, "queue", "schema").stdout)
+        assert server.query("SELECT schemaname FROM pg_tables WHERE tablename = 'writer'") == [("relay-a",)]
         assert "3 messages imported" in smtpmesh(relay, "queue", "import", mail).stdout
         relay.server.spawn()
         wait_until(lambda: len(keeper.messages) == 3, 60, "the mail arrives")

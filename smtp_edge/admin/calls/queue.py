@@ -75,6 +75,8 @@ async def get_queue(node: Node, request: pb.GetQueueRequest) -> pb.GetQueueRespo
     if restored is not None:
         response.restored.CopyFrom(pb.RestoredMail(ended=restored.ended, waiting=restored.waiting, held=restored.held))
     response.taken_over.extend(convert.convert_taken_over(node.settings.node.name, node.find_heirs()))
+    if request.totals_only:
+        return response
     await _list(node, response, selection, request)
     if response.corrupt:
         response.damaged.extend(convert.convert_damaged(item) for item in await store.damaged(DAMAGED_MAX))

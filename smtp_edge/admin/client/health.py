@@ -53,7 +53,7 @@ class HealthReport:
 def ask_node(client: NodeClient, bounds: Bounds = DEFAULT_BOUNDS, *, routes: bool = False) -> dict[str, Any]:
     """Make the calls of the health check at one node. The routing table is read if `routes` is set or it is needed."""
     status = client.call("GetStatus", {"bounds": asdict(bounds)})
-    totals = client.call("GetQueue", {"limit": 1, "recipients_max": 1})
+    totals = client.call("GetQueue", {"totals_only": True, "limit": 1, "recipients_max": 1})  # for earlier releases
     answers = {"GetStatus": status, "GetQueue": totals, "ListNodes": client.call("ListNodes", {})}
     if routes or not status.has_findings:
         answers["GetRoutes"] = client.call("GetRoutes", {"domains_max": DOMAINS_MAX})

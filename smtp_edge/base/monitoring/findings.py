@@ -126,6 +126,10 @@ class Cause(enum.StrEnum):
     DAMAGED_COPIES = "damaged-copies", CRITICAL
     COPIES_STAY = "copies-stay"
 
+    # -- the queue's database --
+    LOST_COMMITS = "lost-commits"
+    STANDBY_GONE = "standby-gone"
+
     # -- senders --
     CLIENT_REFUSED = "client-refused"
     SENDER_ABOVE_LIMIT = "sender-above-limit"

@@ -1,4 +1,4 @@
-"""Implements `queue export`, `queue import` and `queue repair`, which work on the queue of a stopped node."""
+"""Implements `queue export`, `queue import`, `queue repair` and `queue schema`, which need no running node."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from smtp_edge.cli.shared.common import EXIT_NOT_DONE, fail, load_for_reading, w
 from smtp_edge.cli.shared.tables import count_of
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.routes import build_table
+from smtp_edge.config.worker_files import find_folders
 from smtp_edge.config.workers import Worker
 from smtp_edge.core.queue.classify import ROUTES_FILE, Classifier
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
@@ -75,6 +76,23 @@ def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]
     except (StoreError, OSError) as error:
         fail(str(error), EXIT_NOT_DONE)
     return result
+
+
+def print_schema(config: Path, user: str) -> None:
+    """Print the SQL for the tables of all workers of a node, also of removed ones that still have a folder."""
+    settings = load_for_reading(config)
+    node, url = settings.node, settings.queue.store
+    if not url:
+        fail("queue.store is not set, so the queue is not in PostgreSQL", EXIT_NOT_DONE)
+    from smtp_edge.features.postgres.connection import find_url_fault, find_user  # psycopg is optional
+    from smtp_edge.features.postgres.tables import build_script
+
+    if fault := find_url_fault(url):
+        fail(f"queue.store: {fault}", EXIT_NOT_DONE)
+    if not (user := user or find_user(url)):
+        fail("queue.store names no user: give the relay's role in the database with --user", EXIT_NOT_DONE)
+    workers = [Worker(it, node.workers) for it in sorted({*range(1, node.workers + 1), *find_folders(node.data_dir)})]
+    click.echo(build_script([worker.queue_name(worker.name_of(node.name)) for worker in workers], user))
 
 
 def repair_queue(config: Path, worker: int, *, only_check: bool, force: bool) -> None:

@@ -232,6 +232,19 @@ def queue_repair(only_check: bool, force: bool, worker: int, config: Path) -> No
     repair_queue(config, worker, only_check=only_check, force=force)
 
 
+@queue_group.command("schema")
+@click.option("--user", default="", help="The relay's role in the database. The default is the user in queue.store.")
+@CONFIG
+def queue_schema(user: str, config: Path) -> None:
+    """Print the SQL that creates or upgrades this node's tables in PostgreSQL.
+
+    An administrator runs it if the relay's own user may not create tables. It can be run again, and while relays run.
+    """
+    from smtp_edge.cli.mail.offline import print_schema
+
+    print_schema(config, user)
+
+
 @queue_group.command("export")
 @click.argument("file", type=click.Path(path_type=Path))
 @WORKER

@@ -404,7 +404,9 @@ class ActiveSet:
         return self._held.get(key)
 
     def enter(self, waiting: WaitingDelivery) -> None:
-        """Add a delivery."""
+        """Add a delivery. It replaces one with the same key, whose claim is void although its attempt still runs."""
+        if waiting.key in self._held:
+            self.leave(self._held[waiting.key])
         lane, counts = waiting.lane_key, self._retries if waiting.deferred else self._taken
         self._held[waiting.key] = waiting
         for key in lane, lane[:2]:
@@ -412,7 +414,8 @@ class ActiveSet:
 
     def leave(self, waiting: WaitingDelivery) -> None:
         """Remove a delivery, if it is in memory."""
-        if self._held.pop(waiting.key, None) is not None:
+        if self._held.get(waiting.key) is waiting:
+            del self._held[waiting.key]
             lane, counts = waiting.lane_key, self._retries if waiting.deferred else self._taken
             for key in lane, lane[:2]:
                 if left := counts[key] - 1:

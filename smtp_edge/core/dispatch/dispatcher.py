@@ -211,12 +211,13 @@ class Dispatcher:
             self._active.enter(waiting)
             self._scheduler.requeue(waiting)
 
-    def forget(self, lost: Callable[[Claim], bool]) -> None:
-        """Drop the deliveries that other relays have taken over. Their running attempts send no final dot."""
+    def forget(self, lost: Callable[[Claim], bool]) -> list[Claim]:
+        """Drop the deliveries whose claims are lost, and return the others. A lost attempt sends no final dot."""
         self.forget_doubts(self.take_out(lost))
         for waiting in self._active:
-            waiting.lost = lost(waiting.claim)
+            waiting.lost = waiting.lost or lost(waiting.claim)
         self._fetcher.note_unclaimed()
+        return [waiting.claim for waiting in self._active if not waiting.lost]
 
     def forget_doubts(self, taken: Iterable[WaitingDelivery]) -> None:
         """Forget which next hop each of these deliveries was waiting for after a lost reply.

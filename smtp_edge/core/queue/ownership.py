@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TypeAlias
 
 from gossip.linkstate import NodeId
 from router.policy import PolicyRefusal
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.core.queue.entry import Claim
 
 FindReceived: TypeAlias = Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]
@@ -47,6 +48,16 @@ class OwnershipObserver:
 
         `lost` returns True for each claim whose message another relay has taken over.
         """
+
+    def keep(self, is_void: Callable[[Claim], bool]) -> Sequence[Claim] | None:
+        """Stop working on the claims that `is_void` selects, and return the others, or None if they are not known."""
+        return None
+
+    def given_back(self) -> None:
+        """Note that deliveries on which nobody worked can be claimed again."""
+
+    def show(self, cause: Cause, subject: str, text: str, advice: str = "") -> None:
+        """Show a finding about the shared database, or clear it if `text` is empty."""
 
     async def hold_unknown(self, relay: str) -> None:
         """Hold all mail, because `relay` may have taken it over and has lost its record of that. Raises StoreError."""

@@ -1,7 +1,7 @@
 """Runs the queue's SQL, which is written for SQLite, on PostgreSQL, and interprets PostgreSQL's errors.
 
 Both stores share all statements. They differ in placeholders, in LIKE, which ignores case in SQLite only, and in the
-types of columns (`build_schema`).
+types of columns (tables.py).
 """
 
 from __future__ import annotations
@@ -11,21 +11,19 @@ import hashlib
 import os
 import re
 import socket
-import threading
-import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import lru_cache
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import psycopg
-from psycopg import conninfo, errors, sql
+from psycopg import conninfo, errors
 
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.storage.errors import StoreAway, StoreError, StoreFault, StoreFaultKind, StoreFull, StoreInUse
+from smtp_edge.base.storage.errors import StoreAway, StoreError, StoreFault, StoreFaultKind, StoreFull
 from smtp_edge.config.text_files import TextFileError, read_password
 from smtp_edge.core.queue.sql.connection import Result
-from smtp_edge.core.queue.sql.rows import BODY_TABLE, SCHEMA
+from smtp_edge.features.postgres.tables import SHARED, quote
 
 DEFAULTS = {
     "connect_timeout": "5",
@@ -35,10 +33,19 @@ DEFAULTS = {
     "tcp_user_timeout": "10000",
     "target_session_attrs": "read-write",
 }
-"""Connection parameters unless the URL sets them. A server that has vanished is noticed after some ten seconds, and of
-several hosts the primary is found."""
-SESSION = "SET tcp_keepalives_idle = 5; SET tcp_keepalives_interval = 2; SET tcp_keepalives_count = 3"
-"""Settings that let the server notice within about ten seconds that this process has vanished, and free its locks."""
+"""Connection parameters unless the URL sets them. A server that has vanished is noticed after some ten seconds, and
+standbys are passed over."""
+SESSION = (
+    "SET tcp_keepalives_idle = 5; SET tcp_keepalives_interval = 2; SET tcp_keepalives_count = 3;"
+    " SET synchronous_commit = on; SET client_min_messages = warning;"
+    " SET default_transaction_isolation = 'read committed'; SET statement_timeout = 0; SET lock_timeout = 0;"
+    " SET idle_in_transaction_session_timeout = 0"
+)
+"""Settings of each session, which no default of the server, the database or the role can weaken.
+
+The server notices within about ten seconds that this process has vanished, and frees its locks. A commit waits for the
+disk and for the synchronous standbys, and the warning that this wait was cancelled reaches the writer.
+"""
 AWAY = frozenset({"57P01", "57P02", "57P03", "57P05", "53300", "25006"})
 """SQLSTATE of a server that shuts down, crashes, starts, has no free connection, or has become a standby."""
 LOGIN_REFUSED = re.compile(r"password|authentication|pg_hba")
@@ -47,14 +54,28 @@ LOGIN_REFUSED = re.compile(r"password|authentication|pg_hba")
 A refusal in another language does not match, and is logged and retried like an unreachable server.
 """
 DAMAGED = frozenset({"XX001", "XX002"})
-Connection: TypeAlias = "psycopg.Connection[tuple[Any, ...]]"
+Parameters: TypeAlias = Mapping[str, Any]
 
 
 class PostgresConnection:
     """Executes SQL with `?` or `:name` as placeholders. Without a transaction each statement is committed at once."""
 
-    def __init__(self, raw: Connection) -> None:
-        self.raw = raw
+    def __init__(self, parameters: Parameters) -> None:
+        """Connect to a server. Raises psycopg.Error."""
+        self.raw = psycopg.connect(**parameters, autocommit=True, cursor_factory=psycopg.ClientCursor)
+
+    @cached_property
+    def pid(self) -> int:
+        """The id of the server process that first answered on this connection."""
+        return self.read_pid()
+
+    def read_pid(self) -> int:
+        """Return the id of the server process, which a pooler in transaction mode can change at any time."""
+        return int(self.execute("SELECT pg_backend_pid()").fetchone()[0])
+
+    def begin_session(self, schema: str) -> None:
+        """Apply `SESSION`, and select the tables in `schema`."""
+        self.raw.execute(f"{SESSION}; SET search_path = {quote(schema)}, {SHARED}")
 
     def execute(self, statement: str, values: Sequence[Any] | Mapping[str, Any] = (), /) -> Result:
         result: Result = self.raw.execute(translate_sql(statement, named=isinstance(values, Mapping)), values or None)
@@ -80,36 +101,8 @@ class PostgresConnection:
             line.shutdown(socket.SHUT_RDWR)
 
 
-class Connector:
-    """Opens the connections of a store, and can abort all of them when the process has to end."""
-
-    def __init__(self, connect: Callable[[], PostgresConnection]) -> None:
-        self._connect = connect
-        self._lock = threading.Lock()
-        self._opened: weakref.WeakSet[PostgresConnection] = weakref.WeakSet()
-        self._given_up = False
-
-    def __call__(self) -> PostgresConnection:
-        """Open a connection. Raises psycopg.Error, OSError or StoreError."""
-        if not self._given_up:
-            connection = self._connect()
-            with self._lock:
-                if not self._given_up:
-                    self._opened.add(connection)
-                    return connection
-            connection.close()
-        raise StoreError("the queue's database did not answer before the end of the process")
-
-    def give_up(self) -> None:
-        """End all connections, and open no more."""
-        with self._lock:
-            self._given_up = True
-            for connection in self._opened:
-                connection.hang_up()
-
-
-def connect(url: str, password_file: Path | None, schema: str, *, password: str = "") -> PostgresConnection:
-    """Connect to the primary server and select the tables in `schema`. Raises psycopg.Error or OSError.
+def build_parameters(url: str, password_file: Path | None, schema: str, *, password: str = "") -> dict[str, Any]:
+    """Return the parameters of a connection for the queue `schema`. Raises psycopg.Error or OSError.
 
     `password_file` is read unless its content is given as `password`.
     """
@@ -120,10 +113,14 @@ def connect(url: str, password_file: Path | None, schema: str, *, password: str 
         except TextFileError as error:
             raise psycopg.ProgrammingError(f"{password_file} {error}") from None
     settings["client_encoding"] = "utf8"  # the queue's text is UTF-8, whatever the URL asks for
-    raw: Connection = psycopg.connect(**settings, autocommit=True, cursor_factory=psycopg.ClientCursor)
-    raw.execute(SESSION)
-    raw.execute(sql.SQL("SET search_path = {}, _smtpmesh").format(sql.Identifier(schema)))
-    return PostgresConnection(raw)
+    return settings
+
+
+def connect(url: str, password_file: Path | None, schema: str) -> PostgresConnection:
+    """Connect to the first writable server, to read the tables in `schema`. Raises psycopg.Error or OSError."""
+    connection = PostgresConnection(build_parameters(url, password_file, schema))
+    connection.begin_session(schema)
+    return connection
 
 
 def find_url_fault(url: str) -> str:
@@ -135,9 +132,9 @@ def find_url_fault(url: str) -> str:
     return ""
 
 
-def quote(schema: str) -> str:
-    """Quote the name of a schema for use in a statement."""
-    return '"' + schema.replace('"', '""') + '"'
+def find_user(url: str) -> str:
+    """Return the user that a valid database URL names, or an empty string."""
+    return str(conninfo.conninfo_to_dict(url).get("user") or "")
 
 
 def find_lock_key(name: str) -> int:
@@ -166,23 +163,9 @@ def translate_sql(statement: str, *, named: bool) -> str:
     return re.sub(r":([a-z_]+)", r"%(\1)s", statement) if named else statement.replace("?", "%s")
 
 
-def build_schema() -> str:
-    """Build the statements that create one relay's tables in PostgreSQL. The table `body` is shared by all relays."""
-    schema = SCHEMA.replace(BODY_TABLE, "")
-    schema = re.sub(r"\b(queue_id|class_id|state) TEXT", r'\1 TEXT COLLATE "C"', schema)
-    for old, new in (
-        (" WITHOUT ROWID", ""),
-        ("INTEGER", "BIGINT"),
-        ("delay_notified BIGINT", "delay_notified BOOLEAN"),
-        ("detail TEXT NOT NULL", "detail TEXT NOT NULL, rowid BIGINT GENERATED ALWAYS AS IDENTITY"),
-    ):
-        schema = schema.replace(old, new)
-    return schema
-
-
 def is_away(error: BaseException) -> bool:
     """Return True if an error means that the server is unreachable or read-only, so that a retry may succeed."""
-    if isinstance(error, (psycopg.InterfaceError, StoreInUse)):  # an old connection of ours may still have the lock
+    if isinstance(error, (psycopg.InterfaceError, StoreAway)):
         return True
     if not isinstance(error, psycopg.Error):
         return False

@@ -1,13 +1,9 @@
 """Keeps a relay's heartbeat going in a shared PostgreSQL database, and declares relays dead whose heartbeat stops.
 
-    _smtpmesh.relay          the counter of each relay (heartbeats.py)
-    _smtpmesh.body, chunk    the mail data of all relays; large mail data is in chunks
-    _smtpmesh.takeover       how many messages of a relay others have taken over since it stopped
-    NAME.writer              `ended_by` names who declared the relay dead; its next commit is refused
-
 A relay is declared dead when its counter has stood still for `DEAD_S`; or at once if gossip has lost it and its session
 with the database is over, too. Neither alone is enough for haste: after a failover of the database every session is
-over, and a broken network between two relays says nothing about their mail.
+over, and a broken network between two relays says nothing about their mail. The declaration sets `ended_by` in the
+relay's table `writer`, so that its next commit is refused.
 
 If the declaration was wrong, nothing is lost: the relay notices at its next commit, and goes on with what is left.
 """
@@ -21,8 +17,9 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
-from smtp_edge.features.postgres.connection import PostgresConnection, find_sessions, is_away, quote
+from smtp_edge.features.postgres.connection import PostgresConnection, find_sessions, is_away
 from smtp_edge.features.postgres.heartbeats import BEAT_S, DEAD_S, SURE_S, Heartbeats
+from smtp_edge.features.postgres.tables import quote
 
 log = structlog.get_logger()
 
@@ -32,18 +29,10 @@ AGAIN_S = 10.0
 """The time after which a dead relay's queue is checked for mail again, in case a takeover was left unfinished."""
 STOP_S = 2.0
 """How long a stopping process waits for the heartbeat thread to finish its current query."""
-SHARED_TABLES = """
-CREATE SCHEMA IF NOT EXISTS _smtpmesh;
-CREATE TABLE IF NOT EXISTS _smtpmesh.body (queue_id TEXT COLLATE "C" PRIMARY KEY, header_bytes BIGINT NOT NULL,
-    content BYTEA NOT NULL) WITH (toast_tuple_target = 8160);
-CREATE TABLE IF NOT EXISTS _smtpmesh.chunk (spool TEXT NOT NULL, number BIGINT NOT NULL, content BYTEA NOT NULL,
-    PRIMARY KEY (spool, number));
-ALTER TABLE _smtpmesh.body ALTER content SET STORAGE EXTERNAL;
-ALTER TABLE _smtpmesh.chunk ALTER content SET STORAGE EXTERNAL;
-CREATE TABLE IF NOT EXISTS _smtpmesh.relay (name TEXT PRIMARY KEY, counter BIGINT NOT NULL);
-CREATE TABLE IF NOT EXISTS _smtpmesh.takeover (
-    name TEXT NOT NULL, heir TEXT NOT NULL, messages BIGINT NOT NULL, PRIMARY KEY (name, heir)
-)
+RECONNECT_S = 8.0
+"""After losing its connection, a relay declares nobody dead until it has had a new one for this long.
+
+The others have probably lost theirs too, and may wait for a timeout of the former primary.
 """
 RAISE = """UPDATE _smtpmesh.relay SET counter = counter + 1 WHERE name = ?
  AND EXISTS (SELECT 1 FROM writer WHERE incarnation = ? AND ended_by = '')"""
@@ -78,6 +67,7 @@ class PostgresLease:
         """The relays that gossip reports as unreachable, each with the time until which it is checked more often."""
         self._told: dict[str, float] = {}
         """The dead relays, each with the time at which `on_dead` was last called for it."""
+        self._patience_s = self._opened_at = 0.0
         self._wake, self._stopping = threading.Event(), False
         self._thread = threading.Thread(target=self._run, name="queue-lease", daemon=True)
         self.heirs: Mapping[str, Mapping[str, int]] = {}
@@ -110,7 +100,9 @@ class PostgresLease:
                 self._look()
                 failure = ""
             except Exception as error:  # also a bug: without this thread no stored mail would be sent again
-                if not is_away(error):  # the writer reports a database that is away
+                if is_away(error):  # the writer reports that
+                    self._patience_s = RECONNECT_S
+                else:
                     self._on_error(str(error))
                     if str(error) != failure:
                         failure = str(error)
@@ -126,7 +118,10 @@ class PostgresLease:
             connection.close()
 
     def _open(self) -> PostgresConnection:
-        """Open a connection with asynchronous commits. The counters need not be durable; they only have to change."""
+        """Open a connection with asynchronous commits, which never wait for a standby.
+
+        The counters only have to change, and the commit of a takeover makes the declaration before it durable too.
+        """
         connection = self._connect()
         connection.execute("SET synchronous_commit = off")
         connection.execute("SET lock_timeout = 1000")
@@ -134,7 +129,7 @@ class PostgresLease:
 
     def _look(self) -> None:
         if self._connection is None:
-            self._connection = self._open()
+            self._connection, self._opened_at = self._open(), time.monotonic()
         connection, asked_at = self._connection, time.monotonic()
         if connection.execute(RAISE, (self._name, self._incarnation)).rowcount == 1:
             self._confirmed_at = asked_at
@@ -151,7 +146,7 @@ class PostgresLease:
             if now >= until:
                 del self._suspects[name]
         for name, still_s in still.items():
-            if name != self._name:
+            if name != self._name and now - self._opened_at >= self._patience_s:
                 self._judge(connection, name, still_s, now)
 
     def _judge(self, connection: PostgresConnection, name: str, still_s: float, now: float) -> None:
@@ -183,26 +178,13 @@ class PostgresLease:
         counted = name, self._heartbeats.counter(name)
         for pid in find_sessions(connection, name):
             connection.execute(f"SELECT pg_terminate_backend(?) WHERE EXISTS ({same})", (pid, *counted))
-        connection.execute("BEGIN")
-        connection.execute("SET LOCAL synchronous_commit TO DEFAULT")
         ended = connection.execute(
             f"UPDATE {quote(name)}.writer SET ended_by = ? WHERE ended_by = '' AND EXISTS ({same})",
             (self._name, *counted),
         ).rowcount
-        connection.execute("COMMIT")
         if ended:
             log.warning("queue.relay_dead", relay=name)
         return True
-
-
-def create_shared_tables(connection: PostgresConnection) -> None:
-    """Create the tables that all relays share. Several may start at once, so each waits for its turn."""
-    connection.execute("BEGIN")
-    connection.execute("SELECT pg_advisory_xact_lock(hashtext('_smtpmesh.relay'))")
-    if connection.execute("SELECT to_regclass('_smtpmesh.takeover')").fetchone()[0] is None:
-        for statement in SHARED_TABLES.split(";"):
-            connection.execute(statement)
-    connection.execute("COMMIT")
 
 
 def register(connection: PostgresConnection, name: str) -> None:

@@ -1,11 +1,6 @@
 """The queue in a PostgreSQL database: a `DatabaseStore` that survives the loss of this machine.
 
-Every node has a schema of its own, so that several can use one database:
-
-    entry, delivery, note    the tables of sql/rows.py
-    writer                   one row: the process that owns the queue (writer.py)
-    queue_version            the version of these tables
-
+Every node has a schema of its own, so that several can use one database (tables.py).
 The relays watch each other there, and share the mail of one that has died (lease.py, takeover.py).
 The process holds an advisory lock for as long as it is connected, so that a second one with the same name is refused.
 The spool folder in `node.data_dir` is a cache: a file that is missing is restored from the database.
@@ -15,8 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import socket
 import time
 import uuid
 from collections.abc import Callable, Mapping
@@ -27,49 +20,33 @@ from typing import TypeVar
 
 import psycopg
 import structlog
-from psycopg import sql
 
 from smtp_edge.base.runtime.watched_files import FileOwner
 from smtp_edge.base.storage.errors import StoreError, StoreFaultKind, StoreInUse
 from smtp_edge.base.storage.spool import INCOMING, create_directories, remove_orphans, translate_os_error
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.config.text_files import TextFileError, read_password
-from smtp_edge.core.queue.entry import Claim, HistoryNote, KnownRequest
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, KnownRequest, Settlement
 from smtp_edge.core.queue.folder.layout import DATABASE, DirectoryLock
-from smtp_edge.core.queue.folder.remote import RemoteQueue, count_local_mail
+from smtp_edge.core.queue.folder.remote import RemoteQueue, count_local_mail, find_remote
 from smtp_edge.core.queue.ownership import OwnershipObserver
-from smtp_edge.core.queue.query import Field
-from smtp_edge.core.queue.sql import claim as sql_claim
 from smtp_edge.core.queue.sql import read as sql_read
+from smtp_edge.core.queue.sql.claim import Claimant
 from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.finding.tables import FINDING_TABLES
 from smtp_edge.core.queue.sql.peer_offers import FILE as OFFERS
 from smtp_edge.core.queue.sql.peer_offers import PeerOffers
-from smtp_edge.core.queue.sql.rows import ADDITIONS, SCHEMA_VERSION, CorruptRow
+from smtp_edge.core.queue.sql.rows import CorruptRow
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import TotalsChanges
-from smtp_edge.core.queue.sql.wait_rows import upgrade_queue
-from smtp_edge.features.postgres.connection import (
-    Connector,
-    PostgresConnection,
-    build_schema,
-    connect,
-    find_lock_key,
-    is_away,
-    translate,
-)
-from smtp_edge.features.postgres.lease import PostgresLease, create_shared_tables, register
+from smtp_edge.features.postgres.connection import Parameters, PostgresConnection, build_parameters, is_away, translate
+from smtp_edge.features.postgres.lease import PostgresLease
+from smtp_edge.features.postgres.servers import Servers
+from smtp_edge.features.postgres.session import Remainder, Sessions
 from smtp_edge.features.postgres.sets import PostgresSets
-from smtp_edge.features.postgres.takeover import (
-    HoldStopped,
-    Remainder,
-    TakeOver,
-    find_owner,
-    find_received,
-    find_request,
-    regain,
-)
-from smtp_edge.features.postgres.writer import BY_INDEX, PostgresWriter
+from smtp_edge.features.postgres.stamps import Stamps
+from smtp_edge.features.postgres.takeover import HoldStopped, TakeOver, find_owner, find_received, find_request
+from smtp_edge.features.postgres.watch import DatabaseWatch
+from smtp_edge.features.postgres.writer import PostgresWriter
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -81,22 +58,10 @@ The server needs 11 seconds to notice that the machine of an earlier lock holder
 """
 STOP_WAIT_S = 5.0
 """How long closing the store waits for the PostgreSQL server."""
-SESSION_LOOKS = 5
 NAME_BYTES_MAX = 63
 """The longest node name that can name a schema. PostgreSQL truncates longer identifiers."""
-EXTRA_TABLES = """
-CREATE INDEX entry_open ON entry (queue_id) WHERE finished_at IS NULL;
-CREATE TABLE writer (incarnation TEXT PRIMARY KEY, batch BIGINT NOT NULL, process TEXT NOT NULL,
-    ended_by TEXT NOT NULL DEFAULT '')
-"""
 READING = "SET jit = off; SET enable_seqscan = off; SET enable_bitmapscan = off"
 """Planner settings for queries. They read a small range of an index, but old statistics can hide that."""
-UNSAFE = {
-    "fsync": "a power cut would destroy the queue",
-    "synchronous_commit": "messages would be accepted before they are on disk",
-    "full_page_writes": "a power cut could destroy the queue",
-}
-"""The server settings that must not be off, each with the reason."""
 
 
 class PostgresStore(DatabaseStore, FileOwner):
@@ -119,10 +84,13 @@ class PostgresStore(DatabaseStore, FileOwner):
         super().__init__(directory, settings, incarnation=incarnation, clock=clock, offers=offers)
         self._name, self.on_ownership = name, observer or OwnershipObserver()
         self._lock = DirectoryLock(self._directory)
-        self._connect = Connector(self._open_connection)
+        self._servers, self._stamps = Servers(self._parameters, name, self._directory), Stamps(self._directory, clock)
+        self._sessions = Sessions(self._servers, self._stamps, offers, name=name, incarnation=incarnation, clock=clock)
+        self._watch = DatabaseWatch(self._servers, self._stamps, self.on_ownership)
+        self._watching: list[asyncio.Task[None]] = []
         self.configure(settings)
         self._lease = PostgresLease(
-            self._connect,
+            self._servers.connect,
             name=name,
             incarnation=incarnation,
             on_dead=self._on_dead,
@@ -145,13 +113,11 @@ class PostgresStore(DatabaseStore, FileOwner):
             raise StoreError(f"the queue of {self._name} is open already")
         if len(self._name.encode()) > NAME_BYTES_MAX:
             raise StoreError(f"{self._name} is too long for the name of a schema: {NAME_BYTES_MAX} bytes are allowed")
-        connection, snapshot = await self._read(self._open)
+        first, snapshot = await self._read(self._open)
         writer = PostgresWriter(
-            connection,
-            self._connect_writer,
+            first,
+            self._sessions,
             PostgresSets(self._spool),
-            lambda connection: regain(connection, self._incarnation, self._name),
-            incarnation=self._incarnation,
             remove_file=self._remove_file,
             on_committed=self._totals.apply,
             on_abandoned=self._give_back,
@@ -169,59 +135,70 @@ class PostgresStore(DatabaseStore, FileOwner):
         await self._start(writer, count)
         self._loop = asyncio.get_running_loop()
         self._lease.start()
+        watches = self._watch.watch_primary(self._ask, writer), self._watch.watch_others()
+        self._watching = [self._loop.create_task(watch) for watch in watches]
 
     async def close(self) -> None:
         """Close the queue, waiting at most `STOP_WAIT_S` for the server. A second call does nothing."""
-        giving_up = asyncio.get_running_loop().call_later(STOP_WAIT_S, self._connect.give_up)
+        giving_up = asyncio.get_running_loop().call_later(STOP_WAIT_S, self._servers.give_up)
         loop, self._loop = self._loop, None
         if loop is not None:
-            for task in self._takeovers.values():
+            tasks = [*self._takeovers.values(), *self._watching]
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*self._takeovers.values(), return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
         await self._stop()
         if loop is not None:
             await asyncio.to_thread(self._lease.stop)
-        reader, self._reader = self._reader, None
-        if reader is not None:
-            await asyncio.get_running_loop().run_in_executor(self._reading, reader.close)
+            await loop.run_in_executor(self._reading, self._close_reader)  # after any query that still runs
         giving_up.cancel()
         self._offers.close()
+        self._stamps.close()
         self._lock.release()
         self._reading.shutdown(wait=False)
 
     def configure(self, settings: QueueSettings) -> None:
         """Use these settings from now on, and keep the content of their password file up to date."""
         super().configure(settings)
+        self._watch.forget_standbys()
         self.watched_files = ()
         if (path := settings.store_password_file) is not None:
             with contextlib.suppress(OSError, TextFileError):  # each connection then reads it, and reports the fault
                 self.watch_files(lambda: read_password(path), path)
 
-    def _open_connection(self) -> PostgresConnection:
+    def _parameters(self) -> Parameters:
         password = self.watched_files[0].value if self.watched_files else ""
-        return connect(self._settings.store, self._settings.store_password_file, self._name, password=password)
+        return build_parameters(self._settings.store, self._settings.store_password_file, self._name, password=password)
 
-    def _open(self) -> tuple[PostgresConnection, PostgresConnection]:
-        """Lock and recover the queue. Return the writer's connection, and one with a snapshot for counting."""
+    def _open(self) -> tuple[tuple[PostgresConnection, int], PostgresConnection]:
+        """Lock and recover the queue. Return the writer's session, and a connection with a snapshot for counting."""
+        password_file = self._settings.store_password_file
+        place = RemoteQueue(self._settings.store, str(password_file.absolute()) if password_file else "", self._name)
         with contextlib.ExitStack() as undo:
             try:
                 create_directories(self._directory)
                 self._lock.acquire(self._incarnation)
                 undo.callback(self._lock.release)
                 self._demand_no_local_mail()
-                connection = self._wait_for_lock()
-                undo.callback(connection.close)
-                snapshot = self._connect()
+                self._stamps.open()
+                undo.callback(self._stamps.close)
+                before = find_remote(self._directory)
+                if before is None or before.name != self._name:
+                    self._stamps.confirm(0)
+                first = self._wait_for_lock(is_new_place=before != place)
+                undo.callback(first[0].close)
+                self._offers.restart()
+                remove_orphans(self._directory, set())  # the files are not synced, so a power cut may have cut them
+                place.save(self._directory)
+                snapshot = self._servers.connect()
                 undo.callback(snapshot.close)
-                _demand_sessions(connection, snapshot)
-                _check_server(connection)
-                self._recover(connection)
             except OSError as error:
                 raise translate_os_error(error, self._directory) from error
             snapshot.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
             snapshot.execute("SELECT 1 FROM entry LIMIT 1")  # the first query takes the snapshot
             undo.pop_all()
-            return connection, snapshot
+        log.info("queue.open", claims_voided=self._sessions.voided)
+        return first, snapshot
 
     def _demand_no_local_mail(self) -> None:
         count = count_local_mail(self._directory)
@@ -229,68 +206,25 @@ class PostgresStore(DatabaseStore, FileOwner):
             where = f"{count} message{'s wait' if count > 1 else ' waits'} in {self._directory / DATABASE}"
             raise StoreError(f'{where}: deliver them with queue.store = "" first, or move the file away')
 
-    def _wait_for_lock(self) -> PostgresConnection:
-        """Connect and lock the queue, waiting until the server has noticed that an earlier process is dead."""
+    def _wait_for_lock(self, *, is_new_place: bool) -> tuple[PostgresConnection, int]:
+        """Begin the first session, waiting until the server has noticed that an earlier process is dead.
+
+        Other relays that are just taking over from that process may end the session, which is then begun again.
+        """
         deadline = time.monotonic() + LOCK_WAIT_S
         while True:
             try:
-                return self._register(self._connect_writer())
-            except StoreInUse:
+                return self._sessions.begin(is_new_place=is_new_place)
+            except (StoreInUse, psycopg.errors.AdminShutdown):
                 if time.monotonic() >= deadline:
                     raise
             time.sleep(LOCK_LOOK_S)
 
-    def _register(self, connection: PostgresConnection) -> PostgresConnection:
-        """Record in the shared tables that this relay is alive, and return the connection.
-
-        Raises StoreInUse if the connection is lost, as happens while other relays take over from this relay's previous
-        process.
-        """
-        try:
-            create_shared_tables(connection)
-            register(connection, self._name)
-        except psycopg.OperationalError as error:
-            connection.close()
-            raise StoreInUse(f"others take over the queue of {self._name}: {error}") from error
-        return connection
-
-    def _connect_writer(self) -> PostgresConnection:
-        """Return a new connection that holds the queue's lock. Raises StoreInUse if another process holds it."""
-        connection = self._connect()
-        try:
-            if not connection.execute("SELECT 1 FROM pg_namespace WHERE nspname = ?", (self._name,)).fetchone():
-                connection.raw.execute(sql.SQL("CREATE SCHEMA {}").format(sql.Identifier(self._name)))
-            if not connection.execute("SELECT pg_try_advisory_lock(?)", (find_lock_key(self._name),)).fetchone()[0]:
-                raise StoreInUse(f"the queue of {self._name} is in use by {_find_holder(connection)}")
-            connection.execute(BY_INDEX)
-        except BaseException:
-            connection.close()
-            raise
-        return connection
-
-    def _recover(self, connection: PostgresConnection) -> None:
-        """Create the tables, take over the queue and give back claims, in one transaction.
-
-        The spool folder is emptied: its files are not synced, so after a power cut they may be incomplete.
-        """
-        connection.execute("BEGIN")
-        _create_tables(connection, self._name)
-        connection.execute("DELETE FROM writer")  # waits for relays that are just taking over mail
-        _complete_tables(connection)
-        process = f"process {os.getpid()} on {socket.gethostname()}"
-        connection.execute(
-            "INSERT INTO writer (incarnation, batch, process) VALUES (?, 0, ?)", (self._incarnation, process)
-        )
-        voided = sql_claim.void_claims(connection, self._clock(), self._offers.read())
-        connection.execute("COMMIT")
-        self._offers.restart()
-        remove_orphans(self._directory, set())
-        password_file = self._settings.store_password_file
-        where = str(password_file.absolute()) if password_file is not None else ""
-        RemoteQueue(self._settings.store, where, self._name).save(self._directory)
-        log.info("queue.open", claims_voided=voided)
-
     # -- whose mail it is ----------------------------------------------------------------------------------------------
+
+    @property
+    def _claimant(self) -> Claimant:
+        return Claimant(self._incarnation, self._find_file, lambda: self._sessions.token_min)
 
     def owns(self, queue_id: str) -> bool:
         writer = self._writer
@@ -380,18 +314,31 @@ class PostgresStore(DatabaseStore, FileOwner):
         self.on_ownership.shared(relay)
 
     def _on_regained(self, left: Remainder) -> None:
-        cut, writer = self._cut, self._writer
-        assert isinstance(writer, PostgresWriter)
-        self._totals.restart(cut.count_classes() if cut is not None else {})
+        """Count anew after a new session, and have the claims compared once all earlier results have been read."""
+        self._totals.restart(self._cut.count_classes() if self._cut is not None else {})
         self._totals.begin(left.totals)
+        self.finder.doubt_index()
+        self._watch.show_loss()
+        asyncio.get_running_loop().call_soon(self._compare_claims, left)
 
-        def is_lost(claim: Claim) -> bool:
-            key = claim.delivery.queue_id, claim.delivery.copy
-            return key not in left.claimed and (cut is None or key[0] not in cut)
+    def _compare_claims(self, left: Remainder) -> None:
+        """Drop the claims that only this process knows of, and give back those that only the database knows of."""
+        if not isinstance(writer := self._writer, PostgresWriter):
+            return
 
-        log.warning("queue.regained", messages=left.totals.entries)
-        self.on_ownership.regained(left.totals.entries, is_lost)
-        writer.stale = False
+        def is_void(claim: Claim) -> bool:
+            return not (left.has(claim) or left.has_lost(claim) or self.is_passing(claim.delivery.queue_id))
+
+        if left.was_dead:
+            log.warning("queue.regained", messages=left.totals.entries)
+            self.on_ownership.regained(left.totals.entries, is_void)
+        kept, writer.stale = self.on_ownership.keep(is_void), False
+        if kept is None:
+            return
+        busy = {(claim.delivery.queue_id, claim.delivery.copy) for claim in kept if left.has(claim)}
+        idle = [Settlement(*key, token, DeliveryState.QUEUED) for key, token in left.tokens.items() if key not in busy]
+        if idle:
+            self._settle_soon(idle).add_done_callback(lambda _: self.on_ownership.given_back())
 
     # -- files and threads ---------------------------------------------------------------------------------------------
 
@@ -405,7 +352,7 @@ class PostgresStore(DatabaseStore, FileOwner):
             return path
         part = self._spool / INCOMING / uuid.uuid4().hex
         try:
-            with contextlib.closing(self._connect()) as connection, part.open("xb") as file:
+            with contextlib.closing(self._servers.connect()) as connection, part.open("xb") as file:
                 number = 0
                 while row := connection.execute(
                     "SELECT content FROM chunk WHERE spool = ? AND number = ?", (name, number)
@@ -431,72 +378,18 @@ class PostgresStore(DatabaseStore, FileOwner):
             except psycopg.Error as error:
                 if not is_away(error):
                     raise
-                reader.close()
-        self._reader = reader = self._connect()
+                self._close_reader()
+        self._reader = reader = self._servers.connect()
         reader.execute(READING)
         return query(reader)
+
+    def _close_reader(self) -> None:
+        reader, self._reader = self._reader, None
+        if reader is not None:
+            reader.close()
 
     async def _read(self, function: Callable[[], T]) -> T:
         try:
             return await asyncio.get_running_loop().run_in_executor(self._reading, function)
         except (psycopg.Error, StoreError, CorruptRow, OSError) as error:
             raise translate(error) from error
-
-
-def _demand_sessions(*connections: PostgresConnection) -> None:
-    """Raise StoreError if PgBouncer gives one server session to several clients in turn. They would share locks."""
-    for _ in range(SESSION_LOOKS):
-        if len({connection.raw.execute("SELECT pg_backend_pid()").fetchone() for connection in connections}) == 1:
-            raise StoreError("the queue's database needs sessions of its own: set pool_mode = session in PgBouncer")
-
-
-def _check_server(connection: PostgresConnection) -> None:
-    """Raise StoreError if the server could lose confirmed mail, and log a warning if it has no synchronous standby."""
-    for name, danger in UNSAFE.items():
-        if connection.execute(f"SHOW {name}").fetchone()[0] == "off":
-            raise StoreError(f"the queue's database runs with {name} = off: {danger}; set it to on")
-    encoding = connection.execute("SHOW server_encoding").fetchone()[0]
-    if encoding != "UTF8":
-        raise StoreError(f"the queue's database has the encoding {encoding}: create one with UTF8")
-    loss = "if its machine is lost, so is the mail in the queue"
-    if not connection.execute("SHOW synchronous_standby_names").fetchone()[0]:
-        log.warning("queue.no_standby", reason=f"the database has no synchronous standby: {loss}")
-    elif connection.execute("SHOW synchronous_commit").fetchone()[0] == "local":
-        text = "the database runs with synchronous_commit = local and does not wait for its standby"
-        log.warning("queue.no_standby", reason=f"{text}: {loss}")
-
-
-def _create_tables(connection: PostgresConnection, name: str) -> None:
-    """Create the queue's tables unless they exist. Raises StoreError if a newer release created them."""
-    if connection.execute("SELECT to_regclass('queue_version')").fetchone()[0] is not None:
-        found = connection.execute("SELECT version FROM queue_version").fetchone()[0]
-        if found > SCHEMA_VERSION:
-            known = f"schema {found}, this one knows {SCHEMA_VERSION}"
-            raise StoreError(f"the queue of {name} was written by a newer release ({known}): run that release")
-        return
-    for statement in f"{build_schema()}{EXTRA_TABLES}".split(";"):
-        if statement.strip():
-            connection.execute(statement)
-    connection.execute("CREATE TABLE queue_version (version BIGINT NOT NULL)")
-    connection.execute("INSERT INTO queue_version VALUES (?)", (SCHEMA_VERSION,))
-
-
-def _complete_tables(connection: PostgresConnection) -> None:
-    """Add the columns and indexes of `ADDITIONS`, and the `FINDING_TABLES`, unless the queue has them."""
-    has_column = "SELECT 1 FROM pg_attribute WHERE attrelid = 'delivery'::regclass AND attname = ?"
-    for column, statements in ADDITIONS.items():
-        if not connection.execute(has_column, (column,)).fetchone():
-            connection.execute(statements.replace("INTEGER", "BIGINT"))
-    upgrade_queue(connection)
-    if connection.execute("SELECT to_regclass('presence')").fetchone()[0] is None:  # the newest of these tables
-        connection.execute(FINDING_TABLES.replace("INTEGER", "BIGINT").replace(" TEXT", ' TEXT COLLATE "C"'))
-        uncompressed = ", ".join(f"ALTER {column} SET STORAGE EXTERNAL" for column in Field)
-        connection.execute(f"ALTER TABLE search_index {uncompressed}")  # every search reads all of these words
-
-
-def _find_holder(connection: PostgresConnection) -> str:
-    try:
-        row = connection.execute("SELECT process FROM writer").fetchone()
-    except psycopg.Error:  # it is just being created
-        row = None
-    return str(row[0]) if row is not None else "another process"

@@ -1,4 +1,4 @@
-"""SQL that moves a dead relay's mail into this relay's PostgreSQL queue, and lets a relay resume if it was not dead.
+"""SQL that moves a dead relay's mail into this relay's PostgreSQL queue.
 
 The relays that are left share the mail: each takes the oldest messages that no other one is taking, some at a time. A
 message moves whole, with its deliveries and history, in one transaction of the relay that takes it. Its mail data stays
@@ -20,7 +20,6 @@ import psycopg
 
 from router.policy import PolicyRefusal
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, Key, KnownRequest, to_us
-from smtp_edge.core.queue.sql import read as sql_read
 from smtp_edge.core.queue.sql import requests
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
@@ -47,10 +46,10 @@ from smtp_edge.core.queue.sql.rows import (
 )
 from smtp_edge.core.queue.sql.settle import finish_if_done
 from smtp_edge.core.queue.sql.totals import TotalsChanges
-from smtp_edge.core.queue.sql.wait_rows import upgrade_messages, upgrade_queue
+from smtp_edge.core.queue.sql.wait_rows import upgrade_messages
 from smtp_edge.core.queue.wait_text import ADD_RESTORE_HOLD
-from smtp_edge.features.postgres.connection import PostgresConnection, find_lock_key, quote
-from smtp_edge.features.postgres.lease import register
+from smtp_edge.features.postgres.connection import PostgresConnection, find_lock_key
+from smtp_edge.features.postgres.tables import quote
 
 STEP_COUNT = 1000
 """Most messages of a dead relay that are taken over in one transaction. New mail is committed in between."""
@@ -60,10 +59,6 @@ QUEUES = """SELECT ARRAY(SELECT name FROM _smtpmesh.relay
 DOUBTFUL = f"(state = '{CLAIMED}' OR in_doubt_hop != '')"
 """An SQL condition for the deliveries that their relay may have sent already."""
 Cursor: TypeAlias = "psycopg.Cursor[tuple[Any, ...]]"
-
-
-class QueueTaken(Exception):
-    """Another process with this relay's name has opened the queue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,30 +295,3 @@ class HoldStopped(Change[int]):
             INSERT INTO {schema}.note ({NOTE_COLUMNS}) SELECT queue_id, ?, ?, '', '', ? FROM held""",
             (to_us(self.note.at), self.note.event, self.note.detail),
         ).rowcount
-
-
-# -- the relay that comes back -----------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Remainder:
-    """The mail that a relay still has after others had wrongly declared it dead and begun to take over its queue."""
-
-    claimed: frozenset[Key]
-    """Deliveries that this process had claimed, and still has."""
-    totals: TotalsChanges
-
-
-def regain(connection: PostgresConnection, incarnation: str, name: str) -> Remainder:
-    """Take the queue back after this relay was declared dead. Raises QueueTaken if another process has it now."""
-    connection.execute("BEGIN")
-    if not connection.execute("UPDATE writer SET ended_by = '' WHERE incarnation = ?", (incarnation,)).rowcount:
-        raise QueueTaken("another process has taken over this queue")
-    claimed = connection.execute(
-        f"SELECT queue_id, copy FROM delivery WHERE state = '{CLAIMED}' AND claimed_by = ?", (incarnation,)
-    ).fetchall()
-    upgrade_queue(connection)  # another relay may have held the mail
-    totals = sql_read.count_everything(connection)
-    register(connection, name)
-    connection.execute("COMMIT")
-    return Remainder(frozenset(claimed), totals)

@@ -1,109 +1,108 @@
 """The thread that commits changes to a PostgreSQL queue in batches, and repeats a batch after a lost connection.
 
-Every batch has a number, which its transaction writes into the row of this process in the table `writer`. That row
-settles two questions:
+Every batch writes its stamp (stamps.py) into the row of this process in the table `writer`. That row settles two
+questions:
 
-    Was the batch committed?            After a lost connection nobody knows. The row has its number, or an earlier one,
+    Was the batch committed?            After a lost connection nobody knows. The row has its stamp, or an earlier one,
                                         also on a standby that has been promoted since.
-    Is the queue still this process's?  A relay that declares this one dead marks the row (lease.py), and from then on
-                                        it can commit nothing. It first has to `regain` what is left of its queue. A
-                                        process of the same name that was started elsewhere removes the row.
+    Is the queue still this process's?  A relay that declares this one dead marks the row (lease.py), and a process of
+                                        the same name that was started elsewhere replaces it.
 
-    ready ──connection lost──> away: changes wait; a new connection is tried every `RETRY_S`
-      ^                          └── new mail waits `PUT_WAIT_S` at most, then its client gets 451
-      └──connected: the batch counts as committed, or is repeated
+Whatever is unexpected about the row, the server's settings or the connection, the remedy is a new session (session.py).
 
-A commit is never cancelled. One that waits for a synchronous standby would then be reported as successful although only
-one disk has it; where an administrator does that, its clients get 451.
+    ready ──session lost──> away: changes wait; a new session is tried every `RETRY_S`
+      ^                       └── new mail waits `PUT_WAIT_S` at most, then its client gets 451
+      └──new session: the batch counts as committed, or is repeated
+
+A commit that waits for a synchronous standby is reported as successful if an administrator cancels the wait, although
+only one disk has it. The server warns of that, and the writer treats it as a commit without an answer.
 """
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import psycopg
 import structlog
 
 from smtp_edge.base.runtime.timeouts import within
-from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFault, StoreFaultKind
+from smtp_edge.base.storage.errors import StoreAway, StoreDoubt, StoreError, StoreFault, StoreFaultKind
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.group_commit import GroupCommitWriter, Job, JobResult
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.features.postgres.connection import AWAY, PostgresConnection, is_away, translate
+from smtp_edge.features.postgres.servers import IS_SAFE, GivenUp
+from smtp_edge.features.postgres.session import QueueTaken, Remainder, Sessions
 from smtp_edge.features.postgres.sets import PostgresSets
-from smtp_edge.features.postgres.takeover import QueueTaken, Remainder
 
 log = structlog.get_logger()
 T = TypeVar("T")
 
 PING_S = 1.0
-"""An idle connection is tested this often, so that `smtpmesh health` knows of a lost database before mail comes."""
+"""An idle writer commits this often, so that `smtpmesh health` knows of a fault before mail comes."""
 RETRY_S = 0.2
 """The pause between two attempts to connect to the database."""
 PUT_WAIT_S = 30.0
 """How long a client waits after its message while the database is away; a standby is promoted within this time."""
 SLOW_S = 1.0
 """While a commit has been running for longer than this, no attempt begins, since its outcome could not be recorded."""
-BY_INDEX = (
-    "SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_hashjoin = off; SET enable_mergejoin = off;"
-    " SET enable_material = off; SET enable_sort = off; SET jit = off; SET plan_cache_mode = force_generic_plan"
-)
-"""Planner settings that make the writer's statements find their rows through an index.
-
-A queue grows far faster than the server's statistics follow. With the plan for a small table, each commit would read
-all of a large one.
-"""
+BLOCKED_S = 5.0
+"""A commit that has been running for longer than this is a fault."""
+MARK = f"""BEGIN; UPDATE writer SET batch = ?
+ WHERE incarnation = ? AND batch = ? AND (ended_by = '' OR ?) AND pg_backend_pid() = ? AND {IS_SAFE}"""
 
 
-class DeclaredDead(Exception):
-    """Other relays have declared this relay dead and are taking over its mail."""
+class Outdated(Exception):
+    """The queue or the server has changed since the session began."""
 
 
 class PostgresWriter(GroupCommitWriter):
     """Commits batches of queue changes to PostgreSQL, and waits for the server if it is unreachable.
 
-    `reconnect` returns a connection that holds the queue's lock, or raises. `regain` takes the queue back after other
-    relays have declared this one dead. `on_regained` is then called on the event loop with the mail that is left,
-    before any later result.
+    `first` is the result of the first call of `sessions.begin`. After each later one, `on_regained` is called on the
+    event loop with the mail that is left, before any later result.
     """
 
     def __init__(
         self,
-        connection: PostgresConnection,
-        reconnect: Callable[[], PostgresConnection],
+        first: tuple[PostgresConnection, int],
+        sessions: Sessions,
         sets: PostgresSets,
-        regain: Callable[[PostgresConnection], Remainder],
         *,
-        incarnation: str,
         remove_file: Callable[[str], None],
         on_committed: Callable[[Sequence[TotalsChanges]], None],
         on_abandoned: Callable[[Sequence[Claim]], None],
         on_regained: Callable[[Remainder], None],
     ) -> None:
         super().__init__(remove_file, on_committed, on_abandoned)
+        self._sessions, self._sets, self._on_regained = sessions, sets, on_regained
         self._connection: PostgresConnection | None = None
-        self._regain, self._on_regained = regain, on_regained
-        self._declared_dead = False
-        """True from when a commit is refused because others declared this relay dead, until it has its queue back."""
+        self._stamp = self.pid = 0
+        """The stamp that the database has, and the server process of the session."""
+        self._must_regain = False
         self._began_at: float | None = None
-        """The time at which the current batch began, or None between batches."""
+        """The time since which the thread waits for the server, or None between batches."""
         self._unanswered: Sequence[Job[Any]] = ()
         """The jobs of the last batch whose COMMIT may have been sent."""
         self.stale = False
-        """True while claims in memory may belong to other relays.
-
-        The store clears it after it has dropped those claims.
-        """
-        self._reconnect, self._sets, self._incarnation = reconnect, sets, incarnation
-        self._number = 0
-        """The number of the last batch that was committed."""
+        """True while claims in memory may be void. The store clears it after it has dropped those claims."""
+        self.waits_for = ""
+        """Why the current commit does not end, if that is known (watch.py)."""
         self._used_at = time.monotonic()
         self._warnings: list[str] = []
-        self._use(connection)
+        self._use(*first)
+
+    @property
+    def trouble(self) -> StoreFault | None:
+        began_at = self._began_at
+        if self.fault is not None or began_at is None or time.monotonic() - began_at < BLOCKED_S:
+            return self.fault
+        reason = self.waits_for or "it does not answer"
+        return StoreFault(StoreFaultKind.AWAY, f"the queue's database confirms no commit: {reason}")
 
     async def submit(self, change: Change[T]) -> T:
         """Commit a change and return its result. New mail waits at most `PUT_WAIT_S` for the database."""
@@ -113,7 +112,9 @@ class PostgresWriter(GroupCommitWriter):
             async with within(PUT_WAIT_S):
                 return await super().submit(change)
         except TimeoutError:
-            error = self.fault.error if self.fault is not None else StoreError("the queue's database is slow")
+            error = (
+                trouble.error if (trouble := self.trouble) is not None else StoreError("the queue's database is slow")
+            )
             was_sent = any(job.change is change for job in self._unanswered)
             raise (StoreDoubt(str(error)) if was_sent else error) from None
 
@@ -121,42 +122,38 @@ class PostgresWriter(GroupCommitWriter):
 
     def commit(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
         """Commit a batch, however long the database is away."""
-        self._began_at = time.monotonic()
-        try:
-            return self._commit(batch)
-        finally:
-            self._began_at = None
-
-    def _commit(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
         doubtful: list[JobResult] | None = None
-        """Results of a commit that got no answer."""
-        tried = False
+        """The results of the commit with `stamp`, which got no answer."""
+        stamp, tried = 0, False
         while True:
             try:
-                connection = self._connection or self._use(self._reconnect())
-                if doubtful is None or not self._was_committed(connection):
-                    doubtful = None
-                    self._demand_own(connection)
-                    batch = self._unanswered = [job for job in batch if not job.future.cancelled()]
-                    doubtful = self._execute(connection, batch)
+                with self._timing():
+                    connection = self._connect()
+                    if doubtful is not None and self._stamp == stamp:
+                        self._mark(connection, stamp, even_if_dead=True)  # this commit waits for the standby again
+                    else:
+                        doubtful = None
+                        self._regain(connection)
+                        batch = self._unanswered = [job for job in batch if not job.future.cancelled()]
+                        stamp = self._sessions.stamps.issue(self._stamp)
+                        self._mark(connection, stamp)
+                        doubtful = self._execute(connection, batch)
                     self._finish(connection)
-                results = self._with_warnings(doubtful)
                 break
-            except (QueueTaken, SystemExit):
+            except QueueTaken:
                 raise
-            except DeclaredDead:
-                self._declared_dead = True
             except Exception as error:
-                if not is_away(error):
+                if not (isinstance(error, Outdated) or is_away(error)):
                     return self._commit_separately(batch, error)
                 self._note_away(error)
-                if tried or self._connection is None:
+                if tried:
                     time.sleep(RETRY_S)
                 tried = True
-        self._number += 1
+        self._stamp = stamp
+        self._sessions.stamps.confirm(stamp)
         self.commits += 1
-        self._note_back()
-        return results
+        self._used_at = time.monotonic()
+        return doubtful
 
     def _commit_separately(self, batch: Sequence[Job[Any]], error: Exception) -> list[JobResult]:
         """Roll back a batch in which one change has failed, and commit each change on its own."""
@@ -166,65 +163,44 @@ class PostgresWriter(GroupCommitWriter):
             except psycopg.Error:
                 self._drop()
         if len(batch) > 1:
-            return [result for job in batch for result in self._commit([job])]
+            return [result for job in batch for result in self.commit([job])]
         if not isinstance(error, (StoreError, psycopg.Error, OSError)):
             log.error("queue.bug", exc_info=error)
         return [JobResult(job, error=translate(error)) for job in batch]
 
-    def _execute(self, connection: PostgresConnection, batch: Sequence[Job[Any]]) -> list[JobResult]:
-        """Begin a transaction and make the changes of a batch, without committing them."""
-        cursor = connection.raw.execute(
-            psycopg.sql.SQL("BEGIN; UPDATE writer SET batch = {} WHERE incarnation = {} AND ended_by = ''").format(
-                self._number + 1, self._incarnation
-            )
-        )
+    def _mark(self, connection: PostgresConnection, stamp: int, *, even_if_dead: bool = False) -> None:
+        """Begin a transaction that writes a stamp. Raises Outdated."""
+        try:
+            values = stamp, self._sessions.incarnation, self._stamp, even_if_dead, self.pid
+            cursor = connection.raw.execute(MARK.replace("?", "%s"), values)
+        except psycopg.ProgrammingError as error:  # the tables or the privileges are gone
+            raise Outdated from error
         cursor.nextset()
         if cursor.rowcount != 1:
-            raise DeclaredDead
+            raise Outdated
+
+    def _execute(self, connection: PostgresConnection, batch: Sequence[Job[Any]]) -> list[JobResult]:
+        """Make the changes of a batch, without committing them."""
         done = self._sets.apply(connection, batch)
         results = [done.get(job) or job.apply(connection) for job in batch]
         self._sets.store_files(connection, [item.totals for item in results if item.totals is not None])
         return results
 
-    def _demand_own(self, connection: PostgresConnection) -> None:
-        """Take back what is left of the queue if other relays have declared this relay dead."""
-        if not self._declared_dead:
-            return
-        self.stale = True
-        connection.execute("ROLLBACK")
-        left = self._regain(connection)
-        self._declared_dead = False
-        self._call(lambda: self._on_regained(left))
-
     def _finish(self, connection: PostgresConnection) -> None:
+        """Commit. Raises StoreAway if the server warns that a standby may not have the commit."""
         self._warnings.clear()
         connection.execute("COMMIT")
+        if self._warnings:
+            log.error("queue.commit_not_replicated", reason=self._warnings[0])
+            raise StoreAway(f"the queue's database: {self._warnings[0]}")
 
-    def _was_committed(self, connection: PostgresConnection) -> bool:
-        """Find out whether the last batch was committed although its COMMIT got no answer.
-
-        Reading the batch number with FOR UPDATE waits until the server has finished that batch. A dummy update is then
-        committed, which waits until a synchronous standby has the batch too.
-        """
-        connection.execute("BEGIN")
-        row = connection.execute(
-            "SELECT batch FROM writer WHERE incarnation = ? FOR UPDATE", (self._incarnation,)
-        ).fetchone()
-        if row is None:
-            raise QueueTaken("another process has taken over this queue")
-        if row[0] < self._number:
-            log.error("queue.database_lost_commits", commits=self._number - row[0])
-        connection.execute("UPDATE writer SET batch = batch WHERE incarnation = ?", (self._incarnation,))
-        self._finish(connection)
-        return bool(row[0] > self._number)
-
-    def _with_warnings(self, results: list[JobResult]) -> list[JobResult]:
-        """Mark the new mail in `results` as failed if the server warned that a standby may not have the commit."""
-        if not self._warnings:
-            return results
-        log.error("queue.commit_not_replicated", reason=self._warnings[0])
-        error = StoreDoubt(f"the queue's database: {self._warnings[0]}")
-        return [replace(item, error=error) if item.job.change.adds_mail else item for item in results]
+    @contextlib.contextmanager
+    def _timing(self) -> Iterator[None]:
+        self._began_at = time.monotonic()
+        try:
+            yield
+        finally:
+            self._began_at = None
 
     # -- the connection ------------------------------------------------------------------------------------------------
 
@@ -234,33 +210,56 @@ class PostgresWriter(GroupCommitWriter):
         Thread-safe.
         """
         began_at = self._began_at
-        if self.stale or self.fault is not None:
+        if self.stale or self._must_regain or self.fault is not None:
             return False
         return began_at is None or time.monotonic() - began_at < SLOW_S
 
     @property
     def wait_s(self) -> float | None:
-        return PING_S if self.fault is None else RETRY_S
+        return RETRY_S if self._connection is None or self._must_regain else PING_S
 
     def recover(self) -> None:
-        """Test the connection if it is idle, and reconnect if it is lost, even when there is nothing to commit."""
-        now = time.monotonic()
+        """Begin a session if there is none, and commit an empty change if the writer is idle."""
         try:
-            connection = self._connection
-            if connection is None:
-                connection = self._use(self._reconnect())
-                self._note_back()
-            elif now - self._used_at >= PING_S:
-                row = connection.execute(
-                    "SELECT ended_by = '' FROM writer WHERE incarnation = ?", (self._incarnation,)
-                ).fetchone()
-                self._declared_dead = row != (True,)
-            self._demand_own(connection)
-        except (psycopg.Error, StoreError, OSError) as error:
+            with self._timing():
+                connection = self._connect()
+                self._regain(connection)
+                if time.monotonic() - self._used_at >= PING_S:
+                    self._mark(connection, self._stamp)
+                    self._finish(connection)
+                    self._used_at = time.monotonic()
+        except (Outdated, psycopg.Error, StoreError) as error:
             self._note_away(error)
-        self._used_at = now
 
-    def _use(self, connection: PostgresConnection) -> PostgresConnection:
+    def _connect(self) -> PostgresConnection:
+        """Return the session's connection, or begin a new session. Raises StoreAway, QueueTaken or GivenUp."""
+        if self._connection is not None:
+            return self._connection
+        try:
+            connection = self._use(*self._sessions.begin())
+        except GivenUp:
+            raise
+        except (psycopg.Error, StoreError, OSError) as error:  # an administrator can put each of them right
+            raise StoreAway(str(translate(error))) from error
+        self._must_regain, self._began_at = True, time.monotonic()
+        if self.fault is not None:
+            log.warning("queue.database_back")
+            self.fault = None
+        return connection
+
+    def _regain(self, connection: PostgresConnection) -> None:
+        """Read the queue anew, once in each session but the first."""
+        if self._must_regain:
+            self.stale = True
+            try:
+                left = self._sessions.regain(connection)
+            except psycopg.Error as error:
+                raise StoreAway(str(translate(error))) from error
+            self._must_regain = False
+            self._call(lambda: self._on_regained(left))
+
+    def _use(self, connection: PostgresConnection, stamp: int) -> PostgresConnection:
+        self._stamp, self.pid = stamp, connection.pid
         connection.raw.add_notice_handler(self._on_notice)
         self._connection = connection
         return connection
@@ -279,14 +278,12 @@ class PostgresWriter(GroupCommitWriter):
 
     def _note_away(self, error: Exception) -> None:
         self._drop()
-        if self.fault is None:
-            self.fault = StoreFault(StoreFaultKind.AWAY, str(translate(error)))
-            log.error("queue.database_away", reason=self.fault.reason)
-
-    def _note_back(self) -> None:
-        if self.fault is not None:
-            log.warning("queue.database_back")
-            self.fault = None
+        if isinstance(error, Outdated):  # the next session will tell if that is a fault
+            return
+        reason = str(translate(error))
+        if self.fault is None or self.fault.reason != reason:
+            log.error("queue.database_away", reason=reason)
+        self.fault = StoreFault(StoreFaultKind.AWAY, reason)
 
     def close(self) -> None:
         self._drop()

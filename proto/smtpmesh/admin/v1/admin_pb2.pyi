@@ -1715,6 +1715,7 @@ class GetQueueRequest(_message.Message):
     AFTER_ID_FIELD_NUMBER: _builtins.int
     AFTER_COPY_FIELD_NUMBER: _builtins.int
     RECIPIENTS_MAX_FIELD_NUMBER: _builtins.int
+    TOTALS_ONLY_FIELD_NUMBER: _builtins.int
     limit: _builtins.int
     """deliveries listed; 0 = 100"""
     class_id: _builtins.str
@@ -1723,6 +1724,8 @@ class GetQueueRequest(_message.Message):
     after_copy: _builtins.int
     recipients_max: _builtins.int
     """named of each delivery; 0: all"""
+    totals_only: _builtins.bool
+    """list nothing, so that the call needs no disk or database"""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1739,10 +1742,11 @@ class GetQueueRequest(_message.Message):
         after_id: _builtins.str = ...,
         after_copy: _builtins.int = ...,
         recipients_max: _builtins.int = ...,
+        totals_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["selection", b"selection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "class_id", b"class_id", "limit", b"limit", "recipients_max", b"recipients_max", "selection", b"selection", "states", b"states"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "class_id", b"class_id", "limit", b"limit", "recipients_max", b"recipients_max", "selection", b"selection", "states", b"states", "totals_only", b"totals_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -46,6 +46,8 @@ class Claimant:
 
     incarnation: str
     find_file: FindFile
+    token_min: Callable[[], int] = lambda: 0
+    """Returns the lowest fencing token of a new claim. It is above any that the database may have forgotten."""
 
 
 def claim_next(
@@ -101,7 +103,7 @@ def _claim_rows(
 ) -> list[Claim]:
     """Claim the deliveries in `rows`. One that is not due keeps its `due_at`, in case it is released unattempted."""
     claims: list[Claim] = []
-    entries = _Entries(connection, by.find_file)
+    entries, token_min = _Entries(connection, by.find_file), by.token_min()
     for part in split_rows(rows):
         entries.load({row[0] for row in part})
         keys: list[Key] = []
@@ -118,13 +120,13 @@ def _claim_rows(
                 continue
             keys.append((row.queue_id, row.copy))
             totals.add(row.class_id, row.received_at, row.state, CLAIMED)
-            claims.append(Claim(as_sent(entry, delivery), delivery, row.token + 1))
+            claims.append(Claim(as_sent(entry, delivery), delivery, max(row.token + 1, token_min)))
         if keys:
             condition, values = match_keys(keys)
             connection.execute(
-                "UPDATE delivery SET state = ?, token = token + 1, claimed_by = ?,"
+                "UPDATE delivery SET state = ?, token = CASE WHEN token < ? THEN ? ELSE token + 1 END, claimed_by = ?,"
                 f" due_at = CASE WHEN due_at > ? THEN due_at END WHERE {condition}",
-                (CLAIMED, by.incarnation, to_us(at), *values),
+                (CLAIMED, token_min, token_min, by.incarnation, to_us(at), *values),
             )
     return claims
 

@@ -89,6 +89,11 @@ class GroupCommitWriter(ABC):
         self.commits = 0
         """The number of transactions that have been committed."""
 
+    @property
+    def trouble(self) -> StoreFault | None:
+        """The fault, or one that the writing thread cannot report because it is blocked."""
+        return self.fault
+
     def start(self) -> None:
         """Start the thread."""
         self._thread.start()

@@ -395,9 +395,13 @@ class DatabaseStore:
             Settlement(claim.delivery.queue_id, claim.delivery.copy, claim.token, DeliveryState.QUEUED)
             for claim in claims
         ]
+        self._settle_soon(settlements)
+
+    def _settle_soon(self, settlements: Sequence[Settlement]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(self._settle_quietly(settlements))
         self._giving_back.add(task)
         task.add_done_callback(self._giving_back.discard)
+        return task
 
     async def _settle_quietly(self, settlements: Sequence[Settlement]) -> None:
         try:
@@ -707,7 +711,7 @@ class DatabaseStore:
     @property
     def trouble(self) -> StoreFault | None:
         """The reason why no new mail can be stored now, or None."""
-        return self._writer.fault if self._writer is not None else None
+        return self._writer.trouble if self._writer is not None else None
 
     @property
     def commits_count(self) -> int:

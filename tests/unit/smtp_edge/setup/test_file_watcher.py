@@ -142,11 +142,8 @@ def test_a_certificate_that_is_renewed_on_time_causes_no_warning(
     assert bool(find_ending([read_end(CertificateKind.LISTENER, "smtp", pem)], NOW)) is warns
 
 
-async def test_a_queue_in_postgresql_connects_with_the_last_usable_password(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_queue_in_postgresql_connects_with_the_last_usable_password(tmp_path: Path) -> None:
     module = pytest.importorskip("smtp_edge.features.postgres.store")
-    monkeypatch.setattr(module, "connect", lambda *_, password: password)
     path = tmp_path / "password"
     path.write_text("old")
     store = module.PostgresStore(
@@ -157,9 +154,9 @@ async def test_a_queue_in_postgresql_connects_with_the_last_usable_password(
         clock=lambda: NOW,
     )
     path.unlink()
-    assert (len(await settle(store)), store._open_connection()) == (1, "old")
+    assert (len(await settle(store)), store._parameters()["password"]) == (1, "old")
     path.write_text("new")
-    assert (await settle(store), store._open_connection()) == ([], "new")
+    assert (await settle(store), store._parameters()["password"]) == ([], "new")
 
 
 async def test_a_skipped_line_is_logged_once_and_shown_until_it_is_corrected(tmp_path: Path) -> None:

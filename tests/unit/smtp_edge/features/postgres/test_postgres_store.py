@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from structlog.testing import capture_logs
 
 from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFaultKind
 from smtp_edge.base.storage.spool import create_directories
@@ -113,7 +112,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 def count(server: PostgreSQL, name: str) -> Totals:
     """The totals, as the tables have them."""
-    connection = postgres_store.connect(server.url(), server.password_file, name)
+    connection = connect(server.url(), server.password_file, name)
     totals = Totals()
     totals.begin(sql_read.count_everything(connection))
     connection.close()
@@ -204,7 +203,7 @@ async def test_large_mail_for_which_the_local_disk_has_no_room_does_not_hold_up_
 
 
 async def test_a_client_that_gives_up_during_its_commit_is_told_of_the_doubt(
-    server: PostgreSQL, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    no_pings: None, server: PostgreSQL, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = build_store(server, name, tmp_path)
     await store.open()
@@ -266,7 +265,7 @@ async def test_a_process_whose_queue_was_taken_over_can_commit_nothing(
     store: PostgresStore, server: PostgreSQL, name: str
 ) -> None:
     (claim,) = (await store.put(build_new())).claims
-    server.query(f"DELETE FROM {name}.writer")
+    server.query(f"UPDATE {name}.writer SET incarnation = 'later', batch = batch + 1")
     with pytest.raises(StoreError, match="another process has taken over this queue"):
         await store.settle([build_end(claim)])
     with pytest.raises(StoreError):
@@ -307,7 +306,7 @@ async def test_mail_in_the_database_is_not_left_behind_either(
 # -- the server --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("setting", ["fsync", "synchronous_commit", "full_page_writes"])
+@pytest.mark.parametrize("setting", ["fsync", "full_page_writes"])
 async def test_a_server_that_could_lose_confirmed_mail_is_refused(
     server: PostgreSQL, name: str, tmp_path: Path, setting: str
 ) -> None:
@@ -436,7 +435,14 @@ async def test_the_end_waits_only_a_moment_for_a_server_that_is_gone(
 
 
 @pytest.fixture
-async def waits_for_standby(server: PostgreSQL, store: PostgresStore) -> AsyncIterator[asyncio.Task[object]]:
+def no_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(postgres_writer, "PING_S", 3600)
+
+
+@pytest.fixture
+async def waits_for_standby(
+    no_pings: None, server: PostgreSQL, store: PostgresStore
+) -> AsyncIterator[asyncio.Task[object]]:
     """A `put` whose commit is on one disk and waits for a standby that does not exist."""
     server.query("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
     server.query("SELECT pg_reload_conf()")
@@ -465,13 +471,11 @@ async def test_a_commit_that_was_cancelled_before_the_standby_had_it_is_no_succe
 ) -> None:
     ((pid,),) = _find_waiting(server)
     server.query(f"SELECT pg_cancel_backend({pid})")
-    with pytest.raises(StoreDoubt, match="synchronous replication"):
-        await waits_for_standby
+    await until(lambda: _find_waiting(server) not in ([], [(pid,)]))
+    assert not waits_for_standby.done()
     await _end_waiting(server)
-    async with asyncio.timeout(LIMIT_S):
-        while not (claims := await store.claim(10, AT)):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-    assert len(claims) == 1, "what one disk has is delivered: the client may not come again"
+    await asyncio.wait_for(waits_for_standby, LIMIT_S)
+    assert (store.entries_count, len(await store.list())) == (1, 1)
 
 
 async def test_a_commit_counts_although_the_server_says_with_it_that_it_shuts_down(
@@ -492,7 +496,7 @@ async def test_a_commit_without_an_answer_is_not_repeated_if_it_was_made(
 ) -> None:
     await asyncio.to_thread(server.kill)
     await asyncio.to_thread(server.start)
-    await asyncio.sleep(0.5)
+    await until(lambda: _find_waiting(server) != [])
     assert not waits_for_standby.done(), "the standby still does not have it"
     await _end_waiting(server)
     await asyncio.wait_for(waits_for_standby, LIMIT_S)
@@ -507,24 +511,3 @@ async def test_the_password_file_may_be_utf16_and_the_url_may_name_an_encoding(
     url = server.url() + ("&" if "?" in server.url() else "?") + "client_encoding=latin1"
     with contextlib.closing(connect(url, tmp_path / "db.pw", name)) as connection:
         assert connection.execute("SHOW client_encoding").fetchone() == ("UTF8",)
-
-
-async def test_a_server_that_does_not_wait_for_its_standby_gets_a_warning(
-    server: PostgreSQL, name: str, tmp_path: Path
-) -> None:
-    settings = {"synchronous_commit": "local", "synchronous_standby_names": "nobody"}
-    try:
-        for setting, value in settings.items():
-            server.query(f"ALTER SYSTEM SET {setting} = '{value}'")
-        server.query("SELECT pg_reload_conf()")
-        await until(lambda: server.query("SHOW synchronous_standby_names") == [("nobody",)])
-        store = build_store(server, name, tmp_path)
-        with capture_logs() as entries:
-            await store.open()
-        await store.close()
-    finally:
-        for setting in settings:
-            server.query(f"ALTER SYSTEM RESET {setting}")
-        server.query("SELECT pg_reload_conf()")
-        await until(lambda: server.query("SHOW synchronous_standby_names") == [("",)])
-    assert any("synchronous_commit = local" in entry.get("reason", "") for entry in entries)

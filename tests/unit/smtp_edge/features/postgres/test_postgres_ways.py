@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
 import uuid
 from collections.abc import Iterator
@@ -57,10 +59,22 @@ async def test_relays_behind_pgbouncer_take_over_mail(server: PostgreSQL, tmp_pa
 
 
 @pytest.mark.peer("initdb", "pgbouncer")
-async def test_pgbouncer_in_transaction_mode_is_refused(server: PostgreSQL, tmp_path: Path) -> None:
-    with pgbouncer(server, "transaction", size=3) as port:
+@pytest.mark.parametrize("mode", ["transaction", "statement"])
+@pytest.mark.parametrize("round_robin", [0, 1])
+async def test_pgbouncer_that_shares_sessions_is_refused(
+    server: PostgreSQL, tmp_path: Path, mode: str, round_robin: int
+) -> None:
+    from smtp_edge.features.postgres.connection import connect
+
+    with pgbouncer(server, mode, size=4, more=f"server_round_robin = {round_robin}") as port:
         url = server.url().replace(f":{server.port}/", f":{port}/")
-        with pytest.raises(StoreError, match="PgBouncer"):
+
+        def keep_busy() -> None:
+            with contextlib.closing(connect(url, server.password_file, "other")) as connection:
+                connection.execute("SELECT pg_sleep(0.3)")
+
+        await asyncio.gather(*(asyncio.to_thread(keep_busy) for _ in range(4)))  # the pool now has several sessions
+        with pytest.raises(StoreError, match="pool_mode = session"):
             await open_store(server, url, "mx3", tmp_path)
 
 

@@ -1,0 +1,178 @@
+"""Finds the primary among the PostgreSQL servers of a queue, and refuses a server that could lose mail.
+
+Each promotion of a standby begins a timeline with a higher number. A former primary that comes back is writable too, so
+the relay asks all servers of its URL and takes the latest timeline. The file `timeline` in the queue folder keeps it
+from going back to an earlier one, also while the new primary is down.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import psycopg
+from psycopg import conninfo
+
+from gossip.durable_file import replace_file
+from smtp_edge.base.storage.errors import StoreAway, StoreError
+from smtp_edge.features.postgres.connection import Parameters, PostgresConnection, is_away
+
+FILE = "timeline"
+SURVEY = {"connect_timeout": "2"}
+"""The shortest timeout that libpq knows, for the servers that are only compared with a writable one."""
+POOLER_LOOKS = 10
+UNSAFE = {"fsync": "a power cut would destroy the queue", "full_page_writes": "a power cut could destroy the queue"}
+"""The server settings that must be on and that a session cannot change, each with the reason."""
+IS_SAFE = " AND ".join(f"current_setting('{name}') = 'on'" for name in UNSAFE)
+
+
+class GivenUp(StoreError):
+    """The process ends, and waits for the database no longer."""
+
+
+class Timeline(NamedTuple):
+    """A timeline of the PostgreSQL cluster with the identifier `system`. Both are 0 if the server does not tell."""
+
+    system: int = 0
+    number: int = 0
+
+    def follows(self, other: Timeline) -> bool:
+        """Return True if a failover lies between `other` and this timeline."""
+        return self.system == other.system and self.number > other.number
+
+
+class Servers:
+    """Opens all connections of the queue `name` to the same server. Any thread may call the methods.
+
+    They raise psycopg.Error, OSError or StoreError.
+    """
+
+    def __init__(self, parameters: Callable[[], Parameters], name: str, directory: Path) -> None:
+        self._parameters, self._name, self._path = parameters, name, directory / FILE
+        self._address: Parameters = {}
+        self._timeline = Timeline()
+        self._absence = ""
+        """Why there is no chosen server now. A connection to the previous one would only wait for its timeout."""
+        self._lock = threading.Lock()
+        self._opened: weakref.WeakSet[PostgresConnection] = weakref.WeakSet()
+        self._given_up = False
+
+    def choose(self) -> PostgresConnection:
+        """Find the primary, check it, and connect to it. Later calls of `connect` go to the same server."""
+        faults: list[str] = []
+        known, best = self._read_known(), None
+        self._absence = self._absence or "the primary is being looked for"
+        for address, timeline in self._survey(faults):
+            if known.follows(timeline):
+                advice = f"to go back to it, with the loss of all later mail, remove {self._path}"
+                faults.append(f"{_name(address)} is a former primary (timeline {timeline.number}): {advice}")
+            elif best is None or timeline.follows(best[1]):
+                best = address, timeline
+        if best is None:
+            self._absence = "; ".join(faults)
+            raise psycopg.OperationalError(self._absence)
+        if best[1] != known:
+            with contextlib.suppress(OSError):  # a full local disk must not stop a failover
+                replace_file(self._path, b"%d %d\n" % best[1], mode=0o644)
+        if best != (self._address, self._timeline):
+            self._address, self._timeline = best
+            self.hang_up()
+        self._absence = ""
+        return self.connect(is_checked=False)
+
+    def connect(self, *, is_checked: bool = True) -> PostgresConnection:
+        """Open a session with the chosen server."""
+        if absence := self._absence:
+            raise psycopg.OperationalError(absence)
+        with contextlib.ExitStack() as undo:
+            connection = undo.enter_context(contextlib.closing(self._dial(self._address)))
+            if self._timeline.follows(_read_timeline(connection)):  # one address can lead to several servers
+                raise StoreAway(f"the queue's database: {_name(self._address)} leads to a former primary")
+            if not is_checked:
+                self._check(connection)
+            connection.begin_session(self._name)
+            undo.pop_all()
+        return connection
+
+    def is_superseded(self) -> bool:
+        """Return True if another server has been promoted, although the chosen one may still run or hang."""
+        return any(timeline.follows(self._timeline) for _, timeline in self._survey([], but=self._address))
+
+    def hang_up(self) -> None:
+        """End all connections, so that the threads that wait for the server get an error."""
+        with self._lock:
+            for connection in self._opened:
+                connection.hang_up()
+
+    def give_up(self) -> None:
+        """End all connections, and open no more."""
+        self._given_up = True
+        self.hang_up()
+
+    def _dial(self, address: Parameters) -> PostgresConnection:
+        if not self._given_up:
+            connection = PostgresConnection({**self._parameters(), **address})
+            with self._lock:
+                if not self._given_up:
+                    self._opened.add(connection)
+                    return connection
+            connection.close()
+        raise GivenUp("the queue's database did not answer before the end of the process")
+
+    def _survey(self, faults: list[str], but: Parameters | None = None) -> Iterator[tuple[Parameters, Timeline]]:
+        """Yield the address and timeline of each writable server, and add the error of each other one to `faults`."""
+        haste = SURVEY if but is not None else {}
+        for attempt in conninfo.conninfo_attempts(self._parameters()):
+            address: Parameters = {key: attempt[key] for key in ("host", "hostaddr", "port") if key in attempt}
+            if address == but:
+                continue
+            try:
+                with contextlib.closing(self._dial({**address, **haste})) as connection:
+                    timeline = _read_timeline(connection)
+            except psycopg.OperationalError as error:
+                line = str(error).strip().partition("\n")[0]
+                faults.append(f"{_name(address)}: {line.split(' failed: ', 2)[-1]}")
+            else:
+                haste = SURVEY
+                yield address, timeline
+
+    def _read_known(self) -> Timeline:
+        try:
+            return Timeline(*map(int, self._path.read_bytes().split()[:2]))
+        except (FileNotFoundError, ValueError):
+            return Timeline()
+
+    def _check(self, connection: PostgresConnection) -> None:
+        """Raise StoreError if the server could lose confirmed mail, or if a pooler shares its sessions."""
+        if connection.pid != connection.raw.info.backend_pid:  # a pooler greets with an id of its own
+            with contextlib.closing(self._dial(self._address)) as other:
+                # Whichever idle session a pooler prefers, either a client changes its session or both get the same.
+                turns = (connection, connection, other, other) * POOLER_LOOKS
+                if any((it.read_pid() == connection.pid) != (it is connection) for it in turns):
+                    advice = "set pool_mode = session in PgBouncer, or connect without the pooler"
+                    raise StoreError(f"the queue's database needs sessions of its own for its locks: {advice}")
+        for name, danger in UNSAFE.items():
+            if connection.execute(f"SHOW {name}").fetchone()[0] == "off":
+                raise StoreError(f"the queue's database runs with {name} = off: {danger}; set it to on")
+        encoding = connection.execute("SHOW server_encoding").fetchone()[0]
+        if encoding != "UTF8":
+            raise StoreError(f"the queue's database has the encoding {encoding}: create one with UTF8")
+
+
+def _read_timeline(connection: PostgresConnection) -> Timeline:
+    try:
+        query = "SELECT system_identifier, pg_walfile_name(pg_current_wal_lsn()) FROM pg_control_system()"
+        system, file = connection.execute(query).fetchone()
+    except psycopg.Error as error:
+        if is_away(error):
+            raise
+        return Timeline()  # a managed database may withhold these functions
+    return Timeline(system, int(file[:8], 16))
+
+
+def _name(address: Parameters) -> str:
+    return ":".join(str(address[key]) for key in ("host", "port") if address.get(key)) or "the server"

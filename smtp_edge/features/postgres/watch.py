@@ -1,0 +1,111 @@
+"""Watches the PostgreSQL servers of a running queue for what its writer cannot see, and makes findings of that."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+import psycopg
+import structlog
+
+from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.core.queue.ownership import OwnershipObserver
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.rows import from_us
+from smtp_edge.features.postgres.servers import Servers
+from smtp_edge.features.postgres.stamps import Stamps
+from smtp_edge.features.postgres.writer import PostgresWriter
+
+log = structlog.get_logger()
+
+LOOK_S, SURVEY_S = 2.0, 3.0
+"""The pauses between two looks at the primary, and between two searches for a server that was promoted beside it."""
+STATE = """SELECT current_setting('synchronous_standby_names'),
+ (SELECT count(*) FROM pg_stat_replication JOIN pg_stat_activity a USING (pid)
+  WHERE a.datid IS NULL AND strpos(a.application_name, 'backup') = 0),
+ EXISTS (SELECT FROM pg_stat_activity WHERE pid = :pid AND wait_event = 'SyncRep'), pg_blocking_pids(:pid)"""
+"""SQL that reads a `State` without privileges. Logical replication and backups are no standbys."""
+
+
+class State(NamedTuple):
+    """The standbys of the primary, and what the writer's session waits for."""
+
+    synchronous_names: str = ""
+    standbys: int = 0
+    waits_for_standby: bool = False
+    blocking_pids: tuple[int, ...] = ()
+
+    def describe_wait(self) -> str:
+        """Return why a commit does not end, or an empty string if that is not known."""
+        if self.waits_for_standby:
+            return f"it waits for a synchronous standby ({self.synchronous_names}), with {self.standbys} connected"
+        return f"the session with the pid {self.blocking_pids[0]} holds a lock" if self.blocking_pids else ""
+
+    def describe_decline(self, best: State) -> str:
+        """Return in which way the database has less protection than in `best`, or an empty string."""
+        if best.synchronous_names and not self.synchronous_names:
+            return "the queue's database no longer waits for a synchronous standby"
+        if self.standbys < best.standbys:
+            return f"a standby of the queue's database has gone: {self.standbys} of {best.standbys} are connected"
+        return ""
+
+
+class DatabaseWatch:
+    """Two loops that run while the queue is open. They are apart because a query hangs if the primary does."""
+
+    def __init__(self, servers: Servers, stamps: Stamps, observer: OwnershipObserver) -> None:
+        self._servers, self._stamps, self._observer = servers, stamps, observer
+        self._best: State | None = None
+
+    def forget_standbys(self) -> None:
+        """Take the present standbys for the intended ones."""
+        self._best = None
+
+    async def watch_primary(
+        self, ask: Callable[[Callable[[Connection], State]], Awaitable[State]], writer: PostgresWriter
+    ) -> None:
+        """Report standbys that have gone, and tell the writer why its commit does not end."""
+        while True:
+            try:
+                state = await ask(lambda connection: State(*connection.execute(STATE, {"pid": writer.pid}).fetchone()))
+            except StoreError:  # the writer reports a database that is away
+                writer.waits_for = ""
+            else:
+                writer.waits_for = state.describe_wait()
+                self._compare(state)
+            await asyncio.sleep(LOOK_S)
+
+    def _compare(self, state: State) -> None:
+        if self._best is None and not state.synchronous_names:
+            text = "the database has no synchronous standby: if its machine is lost, so is the mail in the queue"
+            log.warning("queue.no_standby", reason=text)
+        best = self._best or state
+        self._best = State(best.synchronous_names or state.synchronous_names, max(best.standbys, state.standbys))
+        self._observer.show(Cause.STANDBY_GONE, "the queue's database", state.describe_decline(self._best))
+
+    async def watch_others(self) -> None:
+        """Leave a primary that another server has replaced, and keep the finding about lost commits up to date."""
+        while True:
+            self.show_loss()
+            await asyncio.sleep(SURVEY_S)
+            with contextlib.suppress(psycopg.Error, StoreError, OSError):
+                if await asyncio.to_thread(self._servers.is_superseded):
+                    self._servers.hang_up()
+
+    def show_loss(self) -> None:
+        """Show or clear the finding about lost commits."""
+        text = advice = ""
+        if span := self._stamps.read_loss():
+            since, until = (f"{from_us(at):%Y-%m-%dT%H:%M:%S}Z" for at in (span[0], span[1] + 999_999))
+            text = (
+                f"the queue's database has lost the commits from {since} to {until}: mail that was accepted then may"
+                " be lost, and mail that was delivered then may be sent again"
+            )
+            advice = (
+                "# The lines `transaction` of that time in this relay's log name the messages.\n"
+                f"# This finding ends after a day, or when you remove {self._stamps.loss_path}"
+            )
+        self._observer.show(Cause.LOST_COMMITS, "", text, advice)

@@ -1,0 +1,304 @@
+"""The queue in PostgreSQL when the database fails over, goes back in time, changes its settings or limits its user."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import uuid
+from collections.abc import AsyncIterator, Callable, Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.storage.errors import StoreAway, StoreError
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.entry import Claim, utc_now
+from smtp_edge.core.queue.ownership import OwnershipObserver
+from tests.e2e.postgresql import PostgreSQL, postgresql
+from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new
+from tests.unit.smtp_edge.features.postgres.test_takeover import until
+
+pytest.importorskip("psycopg")
+from smtp_edge.features.postgres.stamps import Stamps
+from smtp_edge.features.postgres.store import PostgresStore
+from smtp_edge.features.postgres.tables import build_script
+from smtp_edge.features.postgres.watch import State
+
+real = pytest.mark.peer("initdb")
+_numbers = itertools.count(1)
+RESTORED = ("entry", "delivery", "note", "writer", "_smtpmesh.body")
+
+
+class Node(OwnershipObserver):
+    """Plays the node: it works on `claims`, and remembers the findings."""
+
+    def __init__(self) -> None:
+        self.claims: list[Claim] = []
+        self.findings: dict[Cause, str] = {}
+        self.sessions = 0
+
+    def keep(self, is_void: Callable[[Claim], bool]) -> list[Claim]:
+        self.claims = [claim for claim in self.claims if not is_void(claim)]
+        self.sessions += 1
+        return self.claims
+
+    def show(self, cause: Cause, subject: str, text: str, advice: str = "") -> None:
+        self.findings[cause] = text
+
+
+class Relay:
+    """A data folder, and the store of the process that runs there now."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.store = folder, None
+
+    async def start(self, server: PostgreSQL, url: str) -> PostgresStore:
+        await self.stop()
+        self.node = Node()
+        settings = QueueSettings(store=url, store_password_file=server.password_file, cut_through=False)
+        self.store = PostgresStore(
+            self.folder, settings, name="mx1", incarnation=uuid.uuid4().hex, clock=utc_now, observer=self.node
+        )
+        await self.store.open()
+        return self.store
+
+    async def stop(self) -> None:
+        if self.store is not None:
+            await self.store.close()
+
+    @property
+    def trouble(self) -> str:
+        return self.store.trouble.reason if self.store.trouble else ""
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[PostgreSQL]:
+    with postgresql() as running:
+        yield running
+
+
+@pytest.fixture
+def database(server: PostgreSQL) -> str:
+    name = f"mail{next(_numbers)}"
+    server.query(f"CREATE DATABASE {name}")
+    return name
+
+
+@pytest.fixture
+async def relay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relay]:
+    for name in ("watch.LOOK_S", "watch.SURVEY_S", "writer.PING_S"):
+        monkeypatch.setattr(f"smtp_edge.features.postgres.{name}", 0.2)
+    monkeypatch.setattr("smtp_edge.features.postgres.store.STOP_WAIT_S", 1)
+    found = Relay(tmp_path)
+    yield found
+    await found.stop()
+
+
+def back_up(server: PostgreSQL, database: str) -> Callable[[], object]:
+    """Copy the queue, and return a function that restores it in one transaction, as a lagging standby would have it."""
+    copies = {table: f"public.copy_{number}" for number, table in enumerate(RESTORED)}
+    save = "; ".join(f"CREATE TABLE {copy} AS TABLE {table}" for table, copy in copies.items())
+    put = "; ".join(f"DELETE FROM {it}; INSERT INTO {it} OVERRIDING SYSTEM VALUE TABLE {copies[it]}" for it in copies)
+    server.query(f"SET search_path = mx1; {save}", database)
+    return lambda: server.query(f"SET search_path = mx1; SELECT FROM writer FOR UPDATE; {put}", database)
+
+
+@contextlib.contextmanager
+def setting(server: PostgreSQL, name: str, value: str) -> Iterator[None]:
+    server.query(f"ALTER SYSTEM SET {name} = '{value}'")
+    server.query("SELECT pg_reload_conf()")
+    try:
+        yield
+    finally:
+        server.query(f"ALTER SYSTEM RESET {name}")
+        server.query("SELECT pg_reload_conf()")
+
+
+def list_losses(entries: list[dict]) -> list[tuple[datetime, datetime]]:
+    lines = [entry for entry in entries if entry["event"] == "queue.database_lost_commits"]
+    return [(datetime.fromisoformat(line["since"]), datetime.fromisoformat(line["until"])) for line in lines]
+
+
+# -- lost commits ------------------------------------------------------------------------------------------------------
+
+
+@real
+async def test_after_lost_commits_only_claims_that_both_sides_know_stay(
+    server: PostgreSQL, database: str, relay: Relay
+) -> None:
+    store = await relay.start(server, server.url(database))
+    running, ended = [(await store.put(build_new())).claims[0] for _ in range(2)]
+    await store.put(build_new(), claim=False)
+    restore, backed_up_at = back_up(server, database), utc_now()
+    await store.settle([build_deferral(ended, 10)])
+    (forgotten,) = await store.claim(10, AT)
+    (lost,) = (await store.put(build_new())).claims
+    relay.node.claims, accepted_at = [running, forgotten, lost], utc_now()
+    with capture_logs() as entries:
+        restore()
+        await until(lambda: relay.node.sessions and store.queued_count == 2)
+    ((since, until_at),) = list_losses(entries)
+    assert since < backed_up_at < accepted_at < until_at
+    assert "has lost the commits" in relay.node.findings[Cause.LOST_COMMITS]
+    assert relay.node.claims == [running, lost], "the attempt of a lost message is its last chance"
+    again = await store.claim(10, AT)
+    assert {claim.entry.queue_id for claim in again} == {ended.entry.queue_id, forgotten.entry.queue_id}
+    await store.settle([build_deferral(forgotten, 10)])  # the late outcome of a lost claim
+    await store.settle([build_end(claim) for claim in (running, *again)])
+    assert store.entries_count == 0
+
+
+@real
+async def test_a_loss_is_reported_once_by_a_later_process_and_shown_by_all(
+    server: PostgreSQL, database: str, relay: Relay
+) -> None:
+    store = await relay.start(server, server.url(database))
+    restore = back_up(server, database)
+    await store.put(build_new())
+    await relay.stop()
+    restore()
+    with capture_logs() as entries:
+        for _ in range(2):
+            await relay.start(server, server.url(database) + "?connect_timeout=9")
+            await until(lambda: relay.node.findings.get(Cause.LOST_COMMITS))
+    assert len(list_losses(entries)) == 1
+    (relay.folder / "lost-commits").unlink()
+    await until(lambda: not relay.node.findings[Cause.LOST_COMMITS])
+
+
+@real
+@pytest.mark.parametrize("change", ["UPDATE mx1.writer SET incarnation = 'old', batch = 7", "DROP SCHEMA mx1 CASCADE"])
+async def test_a_relay_goes_on_if_the_database_has_lost_even_its_start(
+    server: PostgreSQL, database: str, relay: Relay, change: str
+) -> None:
+    store = await relay.start(server, server.url(database))
+    await store.put(build_new())
+    server.query(change, database)
+    await store.put(build_new())
+    await until(lambda: relay.node.findings.get(Cause.LOST_COMMITS))
+
+
+@real
+async def test_a_new_session_an_earlier_release_and_another_database_are_no_loss(
+    server: PostgreSQL, database: str, relay: Relay
+) -> None:
+    with capture_logs() as entries:
+        store = await relay.start(server, server.url(database))
+        relay.node.claims = claims = list((await store.put(build_new())).claims)
+        server.query(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{database}'")
+        await until(lambda: relay.node.sessions)
+        assert (relay.node.claims, await store.claim(10, AT)) == (claims, [])
+        await relay.stop()
+        server.query("UPDATE mx1.writer SET incarnation = 'old', batch = 7", database)
+        await (await relay.start(server, server.url(database))).put(build_new())
+        await relay.start(server, server.url())
+    assert list_losses(entries) == []
+
+
+def test_two_losses_are_shown_as_one_span_for_a_day(tmp_path: Path) -> None:
+    at = datetime(2030, 1, 1, tzinfo=UTC)
+    stamps = Stamps(tmp_path, lambda: at)
+    first = stamps.issue(0)
+    for _ in range(2):
+        kept, at = stamps.issue(0), at + timedelta(seconds=1)
+        stamps.confirm(stamps.issue(kept))
+        stamps.compare(kept)
+    assert stamps.read_loss() == (first + 1, first + 2_000_000)
+    at += timedelta(days=1)
+    assert stamps.read_loss() is None
+
+
+# -- servers -----------------------------------------------------------------------------------------------------------
+
+
+@real
+async def test_a_relay_leaves_a_former_primary_and_never_goes_back(relay: Relay, tmp_path: Path) -> None:
+    with postgresql() as old, postgresql(old) as new:
+        url = f"postgresql://mesh@127.0.0.1:{old.port},127.0.0.1:{new.port}/postgres"
+        await asyncio.to_thread(old.demand_standby)
+        store = await relay.start(old, url)
+        await store.put(build_new())
+        await until(lambda: Cause.STANDBY_GONE in relay.node.findings)
+        new.query("SELECT pg_promote()")  # the old one still runs
+        await store.put(build_new())
+        assert new.query("SELECT count(*) FROM mx1.entry") == [("2",)]
+        await until(lambda: "no longer waits" in relay.node.findings[Cause.STANDBY_GONE])
+        assert not relay.node.findings[Cause.LOST_COMMITS]
+        await relay.stop()
+        (tmp_path / "timeline").unlink()
+        assert (await (await relay.start(old, url)).summary()).classes[0].count == 2
+        assert new.query("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'") == [("1",)]
+        new.kill()
+        await until(lambda: f"{old.port} is a former primary" in relay.trouble)
+        await until(lambda: f"{new.port}: Connection refused" in relay.trouble)
+        with pytest.raises(StoreAway, match="former primary"):
+            await relay.start(old, url)
+
+
+@real
+async def test_an_idle_relay_says_that_commits_wait_for_a_standby(
+    server: PostgreSQL, database: str, relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smtp_edge.features.postgres.writer.BLOCKED_S", 0.3)
+    for name, value in {"synchronous_commit": "off", "client_min_messages": "error"}.items():
+        server.query(f"ALTER ROLE mesh IN DATABASE {database} SET {name} = {value}")
+    with setting(server, "synchronous_standby_names", "db2"):
+        await relay.start(server, server.url(database))
+        await until(lambda: "waits for a synchronous standby (db2), with 0 connected" in relay.trouble)
+        with capture_logs() as entries:
+            server.query("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+            await until(lambda: any(entry["event"] == "queue.commit_not_replicated" for entry in entries))
+        await until(lambda: "waits for a synchronous standby" in relay.trouble)
+        with pytest.raises(StoreAway, match="synchronous standby"):  # the commit of the old process keeps its lock
+            await relay.start(server, server.url(database))
+
+
+@real
+async def test_no_mail_is_confirmed_while_a_reload_has_turned_fsync_off(
+    server: PostgreSQL, database: str, relay: Relay
+) -> None:
+    store = await relay.start(server, server.url(database))
+    with setting(server, "fsync", "off"):
+        await until(lambda: "runs with fsync = off" in relay.trouble)
+        waiting = asyncio.create_task(store.put(build_new()))
+        assert await asyncio.to_thread(server.query, "SELECT count(*) FROM mx1.entry", database) == [("0",)]
+    await waiting
+    assert relay.trouble == ""
+
+
+@pytest.mark.parametrize(
+    ("state", "words"),
+    [(State("*", 2), ""), (State("*", 1), "1 of 2 are connected"), (State("", 2), "no longer waits")],
+)
+def test_less_protection_than_before_is_described(state: State, words: str) -> None:
+    text = state.describe_decline(State("*", 2))
+    assert words in text
+    assert bool(words) == bool(text)
+
+
+# -- a user who may not create tables ----------------------------------------------------------------------------------
+
+
+@real
+async def test_the_printed_sql_lets_a_limited_user_start_and_upgrade(
+    server: PostgreSQL, database: str, relay: Relay
+) -> None:
+    server.query(f"""CREATE ROLE "mail relay" LOGIN PASSWORD '{server.password}'""")
+    url = server.url(database).replace("mesh@", "mail%20relay@")
+    earlier = "DROP TABLE mx1.presence; ALTER TABLE mx1.delivery DROP priority, DROP lane; DROP INDEX mx1.delivery_held"
+    for count in (1, 2):
+        with pytest.raises(StoreError, match="`smtpmesh queue schema`"):
+            await relay.start(server, url)
+        for _ in range(2):
+            server.query(build_script(["mx1", "mx1-2"], "mail relay"), database)
+        store = await relay.start(server, url)
+        await store.put(build_new(), claim=False)
+        assert len(await store.claim(10, AT)) == count
+        await until(lambda: Cause.STANDBY_GONE in relay.node.findings)
+        assert (relay.folder / "timeline").read_text().endswith(" 1\n")
+        await relay.stop()
+        server.query(earlier, database)
