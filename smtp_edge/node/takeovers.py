@@ -85,7 +85,7 @@ class Takeovers(OwnershipObserver):
         This is called when other relays have taken over all its mail.
         """
         for node in self._parts.gossip.snapshot().nodes:
-            if node.info.name == relay:
+            if relay in (node.info.name, node.info.name.removesuffix("-1")):  # see `find_by_queue`
                 self._parts.doubts.look(node.node_id, self._parts.context.store.find_received)
 
     def regained(self, left: int, lost: Callable[[Claim], bool]) -> None:

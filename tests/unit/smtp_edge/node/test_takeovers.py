@@ -1,0 +1,22 @@
+"""What a node does when other relays have taken over the queue of a dead one."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from smtp_edge.node.takeovers import Takeovers
+
+
+@pytest.mark.parametrize(("queue", "node"), [("mx1", "mx1-1"), ("mx1-2", "mx1-2"), ("mx2", "mx2"), ("mx-1", "mx-1")])
+def test_transfers_without_a_reply_are_looked_up_for_the_node_of_the_dead_queue(queue: str, node: str) -> None:
+    nodes = [SimpleNamespace(node_id=it, info=SimpleNamespace(name=it)) for it in ("mx1-1", "mx1-2", "mx2", "mx-1")]
+    asked: list[str] = []
+    parts = SimpleNamespace(
+        gossip=SimpleNamespace(snapshot=lambda: SimpleNamespace(nodes=nodes)),
+        doubts=SimpleNamespace(look=lambda relay, _: asked.append(relay)),
+        context=SimpleNamespace(store=SimpleNamespace(find_received=None)),
+    )
+    Takeovers(parts).shared(queue)
+    assert asked == [node]
