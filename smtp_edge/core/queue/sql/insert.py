@@ -6,7 +6,7 @@ The functions also record their effect in a `TotalsChanges`, which updates the c
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import reduce
 from operator import iadd
@@ -109,6 +109,15 @@ def release_keys(connection: Connection, keys: Sequence[str]) -> None:
         connection.execute(
             f"UPDATE entry SET accept_key = NULL WHERE accept_key IN ({', '.join('?' * len(some))})", some
         )
+
+
+def release_older_keys(connection: Connection, documents: Mapping[str, str]) -> None:
+    """Free the transfer keys of entries that come from another queue, given with their documents, if they are newer.
+
+    This relay may have had such a message earlier on its way. Only the later entry can answer for the later transfer.
+    """
+    known = find_transfers(connection, list(documents))
+    release_keys(connection, [key for key in known if known[key].relays < read_custody(documents[key]).relays])
 
 
 def insert_all(connection: Connection, insert: str, rows: Sequence[Row], count_max: int = ROWS_TOGETHER) -> None:

@@ -27,6 +27,7 @@ from smtp_edge.core.queue.sql.insert import (
     find_transfers,
     insert_all,
     insert_into,
+    release_older_keys,
 )
 from smtp_edge.core.queue.sql.maintain import forget
 from smtp_edge.core.queue.sql.moved import HAS_MOVED, count_moved
@@ -117,7 +118,9 @@ class AddMessages(Change[frozenset[str]]):
     def apply(self, connection: Connection, totals: TotalsChanges) -> frozenset[str]:
         """Store the messages with few statements, because each statement has to wait for the GIL again."""
         new = self._make_room(connection, totals)
-        in_use = set(find_transfers(connection, [key for message, _ in new if (key := message["entry"]["accept_key"])]))
+        documents = {key: message["entry"]["document"] for message, _ in new if (key := message["entry"]["accept_key"])}
+        release_older_keys(connection, documents)
+        in_use = set(find_transfers(connection, list(documents)))
         transfers = {key: count for message, _ in new for key, count in list_transfers(message).items()}
         elsewhere = {**find_received(connection, transfers), **self.received}
         entries, bodies, deliveries, notes = list[Row](), list[Row](), list[Row](), list[Row]()

@@ -119,3 +119,14 @@ class CustodyContract:
         second = (await store.read_messages(first_id, 10))[0]
         await store.give_up({first_id: 1, back.entry.queue_id: 1}, MOVED)
         assert await adopt(store, first, second) == 2
+
+    @pytest.mark.parametrize(("own", "adopted"), [(1, 3), (3, 1)])
+    async def test_an_heir_that_had_the_mail_too_answers_for_the_later_transfer(self, store, own, adopted):
+        transfers = {relays: build_transfer(relays) for relays in (adopted, own)}
+        await store.put(transfers[adopted], accept_token="t", claim=False)
+        (copy,) = await store.read_messages("", 10)
+        await store.give_up({transfers[adopted].entry.queue_id: 1}, MOVED)
+        await store.prune(AT + timedelta(days=365))
+        assert not (await store.put(transfers[own], accept_token="t")).duplicate_of
+        assert await adopt(store, copy) == 1
+        assert await store.find_accepted(build_transfer(3), "t") == transfers[3].entry.queue_id
