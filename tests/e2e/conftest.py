@@ -1,12 +1,14 @@
 """The order of the end-to-end tests, and how they start processes."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from smtp_edge.tools.demo.cluster import DemoProcess
 from tests.e2e import forked
+from tests.e2e.complaints import WARNINGS, Complaints
 
 HERE = Path(__file__).parent
 
@@ -41,8 +43,25 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def start_by_forking() -> Iterator[None]:
-    """Make clusters start their relays and smart hosts as forks."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(DemoProcess, "spawn", forked.spawn)
-        yield
+def complaints() -> Iterator[Complaints]:
+    """Make clusters start their processes as forks, and watch the output of the relays of this checkout."""
+
+    def spawn(server: DemoProcess) -> None:
+        with pytest.MonkeyPatch.context() as environment:
+            # A relay of an earlier release is started with `env`.
+            if {"smtp_edge.cli", "run"} <= set(server.command) and "env" not in server.command:
+                watched.watch(server.log)
+                environment.setenv("PYTHONWARNINGS", WARNINGS)
+            forked.spawn(server)
+
+    with pytest.MonkeyPatch.context() as patch, closing(Complaints()) as watched:
+        patch.setattr(DemoProcess, "spawn", spawn)
+        yield watched
+        watched.check()
+
+
+@pytest.fixture(autouse=True)
+def fail_on_complaints(complaints: Complaints) -> Iterator[None]:
+    """Fail a test during which a relay has printed a warning or a stray traceback."""
+    yield
+    complaints.check()

@@ -19,11 +19,13 @@ import subprocess
 import sys
 import tempfile
 import threading
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 
 from smtp_edge.tools.demo.cluster import SOURCE_ROOT, DemoProcess
 from tests.bench.lab.namespaces import enter
+from tests.e2e.complaints import WARNINGS
 
 FORKS = multiprocessing.get_context("forkserver")
 PYTHONPATH = os.environ.get("PYTHONPATH")
@@ -124,6 +126,8 @@ def _run(command: list[str], output: Path, errors: Path, folder: Path, environme
     for number, path, mode in ((0, os.devnull, "rb"), (1, output, "ab"), (2, errors, "ab")):
         with open(path, mode) as file:
             os.dup2(file.fileno(), number)
+    if environment.get("PYTHONWARNINGS") == WARNINGS:  # Python reads the variable only when it starts
+        warnings.simplefilter("default", ResourceWarning)
     sys.stdout.reconfigure(line_buffering=True)
     sys.argv = command[2:]
     try:

@@ -30,7 +30,6 @@ from tests.e2e.table_servers import PASSWORD, ROWS, Server, start_mariadb, start
 
 pytestmark = [
     pytest.mark.peer("postmap", "slapd", "mariadbd", "pg_ctlcluster", "openssl"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning:ldap3"),
 ]
 
 Case = tuple[str, list[str]]

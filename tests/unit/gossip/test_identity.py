@@ -306,7 +306,7 @@ ANY = Authority.create("test", at=NOW)
 ANY_DER = der(ANY.issue("n1", at=NOW)[0])
 
 
-@pytest.mark.filterwarnings("ignore:Parsed a serial number")
+@pytest.mark.filterwarnings("ignore:Parsed a serial number")  # cryptography tolerates a negative one, and warns
 @given(st.integers(0, len(ANY_DER) - 1), st.integers(1, 255))
 def test_a_damaged_certificate_is_an_identity_error_or_the_same_member(place: int, change: int) -> None:
     """What the signature does not cover (the outer name of its algorithm) may change, and changes nothing."""

@@ -114,7 +114,6 @@ def test_a_placeholder_outside_of_quotes_is_refused(tmp_path: Path) -> None:
         ("mysql", "tls_verify_certs = yes\npassword = hunter2"),
     ],
 )
-@pytest.mark.filterwarnings("ignore::DeprecationWarning:ldap3")
 def test_a_mistake_near_a_password_is_named_by_its_line(tmp_path: Path, kind: str, line: str) -> None:
     (tmp_path / "cf").write_text(f"dbname = mail\nquery = SELECT '%s'\n{line}\n")
     with pytest.raises(ValueError, match="line 3") as raised:
@@ -130,7 +129,6 @@ def test_a_mistake_near_a_password_is_named_by_its_line(tmp_path: Path, kind: st
         ("ldap", "bind_pw = hunter2\n start_tls = yes"),
     ],
 )
-@pytest.mark.filterwarnings("ignore::DeprecationWarning:ldap3")
 def test_an_indented_setting_does_not_become_part_of_the_one_before(tmp_path: Path, kind: str, lines: str) -> None:
     (tmp_path / "cf").write_text(f"dbname = mail\nquery = SELECT '%s'\n{lines}\n")
     with pytest.raises(ValueError, match=r"line 4: \w+ is indented") as raised:

@@ -11,7 +11,7 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.smtp.host import HostReply
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:the simulation of . leaves out")]
+pytestmark = pytest.mark.slow
 
 EU, NO_TRANSIT = 'tags = ["eu"]', "[mesh]\ntransit = false"
 EU_ROUTE = 'via = ["out"]\nrequire_tags = ["eu"]'
@@ -42,7 +42,8 @@ def build(tmp_path: Path) -> Iterator[Callable[..., Mesh]]:
                 f'[node]\nname = "{name}"\n{node}\n[queue]\ncopies = 2\ncut_through = false\nretry_first_s = 5\n'
                 f'retry_max_s = 5\n{queue}\n{HOSTS}[[route]]\nname = "all"\ndomains = ["*"]\n{route}\n'
             )
-            mesh.node(path)
+            with pytest.warns(UserWarning, match="leaves out TLS"):
+                mesh.node(path)
         for host in ("out", "safe"):
             mesh.answer(host, HostReply(450))
         mesh.run(10)

@@ -15,7 +15,7 @@ def build_old_client(trust: ssl.SSLContext) -> ssl.SSLContext:
     return trust
 
 
-@pytest.mark.filterwarnings("ignore:ssl.TLSVersion:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:ssl.TLSVersion:DeprecationWarning")  # the test needs an old version
 @pytest.mark.parametrize("tls", ["starttls", "implicit"])
 @pytest.mark.parametrize(("network", "works"), [("127.0.0.1", True), ("127.0.0.2", False)])
 async def test_tls_1_0_is_spoken_with_listed_networks_only(tmp_path: Path, tls: str, network: str, works: bool) -> None:

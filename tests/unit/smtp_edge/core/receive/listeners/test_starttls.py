@@ -163,7 +163,7 @@ async def test_too_many_handshakes_of_one_client_are_told_in_the_clear(tmp_path:
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1, ssl.TLSVersion.TLSv1_1])
-@pytest.mark.filterwarnings("ignore:ssl.TLSVersion:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:ssl.TLSVersion:DeprecationWarning")  # the test needs an old version
 async def test_old_versions_of_tls_are_not_spoken(tmp_path: Path, version: ssl.TLSVersion) -> None:
     async with tls_door(tmp_path) as (door, context):
         context.set_ciphers("ALL:@SECLEVEL=0")

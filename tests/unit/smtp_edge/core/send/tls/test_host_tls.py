@@ -85,7 +85,7 @@ async def test_a_host_with_a_client_certificate_gets_no_mail_without_tls(
         assert server.seen.said("MAIL") == []
 
 
-@pytest.mark.filterwarnings("ignore:ssl.TLSVersion.TLSv1:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:ssl.TLSVersion.TLSv1:DeprecationWarning")  # the test needs an old version
 async def test_tls_1_0_is_used_only_with_the_host_that_may_have_it(
     client: DeliveryClient, context: ssl.SSLContext
 ) -> None:

@@ -60,7 +60,8 @@ async def until(condition: Callable[[], object]) -> None:
 
 async def send_all(sink: Replicate, place: Place) -> list[Mail]:
     """Run it until everything is marked as sent."""
-    await sink.start()
+    if sink._task is None:
+        await sink.start()
     await until(
         lambda: sink._installed and not place.query("SELECT 1 FROM smtpmesh_outbox WHERE sent_at IS NULL LIMIT 1")
     )
