@@ -87,13 +87,17 @@ def build_store(
 
 class TestPostgresStore(StoreContract, CustodyContract, FindingContract):
     @pytest.fixture
-    def make_store(self, server: PostgreSQL, name: str, tmp_path: Path) -> MakeStore:
+    async def make_store(self, server: PostgreSQL, name: str, tmp_path: Path) -> AsyncIterator[MakeStore]:
+        """Each store is closed in the end, or the thread of its lease would outlive the event loop."""
+
         async def make() -> DatabaseStore:
             store = build_store(server, name, tmp_path / "queue", ENTRIES_MAX)
+            stack.push_async_callback(store.close)
             await store.open()
             return store
 
-        return make
+        async with contextlib.AsyncExitStack() as stack:
+            yield make
 
 
 @pytest.fixture
