@@ -15,11 +15,12 @@ import os
 import socket
 import ssl
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import ip_address
+from typing import TypeVar
 
 import aiosmtplib
 import structlog
@@ -51,6 +52,8 @@ SIZE_DIGITS_MAX = 20
 PROBED_GREETING_MAX_S = 60.0
 """Longest wait for the greeting of a smart host."""
 ALLOWED_MIN_S = 1.0
+IN_LINE_S = 0.2
+"""A handshake may take this much longer for each that is under way at its address. Hosts may serve them in turn."""
 USUAL_FACTOR = 4.0
 USUAL_WEIGHT = 0.2
 """The weight of a new measurement in the moving average of the time that a host needs to open a session.
@@ -62,6 +65,7 @@ ENDPOINTS_MAX = 10_000
 """Most addresses for which the usual time to open a session is remembered. The table is cleared when full."""
 
 Endpoint = tuple[str, int]
+Key = TypeVar("Key")
 
 
 class ConnectFailed(Exception):
@@ -227,6 +231,7 @@ class Connector:
         self._timeouts = ConnectTimeouts(settings.queue.connect_timeout_s, settings.queue.greeting_timeout_s)
         self._contexts = TlsContexts(identity, settings.outbound, files)
         self._sessions = TlsSessions()
+        self._under_way: Counter[Endpoint] = Counter()
         self._logins: defaultdict[Hop, LoginGate] = defaultdict(LoginGate)
 
     async def open(self, target: DeliveryTarget, server: ServerAddress) -> SmtpConnection:
@@ -320,8 +325,10 @@ class Connector:
         target, opening.stage = opening.target, CONNECT
         endpoint = (opening.server.address or str(target.settings.socket), target.port)
         began, allowed_s = time.monotonic(), min(self._timeouts.allow(endpoint), self._most_s(target))
+        ahead = self._under_way[endpoint]
+        self._under_way[endpoint] += 1
         try:
-            async with asyncio.timeout(allowed_s * 3):
+            async with asyncio.timeout(allowed_s * 3 + IN_LINE_S * ahead):
                 connection = await self._open(opening, allowed_s)
         except TimeoutError:
             self._timeouts.note_timeout(endpoint, allowed_s, accepted=True)
@@ -330,6 +337,8 @@ class Connector:
             if opening.stage != CONNECT and time.monotonic() - began >= allowed_s:
                 self._timeouts.note_timeout(endpoint, allowed_s, accepted=True)
             raise
+        finally:
+            count_down(self._under_way, endpoint)
         self._timeouts.note_session(endpoint, time.monotonic() - began)
         return connection
 
@@ -438,6 +447,13 @@ async def _log_in(handshake: Handshake, target: DeliveryTarget, secret: str) -> 
         await handshake.log_in_by_token(
             target.user, secret, (target.host, target.port), target.settings.auth_mechanisms
         )
+
+
+def count_down(counts: Counter[Key], key: Key) -> None:
+    """Lower a count by one, and remove it when it reaches zero."""
+    counts[key] -= 1
+    if not counts[key]:
+        del counts[key]
 
 
 def choose_name(name: str, local: object, remote: object) -> str:

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator
 from router.decision import MX, Hop
 from smtp_edge.config.settings import MxSettings
 from smtp_edge.core.send.attempt import DeliveryJob, DeliveryTarget
-from smtp_edge.core.send.connection.connector import ServerAddress, SmtpConnection
+from smtp_edge.core.send.connection.connector import ServerAddress, SmtpConnection, count_down
 from smtp_edge.core.send.connection.limits_extension import NO_LIMITS, read_limits
 from smtp_edge.core.send.connection.reply_stream import ConnectionLost
 from smtp_edge.core.send.tls.contexts import describe_session
@@ -100,7 +100,7 @@ class ConnectionPool:
                 await _quit(surplus)
             yield
         finally:
-            _count_down(self._opening, site)
+            count_down(self._opening, site)
 
     def learn_limit(self, target: DeliveryTarget) -> bool:
         """Record that a site has refused one more connection. Return True if an idle one can make room for it."""
@@ -182,7 +182,7 @@ class ConnectionPool:
         """Stop offering a connection to other domains."""
         if connection in self._idle_mx:
             del self._idle_mx[connection]
-            _count_down(self.idle_hosts, connection.server.host)
+            count_down(self.idle_hosts, connection.server.host)
 
     def _sweep(self) -> None:
         """Close the connections that have been idle for too long or are no longer usable."""
@@ -224,12 +224,6 @@ def _site_of(target: DeliveryTarget) -> str:
 
 def _same_ends(one: DeliveryTarget, other: DeliveryTarget) -> bool:
     return (one.port, one.source, one.helo) == (other.port, other.source, other.helo)
-
-
-def _count_down(counts: Counter[str], key: str) -> None:
-    counts[key] -= 1
-    if not counts[key]:
-        del counts[key]
 
 
 async def _quit(connections: list[SmtpConnection]) -> None:

@@ -14,6 +14,7 @@ import pytest
 from gossip.pki.identity import Authority, write_new
 from router.decision import Hop, OutcomeKind, Room
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.core.send.connection.handshake import Handshake
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
@@ -397,6 +398,21 @@ async def test_passwords_come_from_a_file_and_a_refusal_is_the_hosts(
         script.auth = "535 5.7.8 no"
         result = await send_and_wait(client, chosen, job())
         assert (result.kind, result.reason[:5]) == (OutcomeKind.LOGIN_REFUSED, "AUTH:")
+
+
+async def test_handshakes_that_a_host_serves_in_turn_do_not_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    client, turn, say_hello = build_client(connect_timeout_s=0.05), asyncio.Lock(), Handshake.say_hello
+
+    async def wait_for_turn(handshake: Handshake, name: str, **options: bool) -> dict[str, str]:
+        async with turn:
+            await asyncio.sleep(0.03)
+        return await say_hello(handshake, name, **options)
+
+    monkeypatch.setattr(Handshake, "say_hello", wait_for_turn)
+    async with smtp_server(Script()) as server:
+        results = await asyncio.gather(*(send_and_wait(client, target(server), job()) for _ in range(10)))
+        await client.close()
+    assert {result.kind for result in results} == {OutcomeKind.ACCEPTED}
 
 
 @pytest.mark.parametrize(
