@@ -226,7 +226,7 @@ class RecipientResult:
     """`host[address]:port` that sent the reply; empty if this relay made it."""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class RecipientFate:
     """What became of the recipients of a delivery that got the same reply in one attempt."""
 

@@ -144,8 +144,9 @@ class Webhook(Sink):
         except ServerOut as error:
             log.warning("webhook.unanswered", queue_id=queue_id, reason=str(error)[:300])
             return UNANSWERED
-        if not answer.delivered:
-            log.debug("webhook.answered", queue_id=queue_id, status=answer.status, text=answer.text)
+        if answer.delivered:
+            return answer
+        log.debug("webhook.answered", queue_id=queue_id, status=answer.status, text=answer.text)
         if answer.wait_s and answer.later:
             self._wait_until = loop.time() + min(answer.wait_s, PAUSE_MAX_S)
         return answer
@@ -153,12 +154,13 @@ class Webhook(Sink):
     async def _post(self, key: str, content_type: str, body: Body) -> WebhookAnswer:
         assert self._session is not None
         at = str(int(self._now()))
-        signatures = [hmac.new(secret, f"{key}.{at}.".encode(), hashlib.sha256) for secret in self._secrets.value]
-        length = 0
-        async for chunk in _yield_whole(body) if isinstance(body, bytes) else body():
-            for signature in signatures:
-                signature.update(chunk)
-            length += len(chunk)
+        first, length = (body, len(body)) if isinstance(body, bytes) else (b"", 0)
+        signatures = [hmac.new(secret, f"{key}.{at}.".encode() + first, "sha256") for secret in self._secrets.value]
+        if not isinstance(body, bytes):
+            async for chunk in body():
+                for signature in signatures:
+                    signature.update(chunk)
+                length += len(chunk)
         header = {
             "Content-Type": content_type,
             "Content-Length": str(length),
@@ -173,8 +175,9 @@ class Webhook(Sink):
                 post = self._session.post(url, data=data, headers=header, allow_redirects=False, ssl=tls, **proxy)
                 async with post as answer:
                     text = (await answer.content.read(ANSWER_BYTES_MAX)).decode("utf-8", "replace").partition("\n")[0]
-        if text:  # a page for 404 often quotes the URL
-            text = hide_secrets(text, url.raw_path_qs, url.path, *url.query.values())
+        if 200 <= answer.status < 300:
+            return WebhookAnswer(answer.status)
+        text = hide_secrets(text, url.raw_path_qs, url.path, *url.query.values())  # a page for 404 often quotes them
         pause = answer.headers.get("Retry-After")
         wait_s = parse_retry_after(pause, datetime.fromtimestamp(self._now(), UTC)) if pause else 0.0
         return WebhookAnswer(answer.status, "".join(filter(str.isprintable, text))[:TEXT_MAX].strip(), wait_s)
@@ -205,15 +208,16 @@ class EventWebhook(Webhook):
         lines = (await delivery.read()).partition(b"\r\n\r\n")[2].splitlines()
         events = [lines[int(recipient.address.partition("@")[0])] for recipient in recipients]
         async with asyncio.TaskGroup() as group:
-            start = partial(Context().run, group.create_task)  # outside `working_on`, which would slow down each step
-            posts = [start(self._post_event(delivery.queue_id, event)) for event in events]
+            # A task that is created in an empty context is outside `working_on`, which would slow down each step.
+            posts = [Context().run(group.create_task, self._post_event(delivery.queue_id, event)) for event in events]
         return [post.result() for post in posts]
 
     async def _post_event(self, queue_id: str, event: bytes) -> Reply:
         async with self._connections:
             if self._is_gone:
                 return GONE
-            answer = await self._ask(queue_id, json.loads(event)["id"], "application/json", event)
+            key = event.split(b'"', 4)[3].decode()  # `id` is the first member
+            answer = await self._ask(queue_id, key, "application/json", event)
         if isinstance(answer, Reply):
             return answer
         if answer.status == 410:
@@ -259,10 +263,6 @@ async def build_body(delivery: Delivery, recipient: Recipient, boundary: str) ->
         if chunk:
             yield chunk
     yield f"\r\n--{boundary}--\r\n".encode()
-
-
-async def _yield_whole(content: bytes) -> AsyncIterator[bytes]:
-    yield content
 
 
 def parse_url(text: str) -> URL:

@@ -15,6 +15,7 @@ from datetime import datetime
 import structlog
 
 from router.decision import PEER
+from router.value import value
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.message_id import find_message_id
@@ -41,7 +42,7 @@ _PROVIDER_ID = re.compile(r"2\d\d\b.*?(?:\bqueued as |\bid=)<?([^\s<>;,]+)|250 O
 """Finds the id of a message in the reply of an API exit, Postfix or Exim, or else in that of SES by SMTP."""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Event:
     """What has become of one recipient. `exit` is the name of the smart host, or `mx:DOMAIN`."""
 
@@ -99,7 +100,7 @@ def encode_events(events: Iterable[Event], entry: QueueEntry, at: datetime) -> I
 
 
 def _encode(event: Event, given: str, about: dict[str, str], origin: str, at: datetime) -> bytes:
-    """Return the JSON text of an event. Its `id` is the same on all relays and for all repeats."""
+    """Return the JSON text of an event. Its first member, `id`, is the same on all relays and for all repeats."""
     parts = [origin, event.recipient, event.type]
     if given != event.recipient:
         parts.append(given)

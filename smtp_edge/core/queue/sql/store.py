@@ -269,7 +269,7 @@ class DatabaseStore:
         for report in reports:
             if report.entry.data.path is not None:
                 await self._sync_file(report.entry.data.path)
-        return replace(settlement, reports=tuple(reports))
+        return settlement if tuple(reports) == settlement.reports else replace(settlement, reports=tuple(reports))
 
     async def _remove_soon(self, data: MailData) -> None:
         if data.path is not None:
