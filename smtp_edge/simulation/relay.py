@@ -36,8 +36,8 @@ from smtp_edge.config.workers import Worker
 from smtp_edge.control.overrides import OrderError
 from smtp_edge.control.overrides_file import OrdersError
 from smtp_edge.control.queue_commands import QueueOrderError
-from smtp_edge.core.queue.cut_through import PASS_BYTES_MAX
 from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.receive.data.writer import KEPT_BYTES_MAX
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.envelope import Client, ReceivedMessage
 from smtp_edge.features.senders.stops import StopError
@@ -435,7 +435,7 @@ class PeerListener(ModelledServer):
 
 async def _receive(message: ReceivedMessage, node: Node) -> Reply:
     """Hand a message to the acceptor as a session does, which writes very large mail to a spool file as it arrives."""
-    if message.data.size_bytes > max(PASS_BYTES_MAX, node.settings.queue.inline_bytes_max):
+    if message.data.size_bytes > max(KEPT_BYTES_MAX, node.settings.queue.inline_bytes_max):
         try:
             data = await write_whole(node.settings.node.data_dir / "queue", message.data)
         except StoreError:

@@ -156,7 +156,7 @@ BUGS: dict[str, Sequence[Patch]] = {
     "one_piece_of_a_file_is_copied": [Patch(parts._read_pieces, "while piece :=", "if piece :=")],
     "pieces_are_taken_over_backwards": [Patch(KeptQueue.read, "{within}, number", "{within}, number DESC")],
     "large_step_skips_messages": [Patch(KeptQueue.read, "rows = [row for row in rows if row[0] < queue_id]", "pass")],
-    "spool_file_has_one_piece": [Patch(spool.write_whole, "await asyncio.sleep(0)", "break")],
+    "spool_file_is_cut_short": [Patch(spool.write_whole, 'data.inline or b""', "data.inline[:3000]")],
     "file_is_removed_after_one_delivery": [
         Patch(
             settle.finish_if_done, "if open_row is not None or row is None:", "if not row or open_row and not row[1]:"
@@ -211,7 +211,7 @@ FOUND_BY = {
     "one_piece_of_a_file_is_copied": (96738, "uncopied"),
     "pieces_are_taken_over_backwards": (96738, "damaged"),
     "large_step_skips_messages": (96738, "uncopied"),
-    "spool_file_has_one_piece": (96738, "damaged"),
+    "spool_file_is_cut_short": (96738, "damaged"),
     "file_is_removed_after_one_delivery": (96738, "lost"),
 }
 """For most bugs, a seed of the slow tier that finds it, and the promise that it breaks."""

@@ -91,13 +91,11 @@ BATCHES = (
 """The constants below `smtp_edge` that end a batch of messages."""
 PIECE_BYTES = 3000
 SIZES = {
-    "base.smtp.transfer_encoding.PIECE_BYTES": PIECE_BYTES,
     "core.queue.cut_through.LARGE_BYTES": PIECE_BYTES,
-    "core.queue.cut_through.PASS_BYTES_MAX": 4 * PIECE_BYTES,
     "core.queue.sql.sets.SMALL_BYTES": PIECE_BYTES,
     "features.copies.kept_queue.STEP_BYTES": 8 * PIECE_BYTES,
     "features.copies.parts.PART_BYTES": PIECE_BYTES,
-    "simulation.relay.PASS_BYTES_MAX": 4 * PIECE_BYTES,
+    "simulation.relay.KEPT_BYTES_MAX": 4 * PIECE_BYTES,
 }
 """Values for the constants that decide what a large message is."""
 LEAVING = ("kill", "kill", "kill", "leave", "leave", "forget"), {"copies"}
