@@ -38,7 +38,7 @@ PUBLISHED_NAMES = """
     rfc routing security senders sendmail sinks tables testing-failover
 """
 """The pages of earlier releases, whose names are in runbooks and bookmarks."""
-OPERATOR_WORDS_MAX = 38_000
+OPERATOR_WORDS_MAX = 37_000
 """About as much as a person reads in an afternoon."""
 
 
@@ -138,7 +138,7 @@ def test_every_page_is_in_one_of_five_groups() -> None:
 
 def test_operators_can_read_their_written_pages_in_an_afternoon() -> None:
     names = {f"{name}.md" for group, names in GROUPS.items() if group != "For developers" for name in names}
-    pages = [ROOT / "README.md", *(ROOT / "docs" / name for name in names - {*RENDERERS, "rfc.md"})]
+    pages = [ROOT / "docs" / name for name in names - {*RENDERERS, "rfc.md"}]
     assert sum(len(page.read_text("utf-8").split()) for page in pages) <= OPERATOR_WORDS_MAX
 
 

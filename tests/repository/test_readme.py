@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.tools.demo.cluster import find_port
+from tests.long_form import FULL
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
@@ -28,8 +29,9 @@ SHARE_OFF_MAX = 0.12
 
 
 @pytest.fixture
-def desk(tmp_path: Path) -> Path:
+def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder from which the commands work as they stand."""
+    monkeypatch.setenv("PATH", str(Path(sys.prefix, "bin")), prepend=os.pathsep)
     (tmp_path / ".venv").symlink_to(Path(sys.prefix))
     (tmp_path / "deploy").symlink_to(ROOT / "deploy")
     return tmp_path
@@ -64,9 +66,11 @@ def test_the_readme_names_the_two_commands_first() -> None:
 
 
 @pytest.mark.slow
-def test_the_commands_lead_to_a_sent_message_and_a_routing_table(desk: Path) -> None:
+def test_the_commands_lead_to_a_sent_message_and_a_routing_table(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if FULL:  # the short form uses the installation of the tests, because pip fetches every library
+        monkeypatch.setenv("PATH", install(COMMANDS[2], desk))
     smart_host = f"127.0.0.1:{find_port(set())}"
-    host, init, start, status, send, routes = (command.replace(SMART_HOST, smart_host) for command in COMMANDS[2:])
+    host, init, start, status, send, routes = (command.replace(SMART_HOST, smart_host) for command in COMMANDS[3:])
     assert smart_host in host
     assert smart_host in init
     with background(host, desk, desk / "received"):
@@ -80,7 +84,14 @@ def test_the_commands_lead_to_a_sent_message_and_a_routing_table(desk: Path) -> 
     assert "To: ann@example.org" in (desk / "received").read_text()
     assert describe_table(table) == describe_table(README)
     assert "`smtpmesh init mx2 --from mx1`" in README
-    succeed(".venv/bin/smtpmesh init mx2 --from mx1", desk)
+    succeed("smtpmesh init mx2 --from mx1", desk)
+
+
+def install(command: str, desk: Path) -> str:
+    """Run the line with pip in a clone of the checkout, and return the PATH that it leaves to the reader."""
+    succeed(f"git clone --quiet {ROOT} clone", desk)
+    script = f'cd clone && {command} >&2 && test "$(command -v smtpmesh)" -ef build/venv/bin/smtpmesh && echo "$PATH"'
+    return subprocess.check_output(["bash", "-c", script], cwd=desk, text=True).strip()
 
 
 def describe_table(text: str) -> tuple[list[str], list[str]]:

@@ -23,14 +23,14 @@ STEPS = {
     Step.OBSERVE: "goes to another exit after 3 s, unless the host accepts other mail",
     Step.THROTTLE: "waits until the relay has slowed down; it never bounces for this",
 }
-HOLDS = {
-    About.SENDER: "is held for this sender after 2 such messages in a row",
-    About.ACCOUNT: "is held on all relays after 2 such messages in a row",
-    About.ADDRESS: "is held on this relay after 2 such messages in a row",
-    About.HOST: "is held on this relay after 2 such messages in a row",
+CONSEQUENCES = {
+    About.SENDER: "is suspended for this sender after 2 such messages in a row",
+    About.ACCOUNT: "is suspended on all relays after 2 such messages in a row",
+    About.ADDRESS: "is suspended on this relay after 2 such messages in a row",
+    About.HOST: "is suspended on this relay after 2 such messages in a row",
     About.RATE: "is throttled",
     About.CONNECTIONS: "gets fewer connections",
-    About.UNKNOWN: "is held after 3 such messages in a row: for their sender, or for everybody if they have 3 senders",
+    About.UNKNOWN: "is suspended after 3 such messages in a row: for their sender, or for all if they have 3 senders",
 }
 """What happens to a smart host, by what its reply is about."""
 
@@ -104,11 +104,11 @@ def _read_lines() -> Iterator[str]:
 def _describe(reading: Reading, code: int) -> dict[str, Any]:
     """Return the reading of a reply, and what follows from it for the message and for the host."""
     about, limited = reading.about, reading.about in ABOUT_A_LIMIT
-    host = "gets a new connection" if reading.per_session else HOLDS.get(about, "is used as before")
+    host = "gets a new connection" if reading.per_session else CONSEQUENCES.get(about, "is used as before")
     if reading.from_destination and blames_address(reading):
         message = "goes to a fallback host of its route, or else is offered to one other relay, and then waits"
         host = "is avoided by this relay if that repeats"
-    elif not limited and (reading.stage is Stage.CONNECT or (code == 421 and about in HOLDS)):
+    elif not limited and (reading.stage is Stage.CONNECT or (code == 421 and about in CONSEQUENCES)):
         message = "goes to another next hop at once, or waits; it never bounces for this"
         host = "is paused after 3 refused sessions in a row, or after a refused login"
     elif reading.from_destination:

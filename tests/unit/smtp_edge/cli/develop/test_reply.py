@@ -14,7 +14,7 @@ from smtp_edge.cli import cli
 def test_it_shows_the_reading_the_phrase_and_what_follows() -> None:
     result = CliRunner().invoke(cli, ["reply", "454 Daily message quota exceeded", "--at", "dot"])
     assert result.exit_code == 0
-    for words in ("account", '"daily message quota"', "goes to another exit at once", "held on all relays"):
+    for words in ("account", '"daily message quota"', "goes to another exit at once", "suspended on all relays"):
         assert words in result.output
 
 
