@@ -33,7 +33,7 @@ from smtp_edge.config.worker_files import number_file
     "--from",
     "parent",
     type=EXISTING_FOLDER,
-    help="Join the cluster of the node in this folder, which must hold ca.key, instead of creating a new cluster. Its "
+    help="Join the cluster of the node in this folder, which must have ca.key, instead of creating a new cluster. Its "
     "cluster.toml with the files that it names, or else its smart hosts, routes and client restrictions are copied.",
 )
 @WORKERS
@@ -182,7 +182,7 @@ AUTHORITY = click.option(
     "parent",
     type=EXISTING_FOLDER,
     required=True,
-    help="Folder that holds the cluster's ca.crt and ca.key.",
+    help="Folder with the cluster's ca.crt and ca.key.",
 )
 
 
