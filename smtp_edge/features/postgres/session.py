@@ -85,6 +85,7 @@ class Sessions:
         self.stamps, self.incarnation = stamps, incarnation
         self._first_stamp = 0
         """The stamp with which this process has last taken the queue, or 0 before that."""
+        self._was_dead = False
         self.voided = 0
         """The number of claims of earlier processes that were released then."""
         self.token_min = 0
@@ -153,13 +154,14 @@ class Sessions:
         """End any takeover of the queue by other relays, and return what is left of it."""
         self.token_min = self.stamps.issue(0)
         connection.execute(BEGIN_LOCALLY)
-        (was_dead,) = connection.execute("SELECT ended_by != '' FROM writer FOR UPDATE").fetchone()
+        self._was_dead |= connection.execute("SELECT ended_by != '' FROM writer FOR UPDATE").fetchone()[0]
         connection.execute("UPDATE writer SET ended_by = ''")
         claimed = connection.execute(f"SELECT queue_id, copy, token FROM delivery WHERE state = '{CLAIMED}'").fetchall()
         (newest_id,) = connection.execute("SELECT coalesce(max(queue_id), '') FROM entry").fetchone()
-        if was_dead:
+        if self._was_dead:
             upgrade_queue(connection)  # another relay may have held the mail
         totals = count_everything(connection)
         register(connection, self._name)
         connection.execute("COMMIT")
+        was_dead, self._was_dead = self._was_dead, False  # only now, because the commit may have got no answer
         return Remainder({(queue_id, copy): token for queue_id, copy, token in claimed}, newest_id, was_dead, totals)

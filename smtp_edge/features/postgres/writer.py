@@ -112,9 +112,8 @@ class PostgresWriter(GroupCommitWriter):
             async with within(PUT_WAIT_S):
                 return await super().submit(change)
         except TimeoutError:
-            error = (
-                trouble.error if (trouble := self.trouble) is not None else StoreError("the queue's database is slow")
-            )
+            trouble = self.trouble
+            error = trouble.error if trouble is not None else StoreError("the queue's database is slow")
             was_sent = any(job.change is change for job in self._unanswered)
             raise (StoreDoubt(str(error)) if was_sent else error) from None
 

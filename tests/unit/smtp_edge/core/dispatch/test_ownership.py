@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from router.decision import OutcomeKind
+from smtp_edge.core.dispatch.class_queues import WaitingDelivery
 from smtp_edge.core.dispatch.schedule import scheduler
 from smtp_edge.core.send.attempt import AttemptResult
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, refused, until
@@ -60,3 +61,20 @@ async def test_a_withheld_message_goes_when_the_store_is_sure(tmp_path: Path, mo
         sure = True
         await until(lambda: bench.counters.relayed == 1)
         assert bench.counters.deferred == 0
+
+
+async def test_a_delivery_can_be_claimed_again_while_the_attempt_of_its_void_claim_runs(tmp_path: Path) -> None:
+    async with Bench(tmp_path, Ordered("host:a")) as bench:
+        bench.client.gate = asyncio.Event()
+        await bench.acceptor.accept(message())
+        await until(lambda: len(bench.client.attempts) == 1)
+        active = bench.dispatcher._active
+        (void,) = active
+        assert bench.dispatcher.forget(lambda _: False) == [void.claim]
+        assert bench.dispatcher.forget(lambda _: True) == bench.dispatcher.forget(lambda _: False) == []
+        again = WaitingDelivery(void.claim, 0.0)
+        active.enter(again)
+        active.leave(void)
+        assert (list(active), active.count(void.claim.delivery.class_id)) == ([again], 1)
+        active.leave(again)
+        bench.client.gate.set()

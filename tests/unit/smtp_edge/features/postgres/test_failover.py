@@ -18,11 +18,14 @@ from smtp_edge.base.storage.errors import StoreAway, StoreError
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import Claim, utc_now
 from smtp_edge.core.queue.ownership import OwnershipObserver
+from smtp_edge.core.queue.sql.read import count_everything
 from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new
 from tests.unit.smtp_edge.features.postgres.test_takeover import until
 
 pytest.importorskip("psycopg")
+from smtp_edge.features.postgres import session
+from smtp_edge.features.postgres.connection import PostgresConnection
 from smtp_edge.features.postgres.stamps import Stamps
 from smtp_edge.features.postgres.store import PostgresStore
 from smtp_edge.features.postgres.tables import build_script
@@ -197,6 +200,24 @@ async def test_a_new_session_an_earlier_release_and_another_database_are_no_loss
         await (await relay.start(server, server.url(database))).put(build_new())
         await relay.start(server, server.url())
     assert list_losses(entries) == []
+
+
+@real
+async def test_mail_that_others_took_over_is_dropped_although_the_first_recovery_got_no_answer(
+    server: PostgreSQL, database: str, relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = await relay.start(server, server.url(database))
+    relay.node.claims = list((await store.put(build_new())).claims)
+
+    def commit_and_hang_up(connection: PostgresConnection) -> None:
+        monkeypatch.setattr(session, "count_everything", count_everything)
+        connection.execute("COMMIT")
+        connection.hang_up()
+
+    monkeypatch.setattr(session, "count_everything", commit_and_hang_up)
+    server.query("UPDATE mx1.writer SET ended_by = 'mx2'; DELETE FROM mx1.delivery; DELETE FROM mx1.entry", database)
+    await until(lambda: relay.node.sessions)
+    assert relay.node.claims == []
 
 
 def test_two_losses_are_shown_as_one_span_for_a_day(tmp_path: Path) -> None:

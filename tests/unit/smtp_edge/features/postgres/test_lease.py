@@ -148,3 +148,11 @@ def test_an_old_suspicion_of_gossip_does_not_hasten_a_later_death(watch):
     watch.database.sessions.clear()
     watch.run(2 * BEAT_S)
     assert watch.dead == []
+
+
+def test_after_a_lost_connection_the_others_get_time_to_reconnect(watch):
+    watch.lease._patience_s = lease_module.RECONNECT_S
+    watch.run(lease_module.RECONNECT_S - BEAT_S)
+    assert watch.dead == []
+    watch.run(BEAT_S)
+    assert watch.dead == ["other"]
