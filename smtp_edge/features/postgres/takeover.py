@@ -29,6 +29,7 @@ from smtp_edge.core.queue.sql.insert import (
     NOTE_COLUMNS,
     accept_key,
     add_note,
+    release_older_keys,
 )
 from smtp_edge.core.queue.sql.maintain import forget
 from smtp_edge.core.queue.sql.rows import (
@@ -104,6 +105,8 @@ class TakeOver(Change[TakenOver]):
         history = cursor.execute("SELECT queue_id FROM entry WHERE queue_id = ANY(%s)", (list(sizes),)).fetchall()
         for some in split_rows([queue_id for (queue_id,) in history]):
             forget(connection, totals, some)
+        keys = f"SELECT accept_key, document FROM {source}.entry WHERE queue_id = ANY(%s) AND accept_key IS NOT NULL"
+        release_older_keys(connection, dict(cursor.execute(keys, (list(sizes),)).fetchall()))
         self._move(cursor, source, list(sizes))
         for class_id, received_us, state in cursor:
             totals.add(class_id, received_us, "", state)
@@ -127,7 +130,7 @@ class TakeOver(Change[TakenOver]):
     def _move(self, cursor: Cursor, source: str, queue_ids: list[str]) -> None:
         """Move the messages with one statement, which returns the class, time and state of each delivery.
 
-        Claims are released as at the start of a relay. If this queue already has an entry with the same transfer key,
+        Claims are released as at the start of a relay. If this queue still has an entry with the same transfer key,
         the moved entry loses its key.
         """
         known = "EXISTS (SELECT 1 FROM entry e WHERE e.accept_key = m.accept_key)"

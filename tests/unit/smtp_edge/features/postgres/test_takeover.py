@@ -26,6 +26,7 @@ from smtp_edge.core.queue.sql.wait_rows import decode_policy
 from smtp_edge.features.postgres.heartbeats import DEAD_S, GAP_S, Heartbeats
 from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new
+from tests.unit.smtp_edge.core.queue.custody_contract import build_transfer
 from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import spooled
 
 pytest.importorskip("psycopg")
@@ -297,6 +298,18 @@ async def test_what_the_dead_relay_had_sent_to_another_one_is_not_sent_again(sta
     history = await heir.history(sent.entry.queue_id)
     assert history is not None
     assert history.notes[-1].detail == f"mx2 has it as {received.entry.queue_id}"
+
+
+@pytest.mark.peer("initdb")
+async def test_an_heir_that_had_passed_the_mail_on_answers_for_the_later_transfer(start: Start) -> None:
+    dead, heir = [await start(name) for name in ("mx1", "mx2")]
+    later = build_transfer(3)
+    await heir.put(build_transfer(1), accept_token="t")
+    await dead.put(later, accept_token="t")
+    await dead.close()
+    heir.suspect("mx1")
+    await until(lambda: heir.on_ownership.taken == {"mx1": 1})  # type: ignore[attr-defined]
+    assert await heir.find_accepted(build_transfer(3), "t") == later.entry.queue_id
 
 
 @pytest.mark.peer("initdb")
