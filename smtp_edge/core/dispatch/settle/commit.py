@@ -266,10 +266,9 @@ class ClaimCommitter:
 
     async def _store(self, settlements: Sequence[Settlement]) -> Settled:
         """Commit outcomes. If their reports are all events, and memory has room, these are stored as claimed."""
-        are_events = [new.entry.has_events for settlement in settlements for new in settlement.reports]
-        claim = (
-            bool(are_events) and all(are_events) and self._active.admits([(EVENTS_CLASS, NORMAL, 0)] * len(are_events))
-        )
+        reports = [new for settlement in settlements for new in settlement.reports]
+        lanes = [(EVENTS_CLASS, NORMAL, 0) for new in reports if new.entry.has_events]
+        claim = 0 < len(lanes) == len(reports) and self._active.admits(lanes)
         return await self._context.store.settle(settlements, claim_reports=claim)
 
     async def _park(self, waiting: WaitingDelivery, answer: Unreachable, asked_at: float) -> None:
@@ -352,17 +351,17 @@ class ClaimCommitter:
                 await asyncio.sleep(RETRY_S)
 
     def _note_written(self, ends: Sequence[tuple[WaitingDelivery, Settlement]], settled: Settled) -> None:
-        """Count stored outcomes for reports, remove their deliveries from memory, and have their reports sent."""
-        context, at = self._context, self._context.clock()
-        for waiting, end in ends if settled.was_stored else ():  # the store has counted what was cut through
-            if not (waiting.early and end.state is DeliveryState.DEFERRED):  # an early offer is no deferral
-                context.store.tally.add_settled(waiting.claim, end, at)
+        """Remove deliveries from memory after their outcomes are stored, have their reports sent, and count them."""
         for _, alike in itertools.groupby(ends, lambda pair: pair[0].lane_key):
             self._note_settled(list(alike))
         if settled.claims:
             self._submit(settled.claims)
         elif any(end.reports for _, end in ends):
             self._fetcher.note_unclaimed()
+        tally, at = self._context.store.tally, self._context.clock()
+        for waiting, end in ends if settled.was_stored else ():  # the store has counted what was cut through
+            if not (waiting.early and end.state is DeliveryState.DEFERRED):  # an early offer is no deferral
+                tally.add_settled(waiting.claim, end, at)
 
     def _note_settled(self, settled: Sequence[tuple[WaitingDelivery, Settlement]]) -> None:
         """Remove deliveries of one class from memory after their outcomes are stored; update counters and sinks."""
