@@ -1,4 +1,4 @@
-"""Replace a small file in one step: a crash or a power cut leaves the old content or the new one, never a part."""
+"""Changes small files and folders durably: a crash or a power cut leaves the old content or the new, never a part."""
 
 from __future__ import annotations
 
@@ -31,6 +31,21 @@ def replace_file(path: Path, content: bytes, *, mode: int, owner: tuple[int, int
         draft.unlink(missing_ok=True)
         raise
     sync_folder(path.parent)
+
+
+def remove_file(path: Path) -> None:
+    """Remove a file if it exists, so that a power cut cannot bring it back. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError):
+        path.unlink()
+        sync_folder(path.parent)
+
+
+def create_folder(folder: Path) -> None:
+    """Create a private folder and its parents durably, unless they exist. Raises OSError."""
+    missing = [path for path in (folder, *folder.parents) if not path.exists()]
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    for path in missing:
+        sync_folder(path.parent)
 
 
 def sync_folder(folder: Path) -> None:

@@ -25,6 +25,7 @@ from typing import Protocol
 
 import structlog
 
+from gossip.durable_file import create_folder, remove_file, sync_folder
 from gossip.transport.recall import Recalled
 from smtp_edge.base.storage.errors import StoreFull
 from smtp_edge.config.own_classes import EXPANSION
@@ -86,8 +87,9 @@ def order_hold(data_dir: Path) -> None:
 
     Raises OSError.
     """
-    data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    create_folder(data_dir)
     (data_dir / FILE).touch(mode=0o600)
+    sync_folder(data_dir)
 
 
 async def begin_run(
@@ -127,7 +129,7 @@ async def begin_run(
             await runs.begin(run, restored)
         except StoreFull as error:  # after a restore, the mail that this run accepts is then held
             log.warning("queue.run_not_recorded", reason=str(error))
-    order.unlink(missing_ok=True)
+    remove_file(order)
 
 
 def _read(answers: Sequence[Recalled]) -> list[KeptMemo]:

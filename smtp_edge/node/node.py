@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import grpc
 import structlog
 
+from gossip.durable_file import create_folder
 from gossip.linkstate import NodeId, NodeInfo, Snapshot, WaitingMail
 from gossip.pki.expiry import CertificateEnd
 from gossip.pki.identity import Identity
@@ -176,7 +177,7 @@ class Node:
 
     def _build_queue(self) -> None:
         data_dir, queue = self.settings.node.data_dir, self.settings.queue
-        blame("node.data_dir", lambda: data_dir.mkdir(parents=True, exist_ok=True, mode=0o700))
+        blame("node.data_dir", lambda: create_folder(data_dir))
         self._queue_ids = QueueIds(self.identity.node_id, self.world.rng())
         self._copies_record = blame("node.data_dir", lambda: load_record(data_dir / "queue"))
         if queue.copies > 1 and self._copies_record is None:

@@ -27,7 +27,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Literal
 
 from msgspec.structs import replace
@@ -78,7 +77,7 @@ from smtp_edge.simulation.gossip.network import Network
 from smtp_edge.simulation.gossip.world import GossipWorld
 from smtp_edge.simulation.health import check_health
 from smtp_edge.simulation.ledger import Endpoint, Ledger
-from smtp_edge.simulation.machine.disk import COMMIT_S, Disk, create_root
+from smtp_edge.simulation.machine.disk import COMMIT_S, Disk
 from smtp_edge.simulation.relay import OPERATOR, SimulatedRelay
 from smtp_edge.simulation.runner import Runner
 from smtp_edge.simulation.settings import QUEUE, adapt
@@ -193,7 +192,6 @@ class Mesh:
         """The failures that are planned and have not happened yet."""
         self.played: list[Fault] = []
         """The random faults that the last call of `play_faults` has scheduled."""
-        self._root: TemporaryDirectory[str] | None = None
 
     # -- declaring the cluster and its clients -------------------------------------------------------------------------
 
@@ -759,8 +757,6 @@ class Mesh:
         if self._built:
             self._clock.close()
         self._runner.close()
-        if self._root is not None:
-            self._root.cleanup()
 
     def __enter__(self) -> Mesh:
         return self
@@ -1073,9 +1069,8 @@ class Mesh:
         environment = Environment(
             self._clock, self._topology, self._audit, self._strategy, self._router, self._records, self._capacity_noise
         )
-        self._root = create_root()
         for plan in plans:
-            disk = Disk(Path(self._root.name), self._commit_s)
+            disk = Disk(self._runner.syncs, self._commit_s)
             relay = SimulatedRelay(plan, environment, disk, random.Random(self._rng.getrandbits(64)))
             self.relays[plan.name] = environment.machines[plan.node_id] = relay
             self._topology.servers[relay.server.hop.id] = relay.server

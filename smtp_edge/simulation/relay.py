@@ -26,6 +26,7 @@ from router.policy import RouteTable
 from smtp_edge.admin.responses.drain_progress import read_progress
 from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.base.storage.spool import write_whole
 from smtp_edge.config.diff import hold_back
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.config.routes import build_table
@@ -36,6 +37,7 @@ from smtp_edge.control.overrides import OrderError
 from smtp_edge.control.overrides_file import OrdersError
 from smtp_edge.control.queue_commands import QueueOrderError
 from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.receive.data.writer import KEPT_BYTES_MAX
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.envelope import Client, ReceivedMessage
 from smtp_edge.features.senders.stops import StopError
@@ -51,6 +53,7 @@ from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 from smtp_edge.simulation.machine.process import Process
 from smtp_edge.simulation.machine.store import SimulatedStore
 from smtp_edge.simulation.recording import Recorder
+from smtp_edge.simulation.smtp.client import BUSY
 from smtp_edge.simulation.smtp.message import Parcel
 from smtp_edge.simulation.smtp.server import ModelledServer
 from smtp_edge.simulation.topology import MeshError, RelayPlan
@@ -100,6 +103,8 @@ class SimulatedRelay:
         self.process: Process
         self.running = False
         """True while there is a process, which may be starting, stopping or frozen."""
+        self.runs_command = False
+        """True while `use_queue` has the queue open."""
         self.ended_at = 0.0
         """When the last process ended."""
         self._counters: list[Counters] = []
@@ -143,11 +148,12 @@ class SimulatedRelay:
         self.process.end(partial(_clean_up, self.node, self.disk.detach()))
 
     def switch_off(self) -> None:
-        """Cut the power. Nothing answers, and writes that were not synced are lost."""
+        """Cut the power. Nothing answers, and writes that were not synced are lost, unless a command has the queue."""
         self.silent = self.server.silent = True
         self.kill()
         self.gossip.end()
-        self.disk.forget_unsynced()
+        if not self.runs_command:
+            self.disk.forget_unsynced()
 
     def freeze(self, duration_s: float) -> None:
         """Suspend the relay's process for `duration_s` seconds."""
@@ -210,9 +216,11 @@ class SimulatedRelay:
             store.close_files()
 
         process.create_task(run()).add_done_callback(lambda task: None if answer.done() else answer.set_result(task))
+        self.runs_command = True
         try:
             return (await answer).result()
         finally:
+            self.runs_command = False
             process.end(clean_up)
 
     def _create_process(self) -> Process:
@@ -326,7 +334,7 @@ class SimulatedRelay:
             refusal = DRAINED if self.draining else self.node.acceptor.admit(message.data.size_bytes)
             if refusal is not None:
                 return refusal
-        return await self.call(lambda node: node.acceptor.accept(message))
+        return await self.call(partial(_receive, message))
 
     async def accept_transfer(self, job: DeliveryJob, peer: str) -> Reply | None:
         """Accept a message from another relay."""
@@ -423,6 +431,17 @@ class PeerListener(ModelledServer):
     async def accept(self, job: DeliveryJob, client: str) -> Reply | None:
         """Hand a peer's message to the relay. Returns None if the relay dies before it replies."""
         return await self._relay.accept_transfer(job, client)
+
+
+async def _receive(message: ReceivedMessage, node: Node) -> Reply:
+    """Hand a message to the acceptor as a session does, which writes very large mail to a spool file as it arrives."""
+    if message.data.size_bytes > max(KEPT_BYTES_MAX, node.settings.queue.inline_bytes_max):
+        try:
+            data = await write_whole(node.settings.node.data_dir / "queue", message.data)
+        except StoreError:
+            return BUSY
+        message = dataclasses.replace(message, data=data)
+    return await node.acceptor.accept(message)
 
 
 async def _clean_up(node: Node, folder: Path) -> None:

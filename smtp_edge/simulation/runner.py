@@ -18,6 +18,7 @@ import structlog
 
 from smtp_edge.simulation.gossip.world import BEGIN_S
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop
+from smtp_edge.simulation.machine.syncs import Syncs
 from smtp_edge.simulation.topology import MeshError
 
 T = TypeVar("T")
@@ -38,6 +39,7 @@ class Runner:
         """Create the loop. With `logs`, relays log as structlog is configured; otherwise they are silent."""
         self.loop = VirtualTimeLoop(BEGIN_S)  # the time of the gossip
         self.loop.set_exception_handler(lambda _, context: self._fail(context.get("exception")))
+        self.syncs = Syncs()
         self._logs = logs
         self._main: asyncio.Task[Any] | None = None
         self._error: BaseException | None = None
@@ -66,19 +68,21 @@ class Runner:
         return self.loop.is_closed()
 
     def close(self) -> None:
-        """Cancel all tasks of the simulation, and close its event loop."""
+        """Cancel all tasks of the simulation, close its event loop and remove its disks."""
         self.loop.set_exception_handler(lambda *_: None)
         tasks = asyncio.all_tasks(self.loop)
         for task in tasks:
             task.cancel()
         self.run(_gather(tasks))
         self.loop.close()
+        self.syncs.close()
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         main = self.loop.create_task(work)
         self._main = main
         try:
-            with _rare_collections(), contextlib.nullcontext() if self._logs else self._silent_logs():
+            logs = contextlib.nullcontext() if self._logs else self._silent_logs()
+            with _rare_collections(), self.syncs.watching(), logs:
                 self.loop.run_until_complete(self._main)
         except asyncio.CancelledError:
             if self._error is None:

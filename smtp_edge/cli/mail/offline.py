@@ -12,6 +12,7 @@ from typing import TypeVar
 import click
 from msgspec.structs import replace
 
+from gossip.durable_file import remove_file
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, fail, load_for_reading, warnings_only
 from smtp_edge.cli.shared.tables import count_of
@@ -65,7 +66,7 @@ def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]
     async def run() -> T:
         try:
             await store.open()
-            (settings.node.data_dir / ROUTES_FILE).unlink(missing_ok=True)  # first, because `work` may fail halfway
+            remove_file(settings.node.data_dir / ROUTES_FILE)  # first, because `work` may fail halfway
             return await work(store)
         finally:
             await store.close()

@@ -24,6 +24,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from gossip.durable_file import create_folder, remove_file
 from gossip.linkstate import NodeId
 from smtp_edge.core.queue.sql.insert import insert_all
 from smtp_edge.core.queue.sql.rows import Row, split_rows
@@ -125,7 +126,7 @@ class KeptQueue:
 
     def __init__(self, folder: Path, queue: str) -> None:
         self.queue, self._folder = queue, folder
-        folder.mkdir(mode=0o700, exist_ok=True)
+        create_folder(folder)
         self._connection = sqlite3.connect(folder / f"{queue}{SUFFIX}", isolation_level=None, check_same_thread=False)
         self._opening: pb.Opening | None = None
         """The request that began the current session. Only that session may change the copies."""
@@ -406,10 +407,10 @@ class KeptQueue:
         self._connection.close()
 
     def remove(self) -> None:
-        """Close and delete the file."""
+        """Close and delete the file durably: copies that a power cut brought back could be delivered again."""
         self.close()
         for suffix in _FILE_SUFFIXES:
-            (self._folder / f"{self.queue}{SUFFIX}{suffix}").unlink(missing_ok=True)
+            remove_file(self._folder / f"{self.queue}{SUFFIX}{suffix}")
 
     def _advance(self, event: Event) -> KeptState:
         return replace(self.state, phase=KEEPER_TRANSITIONS[self.state.phase, event])

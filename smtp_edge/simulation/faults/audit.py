@@ -1,11 +1,14 @@
 """Checks the promises of docs/queue-internals.md from outside the relays: by the network, and by the disks.
 
     lost       every recipient that got 250 has reached a host, has bounced, was removed, or is on a disk
+    unsynced   a power cut now would undo no commit, and would affect neither stored mail data nor a file of state
+    damaged    next hops get the mail data that the client has sent
+    bounced    mail does not expire before its lifetime is over, and does not bounce for the refusal of other mail
     uncopied   with `copies = 2`, waiting mail is on the disks of two machines
     doubled    mail arrives once, and not at all if it was refused or removed, or while it is held
     rule       mail keeps to the tags, `transit` and `tls_min` of its route, to stops and to moves (`rules.py`)
     limit      senders get neither more nor less than their limits (`rules.py`)
-    stuck      when the faults have ended, all mail is delivered, or held for a reason
+    stuck      when the faults have ended, all mail is delivered, has expired, or is held for a reason
     silent     `health` is not OK at a relay whose mail waits for the operator
     event      each recipient has its final delivery event
     stranded   due mail does not wait while it has a path (`stranding.py`)
@@ -15,7 +18,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -29,9 +32,9 @@ from smtp_edge.simulation.faults.excuses import ORDERED, SENDING_S, Disks, Endin
 from smtp_edge.simulation.faults.history import FaultHistory
 from smtp_edge.simulation.faults.rules import Offer, Rules
 from smtp_edge.simulation.ledger import Endpoint, Ledger
-from smtp_edge.simulation.machine.contents import FINAL_EVENTS, Content, StoredParcel
+from smtp_edge.simulation.machine.contents import FINAL_EVENTS, Content, StoredParcel, find_unsynced
 from smtp_edge.simulation.relay import SimulatedRelay
-from smtp_edge.simulation.smtp.message import Parcel, is_report, read_parcels
+from smtp_edge.simulation.smtp.message import Parcel, is_report, read_bounced, read_content, read_parcels
 from smtp_edge.simulation.topology import Topology
 
 REPEAT = "already have it"
@@ -94,6 +97,10 @@ class Audit:
         """For each parcel, the time at which a smart host last answered it with 4yz."""
         self.held: set[Parcel] = set()
         """The parcels that `queue hold` has confirmed, until the operator begins to release them."""
+        self.clock_steps_s = 0.0
+        """The sum of the steps by which faults have set wall clocks, which can make mail expire early or late."""
+        self._refused = defaultdict[str, set[Parcel]](set)
+        """For each enhanced status code, the parcels that a smart host has refused with it."""
         self._by_id: dict[str, SimulatedRelay] = {}
         self._offered: set[Parcel] = set()
         self._accepted: set[Parcel] = set()
@@ -169,6 +176,8 @@ class Audit:
         self.ledger.attempts += 1
         if hop.kind is HopKind.PEER:
             self.excuses.record_transfer(job.queue_id, self._find_relay(hop.name), read_parcels(job.envelope, job.data))
+        if self.is_watching and job.data.path is not None:  # the file may be gone before the next check
+            self._check_syncs(self._find_relay(client))
         if self.is_watching and not is_report(job.envelope):
             for parcel in read_parcels(job.envelope, job.data):
                 text = self.rules.check_attempt(self._find_relay(client), hop, job.queue_id, parcel)
@@ -179,6 +188,8 @@ class Audit:
         parcels, sender = read_parcels(job.envelope, job.data), self._find_relay(client)
         host = self._topology.hosts.get(hop.name) if hop.kind is not HopKind.PEER else None
         ending = Ending(sender, job.queue_id, self._now() + (host.reply_delay_s if host else 0.0))
+        if self.is_watching:
+            self._check_content(job, parcels)
         if job.transfer is not None:
             peer = self._find_relay(hop.name)
             self.ledger.transferred(job.transfer.trace, hop.name)
@@ -207,6 +218,7 @@ class Audit:
         for parcel, reply in zip(parcels, replies, strict=False):
             if reply is not None and not reply.positive:
                 self.deferred_at[parcel] = self._now()
+                self._refused[reply.status].add(parcel)
                 if is_report(job.envelope) and not reply.transient:  # a bounce that bounces is dropped
                     self._end(Ending(self._find_relay(client), job.queue_id, self._now()), [parcel])
 
@@ -233,14 +245,24 @@ class Audit:
         self.excuses.look(disks)
         return disks
 
-    def record_lost_disk(self, relay: SimulatedRelay) -> None:
-        """Record that the disk of a relay is about to be destroyed."""
-        items = list(self.look()[relay])
+    def check_export(self, relay: SimulatedRelay) -> None:
+        """Check that an export which has reported success has left no mail in the queue."""
+        if left := [item.parcel for item in relay.read_queue()]:
+            self._report("doubled", f"was exported, and is still at {relay.name}", left)
+
+    @contextmanager
+    def losing_disk(self, relay: SimulatedRelay) -> Iterator[None]:
+        """Record that the block replaces the disk of a relay. Mail that a backup brings back may not be lost."""
+        items, excused = list(self.look()[relay]), set(self.excuses.losses)
         self.ledger.destroyed.update(item.parcel.name for item in items if item.content is not Content.EVENT)
         unwritten = (parcel for parcel, ending in self._ended.items() if ending.relay is relay)
         if relay.settings.events.url:  # the event of mail that has just left may not be on the disk yet
             items += [StoredParcel(self._find_event(parcel), "", 0, Content.EVENT) for parcel in unwritten]
         self.excuses.record_lost_disk(relay, items)
+        yield
+        restored = {(item.queue_id, item.parcel) for item in relay.read_queue()}
+        for key in {(it.parcel, False) for it in items if (it.queue_id, it.parcel) in restored} - excused:
+            self.excuses.losses.pop(key, None)
 
     # -- checks --------------------------------------------------------------------------------------------------------
 
@@ -254,6 +276,7 @@ class Audit:
             if len(reasons) > len(self.excuses.repeats.get(parcel, ())):
                 self._report("doubled", f"has arrived although {reasons[-1]}", [parcel])
         for relay, items in disks.items():
+            self._check_syncs(relay)
             mail = {item.parcel for item in items if item.content is Content.MAIL} - self.rules.redirected
             if wrong := [parcel for parcel in mail if not self.rules.may_store(relay, parcel)]:
                 self._report("rule", f"is on the disk of {relay.name}, which its route excludes", wrong)
@@ -335,6 +358,22 @@ class Audit:
         if self.is_watching and wanted and relay.settings.queue.copies > 1 and self._now() >= self._sample_at:
             self._sample_at = self._now() + SAMPLE_S
             self._check_copies({other: other.read_disk() for other in self._relays.values()}, wanted)
+
+    def _check_syncs(self, relay: SimulatedRelay) -> None:
+        if not relay.runs_command and (paths := find_unsynced(relay.disk)):
+            self._report("unsynced", f"a power cut at {relay.name} would undo a change to {min(paths)}")
+
+    def _check_content(self, job: DeliveryJob, parcels: Sequence[Parcel]) -> None:
+        """Check that a message has the data that its client has sent, or that a bounce has a cause."""
+        content, offers = read_content(job.data), self.rules.offers
+        if job.envelope.envid in offers and content != offers[job.envelope.envid][0].message.data.inline:
+            self._report("damaged", "is sent with other mail data than its client has sent", parcels)
+        for parcel, status in read_bounced(content).items() if is_report(job.envelope) else ():
+            age_s = self._now() - offers[parcel.name][0].at + self.clock_steps_s
+            if status.startswith("4") and all(age_s < it.settings.queue.lifetime_s for it in self._relays.values()):
+                self._report("bounced", f"has expired at an age of {age_s:.1f} s", [parcel])
+            if status.startswith("5") and parcel not in self._refused.get(status, [parcel]):
+                self._report("bounced", f"has failed with {status}, which hosts gave only to other mail", [parcel])
 
     def _check_copies(self, disks: Disks, wanted: Collection[Parcel]) -> None:
         """Report the parcels among `wanted` that the loss of one machine would destroy without an excuse."""

@@ -43,8 +43,8 @@ class FaultInjector:
     def destroy(self, name: str, backup: Backup | None = None) -> None:
         """Switch off a relay, and replace its disk with `backup` or with an empty one."""
         self.silence(name)
-        self._audit.record_lost_disk(self._relays[name])
-        self.replace_disk(name, backup)
+        with self._audit.losing_disk(self._relays[name]):
+            self.replace_disk(name, backup)
 
     def replace_disk(self, name: str, backup: Backup | None = None) -> None:
         """Replace the disk of a relay that is down. Unlike `destroy`, this excuses no loss of mail."""

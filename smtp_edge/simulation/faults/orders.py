@@ -18,7 +18,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.wait import Holder
 from smtp_edge.node.node import Node
 from smtp_edge.simulation.faults.audit import Audit
@@ -74,7 +74,10 @@ class Operator:
     async def move(self, relay: SimulatedRelay, peer: SimulatedRelay) -> None:
         """Move all mail of a relay to another one."""
         request = pb.ChangeQueueRequest(action="move", all=True, to_node=peer.node_id)
-        await _call(relay, lambda node: Calls(node).answer("ChangeQueue", request, lambda: OPERATOR))
+        while page := await _call(relay, lambda node: Calls(node).answer("ChangeQueue", request, lambda: OPERATOR)):
+            if not page.after_id:
+                return
+            request.after_id, request.after_copy = page.after_id, page.after_copy
 
     async def move_to_class(self, relay: SimulatedRelay) -> None:
         """Move the mail of a relay to the class of its first route that has no policy."""
@@ -110,7 +113,7 @@ class Operator:
     async def flush(self, relay: SimulatedRelay) -> None:
         """Make the deferred mail of a relay due."""
         order = QueueOrder(OrderAction.RETRY, Selection(), OPERATOR, all=True)
-        await _call(relay, lambda node: node.queue_commands.carry_out(order))
+        await _call(relay, lambda node: node.queue_commands.carry_out_fully(order))
 
     async def finish(self) -> bool:
         """End the holds and stops that a fault has preserved or brought back. Return True if there were any."""
@@ -140,8 +143,18 @@ class Operator:
         """Run a queue command for some messages, and return the deliveries for which it has reported success."""
         selection = Selection(queue_ids=tuple(sorted({item.queue_id for item in items})))
         order = QueueOrder(action, selection, OPERATOR, class_id=class_id)
-        done = await _call(relay, lambda node: node.queue_commands.carry_out(order)) if selection.queue_ids else None
-        return set(done.changed) if done is not None else set()
+        changed = set[tuple[str, int]]()
+
+        async def carry_out(node: Node) -> None:
+            after: SearchPosition | None = FIRST
+            while after is not None:
+                page = await node.queue_commands.carry_out(order, after)
+                changed.update(page.changed)
+                after = page.after
+
+        if selection.queue_ids:
+            await _call(relay, carry_out)
+        return changed.copy()  # a killed process may still add to it
 
 
 async def _call(relay: SimulatedRelay, command: Callable[[Node], Awaitable[T]]) -> T | None:

@@ -15,6 +15,7 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
+from gossip.durable_file import remove_file
 from smtp_edge.admin.responses.drain_progress import read_progress
 from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.base.storage.errors import StoreError
@@ -82,7 +83,6 @@ class FaultPlayer:
         """For each condition, such as a certain relay being down, the number of overlapping faults that cause it."""
         self._originals: dict[tuple[object, ...], Callable[[], None]] = {}
         self._disk_users = defaultdict[str, asyncio.Lock](asyncio.Lock)
-        self._clock_was_set = False
         self._drained = {name for name, relay in relays.items() if relay.draining}
         """The relays that the test itself has drained."""
 
@@ -117,7 +117,8 @@ class FaultPlayer:
             if not (waiting or is_busy) and (self._now() - since >= LINGER_S or not any(disks.values())):
                 break
             if self._now() - since >= PATIENCE_S:
-                if stuck := [parcel for parcel in waiting if audit.deferred_at.get(parcel, -1.0) < since]:
+                deferred_at = {} if self._must_have_expired() else audit.deferred_at
+                if stuck := [parcel for parcel in waiting if deferred_at.get(parcel, -1.0) < since]:
                     raise audit.build_stuck_error(stuck, disks)
                 break
             if self._now() >= flush_at:
@@ -128,10 +129,15 @@ class FaultPlayer:
         healthy = [relay for relay in with_mail if not relay.alive or not any(map(_tells, await check_health([relay])))]
         audit.check_end(healthy, endpoint)
 
+    def _must_have_expired(self) -> bool:
+        """Return True if `PATIENCE_S` is enough for a message to expire, and then for its bounce."""
+        longest_s = max(it.settings.queue.lifetime_s + it.settings.queue.retry_max_s for it in self._relays.values())
+        return 2 * longest_s + self._audit.clock_steps_s < PATIENCE_S
+
     async def _retry_if_due_late(self) -> None:
         """Flush a relay's queue if long retry pauses or a changed clock could make deferred mail look stuck."""
         for relay in self._relays.values():
-            if self._clock_was_set or relay.settings.queue.retry_max_s > PATIENCE_S / 3:
+            if self._audit.clock_steps_s or relay.settings.queue.retry_max_s > PATIENCE_S / 3:
                 await self._operator.flush(relay)
 
     async def _play(self, fault: Fault) -> None:
@@ -189,7 +195,7 @@ class FaultPlayer:
             case FaultKind.LOST_REPLIES:
                 await self._lose_replies(relay, fault.for_s)
             case FaultKind.CLOCK_STEP:
-                self._clock_was_set = True
+                self._audit.clock_steps_s += 2 * abs(fault.amount_s)
                 relay.wall_offset_s += fault.amount_s
                 await asyncio.sleep(fault.for_s)
                 relay.wall_offset_s -= fault.amount_s
@@ -391,7 +397,7 @@ class FaultPlayer:
 
     async def _export(self, fault: Fault, source: SimulatedRelay, target: SimulatedRelay) -> None:
         """Move the queue of one relay to another one, or to the same one, as the manual says."""
-        path, audit = source.disk.folder.with_name(f"export-{fault.number}-{source.name}"), self._audit
+        name, audit = f"export-{fault.number}", self._audit
         async with contextlib.AsyncExitStack() as stack:
             if source.settings.queue.copies > 1:
                 await stack.enter_async_context(self._one_copy(source))
@@ -404,17 +410,19 @@ class FaultPlayer:
                 audit.in_hand.update(parcels)
                 audit.rules.redirected.update(parcels)
                 try:
-                    await source.use_queue(lambda store: export_mail(store, path, source.wall()))
+                    await source.use_queue(lambda store: export_mail(store, source.disk.folder / name, source.wall()))
+                    audit.check_export(source)
                 except StoreError:
                     audit.excuses.grant(Excuse.EXPORT, parcels)
+                path = source.disk.copy_durable() / name  # the power may fail as soon as the command has ended
                 for item in stored:
                     audit.excuses.record_ending(Ending(source, item.queue_id, self._now()), [item.parcel])
             await asyncio.sleep(fault.for_s / 2)
-        while path.exists():
+        while path.exists() and path.stat().st_size:
             async with self._down(target, FaultKind.STOP), self._disk_users[target.name]:
                 with contextlib.suppress(StoreError):
                     await target.use_queue(lambda store: import_mail(store, path, target.wall()))
-                    (target.disk.folder / ROUTES_FILE).unlink(missing_ok=True)
+                    remove_file(target.disk.folder / ROUTES_FILE)
                     audit.excuses.record_import(target, stored)
                     if (target.disk.folder / HOLD_FILE).exists():  # `--hold` applies to all mail in the queue
                         audit.excuses.holds |= dict.fromkeys(parcels, Excuse.HELD_BACKUP)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import json
 import sqlite3
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -16,16 +17,20 @@ from typing import Any
 from smtp_edge.base.storage.spool import SPOOL
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import Claim, DeliveryState
+from smtp_edge.core.queue.folder.layout import LOCK
+from smtp_edge.core.queue.sql.peer_offers import FILE as OFFERS
 from smtp_edge.core.queue.sql.read import list_deliveries
 from smtp_edge.core.queue.sql.rows import FINAL_STATES
 from smtp_edge.features.copies.kept_queue import FOLDER, SUFFIX
+from smtp_edge.features.senders import journal
 from smtp_edge.simulation.machine.disk import Disk
 from smtp_edge.simulation.smtp.message import Parcel, read_bounced
 
 UNFINISHED = tuple(state for state in DeliveryState if not state.final)
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
-
-
+_PIECES = "SELECT queue_id, content FROM piece ORDER BY queue_id, number"
+VOLATILE = frozenset({f"queue/{LOCK}", f"queue/{OFFERS}", journal.FILE, journal.OLDER_FILE})
+"""The files that a relay does not sync. A power cut loses them like all others, and the promises must still hold."""
 FINAL_EVENTS = frozenset({"relayed", "delivered", "failed"})
 
 
@@ -59,30 +64,36 @@ def read_queue(disk: Disk) -> list[StoredParcel]:
     rows = _query(
         disk.open_queue(),
         "SELECT d.queue_id, d.copy, d.state, d.class_id, d.holds, d.recipients, json_extract(e.document, '$.envid'),"
-        " b.content, e.spool FROM body b CROSS JOIN delivery d USING (queue_id) CROSS JOIN entry e USING (queue_id)"
+        " b.content, e.spool, e.size_bytes"
+        " FROM body b CROSS JOIN delivery d USING (queue_id) CROSS JOIN entry e USING (queue_id)"
         f" WHERE d.state NOT IN ({_FINAL})",
     )
     return [
         item
-        for *row, name, content, file in rows
-        if file is None or (spool / file).exists()
+        for *row, name, content, file, size_bytes in rows
+        if file is None or ((spool / file).exists() and (spool / file).stat().st_size == size_bytes)
         for item in _list_items(row, name, content if name or not file else (spool / file).read_bytes(), is_copy=False)
     ]
 
 
 def read_copies(disk: Disk) -> list[StoredParcel]:
-    """Return the copies that a disk has of other relays' queues. A damaged file has none."""
+    """Return the copies that a disk has of other relays' queues. Only those count that have all their pieces."""
     columns = ", ".join(f"json_extract(d.columns, '$.{name}')" for name in ("state", "class_id", "holds", "recipients"))
     query = (
         f"SELECT d.queue_id, d.copy, {columns}, json_extract(json_extract(m.columns, '$.document'), '$.envid'),"
-        " p.content FROM message m JOIN delivery d USING (queue_id) JOIN piece p USING (queue_id)"
-        f" WHERE m.columns != '' AND p.number = 0 AND json_extract(d.columns, '$.state') NOT IN ({_FINAL})"
+        " json_extract(m.columns, '$.size_bytes') FROM message m JOIN delivery d USING (queue_id)"
+        f" WHERE m.columns != '' AND json_extract(d.columns, '$.state') NOT IN ({_FINAL})"
     )
-    rows = []
+    items = list[StoredParcel]()
     for path in sorted((disk.folder / FOLDER).glob(f"*{SUFFIX}")):
         with closing(sqlite3.connect(path)) as connection, suppress(sqlite3.DatabaseError):
-            rows += _query(connection, query)
-    return [item for *row, name, content in rows for item in _list_items(row, name, content, is_copy=True)]
+            rows, contents = _query(connection, query), defaultdict[str, bytes](bytes)
+            for queue_id, piece in connection.execute(_PIECES) if rows else ():
+                contents[queue_id] += piece
+            for *row, name, size_bytes in rows:
+                if len(contents[row[0]]) == size_bytes:
+                    items += _list_items(row, name, contents[row[0]], is_copy=True)
+    return items
 
 
 def read_claims(disk: Disk) -> list[Claim]:
@@ -91,6 +102,15 @@ def read_claims(disk: Disk) -> list[Claim]:
     if connection is None or not _query(connection, "SELECT 1 FROM body LIMIT 1"):
         return []
     return list_deliveries(connection, UNFINISHED, "", 2**31, disk.folder.joinpath)
+
+
+def find_unsynced(disk: Disk) -> set[str]:
+    """Return the paths that a power cut would affect, except `VOLATILE` files and spool files without an entry."""
+    paths = disk.find_unsynced() - VOLATILE
+    if spooled := {path for path in paths if path.startswith(f"queue/{SPOOL}/")}:
+        rows = _query(disk.open_queue(), "SELECT e.spool FROM body CROSS JOIN entry e USING (queue_id)")
+        paths -= spooled - {f"queue/{SPOOL}/{file}" for (file,) in rows}
+    return paths
 
 
 def _list_items(row: Sequence[Any], name: str, content: bytes, *, is_copy: bool) -> Iterator[StoredParcel]:
@@ -102,7 +122,7 @@ def _list_items(row: Sequence[Any], name: str, content: bytes, *, is_copy: bool)
         final = (event["data"] for event in events if event["type"] in FINAL_EVENTS)
         kind, parcels = Content.EVENT, [Parcel(data["sender"], data["recipient"]) for data in final]
     else:
-        kind, parcels = Content.BOUNCE, read_bounced(content)
+        kind, parcels = Content.BOUNCE, list(read_bounced(content))
     holders = tuple(hold[0] for hold in json.loads(holds or "[]"))
     return (StoredParcel(parcel, queue_id, copy, kind, state, class_id, holders, is_copy) for parcel in parcels)
 

@@ -1,7 +1,7 @@
 """Simulates a relay's disk with a real folder, which a test can make full, slow or faulty, back up and restore.
 
 Each process gets its own copy of the folder. A copy that is made between two callbacks is exactly what `kill -9` leaves
-behind, and nothing that the dead process still does can change it.
+behind, and nothing that the dead process still does can change it. A power cut leaves less (see `syncs`).
 """
 
 from __future__ import annotations
@@ -21,12 +21,10 @@ from unittest import mock
 
 from gossip.linkstate import NodeId
 from smtp_edge.core.queue.folder.layout import DATABASE
-from smtp_edge.core.queue.sql.peer_offers import FILE as OFFERS
+from smtp_edge.simulation.machine.syncs import Syncs
 
 COMMIT_S = 0.002
 """The duration of a commit on a healthy disk."""
-MEMORY_FOLDER = "/dev/shm"
-"""Where Linux keeps files in memory, so that a sync costs nothing."""
 
 
 class DiskFault(enum.Enum):
@@ -54,17 +52,11 @@ class Backup:
     memos: dict[NodeId, bytes] = field(default_factory=dict)
 
 
-def create_root() -> tempfile.TemporaryDirectory[str]:
-    """Create the temporary folder for all disks of a mesh, in memory if the system can do that."""
-    parent = MEMORY_FOLDER if os.access(MEMORY_FOLDER, os.W_OK) else None
-    return tempfile.TemporaryDirectory(prefix="smtpmesh-simulation-", dir=parent, ignore_cleanup_errors=True)
-
-
 class Disk:
-    """The simulated disk of one relay. Its contents are kept in a real folder below the folder `root`."""
+    """The simulated disk of one relay. Its contents are kept in a real folder below `syncs.root`."""
 
-    def __init__(self, root: Path, commit_s: float = COMMIT_S) -> None:
-        self._root = root
+    def __init__(self, syncs: Syncs, commit_s: float = COMMIT_S) -> None:
+        self._syncs = syncs
         self.folder = self._create_folder()
         """The real folder that has the disk's current contents. The path changes whenever a simulated process ends."""
         self.memos: dict[NodeId, bytes] = {}
@@ -95,12 +87,22 @@ class Disk:
         Returns the old folder, which the caller removes.
         """
         old, self.folder = self.folder, self._copy(self.folder)
+        self._syncs.move(old, self.folder)
         self.close()
         return old
 
     def forget_unsynced(self) -> None:
-        """Lose what was written without a sync, as a power cut does."""
-        (self.folder / "queue" / OFFERS).unlink(missing_ok=True)
+        """Lose what was written without a sync, as a power cut does. No process may be running."""
+        self._switch_to(self.copy_durable())
+
+    def find_unsynced(self) -> set[str]:
+        """Return the relative paths that a power cut would remove, change or bring back."""
+        return {path.relative_to(self.folder).as_posix() for path in self._syncs.find_unsynced(self.folder)}
+
+    def copy_durable(self) -> Path:
+        """Return a new folder with what a power cut would leave."""
+        self._syncs.copy_durable(self.folder, target := self._create_folder())
+        return target
 
     def back_up(self) -> Backup:
         """Take a snapshot. The relay may be running."""
@@ -108,9 +110,7 @@ class Disk:
 
     def replace(self, backup: Backup | None) -> None:
         """Replace the contents with those of a backup, or with nothing. No process may be running."""
-        self.close()
-        shutil.rmtree(self.folder)
-        self.folder = self._create_folder() if backup is None else self._copy(backup.folder)
+        self._switch_to(self._create_folder() if backup is None else self._copy(backup.folder))
         self.memos = {} if backup is None else dict(backup.memos)
 
     @contextmanager
@@ -126,7 +126,9 @@ class Disk:
         def sync(descriptor: int) -> None:
             if stat.S_ISREG(os.fstat(descriptor).st_mode):
                 raise fault.build_os_error()
+            fsync(descriptor)
 
+        fsync = os.fsync
         connections = [it for it in getattr(owner, "__dict__", {}).values() if isinstance(it, sqlite3.Connection)]
         _set_read_only(connections, True)
         try:
@@ -135,8 +137,14 @@ class Disk:
         finally:
             _set_read_only(connections, False)
 
+    def _switch_to(self, folder: Path) -> None:
+        self.close()
+        shutil.rmtree(self.folder)
+        self.folder = folder
+        self._syncs.record_all(folder)
+
     def _create_folder(self) -> Path:
-        return Path(tempfile.mkdtemp(dir=self._root))
+        return Path(tempfile.mkdtemp(dir=self._syncs.root))
 
     def _copy(self, folder: Path) -> Path:
         target, ignore = self._create_folder(), shutil.ignore_patterns("*-shm")

@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import grpc
 
+from gossip.durable_file import replace_file
 from gossip.linkstate import NodeId
 from gossip.transport.recall import Recalled, collect
 from smtp_edge.simulation.gossip.adapters import SimulatedGossip, WorldClock
@@ -39,7 +40,8 @@ class MachineGossip(SimulatedGossip):
             if not self._node.alive:
                 self._clock.world.restart(self._here.node_id, keeps_state=self._state_path.exists(), advertises=False)
             self._clock.arm()
-            self._state_path.touch()  # the gossip simulation has the state; the file shows that the disk has it too
+            # The gossip simulation has the state. The file shows that the disk has it too.
+            replace_file(self._state_path, b"", mode=0o600)
             self._here.listener = Listener()
             self._add_calls(self._here.listener)
         return self._here.address

@@ -116,7 +116,6 @@ class SimulatedStore(SQLiteStore):
 
     def _connect(self) -> sqlite3.Connection:
         connection = super()._connect()
-        connection.execute("PRAGMA synchronous = OFF")
         connection.execute(f"PRAGMA wal_autocheckpoint = {LOG_PAGES_MAX}")
         self._connections.append(connection)
         return connection

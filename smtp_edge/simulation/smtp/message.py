@@ -13,8 +13,8 @@ from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Reci
 
 HEADER = b"Subject: simulated\r\n\r\n"
 _ORIGINAL_ID = re.compile(rb"^Original-Envelope-Id: ([^\r]*)", re.MULTILINE)
-_FAILED = b"\r\nAction: failed\r\n"
-_FINAL_RECIPIENT = re.compile(rb"^Final-Recipient: rfc822; ?([^\r]*)", re.MULTILINE)
+_FAILED = re.compile(rb"^Final-Recipient: rfc822; ?([^\r]*)\r\nAction: failed\r\nStatus: ([0-9.]+)", re.MULTILINE)
+LINE_BYTES = 80
 
 
 class Parcel(NamedTuple):
@@ -43,15 +43,22 @@ def build_message(
 
 
 def build_data(size_bytes: int) -> bytes:
-    """Return mail data of about this size, or a short text for 0."""
-    return HEADER + b"x" * (max(len(HEADER) + 6, size_bytes) - len(HEADER) - 2) + b"\r\n"
+    """Return mail data of about this size, or a short text for 0. Its lines differ, so that their order matters."""
+    length = max(4, size_bytes - len(HEADER) - 2)
+    lines = (b"%0*d\r\n" % (LINE_BYTES - 2, number) for number in range(length // LINE_BYTES))
+    return HEADER + b"".join(lines) + b"x" * (length % LINE_BYTES) + b"\r\n"
+
+
+def read_content(data: MailData) -> bytes:
+    """Return mail data from memory or from its spool file, or no bytes if that file is gone."""
+    return data.path.read_bytes() if data.path is not None and data.path.exists() else data.inline or b""
 
 
 def read_name(envelope: Envelope, data: MailData) -> str:
     """Return the name of a message. For a bounce, return the name of the message that has failed."""
     if envelope.envid:
         return envelope.envid
-    found = _ORIGINAL_ID.search(data.inline or b"")
+    found = _ORIGINAL_ID.search(read_content(data))
     return found[1].decode() if found else ""
 
 
@@ -59,15 +66,14 @@ def read_parcels(envelope: Envelope, data: MailData) -> list[Parcel]:
     """Return one `Parcel` for each recipient of a message. For a bounce, return those whose failure it reports."""
     if envelope.envid:
         return [Parcel(envelope.envid, recipient.address) for recipient in envelope.recipients]
-    return read_bounced(data.path.read_bytes() if data.path is not None and data.path.exists() else data.inline or b"")
+    return list(read_bounced(read_content(data)))
 
 
-def read_bounced(content: bytes) -> list[Parcel]:
-    """Return the parcels whose failure a bounce reports. A notice of a delay reports none."""
-    found = _ORIGINAL_ID.search(content)
-    if found is None or _FAILED not in content:
-        return []
-    return [Parcel(found[1].decode(), address.decode()) for address in _FINAL_RECIPIENT.findall(content)]
+def read_bounced(content: bytes) -> dict[Parcel, str]:
+    """Return the parcels whose failure a bounce reports, with their status codes. A notice of a delay reports none."""
+    if (found := _ORIGINAL_ID.search(content)) is None:
+        return {}
+    return {Parcel(found[1].decode(), address.decode()): code.decode() for address, code in _FAILED.findall(content)}
 
 
 def is_report(envelope: Envelope) -> bool:
@@ -77,4 +83,4 @@ def is_report(envelope: Envelope) -> bool:
 
 def reports_failure(data: MailData) -> bool:
     """Return True if the delivery status notification `data` is a bounce, and False if it only warns of a delay."""
-    return _FAILED in (data.inline or b"")
+    return _FAILED.search(read_content(data)) is not None

@@ -13,17 +13,25 @@ from contextlib import ExitStack, contextmanager
 from types import CodeType
 from typing import Any, NamedTuple
 
+from gossip import durable_file
 from router.links.measured_link import Deferrals
 from smtp_edge.admin.responses import drain_progress
 from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.storage import spool
 from smtp_edge.control import judge, queue_transitions, restored_queue, stuck_mail
 from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
+from smtp_edge.core.dispatch.settle import settlement
 from smtp_edge.core.queue.classify import Classifier
-from smtp_edge.core.queue.sql import insert, transfer
-from smtp_edge.features.copies import capture, states
+from smtp_edge.core.queue.sql import export, insert, maintain, rows, settle, transfer
+from smtp_edge.core.queue.sql.queue_memo import QueueMemo
+from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.sqlite.store import SQLiteStore
+from smtp_edge.features.copies import capture, parts, states
 from smtp_edge.features.copies.cluster import Cluster
 from smtp_edge.features.copies.feed import Feed
+from smtp_edge.features.copies.keeper import Keeper
 from smtp_edge.features.copies.kept_queue import KeptQueue
+from smtp_edge.features.copies.second_copies import SecondCopies
 from smtp_edge.features.events import writer
 from smtp_edge.features.senders import held_mail
 from smtp_edge.features.senders.gate import Gate
@@ -99,7 +107,136 @@ BUGS: dict[str, Sequence[Patch]] = {
         Patch(states.descends_from, "return any(", "return True or any("),
         Patch(KeptQueue.is_ahead_of, "opening.session <= self.latest or ", ""),
     ],
+    # -- syncs
+    "queue_is_not_synced": [Patch(SQLiteStore._connect, "synchronous = FULL", "synchronous = NORMAL")],
+    "copies_are_not_synced": [Patch(KeptQueue.__init__, "synchronous = FULL", "synchronous = NORMAL")],
+    "spool_file_is_not_synced": [Patch(spool.make_durable, " sync(path)", " pass")],
+    "spool_folder_is_not_synced": [Patch(spool.make_durable, "sync_directory(path.parent)", "pass")],
+    "bounce_file_is_not_synced": [Patch(DatabaseStore._spool_reports, "path is not None", "path is False")],
+    "adopted_file_is_not_synced": [Patch(DatabaseStore._spool_whole, "await self._sync_file(data.path)", "pass")],
+    "state_file_is_not_synced": [Patch(durable_file.replace_file, "os.fsync(file.fileno())", "pass")],
+    "rename_is_not_synced": [Patch(durable_file.replace_file, "sync_folder(path.parent)", "pass")],
+    "new_folder_is_not_synced": [Patch(durable_file.create_folder, "sync_folder(path.parent)", "pass")],
+    "unlink_is_not_synced": [Patch(durable_file.remove_file, "sync_folder(path.parent)", "pass")],
+    "hold_option_is_not_synced": [Patch(restored_queue.order_hold, "sync_folder(data_dir)", "pass")],
+    "export_is_not_synced": [Patch(export.export_mail, "await asyncio.to_thread(os.fsync, file.fileno())", "pass")],
+    "export_name_is_not_synced": [Patch(export.export_mail, "to_thread(sync_directory, path.parent)", "sleep(0)")],
+    # -- lifetimes
+    "mail_never_expires": [Patch(settlement._next_state, "at >= claim.entry.expires_at", "False")],
+    "mail_expires_early": [Patch(settlement._next_state, "expires_at:", "expires_at - timedelta(seconds=6):")],
+    "expiry_has_no_bounce": [Patch(settlement.plan_settlement, "if state is DeliveryState.EXPIRED:", "if False:")],
+    "mail_without_a_hop_expires_silently": [
+        Patch(settlement.plan_parking, "state is not DeliveryState.DEFERRED or", "for_good or")
+    ],
+    "pruning_takes_waiting_mail": [
+        Patch(
+            maintain.prune,
+            "finished_at FROM entry WHERE finished_at >= ? AND finished_at < ?",
+            "stored_at FROM entry WHERE stored_at >= ? AND stored_at < ?",
+        )
+    ],
+    "full_memo_ends_the_rest": [Patch(QueueMemo.find_left, "queue_id > self.waiting.last_id", "False")],
+    # -- second batches
+    "one_page_is_copied": [Patch(Feed._copy_waiting, "while after:", "while False:")],
+    "one_step_is_taken_over": [
+        Patch(Keeper._take_over, "after, count = messages[-1].queue_id,", 'after, count = "~",')
+    ],
+    "one_page_of_takeovers_is_told": [Patch(Keeper._report_taken, "len(taken), IDS_MAX)", "len(taken), 10**6)")],
+    "one_step_is_given_up": [Patch(SecondCopies._give_up, "len(items), STEP_COUNT_MAX)", "len(items), 10**6)")],
+    "one_step_of_an_export_leaves": [
+        Patch(export.export_mail, "len(written), STEP_COUNT_MAX)", "len(written), 10**6)")
+    ],
+    "one_page_is_imported": [Patch(export.import_mail, "while page :=", "if page :=")],
+    "one_page_is_restored": [Patch(restored_queue._sort, "after = page.after", "after = None")],
+    "one_page_of_a_sender_is_read": [Patch(HeldMail._read, "after = page.after", "after = None")],
+    "rows_between_statements_are_skipped": [
+        Patch(rows.split_rows, "rows), ROWS_TOGETHER)", "rows), ROWS_TOGETHER + 1)")
+    ],
+    # -- large messages
+    "one_piece_of_a_file_is_copied": [Patch(parts._read_pieces, "while piece :=", "if piece :=")],
+    "pieces_are_taken_over_backwards": [Patch(KeptQueue.read, "{within}, number", "{within}, number DESC")],
+    "large_step_skips_messages": [Patch(KeptQueue.read, "rows = [row for row in rows if row[0] < queue_id]", "pass")],
+    "spool_file_is_cut_short": [Patch(spool.write_whole, 'data.inline or b""', "data.inline[:3000]")],
+    "file_is_removed_after_one_delivery": [
+        Patch(
+            settle.finish_if_done, "if open_row is not None or row is None:", "if not row or open_row and not row[1]:"
+        )
+    ],
 }
+FOUND_BY = {
+    "copying_off": (96738, "uncopied"),
+    "250_before_the_copy": (96738, "uncopied"),
+    "copies_on_own_machine": (9, "uncopied"),
+    "copies_ignore_tags": (4, "rule"),
+    "keeper_drops_orphans": (92731, "lost"),
+    "owner_keeps_what_was_taken": (96738, "doubled"),
+    "keeper_misses_ends": (1, "doubled"),
+    "takeover_drops_tls_rule": (19, "rule"),
+    "removed_worker_is_not_started": (9, "stuck"),
+    "restore_ignores_memos": (94533, "doubled"),
+    "restore_ignores_hold_option": (89, "doubled"),
+    "release_ends_all_holds": (41, "limit"),
+    "stop_misses_waiting_mail": (90509, "rule"),
+    "stop_lifts_limit": (29, "limit"),
+    "bounce_has_no_event": (90274, "event"),
+    "health_hides_problems": (5, "silent"),
+    "restore_drops_copies": (23, "lost"),
+    "queue_is_not_synced": (96738, "unsynced"),
+    "copies_are_not_synced": (96738, "unsynced"),
+    "spool_file_is_not_synced": (96738, "unsynced"),
+    "spool_folder_is_not_synced": (96738, "unsynced"),
+    "bounce_file_is_not_synced": (91010, "unsynced"),
+    "adopted_file_is_not_synced": (96738, "unsynced"),
+    "state_file_is_not_synced": (96738, "unsynced"),
+    "rename_is_not_synced": (96738, "unsynced"),
+    "new_folder_is_not_synced": (96738, "unsynced"),
+    "unlink_is_not_synced": (96738, "unsynced"),
+    "hold_option_is_not_synced": (95637, "unsynced"),
+    "export_is_not_synced": (91010, "unsynced"),
+    "export_name_is_not_synced": (91010, "unsynced"),
+    "mail_never_expires": (90274, "stuck"),
+    "mail_expires_early": (90274, "bounced"),
+    "expiry_has_no_bounce": (90274, "lost"),
+    "mail_without_a_hop_expires_silently": (90274, "lost"),
+    "pruning_takes_waiting_mail": (94533, "lost"),
+    "full_memo_ends_the_rest": (94533, "lost"),
+    "one_page_is_copied": (96738, "uncopied"),
+    "one_step_is_taken_over": (96738, "uncopied"),
+    "one_page_of_takeovers_is_told": (96738, "doubled"),
+    "one_step_is_given_up": (96738, "doubled"),
+    "one_step_of_an_export_leaves": (91010, "doubled"),
+    "one_page_is_imported": (91010, "lost"),
+    "one_page_is_restored": (95637, "doubled"),
+    "rows_between_statements_are_skipped": (96738, "doubled"),
+    "one_piece_of_a_file_is_copied": (96738, "uncopied"),
+    "pieces_are_taken_over_backwards": (96738, "damaged"),
+    "large_step_skips_messages": (96738, "uncopied"),
+    "spool_file_is_cut_short": (96738, "damaged"),
+    "file_is_removed_after_one_delivery": (96738, "lost"),
+}
+"""For most bugs, a seed of the slow tier that finds it, and the promise that it breaks."""
+_UNIT = "tests/unit/smtp_edge"
+_FAILOVER = f"{_UNIT}/features/copies/test_failover.py"
+_ORDERS = f"{_UNIT}/control/test_orders_keep_records.py"
+_STORE = f"{_UNIT}/core/queue/sqlite/test_sqlite_store.py::TestSQLiteStore"
+FAILING_TESTS = {
+    "leave_ignores_copies": f"{_FAILOVER}::test_a_keeper_is_not_drained_while_it_has_the_only_copies",
+    "leave_ignores_deferred_mail": f"{_FAILOVER}::test_a_relay_is_not_drained_while_its_mail_is_deferred",
+    "sender_remove_deletes_all": f"{_ORDERS}::test_the_mail_of_a_sender_is_removed_only_if_nobody_else_holds_it",
+    "moved_class_is_forgotten": (
+        f"{_ORDERS}::test_moved_mail_stays_in_its_class_with_its_policy_until_that_class_is_removed"
+    ),
+    "refused_mail_is_counted": (
+        f"{_UNIT}/features/senders/test_refusals.py::test_a_count_is_given_back_if_the_store_certainly_refuses"
+    ),
+    "one_page_of_a_sender_is_read": f"{_ORDERS}::test_the_mail_of_a_sender_is_removed_from_all_pages",
+    "already_have_it": f"{_STORE}::test_mail_that_was_given_up_is_stored_when_its_heir_sends_it_back",
+    "two_drains_lose": f"{_STORE}::test_a_transfer_is_a_repeat_only_if_its_trace_is_no_longer",
+    "both_give_up": f"{_STORE}::test_mail_is_given_up_only_to_a_higher_number",
+    "history_by_clock": f"{_STORE}::test_mail_that_was_given_up_is_inherited_whatever_the_clock_said",
+    "empty_takeover": f"{_FAILOVER}::test_a_relay_that_once_died_with_an_empty_queue_is_taken_over_again",
+}
+"""For each other bug, a test that fails. Random faults seldom bring these cases about."""
 JUDGE_BUGS: dict[str, Sequence[Patch]] = {
     "dead_node_unnamed": [Patch(judge._judge_members, "member.state in AWAY", "False")],
     "deferrals_unnamed": [Patch(Deferrals.add, "|= is_sure", "&= is_sure")],

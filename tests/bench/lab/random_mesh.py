@@ -2,19 +2,27 @@
 
 One host is the exit of a single relay, so that mail is transferred. Most recipients are deferred for a while, so that
 mail waits and leaves at every fault, and a few bounce. A message has up to three recipients in different classes.
+
+`EXTREMES` come from a random stream of their own. They bring within a run of seconds what otherwise needs days, or
+thousands of messages, or megabytes.
 """
 
 from __future__ import annotations
 
 import itertools
 import random
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
+from unittest import mock
+
+from msgspec.structs import replace
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
-from smtp_edge.simulation.search import Experiment
+from smtp_edge.simulation.search import Experiment, Trial
 
 DURATION_S = 20.0
 FAULTS_MIN, FAULTS_MAX, THEME_FAULTS_MAX = 3, 9, 6
@@ -23,6 +31,7 @@ MESSAGES = 20
 BURST = 30
 """The messages that some seeds get at once. They are more than a keeper may send again."""
 GONE = HostReply(550, recipient="gone*")
+NEVER = HostReply(450, recipient="never*", status="4.2.2")
 DEFERRED = {"soon": 0.25, "then": 0.55, "late": 1.0}
 """The mailboxes that hosts defer, each with the part of the run for which they do so."""
 MAILBOXES, WEIGHTS = ("user", *DEFERRED, "gone"), (37, 18, 17, 25, 3)
@@ -45,6 +54,50 @@ FEATURES = {
 """The share of the seeds that have each feature."""
 TIERS_FROM = 100_000
 """The seeds from this one on also have tiers and shares. Tests rely on what some lower seeds draw."""
+EXTREMES = {"expiry": 0.25, "retention": 0.35, "batches": 0.4, "large": 0.3, "power": 0.3}
+"""The share of the seeds that have each extreme.
+
+    expiry      mail expires after seconds, senders are warned of delays, and hosts defer some mail for ever
+    retention   the history of a message is deleted after seconds, and a memo has room for only a few messages
+    batches     a few messages fill a batch of any kind, and the dispatcher's memory
+    large       half of the messages have several pieces, and often all mail, bounces and events are in spool files
+    power       the power is cut in half of the places where the theme has a kill or a stop
+"""
+RECORDED = range(2000, 3000)
+"""These seeds have no extremes, because tests rely on the exact course of their runs."""
+BATCHES = (
+    "control.doubtful_transfers.PAGE",
+    "control.queue_commands.PAGE",
+    "control.restored_queue.PAGE",
+    "core.dispatch.fetch.BATCH_MAX",
+    "core.dispatch.routing.drain.BATCH_MAX",
+    "core.dispatch.routing.reclassify.PAGE_COUNT",
+    "core.queue.cut_through.HISTORY_COUNT_MAX",
+    "core.queue.sql.export.PAGE_COUNT",
+    "core.queue.sql.export.STEP_COUNT_MAX",
+    "core.queue.sql.group_commit.BATCH_COUNT_MAX",
+    "core.queue.sql.pick.DUE_MAX",
+    "core.queue.sql.search.PAGE_ROWS",
+    "core.queue.sql.store.STEP_COUNT_MAX",
+    "features.copies.feed.PAGE_COUNT",
+    "features.copies.keeper.IDS_MAX",
+    "features.copies.kept_queue.STEP_COUNT",
+    "features.copies.second_copies.STEP_COUNT_MAX",
+    "features.events.writer.EVENTS_PER_ENTRY",
+    "features.senders.exchange.PAGE_CELLS",
+    "features.senders.held_mail.PAGE",
+    "node.takeovers.PAGE",
+)
+"""The constants below `smtp_edge` that end a batch of messages."""
+PIECE_BYTES = 3000
+SIZES = {
+    "core.queue.cut_through.LARGE_BYTES": PIECE_BYTES,
+    "core.queue.sql.sets.SMALL_BYTES": PIECE_BYTES,
+    "features.copies.kept_queue.STEP_BYTES": 8 * PIECE_BYTES,
+    "features.copies.parts.PART_BYTES": PIECE_BYTES,
+    "simulation.relay.KEPT_BYTES_MAX": 4 * PIECE_BYTES,
+}
+"""Values for the constants that decide what a large message is."""
 LEAVING = ("kill", "kill", "kill", "leave", "leave", "forget"), {"copies"}
 LOST_DISKS = ("kill", "kill", "empty_disk"), {"copies"}
 ORDERS = (
@@ -69,6 +122,16 @@ THEMES = (
     BACKUPS,
 )
 """The kinds of faults and the features of the odd seeds, in turn. A free choice seldom brings these together."""
+DENSE = range(90_000, TIERS_FROM)
+DENSE_THEMES = (
+    (("kill", "power_cut"), {"copies", "batches", "large"}),
+    (("kill", "empty_disk", "drain"), {"copies", "batches", "large"}),
+    (("export", "export", "power_cut"), {"batches", "large"}),
+    (("restore", "restore", "restore_hold"), {"batches", "retention"}),
+    (("host_down", "host_down", "power_cut", "isolate"), {"expiry", "large", "events"}),
+    (("stop_sender", "hold", "move", "leave", "reload", "lost_replies"), {"batches", "retention"}),
+)
+"""The themes of the seeds in `DENSE`, in turn. Each has an extreme together with the faults for which it matters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +148,7 @@ class Plan:
 def draw_plan(seed: int) -> Plan:
     """Return the relays, the features and the faults of a seed."""
     rng, theme = random.Random(f"plan {seed}"), THEMES[seed // 2 % len(THEMES)] if seed % 2 else None
+    theme = DENSE_THEMES[seed % len(DENSE_THEMES)] if seed in DENSE else theme
     kinds, needed = theme or ((), set())
     features = {name for name, share in FEATURES.items() if rng.random() < share} | needed
     count = 2 if theme is ONE_WAY else rng.choice((3, 3, 3, 4) if theme else (2, 2, 2, 3, 3, 3, 3, 3, 4))
@@ -93,13 +157,19 @@ def draw_plan(seed: int) -> Plan:
     faults = rng.randint(FAULTS_MIN, THEME_FAULTS_MAX if theme else FAULTS_MAX)
     if seed >= TIERS_FROM:
         features, kinds = features | {"tiers"}, kinds and (*kinds, "tiers")
+    extremes = random.Random(f"extremes {seed}")
+    features |= {name for name, share in EXTREMES.items() if extremes.random() < share and seed not in RECORDED}
+    if "power" in features:
+        kinds = tuple(extremes.choice((kind, "power_cut")) if kind in ("kill", "stop") else kind for kind in kinds)
+    if theme is None:  # a free choice of faults may set a clock, which would delete all history at once
+        features.discard("retention")
     return Plan("abcde"[:count], frozenset(features), kinds, faults, duration_s)
 
 
 def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
     """Return the mesh of a seed, with its mail."""
     rng, plan = random.Random(f"mesh {seed}"), draw_plan(seed)
-    has = plan.features.__contains__
+    has, extremes = plan.features.__contains__, random.Random(f"extreme mesh {seed}")
     queue = QueueSettings(
         copies=2 if has("copies") else 1,
         copies_takeover="alone" if has("alone") else "majority",
@@ -118,7 +188,7 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
     delay_s, commit_s = (0.001, rng.choice((0.001, 0.03))), rng.choice((0.002, 0.01, 0.04))
     mesh = Mesh(
         seed=seed,
-        queue=queue,
+        queue=_make_extreme(queue, plan, extremes),
         sample_s=0,
         logs=logs,
         gossip_delay_s=delay_s,
@@ -129,8 +199,32 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
     if has("limits"):
         limit = rng.choice(("3/day", "6/day", "8 recipients/day"))
         mesh.sender_limit(limit, by="user", action=rng.choice(("defer", "refuse", "hold")))
-    _plan_mail(mesh, plan, domains, rng, late=rng.random() < 0.15)
+    _plan_mail(mesh, plan, domains, rng, extremes, late=rng.random() < 0.15)
     return mesh
+
+
+def _make_extreme(queue: QueueSettings, plan: Plan, rng: random.Random) -> QueueSettings:
+    if "expiry" in plan.features:
+        queue = replace(queue, lifetime_s=rng.choice((6.0, 10.0, 16.0)), delay_notice_s=rng.choice((0.0, 3.0)))
+    if "retention" in plan.features:  # the history has to outlast a doubt, to reveal a repeated transfer
+        queue = replace(queue, history_s=8.0, in_doubt_hold_s=min(2.0, queue.in_doubt_hold_s))
+    if "batches" in plan.features:
+        queue = replace(queue, active_max=rng.choice((12, queue.active_max)))
+    if "large" in plan.features:
+        queue = replace(queue, inline_bytes_max=rng.choice((0, INLINE_BYTES_MAX, 3 * PIECE_BYTES)))
+    return queue
+
+
+def draw_constants(seed: int) -> dict[str, float]:
+    """Return the values that a seed gives to constants below `smtp_edge`."""
+    has, rng = draw_plan(seed).features.__contains__, random.Random(f"constants {seed}")
+    constants: dict[str, float] = {} if seed in RECORDED else {"node.node.PRUNE_S": 5.0}
+    if has("retention"):
+        constants["core.queue.sql.queue_memo.MESSAGES_BYTES_MAX"] = 40
+    if has("batches"):
+        constants |= {name: rng.choice((2, 3, 5)) for name in BATCHES}  # with equal sizes, no batch would split another
+        constants["core.queue.sql.rows.ROWS_TOGETHER"] = rng.choice((1, 2))
+    return constants | SIZES if has("large") else constants
 
 
 def _declare_cluster(mesh: Mesh, plan: Plan, rng: random.Random) -> list[str]:
@@ -145,7 +239,7 @@ def _declare_cluster(mesh: Mesh, plan: Plan, rng: random.Random) -> list[str]:
         mesh.host(host, reply_delay_s=rng.choice((0.0, 0.0, 0.3)), tags=tags, tls=tls, **keys)  # type: ignore[arg-type]
         for part in (0, *DEFERRED.values()):
             later = [HostReply(450, recipient=f"{box}*", status="4.2.1") for box in DEFERRED if DEFERRED[box] > part]
-            mesh.answer(host, GONE, *later, at=part * plan.duration_s)
+            mesh.answer(host, GONE, NEVER, *later, at=part * plan.duration_s)
     for name in names:
         mesh.relay(
             name,
@@ -173,17 +267,23 @@ def _draw_tier(rng: random.Random) -> dict[str, Any]:
     return {"cost": cost, "share": share, "connections_max": rng.choice((1, None))}
 
 
-def _plan_mail(mesh: Mesh, plan: Plan, domains: list[str], rng: random.Random, *, late: bool) -> None:
+def _plan_mail(
+    mesh: Mesh, plan: Plan, domains: list[str], rng: random.Random, extremes: random.Random, *, late: bool
+) -> None:
     """Plan the messages. With `late`, the first faults meet empty queues."""
     count = rng.choice((rng.randint(1, len(plan.names)), len(plan.names)))
     entries, numbers = rng.sample(plan.names, count), itertools.count()
     for _ in range(MESSAGES):
         mailboxes = rng.choices(MAILBOXES, WEIGHTS, k=rng.choice((1, 1, 2, 3)))
+        if "expiry" in plan.features and extremes.random() < 0.15:
+            mailboxes[0] = "never"
+        is_large = "large" in plan.features and extremes.random() < 0.5
+        size_bytes = extremes.randrange(PIECE_BYTES, 6 * PIECE_BYTES) if is_large else 0
         to = [f"{box}{next(numbers)}@{rng.choice(domains)}.test" for box in mailboxes]
         mesh.send(
             rng.choice(entries),
             to,
-            size_bytes=2 * INLINE_BYTES_MAX if rng.random() < 0.05 else 0,
+            size_bytes=2 * INLINE_BYTES_MAX if rng.random() < 0.05 else size_bytes,
             at=rng.uniform(0.5, 0.9) * DURATION_S if late else rng.uniform(0, DURATION_S) * rng.choice((1, 0.1)),
             user="ann" if rng.random() < 0.5 else "",
             fallback=rng.sample(plan.names, rng.randint(0, 1)),
@@ -194,7 +294,20 @@ def _plan_mail(mesh: Mesh, plan: Plan, domains: list[str], rng: random.Random, *
         mesh.send(entries[0], [f"then{next(numbers)}@common.test"], at=at)
 
 
+@dataclass(frozen=True, slots=True)
+class ScaledExperiment(Experiment):
+    """An experiment during whose runs some constants below `smtp_edge` have other values."""
+
+    constants: Mapping[str, float] = field(default_factory=dict)
+
+    def run(self, only: Collection[int] | None = None, show: Callable[[Mesh], None] | None = None) -> Trial:
+        with ExitStack() as stack:
+            for name, value in self.constants.items():
+                stack.enter_context(mock.patch(f"smtp_edge.{name}", value))
+            return Experiment.run(self, only, show)
+
+
 def plan_experiment(seed: int, *, logs: bool = False) -> Experiment:
     """Return the experiment of a seed."""
-    plan = draw_plan(seed)
-    return Experiment(partial(build_mesh, seed, logs=logs), plan.count, plan.duration_s, plan.kinds)
+    plan, build = draw_plan(seed), partial(build_mesh, seed, logs=logs)
+    return ScaledExperiment(build, plan.count, plan.duration_s, plan.kinds, draw_constants(seed))

@@ -119,6 +119,15 @@ async def test_the_mail_of_a_sender_is_removed_only_if_nobody_else_holds_it(
     assert (len(left), len(stay), len(await idle.store.list())) == (removed, 1 - removed, 1 - removed)
 
 
+async def test_the_mail_of_a_sender_is_removed_from_all_pages(idle: Bench, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("smtp_edge.features.senders.held_mail.PAGE", 2)
+    for _ in range(5):
+        await store(idle, Wait(holds=(LIMIT,)))
+    held = HeldMail(idle.store, QueueCommands(idle.context, idle.dispatcher), Stops(tmp_path, idle.problems))
+    left, _ = await held.change(OrderAction.REMOVE, LIMIT, "sue", "")
+    assert (len(left), await idle.store.list()) == (5, [])
+
+
 def test_a_restore_adds_its_hold_to_mail_that_is_held_already() -> None:
     new = build_new()
     claim = Claim(new.entry, new.deliveries[0].but(state=DeliveryState.HELD, wait=UNHELD.hold([STOP])), 1)

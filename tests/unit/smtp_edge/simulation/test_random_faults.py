@@ -15,31 +15,22 @@ from smtp_edge.simulation.faults.excuses import Excuse
 from smtp_edge.simulation.faults.schedule import FaultKind
 from smtp_edge.simulation.search import Experiment, describe_failure
 from tests.bench.custody import COMMAND
-from tests.bench.lab.planted import BUGS, plant
-from tests.bench.lab.random_mesh import TIERS_FROM, plan_experiment
+from tests.bench.lab.planted import BUGS, FAILING_TESTS, FOUND_BY, plant
+from tests.bench.lab.random_mesh import DENSE, DENSE_THEMES, TIERS_FROM, plan_experiment
 from tests.long_form import FULL
 
-SEEDS = [*range(1, 49 if FULL else 13), *range(TIERS_FROM, TIERS_FROM + (16 if FULL else 4))]
-"""The first twelve seeds have every theme of `random_mesh`."""
-FOUND_BY = {
-    "copying_off": (1, "uncopied"),
-    "250_before_the_copy": (1, "uncopied"),
-    "copies_on_own_machine": (9, "uncopied"),
-    "copies_ignore_tags": (4, "rule"),
-    "keeper_drops_orphans": (3, "uncopied"),
-    "owner_keeps_what_was_taken": (1, "doubled"),
-    "keeper_misses_ends": (1, "doubled"),
-    "takeover_drops_tls_rule": (19, "rule"),
-    "removed_worker_is_not_started": (9, "stuck"),
-    "restore_ignores_hold_option": (89, "doubled"),
-    "restore_drops_copies": (23, "lost"),
-    "release_ends_all_holds": (41, "limit"),
-    "stop_misses_waiting_mail": (29, "rule"),
-    "stop_lifts_limit": (29, "limit"),
-    "bounce_has_no_event": (2, "event"),
-    "health_hides_problems": (5, "silent"),
-}
-"""For each planted bug, a seed that has found it, and the promise that it breaks. That seed is tried first."""
+SEEDS = sorted(
+    {
+        *range(1, 49 if FULL else 13),
+        *range(DENSE.start, DENSE.start + (24 if FULL else 0)),
+        *range(TIERS_FROM, TIERS_FROM + (16 if FULL else 4)),
+        *(seed for seed, _ in FOUND_BY.values()),
+        93707,
+    }
+)
+"""The first twelve seeds have each of `THEMES`. The last one moves a queue of several batches to other relays."""
+PLANTED = list(FOUND_BY if FULL else {promise: name for name, (_, promise) in FOUND_BY.items()}.values())
+"""One bug for each promise, or all of them."""
 RARE_FAULTS = {
     "the chosen keeper dies before it accepts the connection": (2948, 4),
     "a restored relay meets its keeper late": (2015, 5),
@@ -116,11 +107,16 @@ def test_each_planted_bug_still_fits_the_code(name: str) -> None:
     assert function.__code__ is original
 
 
+def test_each_planted_bug_has_a_seed_or_a_test() -> None:
+    assert sorted([*FOUND_BY, *FAILING_TESTS]) == sorted(BUGS)
+    assert {seed % len(DENSE_THEMES) for seed in SEEDS if seed in DENSE} == set(range(len(DENSE_THEMES)))
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("name", FOUND_BY)
+@pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_bug_is_found(name: str) -> None:
     known, promise = FOUND_BY[name]
-    seeds = dict.fromkeys((known, *range(1, 11 if name == "copying_off" else 101)))
+    seeds = dict.fromkeys((known, *SEEDS))
     with plant(name):
         assert any(plan_experiment(seed).run().broken == promise for seed in seeds)
 

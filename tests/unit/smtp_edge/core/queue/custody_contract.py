@@ -53,6 +53,13 @@ class CustodyContract:
         await store.put(back, accept_token="t")
         assert (await store.put(build_transfer(3), accept_token="t")).duplicate_of == back.entry.queue_id
 
+    async def test_mail_that_was_given_up_is_stored_when_its_heir_sends_it_back(self, store):
+        first = build_transfer(1)
+        await store.put(first, accept_token="t", claim=False)
+        await store.give_up({first.entry.queue_id: 1}, MOVED)
+        assert not (await store.put(build_transfer(2), accept_token="t")).duplicate_of
+        assert store.entries_count == 1
+
     async def test_transfers_in_one_commit_follow_the_same_rule(self, store):
         transfers = [build_transfer(relays) for relays in (1, 1, 2, 2, 1, 3)]
         stored = await asyncio.gather(*(store.put(new, accept_token="t") for new in transfers))
@@ -93,6 +100,7 @@ class CustodyContract:
     @pytest.mark.parametrize("clock_error", [timedelta(minutes=-10), timedelta(minutes=10)])
     async def test_mail_that_was_given_up_is_inherited_whatever_the_clock_said(self, store, clock_error):
         queue_id, copy = await put_and_copy(store)
+        await store.give_up({queue_id: 1}, MOVED)
         await adopt(store, copy)
         await store.give_up({queue_id: 2}, replace(MOVED, at=AT + clock_error))
         assert await adopt(store, copy) == 1

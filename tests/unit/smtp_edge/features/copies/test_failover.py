@@ -542,6 +542,16 @@ def test_a_keeper_is_not_drained_while_it_has_the_only_copies(build) -> None:
     assert "a drain waits until a has moved its copies" in site.problems("b")
 
 
+def test_a_relay_is_not_drained_while_its_mail_is_deferred(build) -> None:
+    site = build("ab")
+    site.send()
+    site.mesh.kill("b")
+    site.mesh.drain("a")
+    site.mesh.run(2)
+    progress = site.call("a", read_progress)
+    assert (progress.done, progress.waiting, progress.copies) == (False, 5, 0)
+
+
 def test_a_keeper_is_drained_when_its_copies_have_moved(build) -> None:
     site = build()
     keeper = site.keeper_of("a")

@@ -1,0 +1,53 @@
+"""Puts each known bug of custody into the code, and shows that a seed or a test of CI then fails.
+
+    python3 deploy/run.py bench planted
+    python3 deploy/run.py bench planted copying_off both_give_up
+
+It takes about three minutes. The exit code is 1 if a bug goes unnoticed. `bench custody --plant NAME` then searches for
+another seed that finds it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import io
+import multiprocessing
+
+import pytest
+
+from tests.bench.lab.planted import BUGS, FAILING_TESTS, FOUND_BY, plant
+from tests.bench.lab.random_mesh import plan_experiment
+
+
+def try_bug(name: str) -> str:
+    """Return what fails with a bug, or an empty string if nothing does."""
+    with plant(name):
+        if name in FOUND_BY:
+            seed, _ = FOUND_BY[name]
+            trial = plan_experiment(seed).run()
+            return trial.broken and f"seed {seed}: {trial.reason.splitlines()[0]}"
+        with contextlib.redirect_stdout(io.StringIO()):
+            code = pytest.main(["-x", "-p", "no:cacheprovider", FAILING_TESTS[name]])
+        return FAILING_TESTS[name] if code == pytest.ExitCode.TESTS_FAILED else ""
+
+
+def main() -> int:
+    """Run the bench."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", help="the bugs; all if none is named")
+    parser.add_argument("--processes", type=int, default=1)
+    arguments = parser.parse_args()
+    names, noticed = arguments.names or list(BUGS), 0
+    if unknown := [name for name in names if name not in BUGS]:
+        parser.error(f"there is no bug {unknown[0]}; choose from {', '.join(BUGS)}")
+    with multiprocessing.get_context("fork").Pool(arguments.processes, maxtasksperchild=1) as pool:
+        for name, failure in zip(names, pool.imap(try_bug, names), strict=True):
+            print(f"{name}: {failure or 'NOT NOTICED'}", flush=True)
+            noticed += bool(failure)
+    print(f"{noticed} of {len(names)} bugs fail a seed or a test")
+    return int(noticed < len(names))
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())
