@@ -8,9 +8,10 @@ import sys
 
 import pytest
 
+from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.sql import insert
 from smtp_edge.features.copies.states import Verdict
-from smtp_edge.simulation import InvariantError, Mesh, MeshError
+from smtp_edge.simulation import HostReply, InvariantError, Mesh, MeshError
 from smtp_edge.simulation.faults.excuses import Excuse
 from smtp_edge.simulation.faults.schedule import FaultKind
 from smtp_edge.simulation.search import Experiment, describe_failure
@@ -220,6 +221,26 @@ def test_a_relay_that_is_stopped_for_a_moment_keeps_its_mail() -> None:
         mesh.run(45)
         assert mesh.relays["b"].counters.takeovers == 0
         assert (mesh.delivered, mesh.doubled) == (mesh.accepted, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "active_max",
+    [2000, pytest.param(4, marks=pytest.mark.xfail(strict=True, reason="the older mail fills the memory"))],
+)
+def test_new_mail_passes_older_mail_that_waits_for_a_keeper(active_max: int) -> None:
+    with Mesh(copies=2, queue=QueueSettings(active_max=active_max, retry_first_s=2, retry_max_s=2)) as mesh:
+        mesh.host("s1")
+        mesh.relay("a", exits=["s1"])
+        mesh.relay("b")
+        mesh.answer("s1", HostReply(450))
+        for number in range(12):
+            mesh.send("a", f"old{number}@example.org", at=0)
+        mesh.kill("b", at=3)
+        mesh.restart("a", at=3)
+        mesh.send("a", "new@example.org", at=20)
+        mesh.answer("s1", at=28)
+        assert (mesh.run(50).accepted, mesh.delivered) == (13, 1)
 
 
 def test_an_unknown_kind_of_fault_is_a_mistake() -> None:
