@@ -12,8 +12,8 @@ The seed decides the mail, which relays use cut-through, and four things about e
 
 As under Patroni, the new primary waits for no standby until it has one. The exit code is 1 if a bar is missed, and the
 folder with the logs is then kept. With `--asynchronous`, mail may be lost only if a relay accepted it within a span
-whose commits that relay has reported as lost. Duplicates are traced as in `bench chaos`. Needs root, for network
-namespaces.
+whose commits that relay has reported as lost, in its log and in a finding. Duplicates are traced as in `bench chaos`.
+Needs root, for network namespaces.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ import random
 import signal
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from router.decision import OutcomeKind
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.simulation.faults.history import Trouble
 from smtp_edge.tools.demo.cluster import DemoProcess
 from tests.bench.lab.bars import Row, bar, exit_code, show
@@ -241,6 +243,12 @@ class Trial:
             return None
         return {recipient for answer in answers for it in answer.deliveries for recipient in it.recipients}
 
+    def list_warning(self) -> set[str]:
+        """Return the relays that have a finding about lost commits. This blocks."""
+        statuses = {relay: self.bed.calls.call(relay, "GetStatus") for relay in RELAYS}
+        causes = {relay: [it.cause for it in status.findings] for relay, status in statuses.items() if status}
+        return {relay for relay in causes if Cause.LOST_COMMITS in causes[relay]}
+
     def find_reported(self) -> set[str]:
         """Return the recipients that a relay has accepted within a span whose commits it has reported as lost."""
         spans = {name: relay.list_lost_spans() for name, relay in self.bed.relays.items()}
@@ -309,9 +317,11 @@ async def run(trial: Trial, options: argparse.Namespace) -> list[Row]:
         raise LabError("a relay does not list its queue, so lost mail cannot be told from stuck mail")
     stuck, missing, counted = trial.stuck | queued, ledger.find_missing() - queued, map(bed.calls.waiting, RELAYS)
     reported = missing & trial.find_reported() if options.asynchronous else set()
-    spans = sum(len(relay.list_lost_spans()) for relay in bed.relays.values())
+    spans = Counter(name for name, relay in bed.relays.items() for _ in relay.list_lost_spans())
+    wrongly_warning = trial.list_warning() ^ set(spans if options.asynchronous else ())
     wrong = {
         "lost, and not reported": sorted(missing - reported),
+        "false or missing findings of a loss": sorted(wrongly_warning),
         "stuck": sorted(stuck),
         "counted as waiting in empty queues": 0 if queued else sum(count or 0 for count in counted),
         "doubled without a cause": [it.recipient for it in report_duplicates(bed, ledger)],
@@ -324,7 +334,7 @@ async def run(trial: Trial, options: argparse.Namespace) -> list[Row]:
     }
     print(f"{len(trial.pauses_s)} failovers; all relays stored mail {spread(trial.pauses_s, 's')} after the promotion")
     print(f"accepted {len(ledger.accepted)}, doubled {len(ledger.find_doubled())}", end=", ")
-    print(f"lost {len(missing)}, of them {len(reported)} within the {spans} spans that relays reported")
+    print(f"lost {len(missing)}, of them {len(reported)} within the {spans.total()} spans that relays reported")
     return [bar(text, "0", _describe(found), met=not found) for text, found in wrong.items()]
 
 

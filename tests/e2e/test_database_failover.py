@@ -11,10 +11,10 @@ from tests.bench.lab.namespaces import unavailable
 from tests.long_form import FULL
 
 pytestmark = [pytest.mark.peer("initdb"), pytest.mark.peer("ip")]
-SHORT = "--failovers 1 --primary kill --standby lagging --former standby --relays apart"
+SHORT = "--failovers 1 --primary kill --standby lagging --former writable --relays kill"
 
 
-@pytest.mark.parametrize("mode", ["", "--asynchronous"] if FULL else [""])
+@pytest.mark.parametrize("mode", ["", "--asynchronous"], ids=["synchronous", "asynchronous"])
 def test_a_failover_leaves_no_mail_lost_stuck_or_doubled(mode: str) -> None:
     if reason := unavailable():
         pytest.skip(reason)

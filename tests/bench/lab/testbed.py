@@ -157,7 +157,7 @@ class Relay:
     def list_lost_spans(self) -> list[tuple[float, float]]:
         """Return the spans of Unix time of which it has reported that the database lost their commits."""
         lines = self.list_events("queue.database_lost_commits")
-        return [(_parse_time(line["since"]), _parse_time(line["until"])) for line in lines if "since" in line]
+        return [(_parse_time(line["since"]), _parse_time(line["until"])) for line in lines]
 
     def _read_log(self) -> list[dict[str, Any]]:
         self._lines += self.log.read()
