@@ -206,7 +206,6 @@ FOUND_BY = {
     "one_step_is_given_up": (96738, "doubled"),
     "one_step_of_an_export_leaves": (91010, "doubled"),
     "one_page_is_imported": (91010, "lost"),
-    "one_page_is_restored": (95637, "doubled"),
     "rows_between_statements_are_skipped": (96738, "doubled"),
     "one_piece_of_a_file_is_copied": (96738, "uncopied"),
     "pieces_are_taken_over_backwards": (96738, "damaged"),
@@ -228,6 +227,9 @@ FAILING_TESTS = {
     ),
     "refused_mail_is_counted": (
         f"{_UNIT}/features/senders/test_refusals.py::test_a_count_is_given_back_if_the_store_certainly_refuses"
+    ),
+    "one_page_is_restored": (
+        f"{_UNIT}/control/test_restored_queue.py::test_mail_that_ended_since_the_backup_is_not_sent_again"
     ),
     "one_page_of_a_sender_is_read": f"{_ORDERS}::test_the_mail_of_a_sender_is_removed_from_all_pages",
     "already_have_it": f"{_STORE}::test_mail_that_was_given_up_is_stored_when_its_heir_sends_it_back",

@@ -74,7 +74,8 @@ def by_class(claims: list[Claim]) -> dict[str, Claim]:
     return {claim.delivery.class_id: claim for claim in claims}
 
 
-async def test_mail_that_ended_since_the_backup_is_not_sent_again(relay: Relay) -> None:
+async def test_mail_that_ended_since_the_backup_is_not_sent_again(relay: Relay, monkeypatch) -> None:
+    monkeypatch.setattr("smtp_edge.control.restored_queue.PAGE", 1)
     async with relay.run() as store:
         for name in ("sent", "waits", "refused"):
             await store.put(build_new(name), claim=False)
