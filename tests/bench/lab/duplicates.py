@@ -20,12 +20,14 @@ from router.decision import OutcomeKind
 from smtp_edge.core.queue.queue_ids import NODE_DIGITS, TIME_DIGITS
 from smtp_edge.features.postgres.heartbeats import SURE_S
 from smtp_edge.simulation.faults.excuses import ENDS_MAX, HISTORY_S, MEMO_S, RECALL_S, SENDING_S, Excuse
-from smtp_edge.simulation.faults.history import AWAY, CLOSED, RECOVERY_S, UNWELL, Spell, Trouble
+from smtp_edge.simulation.faults.history import AWAY, CLOSED, RECOVERY_S, Spell, Trouble
 from tests.bench.lab.testbed import DATABASE, IN_DOUBT_HOLD_S, Testbed
 from tests.bench.lab.traffic import Handover, Ledger
 
 NODE = slice(TIME_DIGITS, TIME_DIGITS + NODE_DIGITS)
 """The part of a queue id that tells the workers of all relays apart."""
+UNHEARD = AWAY | {Trouble.NEW_DISK}
+"""The faults that disturb copies and memos. These use gossip's port, at which a testbed loses no replies."""
 RECORD_S = 1.0
 """The time in which a real relay and its keeper record that a message has left."""
 DECLARED_DEAD = "a relay was declared dead in PostgreSQL before it could record that mail had left"
@@ -156,8 +158,8 @@ class Tracer:
 
     def _find_unheard(self, relay: str, other: str, since: float, for_s: float, until: float) -> list[Spell]:
         """Return the faults because of which two relays were not in touch for `for_s` seconds between two times."""
-        faults = self._select(UNWELL, relay, since - RECOVERY_S, until, other)
-        faults += self._select(UNWELL, other, since - RECOVERY_S, until, relay)
+        faults = self._select(UNHEARD, relay, since - RECOVERY_S, until, other)
+        faults += self._select(UNHEARD, other, since - RECOVERY_S, until, relay)
         return [] if self._history.was_quiet(faults, since, for_s, until) else faults
 
     def _was_ignorant(self, other: str, relay: str, left_at: float, restore: Spell) -> bool:
