@@ -29,7 +29,7 @@ NODE = slice(TIME_DIGITS, TIME_DIGITS + NODE_DIGITS)
 UNHEARD = AWAY | {Trouble.NEW_DISK}
 """The faults that disturb copies and memos. These use gossip's port, at which a testbed loses no replies."""
 RECORD_S = 1.0
-"""The time in which a real relay and its keeper record that a message has left."""
+"""The time in which a real relay and its keeper record that a message has left. An overloaded machine needs more."""
 DECLARED_DEAD = "a relay was declared dead in PostgreSQL before it could record that mail had left"
 LOST_COMMITS = "the database has lost the record that mail had left, and a finding has said so"
 RELEASED = "mail was released that was held because it may have been delivered"
