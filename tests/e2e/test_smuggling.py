@@ -131,10 +131,9 @@ class Smuggler:
 
     def close(self) -> None:
         """Nothing more was said."""
-        self._socket.sendall(b"QUIT\r\n")
-        assert self._lines.read() == b"221 2.0.0 Bye\r\n"
-        self._lines.close()
-        self._socket.close()
+        with self._socket, self._lines:
+            self._socket.sendall(b"QUIT\r\n")
+            assert self._lines.read() == b"221 2.0.0 Bye\r\n"
 
     def _say(self, data: bytes) -> bytes:
         self._socket.sendall(data)
