@@ -176,6 +176,10 @@ class Feed:
         """Record that a message is arriving, so that no other relay can have taken it over yet."""
         self._owner.note_new(queue_id)
 
+    def find_first_new(self) -> str:
+        """Return the lowest queue id of the mail that need not wait for an absent keeper, or an empty string."""
+        return self._owner.find_first_new()
+
     def owns(self, queue_id: str) -> bool:
         """Return True if no other relay can have taken over a message."""
         return not self._owner.is_unsure(self._now(), queue_id)

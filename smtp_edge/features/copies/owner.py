@@ -166,6 +166,10 @@ class Owner:
         if self.unasked and self._unsure_at < self._sure_until:
             self._new.add(queue_id)
 
+    def find_first_new(self) -> str:
+        """Return the lowest queue id of the mail that need not wait for an absent keeper, or an empty string."""
+        return min(self._new, default="")
+
     def note_survey(self, node: NodeId, heirs: Iterable[NodeId], asked_at: float) -> None:
         """Record which relays `node` names as possible heirs, unless a takeover was possible after `asked_at`."""
         if self.is_recent(asked_at):

@@ -6,14 +6,17 @@ import asyncio
 import sqlite3
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import partial
 from typing import Any, Protocol
 
 import structlog
 
 from smtp_edge.base.storage.errors import StoreError, StoreUncopied
-from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, KnownRequest, NewEntry, Settlement, Stored
-from smtp_edge.core.queue.sql.changes import Change
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, KnownRequest, NewEntry, Settlement, Stored
+from smtp_edge.core.queue.fair_share import FairShare
+from smtp_edge.core.queue.sql.changes import Change, Claiming
+from smtp_edge.core.queue.sql.claim import claim_from
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.group_commit import Job, JobResult
 from smtp_edge.core.queue.sql.maintain import forget
@@ -72,8 +75,11 @@ class CopyFeed(Protocol):
     def note_new(self, queue_id: str) -> None:
         """Record that a message is arriving, so that no other relay can have taken it over yet."""
 
+    def find_first_new(self) -> str:
+        """Return the lowest queue id of the mail that need not wait for an absent keeper, or an empty string."""
+
     def owns(self, queue_id: str) -> bool:
-        """Return True if no other relay can have taken over a message."""
+        """Return True if no other relay can have taken over a message, or with an empty id any message."""
 
     def may_send(self, queue_id: str) -> bool:
         """Return True if no other relay can have taken over a message, and the copies are nearly up to date."""
@@ -182,6 +188,13 @@ class CopiedStore(SQLiteStore):
             return await self._commit(Withdraw(queue_id, HistoryNote(self._clock(), "removed", detail=NO_COPY)))
         except StoreError:
             return False
+
+    async def claim(self, limit: int, now_at: datetime, *, shares: FairShare | None = None) -> list[Claim]:
+        """Claim due deliveries. Mail that a keeper may have taken over stays on disk, or it would fill the memory."""
+        if self.feed.owns(""):
+            return await super().claim(limit, now_at, shares=shares)
+        first = self.feed.find_first_new()
+        return await self._commit(Claiming(claim_from, first, limit, now_at, self._claimant)) if first else []
 
     @property
     def takes_mail(self) -> bool:

@@ -210,8 +210,7 @@ def _make_extreme(queue: QueueSettings, plan: Plan, rng: random.Random) -> Queue
         queue = replace(queue, lifetime_s=rng.choice((6.0, 10.0, 16.0)), delay_notice_s=rng.choice((0.0, 3.0)))
     if "retention" in plan.features:  # the history has to outlast a doubt, to reveal a repeated transfer
         queue = replace(queue, history_s=8.0, in_doubt_hold_s=min(2.0, queue.in_doubt_hold_s))
-    # With copies, a small memory meets a known fault: see test_new_mail_passes_older_mail_that_waits_for_a_keeper.
-    if "batches" in plan.features and rng.choice((True, False)) and queue.copies == 1:
+    if "batches" in plan.features and rng.choice((True, False)):
         queue = replace(queue, active_max=12)
     if "large" in plan.features:
         queue = replace(queue, inline_bytes_max=rng.choice((0, INLINE_BYTES_MAX, 3 * PIECE_BYTES)))

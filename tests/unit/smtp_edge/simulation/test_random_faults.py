@@ -224,10 +224,7 @@ def test_a_relay_that_is_stopped_for_a_moment_keeps_its_mail() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "active_max",
-    [2000, pytest.param(4, marks=pytest.mark.xfail(strict=True, reason="the older mail fills the memory"))],
-)
+@pytest.mark.parametrize("active_max", [2000, 4])
 def test_new_mail_passes_older_mail_that_waits_for_a_keeper(active_max: int) -> None:
     with Mesh(copies=2, queue=QueueSettings(active_max=active_max, retry_first_s=2, retry_max_s=2)) as mesh:
         mesh.host("s1")
@@ -241,6 +238,8 @@ def test_new_mail_passes_older_mail_that_waits_for_a_keeper(active_max: int) -> 
         mesh.send("a", "new@example.org", at=20)
         mesh.answer("s1", at=28)
         assert (mesh.run(50).accepted, mesh.delivered) == (13, 1)
+        mesh.restart("b", at=50)
+        assert (mesh.run(50).delivered, mesh.doubled) == (13, 0)
 
 
 def test_an_unknown_kind_of_fault_is_a_mistake() -> None:
