@@ -284,6 +284,12 @@ class ClassQueue:
             else:
                 self.resting.append(waiting)
 
+    def end_wait_for(self, peer: str) -> None:
+        """Move the deliveries that were set aside for a peer that may have them back to the front of the queue."""
+        for waiting in [waiting for waiting in self.resting if waiting.claim.delivery.in_doubt_hop == peer]:
+            self.resting.remove(waiting)
+            self.put_first(waiting)
+
     def clear_backoff(self, hops: Collection[str]) -> None:
         """Let all deliveries in this queue use the given hops again at once. Call it when those hops are up again."""
         for waiting in (*self.waiting, *self.resting, *self.asking):

@@ -75,6 +75,8 @@ class Scheduler:
         self._turns, self._serving = Turns(), False
         self._started: set[Hop] = set()
         """The smart hosts at which queues have started attempts in competition with others since the last sweep."""
+        self._awaited: set[str] = set()
+        """The ids of the peers for which a delivery is set aside because they may have it already."""
         self._retry_turns = RetryTurns(context.tasks, self.serve)
         self._outcomes = Outcomes(context, committer, self.requeue)
         self._chooser = Choosers(
@@ -90,7 +92,10 @@ class Scheduler:
             if queue is None or queue.key != waiting.queue_key:
                 touched.append(queue := self._queues.open(waiting.queue_key, waiting.since))
                 behind = behind or bool(queue.waiting and queue.blocked.words)
-            queue.add(waiting)
+            if waiting.prefer_until > waiting.since:  # the time for asking the peer that may have it is running
+                queue.put_first(waiting)
+            else:
+                queue.add(waiting)
         # A queue that was blocked must not get ahead of the others just because its mail keeps arriving.
         self.serve(*(self._queues.all() if behind and len(self._queues) <= FEW_QUEUES else touched))
         if stuck := {queue.key for queue in touched if queue.blocked.ends_cut_through}:
@@ -264,6 +269,8 @@ class Scheduler:
         backs_off = waiting.is_backing_off(now)
         if backs_off:
             queue.set_aside(waiting)
+        if peer := waiting.hop_in_doubt(now):
+            self._awaited.add(peer)
         if backs_off or blocked.ends_cut_through:
             self._context.store.end_cut_through(waiting.key[0])
         return Offered.GONE if backs_off else Offered.STAYS
@@ -313,6 +320,10 @@ class Scheduler:
         queue = self._queues.get(first.queue_key) if first.retry else None
         if queue is not None and any(is_deferral(attempt.result) for attempt in alike):
             self._retry_turns.wait(queue)
+        if (peer := alike[0].hop.id) in self._awaited:  # new mail would otherwise take every slot until the wait ends
+            self._awaited.remove(peer)
+            for other in self._queues.all():
+                other.end_wait_for(peer)
         try:
             self.blocked.ask_after_attempt(first.queue_key[0], alike[0].hop)
         except Exception:  # the results must still be settled; the next sweep serves the queues

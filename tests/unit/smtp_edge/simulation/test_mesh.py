@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import Mesh, MeshError
 
 
@@ -174,6 +175,19 @@ def test_a_relay_that_dies_with_messages_on_their_way_out_sends_them_again_and_n
         assert mesh.lost == 0
         assert 0 < mesh.doubled <= flying
         assert mesh.doubled_inside == 0
+
+
+@pytest.mark.slow
+def test_a_transfer_without_a_reply_is_repeated_ahead_of_a_backlog() -> None:
+    with Mesh(queue=QueueSettings(in_doubt_hold_s=3)) as mesh:
+        mesh.relay("a")
+        for peer, lost_replies in (("b", 0.1), ("c", 0.0)):
+            mesh.host(f"exit-{peer}")
+            mesh.relay(peer, exits=[f"exit-{peer}"])
+            mesh.way("a", peer, capacity_mps=10, lost_replies=lost_replies)
+        mesh.load("a", 200, until=2)
+        mesh.run(40)
+        assert (mesh.delivered, mesh.doubled) == (mesh.accepted, 0)
 
 
 @pytest.mark.slow
