@@ -28,6 +28,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from gossip.linkstate import NodeId
@@ -249,12 +250,17 @@ class Authority:
         """The authority's own certificate."""
         return self._certificate.public_bytes(serialization.Encoding.PEM)
 
+    @property
+    def key_pem(self) -> bytes:
+        """The authority's private key."""
+        return key_pem_of(self._key)
+
     def save(self, certificate: Path, key: Path) -> None:
         """Write the trust bundle and the key, which only its owner may read.
 
         Raises FileExistsError if either file exists.
         """
-        write_new(key, key_pem_of(self._key), mode=0o600)
+        write_new(key, self.key_pem, mode=0o600)
         write_new(certificate, self.trust.pem, mode=0o644)
 
     def issue(
@@ -266,6 +272,16 @@ class Authority:
         """
         key = ec.generate_private_key(ec.SECP256R1())
         return self._admit(name, key.public_key(), hosts, at, days), key_pem_of(key)
+
+    def derive(self, name: str, *, at: datetime) -> tuple[bytes, bytes]:
+        """Return (certificate, key) as `issue` does, but with a key that is always the same for one name.
+
+        A node without a lasting disk thus keeps its id. Its key reveals neither the authority's nor another node's.
+        """
+        secret = self._key.private_numbers().private_value.to_bytes((self._key.key_size + 7) // 8)
+        number = int.from_bytes(HKDF(hashes.SHA256(), 32, None, f"smtpmesh node {name}".encode()).derive(secret))
+        key = ec.derive_private_key(number // 2 + 1, ec.SECP256R1())  # above 0, and below the order of the curve
+        return self._admit(name, key.public_key(), (), at, CERTIFICATE_DAYS), key_pem_of(key)
 
     def admit(self, name: str, public_key_pem: bytes, *, at: datetime, days: int = CERTIFICATE_DAYS) -> bytes:
         """Issue a PEM certificate for a node that has generated its own key (`new_key`).

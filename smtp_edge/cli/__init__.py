@@ -6,6 +6,7 @@ Exit codes: 0 done, 1 not done, 2 wrong usage, 3 node unreachable, 75 try again 
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
@@ -155,6 +156,8 @@ def cli() -> None:
 
 def main() -> None:
     """Run the `smtpmesh` command. This is the entry point of the console script."""
+    if os.getpid() == 1:  # the first process of a container would ignore SIGTERM until it has a handler
+        signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
     if (words := LINK_NAMES.get(os.path.basename(sys.argv[0]))) is not None:
         sys.argv[1:1] = words
     if sys.argv[1:2] != ["run"]:  # a running node needs gRPC's log lines about refused handshakes

@@ -1,0 +1,88 @@
+"""The `pod` commands, which the containers of the Helm chart run."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+
+from smtp_edge.cli.shared.common import CONFIG, EXISTING_FOLDER, EXIT_UNREACHABLE, Duration, fail
+from smtp_edge.cli.shared.endpoints import locate, open_client
+
+CHECK_S = 10.0
+DRAIN_CHECK_S = 1.0
+NAME = click.option("--name", envvar="POD_NAME", required=True, help="The name of this pod. [default: $POD_NAME]")
+
+
+@click.group()
+def pod() -> None:
+    """Do the chores of a pod in Kubernetes."""
+
+
+@pod.command()
+@click.argument("secret")
+def authority(secret: str) -> None:
+    """Create the cluster's authority in the Secret SECRET, unless that exists."""
+    from smtp_edge.setup.kubernetes import create_authority
+
+    is_new = create_authority(secret, at=datetime.now(UTC))
+    click.echo(f"The Secret {secret} {'has a new authority' if is_new else 'exists, and is kept'}.")
+
+
+@pod.command()
+@click.argument("secret", metavar="FOLDER", type=EXISTING_FOLDER)
+@NAME
+@CONFIG
+def sidecar(secret: Path, name: str, config: Path) -> None:
+    """Issue and renew the pod's certificate, and forget pods that are gone.
+
+    FOLDER has the authority's tls.crt and tls.key. The command runs until SIGTERM.
+    """
+    from gossip.pki.identity import IdentityError
+    from smtp_edge.admin.client.connection import CallError, UnreachableError
+    from smtp_edge.setup.kubernetes import KubernetesError, list_gone, provide_identity, read_replicas
+
+    folder = locate(config).cluster.ca.parent
+    while True:
+        try:
+            if provide_identity(name, secret, folder, at=datetime.now(UTC)):
+                click.echo(f"{name} has a new certificate.")
+            with contextlib.suppress(UnreachableError), open_client(config, None) as client:
+                for gone in list_gone(client.call("ListNodes", {"brief": True}).nodes, name, read_replicas(name)):
+                    client.call("ForgetNode", {"name": gone.node_id})
+                    click.echo(f"{gone.name} (node {gone.node_id}) is gone, and is forgotten.")
+        except (IdentityError, KubernetesError, CallError, OSError) as error:  # an exit would make the pod unready
+            click.echo(f"smtpmesh: {error}", err=True)
+        time.sleep(CHECK_S)
+
+
+@pod.command()
+@click.option("--timeout", type=Duration(), default="1m", show_default=True, help="How long a restart may wait.")
+@NAME
+@CONFIG
+def drain(timeout: float, name: str, config: Path) -> None:
+    """Hand over the mail of a pod that is being stopped.
+
+    If the StatefulSet has shrunk, so that the pod will not return, the command waits beyond the timeout until the queue
+    is empty or another relay has copies of all of it.
+    """
+    from smtp_edge.admin.client.connection import CallError, UnreachableError
+    from smtp_edge.setup.kubernetes import KubernetesError, is_removed, read_replicas
+
+    deadline, is_final = time.monotonic() + timeout, False
+    try:
+        with open_client(config, None) as client:
+            client.call("DrainNode", {"until_restart": True})
+            while not (left := client.call("GetDrain", {})).done:
+                with contextlib.suppress(KubernetesError):  # the previous answer then holds
+                    is_final = is_removed(name, name, read_replicas(name))
+                members = client.call("ListNodes", {"brief": True}).nodes
+                is_copied = not left.copies and any(it.keeps_copies and not it.draining for it in members)
+                if time.monotonic() >= deadline and (is_copied or not is_final):
+                    return
+                time.sleep(DRAIN_CHECK_S)
+    except (UnreachableError, CallError) as error:
+        fail(str(error), EXIT_UNREACHABLE)

@@ -1,0 +1,116 @@
+"""What the pods of the Helm chart need beyond a relay: an authority in a Secret, certificates, and the replica count.
+
+A pod's key is derived from the authority's key and the pod's name. So a pod is the same member after every restart,
+with or without its volume, and nothing about it has to be stored. The manual is `docs/kubernetes.md`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import ssl
+from collections.abc import Sequence
+from datetime import datetime
+from http import HTTPStatus
+from http.client import HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import Any
+
+from gossip.durable_file import replace_file
+from gossip.pki.identity import Authority
+from gossip.status import MemberState
+from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.setup.enrollment.renewal import is_due
+
+ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+"""The folder with the credentials of the pod's service account."""
+TIMEOUT_S = 10.0
+AWAY_S = 20.0
+"""A member must have been away for this long to be forgotten, so that a short gap in gossip starts no takeover."""
+
+
+class KubernetesError(ExplainedError):
+    """The API server has not answered, or has refused a request. `status` is 0 or the HTTP status."""
+
+    def __init__(self, text: str, status: int = 0) -> None:
+        super().__init__(f"the API server of Kubernetes: {text}")
+        self.status = status
+
+
+def create_authority(secret: str, *, at: datetime) -> bool:
+    """Store a new authority in the Secret of this name, or return False if that exists. Raises KubernetesError."""
+    authority = Authority.create("mesh", at=at)
+    files = {"tls.crt": authority.certificate_pem.decode(), "tls.key": authority.key_pem.decode()}
+    try:
+        _call("api/v1", "secrets", {"metadata": {"name": secret}, "type": "kubernetes.io/tls", "stringData": files})
+    except KubernetesError as error:
+        if error.status == HTTPStatus.CONFLICT:
+            return False
+        raise
+    return True
+
+
+def provide_identity(name: str, secret: Path, folder: Path, *, at: datetime) -> bool:
+    """Write a pod's ca.crt, node.key and node.crt, or return False if they are current.
+
+    `secret` is the folder of the authority's Secret. Raises IdentityError or OSError.
+    """
+    authority = Authority.load(secret / "tls.crt", secret / "tls.key")
+    ca, own = folder / "ca.crt", folder / "node.crt"
+    if ca.exists() and ca.read_bytes() == authority.trust.pem and not is_due(own.read_bytes(), at):
+        return False
+    certificate, key = authority.derive(name, at=at)
+    replace_file(folder / "node.key", key, mode=0o600)
+    replace_file(own, certificate, mode=0o644)
+    replace_file(ca, authority.trust.pem, mode=0o644)  # last, because it shows that the other two are complete
+    return True
+
+
+def read_replicas(pod: str) -> int:
+    """Return the number of pods that the StatefulSet of this pod is meant to have. Raises KubernetesError."""
+    return int(_call("apis/apps/v1", f"statefulsets/{pod.rpartition('-')[0]}/scale")["spec"].get("replicas", 0))
+
+
+def is_removed(name: str, pod: str, replicas: int) -> bool:
+    """Return True if `name` is of the same StatefulSet as `pod`, and beyond its size. A size of 0 is only a pause."""
+    stem, _, ordinal = name.rpartition("-")
+    return stem == pod.rpartition("-")[0] and ordinal.isdecimal() and int(ordinal) >= replicas > 0
+
+
+def list_gone(members: Sequence[Any], pod: str, replicas: int) -> list[Any]:
+    """Return the members of a `ListNodes` answer that will not come back, and whose mail is safe.
+
+    A pod that has left mail on its volume stays a member, so that `health` goes on reporting that mail. A name that
+    runs with another id has got a new key from a new authority, and has kept its volume.
+    """
+    away = [it for it in members if it.state in (MemberState.LEFT.value, MemberState.UNREACHABLE.value)]
+    running = {it.name for it in members if it not in away}
+    return [
+        it
+        for it in away
+        if it.since_s >= AWAY_S
+        and (it.name in running or (is_removed(it.name, pod, replicas) and (it.copied_here or not it.waiting)))
+    ]
+
+
+def _call(group: str, resource: str, body: object = None) -> Any:
+    """Read a resource of the pod's namespace, or create one from `body`. Raises KubernetesError."""
+    try:
+        host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+        namespace, token = ((ACCOUNT / name).read_text("ascii").strip() for name in ("namespace", "token"))
+        context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+    except (KeyError, OSError) as error:
+        raise KubernetesError(f"only a pod with a service account can ask it; {error} is missing") from None
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    method, content = ("GET", None) if body is None else ("POST", json.dumps(body))
+    connection = HTTPSConnection(host, port, timeout=TIMEOUT_S, context=context)
+    try:
+        connection.request(method, f"/{group}/namespaces/{namespace}/{resource}", content, headers)
+        answer = connection.getresponse()
+        if answer.status >= HTTPStatus.MULTIPLE_CHOICES:
+            raise KubernetesError(f"{method} {resource}: {answer.status} {answer.reason}", answer.status)
+        return json.load(answer)
+    except (OSError, HTTPException, ValueError) as error:
+        raise KubernetesError(f"{host}: {error}") from None
+    finally:
+        connection.close()

@@ -1,0 +1,142 @@
+"""The certificates of pods, which pods are forgotten, and how long a pod waits before it stops."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from gossip.pki.identity import Authority, Identity
+from smtp_edge.cli import cli
+from smtp_edge.cli.operate import pod
+from smtp_edge.setup import kubernetes
+from smtp_edge.setup.kubernetes import KubernetesError, list_gone, provide_identity
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+NOW = datetime.now(UTC)
+MAIL = [pb.ClassBacklog(count=1)]
+
+
+def make_secret(folder: Path) -> Path:
+    folder.mkdir()
+    Authority.create("mesh", at=NOW - timedelta(days=700)).save(folder / "tls.crt", folder / "tls.key")
+    return folder
+
+
+def load(folder: Path) -> Identity:
+    return Identity.load(folder / "ca.crt", folder / "node.crt", folder / "node.key")
+
+
+def test_a_pods_id_depends_on_its_name_and_the_authority_alone(tmp_path: Path) -> None:
+    one, other = make_secret(tmp_path / "one"), make_secret(tmp_path / "other")
+    ids = []
+    for number, (name, secret) in enumerate([("mx-0", one), ("mx-0", one), ("mx-1", one), ("mx-0", other)]):
+        (folder := tmp_path / str(number)).mkdir()
+        provide_identity(name, secret, folder, at=NOW)
+        ids.append(load(folder).node_id)
+    assert [ids.index(it) for it in ids] == [0, 0, 2, 3]
+
+
+def test_a_certificate_is_renewed_when_it_is_due_or_the_authority_has_changed(tmp_path: Path) -> None:
+    secret = make_secret(tmp_path / "secret")
+    assert provide_identity("mx-0", secret, tmp_path, at=NOW - timedelta(days=600))
+    running = load(tmp_path)
+    assert not provide_identity("mx-0", secret, tmp_path, at=NOW - timedelta(days=100))
+    assert provide_identity("mx-0", secret, tmp_path, at=NOW)
+    assert running.renew(load(tmp_path))
+    assert provide_identity("mx-0", make_secret(tmp_path / "new"), tmp_path, at=NOW)
+    assert load(tmp_path).ca_pem == (tmp_path / "new/tls.crt").read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("member", "replicas", "is_gone"),
+    [
+        ({}, 3, True),
+        ({"state": "left"}, 3, True),
+        ({}, 4, False),
+        ({}, 0, False),
+        ({"state": "suspect"}, 3, False),
+        ({"since_s": 5}, 3, False),
+        ({"name": "other-3"}, 3, False),
+        ({"name": "mx-3-4"}, 3, False),
+        ({"waiting": MAIL}, 3, False),
+        ({"waiting": MAIL, "copied_here": True}, 3, True),
+        ({"name": "mx-0", "waiting": MAIL}, 3, True),
+    ],
+)
+def test_a_pod_is_forgotten_if_it_is_gone_and_its_mail_is_safe(
+    member: dict[str, Any], replicas: int, is_gone: bool
+) -> None:
+    usual: dict[str, Any] = {"name": "mx-3", "state": "unreachable", "since_s": 60}
+    other = pb.Node(**usual | member)
+    own = pb.Node(name="mx-0", state="this node", since_s=60)
+    assert list_gone([own, other], "mx-0", replicas) == [other] * is_gone
+
+
+@pytest.mark.parametrize(
+    ("replicas", "keeper", "checks"),
+    [
+        ([3], {}, 1),
+        ([None], {}, 1),
+        ([2, None, 2], {}, 4),
+        ([2, 3], {}, 2),
+        ([2], {"keeps_copies": True}, 1),
+        ([2, 2, 2], {"keeps_copies": True, "draining": True}, 4),
+    ],
+)
+def test_only_a_removed_pod_waits_until_its_mail_is_safe(
+    replicas: list[int | None], keeper: dict[str, Any], checks: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The queue is empty at the fourth check. None stands for an API server that does not answer."""
+    calls, counts = list[str](), iter(replicas)
+
+    def call(method: str, _request: object) -> object:
+        calls.append(method)
+        if method == "ListNodes":
+            return pb.ListNodesResponse(nodes=[pb.Node(**keeper)])
+        return pb.GetDrainResponse(done=calls.count("GetDrain") == 4)
+
+    def read_replicas(_pod: str) -> int:
+        if (count := next(counts)) is None:
+            raise KubernetesError("no answer")
+        return count
+
+    monkeypatch.setattr(pod, "open_client", lambda *_: contextlib.nullcontext(SimpleNamespace(call=call)))
+    monkeypatch.setattr(
+        pod, "time", SimpleNamespace(monotonic=iter(range(0, 1000, 100)).__next__, sleep=lambda _: None)
+    )
+    monkeypatch.setattr(kubernetes, "read_replicas", read_replicas)
+    assert CliRunner().invoke(cli, ["pod", "drain", "--name", "mx-2"]).exit_code == 0
+    assert (calls[0], calls.count("GetDrain")) == ("DrainNode", checks)
+
+
+def test_outside_a_pod_the_command_says_what_is_missing() -> None:
+    result = CliRunner().invoke(cli, ["pod", "authority", "mine"], env={"KUBERNETES_SERVICE_HOST": None})
+    assert result.exit_code == 1
+    assert "only a pod with a service account" in result.output
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a PID namespace")
+def test_the_sidecar_writes_a_certificate_and_ends_on_sigterm_as_a_containers_first_process(tmp_path: Path) -> None:
+    (tmp_path / "node.toml").write_text('[node]\nname = "mx-0"\n')
+    sidecar = [sys.executable, "-m", "smtp_edge.cli", "pod", "sidecar", str(make_secret(tmp_path / "secret"))]
+    command = ["unshare", "--pid", "--kill-child", *sidecar, "--name=mx-0", f"--config={tmp_path}/node.toml"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
+        try:
+            assert process.stdout is not None
+            assert process.stdout.readline() == b"mx-0 has a new certificate.\n"
+            os.killpg(process.pid, signal.SIGTERM)  # unshare itself ignores it
+            process.wait(60)
+        finally:
+            process.kill()
+    assert load(tmp_path).name == "mx-0"
