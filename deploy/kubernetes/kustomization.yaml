@@ -1,9 +1,6 @@
-# kubectl apply -k deploy/kubernetes, as docs/deploy.md describes.
+# kubectl apply -k deploy/kubernetes, as docs/kubernetes.md describes.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [smtpmesh.yaml]
-configMapGenerator:
-- name: smtpmesh
-  files: [node.toml]
 images:
-- {name: smtpmesh, newName: registry.example.org/smtpmesh, newTag: 0.2.0}
+- {name: smtpmesh, newName: registry.example.org/smtpmesh}

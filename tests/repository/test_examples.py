@@ -12,6 +12,7 @@ import inspect
 import json
 import re
 import shlex
+import shutil
 import subprocess
 import textwrap
 import tomllib
@@ -28,6 +29,7 @@ from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import SectionError, parse_section
 from smtp_edge.sinks.engine.bindings import BUILT_IN
+from tests.repository.manifests import render
 from tests.repository.test_documentation import FENCE, PAGES
 from tests.repository.test_monitoring import PROMTOOL
 
@@ -143,6 +145,16 @@ def check_prometheus(text: str, folder: Path) -> None:
     subprocess.run([PROMTOOL, "check", "config", "--syntax-only", folder / "prometheus.yml"], check=True)
 
 
+def check_yaml(text: str, folder: Path) -> None:
+    if "scrape_configs" in text:
+        check_prometheus(text, folder)
+    elif shutil.which("helm") is None:
+        pytest.skip("needs helm (conda-forge's kubernetes-helm)")
+    else:
+        (folder / "values.yaml").write_text(text, "utf-8")
+        render(folder / "values.yaml")
+
+
 CHECKS: dict[str, Callable[[str, Path], object]] = {
     "": check_file,
     "console": check_console,
@@ -151,7 +163,7 @@ CHECKS: dict[str, Callable[[str, Path], object]] = {
     "python": lambda text, _: ast.parse(text),
     "sh": check_shell,
     "toml": check_toml,
-    "yaml": check_prometheus,
+    "yaml": check_yaml,
 }
 BLOCKS = [block for page in PAGES for block in list_blocks(page)]
 EXAMPLES = [

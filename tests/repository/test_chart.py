@@ -1,0 +1,155 @@
+"""The Helm chart renders configurations that load, and the plain manifests are current. `tests.bench.chart` runs it."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import subprocess
+import textwrap
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smtp_edge.config.load import load_configuration
+from smtp_edge.config.settings import Settings
+from smtp_edge.daemon.process import STOP_MAX_S
+from tests.repository.manifests import (
+    ALERTS,
+    ALERTS_OF_CHART,
+    CHART,
+    DEPLOY,
+    MANIFESTS,
+    VALUE_SETS,
+    VALUES,
+    build_heading,
+    render,
+)
+
+USUAL = VALUE_SETS["copies"]
+STALE = "run: .venv/bin/python -m tests.repository.manifests"
+Load = Callable[[str], Settings]
+
+
+def needs_helm(test: Any) -> Any:
+    reason = "needs helm (conda-forge's kubernetes-helm)"
+    return pytest.mark.slow(pytest.mark.skipif(shutil.which("helm") is None, reason=reason)(test))
+
+
+@pytest.fixture
+def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Load:
+    """A function that loads the configuration in some manifests as their first pod does."""
+    monkeypatch.setenv("POD_NAME", "smtpmesh-0")
+
+    def load(manifests: str) -> Settings:
+        for name, text in re.findall(r"(?m)^  (\w+\.toml): \|\n((?:    .*\n|\n)+)", manifests):
+            (tmp_path / name).write_text(textwrap.dedent(text), "utf-8")
+        return load_configuration(tmp_path / "node.toml", files=False)[0]
+
+    return load
+
+
+def test_the_manifests_and_the_alerts_are_current() -> None:
+    assert MANIFESTS.read_text("utf-8").startswith(build_heading()), STALE
+    assert ALERTS_OF_CHART.read_bytes() == ALERTS.read_bytes(), STALE
+
+
+def test_the_chart_is_not_older_than_the_release() -> None:
+    versions = re.findall(r"(?m)^(?:version|appVersion): (.*)", (CHART / "Chart.yaml").read_text("utf-8"))
+    release = (DEPLOY.parent / "smtp_edge/RELEASE").read_text("utf-8")
+    assert min([*map(int, it.split("."))] for it in versions) >= [*map(int, release.split("."))]
+
+
+def test_the_manifests_have_no_secret_and_relay_for_nobody(load: Load) -> None:
+    text = MANIFESTS.read_text("utf-8")
+    assert "kind: Secret" not in text
+    (listener,) = load(text).listener
+    assert (listener.allow_networks, listener.relay_domains) == ((), ())
+
+
+def test_a_pod_has_time_to_drain_and_then_to_stop() -> None:
+    text = (CHART / "templates/relays.yaml").read_text("utf-8")
+    drain_s = max(map(int, re.findall(r"--timeout, (\d+)s", text)))
+    graces_s = re.findall(r"terminationGracePeriodSeconds: (\d+)", text.replace("Seconds: 10}", ""))  # not the sidecar
+    assert min(map(int, graces_s)) > drain_s + STOP_MAX_S
+
+
+def test_only_the_sidecar_mounts_the_authority() -> None:
+    text = MANIFESTS.read_text("utf-8")
+    assert text.count("name: authority, mountPath") == 1
+    assert text.index("name: sidecar") < text.index("name: authority, mountPath") < text.index("name: relay")
+
+
+@needs_helm
+def test_the_manifests_were_not_edited() -> None:
+    assert MANIFESTS.read_text("utf-8") == build_heading() + render(VALUES), STALE
+
+
+@needs_helm
+@pytest.mark.parametrize("name", VALUE_SETS)
+def test_every_file_that_the_configuration_names_is_mounted(name: str, load: Load) -> None:
+    text = render(VALUE_SETS[name])
+    named = {str(file.path.parent) for file in load(text).sources.list_used_files()}
+    assert named == set(re.findall(r"mountPath: (/secrets/[^,]+)", text))
+
+
+@needs_helm
+@pytest.mark.parametrize("page", ["README.md", "docs/kubernetes.md"])
+def test_the_documented_command_gives_a_provider_with_verified_tls(page: str, load: Load) -> None:
+    (line,) = re.findall(r"helm install (.*)", (DEPLOY.parent / page).read_text("utf-8").replace("\\\n", ""))
+    command = ["helm", "template", "--kube-version=1.29.0", *shlex.split(line)]
+    settings = load(subprocess.check_output(command, cwd=DEPLOY.parent, text=True))
+    assert [(host.port, host.tls, host.user) for host in settings.smart_host] == [(587, "starttls", "relay")]
+    assert [*map(str, settings.listener[0].allow_networks)] == ["10.244.0.0/16"]
+
+
+@needs_helm
+def test_config_changes_the_sections_of_the_chart_and_adds_others(load: Load) -> None:
+    text = 'say "no" \\ <to> {{ this }}: #'
+    config = {
+        "listener": [
+            {"name": "smtp", "size_bytes_max": 104857600, "allow_networks": [], "limits": {"hops_max": 20}},
+            {"name": "office", "listen": ":2526"},
+        ],
+        "route": [{"name": "bulk", "domains": ["*"], "senders": ["news.example"], "via": ["main"]}],
+        "access": [{"action": "reject", "sender": ["example.com"], "text": text}],
+        "queue": {"cut_through": False},
+    }
+    manifests = render({**USUAL, "config": config, "ipv6": True})
+    settings = load(manifests)
+    smtp, office = settings.listener
+    assert (smtp.size_bytes_max, smtp.allow_networks, office.listen) == (104857600, (), "[::]:2526")
+    assert [route.name for route in settings.route] == ["bulk", "default"]
+    assert (settings.queue.copies, settings.queue.cut_through, settings.access[0].text) == (2, False, text)
+    assert "port: 2526, targetPort: 2526" in manifests
+
+
+@needs_helm
+def test_a_changed_configuration_restarts_the_pods_but_scaling_and_passwords_do_not() -> None:
+    password = {"providers": {"main": USUAL["providers"]["main"] | {"password": "second"}}}
+    changes = [{}, {"replicas": 5}, password, {"hostname": "relay.example.org"}, {"allowNetworks": []}]
+    first, *others = (re.findall(r"checksum/config: (.*)", render(USUAL | change)) for change in changes)
+    assert [it == first for it in others] == [True, True, False, False]
+
+
+@needs_helm
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"providers": {}}, "name a provider"),
+        ({"providers": {"a": {"host": "a.example", "user": "u"}}}, "needs a password"),
+        ({"providers": {"a": {"password": "p", "existingSecret": "s"}}}, "remove one"),
+        ({"logins": {"existingSecret": "logins"}}, "needs tls"),
+        ({"allowNetwork": []}, "allowNetwork"),
+        ({"queue": {"copies": 3}}, "copies"),
+        ({"config": {"node": {"workers": 2}}}, "config.node cannot be set"),
+        ({"config": {"listener": {"name": "smtp"}}}, "must be a list"),
+        ({"config": {"listener": [{"name": "more"}]}}, "needs a name, and an address"),
+        ({"extraSecrets": ["smtpmesh-authority"]}, "must not read"),
+    ],
+)
+def test_a_mistake_in_the_values_is_named(change: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        render(USUAL | change)
