@@ -123,6 +123,8 @@ class NodeInfo:
     """`SECTION=DIGEST` for further sections of the configuration that nodes compare; at most `DIGESTS_MAX`."""
     machine: str = ""
     """For one of several worker processes, the name that they have together, such as `mx1` for `mx1-2`."""
+    database_timeline: str = ""
+    """The system identifier and the timeline of the PostgreSQL server that the node's queue uses now, if any."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -161,6 +161,7 @@ def _decode_node(message: pb.NodePayload) -> NodeInfo:
         sinks_digest=_text(message.sinks_digest),
         left=message.left,
         machine=_text(message.machine),
+        database_timeline=_text(message.database_timeline),
         section_digests=tuple(map(_text, message.section_digests[:DIGESTS_MAX])),
         mx_sources=tuple(map(_text, message.mx_sources[:SOURCES_MAX])),
         receives_at=tuple(map(_text, message.receives_at[:RECEIVES_AT_MAX])),

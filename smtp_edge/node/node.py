@@ -159,7 +159,7 @@ class Node:
         self.hooks, self.counters, self.problems = Hooks(), Counters(), Problems(world.now)
         self.events = EventFeed(lambda node: self.gossip.name_of(node), world.clock)
         self.reloader = Reloader(world.config_path, self, self._publish_order, world.clock, derive=worker.derive)
-        self._takeovers = Takeovers(self)
+        self._takeovers = Takeovers(self, self._advertise_load)
         self.findings = Findings(lambda: read_facts(self), world.clock)
         self._drain_watch, self._snapshot = DrainWatch(), Snapshot("")
         self._front: Front | None = None
@@ -803,6 +803,7 @@ class Node:
                 machine="" if self.worker == ONLY_WORKER else settings.node.name.rpartition("-")[0],
                 gossip_address=settings.gossip.advertise or self.addresses["gossip"],
                 mesh_address=settings.mesh.advertise or self.addresses["mesh"],
+                database_timeline=self._takeovers.database_timeline,
                 zone=settings.node.zone,
                 software=f"smtpmesh/{__version__}",
                 draining=self.overrides.draining,

@@ -36,6 +36,7 @@ FAILURE_SHOWN_S = 25.0
 class Parts(Protocol):
     """The parts of a node that a takeover concerns. They are built after the store, which needs its observer first."""
 
+    addresses: dict[str, str]
     context: Context
     dispatcher: Dispatcher
     doubts: DoubtfulTransfers
@@ -50,8 +51,9 @@ class Parts(Protocol):
 class Takeovers(OwnershipObserver):
     """Informs the dispatcher, the metrics and the operator when one relay takes over the queued mail of another."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
+    def __init__(self, parts: Parts, advertise: Callable[[], None]) -> None:
+        self._parts, self._advertise = parts, advertise
+        self.database_timeline = ""
 
     def wants_mail(self) -> bool:
         """Return whether this relay may take over a dead relay's mail. A draining relay would only pass it on."""
@@ -108,6 +110,16 @@ class Takeovers(OwnershipObserver):
             self._parts.context.problems.show(cause, subject, text, advice=advice)
         else:
             self._parts.context.problems.clear(cause, subject)
+
+    def exchange_timelines(self, own: str) -> Mapping[str, str]:
+        if own != self.database_timeline:
+            self.database_timeline = own
+            self._advertise()
+        if "gossip" not in self._parts.addresses:
+            return {}
+        gossip = self._parts.gossip
+        running = gossip.standing().heard_at
+        return {it.info.name: it.info.database_timeline for it in gossip.snapshot().nodes if it.node_id in running}
 
     def failed(self, relay: str, reason: str) -> None:
         """Show a failed takeover in `smtpmesh health`, until it has not been reported again for a while."""

@@ -59,6 +59,10 @@ class OwnershipObserver:
     def show(self, cause: Cause, subject: str, text: str, advice: str = "") -> None:
         """Show a finding about the shared database, or clear it if `text` is empty."""
 
+    def exchange_timelines(self, own: str) -> Mapping[str, str]:
+        """Tell the other relays the timeline of this relay's database server, and return theirs by their names."""
+        return {}
+
     async def hold_unknown(self, relay: str) -> None:
         """Hold all mail, because `relay` may have taken it over and has lost its record of that. Raises StoreError."""
 

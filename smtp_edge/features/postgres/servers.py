@@ -2,15 +2,17 @@
 
 Each promotion of a standby begins a timeline with a higher number. A former primary that comes back is writable too, so
 the relay asks all servers of its URL and takes the latest timeline. The file `timeline` in the queue folder keeps it
-from going back to an earlier one, also while the new primary is down.
+from going back to an earlier one, also while the new primary is down. A relay that has missed a failover learns of it
+from the others, which tell by gossip which timeline they use.
 """
 
 from __future__ import annotations
 
 import contextlib
 import threading
+import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +27,8 @@ FILE = "timeline"
 SURVEY = {"connect_timeout": "2"}
 """The shortest timeout that libpq knows, for the servers that are only compared with a writable one."""
 POOLER_LOOKS = 10
+LACKING_S = 5.0
+"""A connection that the queue needs, and has not got for this long, is a fault."""
 UNSAFE = {"fsync": "a power cut would destroy the queue", "full_page_writes": "a power cut could destroy the queue"}
 """The server settings that must be on and that a session cannot change, each with the reason."""
 IS_SAFE = " AND ".join(f"current_setting('{name}') = 'on'" for name in UNSAFE)
@@ -39,6 +43,17 @@ class Timeline(NamedTuple):
 
     system: int = 0
     number: int = 0
+
+    @classmethod
+    def parse(cls, text: str) -> Timeline:
+        """Read the two numbers as `str()` gives them. Any other text is an unknown timeline."""
+        try:
+            return cls(*map(int, text.split()[:2]))
+        except ValueError:
+            return cls()
+
+    def __str__(self) -> str:
+        return f"{self.system} {self.number}"
 
     def follows(self, other: Timeline) -> bool:
         """Return True if a failover lies between `other` and this timeline."""
@@ -57,6 +72,9 @@ class Servers:
         self._timeline = Timeline()
         self._absence = ""
         """Why there is no chosen server now. A connection to the previous one would only wait for its timeout."""
+        self._peers: Mapping[str, Timeline] = {}
+        self._lacking: dict[str, tuple[float, str]] = {}
+        """For each purpose whose connection cannot be opened, since when that is so, and why."""
         self._lock = threading.Lock()
         self._opened: weakref.WeakSet[PostgresConnection] = weakref.WeakSet()
         self._given_up = False
@@ -70,6 +88,8 @@ class Servers:
             if known.follows(timeline):
                 advice = f"to go back to it, with the loss of all later mail, remove {self._path}"
                 faults.append(f"{_name(address)} is a former primary (timeline {timeline.number}): {advice}")
+            elif peer := self._find_peer_ahead(timeline):
+                faults.append(f"{_name(address)} is a former primary: {peer} uses a server that was promoted since")
             elif best is None or timeline.follows(best[1]):
                 best = address, timeline
         if best is None:
@@ -77,11 +97,12 @@ class Servers:
             raise psycopg.OperationalError(self._absence)
         if best[1] != known:
             with contextlib.suppress(OSError):  # a full local disk must not stop a failover
-                replace_file(self._path, b"%d %d\n" % best[1], mode=0o644)
+                replace_file(self._path, f"{best[1]}\n".encode(), mode=0o644)
         if best != (self._address, self._timeline):
             self._address, self._timeline = best
             self.hang_up()
         self._absence = ""
+        self._lacking = {}  # until now the writer has reported why no connection could be opened
         return self.connect(is_checked=False)
 
     def connect(self, *, is_checked: bool = True) -> PostgresConnection:
@@ -97,6 +118,38 @@ class Servers:
             connection.begin_session(self._name)
             undo.pop_all()
         return connection
+
+    def connect_for(self, purpose: str) -> PostgresConnection:
+        """Open a session that the queue cannot do without. The caller repeats this until it succeeds."""
+        lacking = self._lacking
+        since, _ = lacking.setdefault(purpose, (time.monotonic(), "there is no answer, as from a full pooler"))
+        try:
+            connection = self.connect()
+        except (psycopg.Error, StoreError, OSError) as error:
+            lacking[purpose] = since, _shorten(error)
+            raise
+        del lacking[purpose]
+        return connection
+
+    def describe_lack(self) -> str:
+        """Return which connection has been lacking for `LACKING_S` and why, or an empty string."""
+        for purpose, (since, reason) in self._lacking.copy().items():
+            if time.monotonic() - since >= LACKING_S:
+                return f"the queue's database gives no further connection for {purpose}: {reason}"
+        return ""
+
+    def describe_timeline(self) -> str:
+        """Return the timeline of the chosen server as text, which is empty while there is no such server."""
+        return "" if self._absence else str(self._timeline)
+
+    def note_peers(self, timelines: Mapping[str, str]) -> None:
+        """Record the timelines that other relays use now, and leave the chosen server if it is behind one of them."""
+        self._peers = {name: Timeline.parse(text) for name, text in timelines.items()}
+        if not self._absence and self._find_peer_ahead(self._timeline):
+            self.hang_up()
+
+    def _find_peer_ahead(self, timeline: Timeline) -> str:
+        return next((name for name, used in self._peers.items() if used.follows(timeline)), "")
 
     def is_superseded(self) -> bool:
         """Return True if another server has been promoted, although the chosen one may still run or hang."""
@@ -134,16 +187,15 @@ class Servers:
                 with contextlib.closing(self._dial({**address, **haste})) as connection:
                     timeline = _read_timeline(connection)
             except psycopg.OperationalError as error:
-                line = str(error).strip().partition("\n")[0]
-                faults.append(f"{_name(address)}: {line.split(' failed: ', 2)[-1]}")
+                faults.append(f"{_name(address)}: {_shorten(error)}")
             else:
                 haste = SURVEY
                 yield address, timeline
 
     def _read_known(self) -> Timeline:
         try:
-            return Timeline(*map(int, self._path.read_bytes().split()[:2]))
-        except (FileNotFoundError, ValueError):
+            return Timeline.parse(self._path.read_text("ascii", "replace"))
+        except FileNotFoundError:
             return Timeline()
 
     def _check(self, connection: PostgresConnection) -> None:
@@ -172,6 +224,11 @@ def _read_timeline(connection: PostgresConnection) -> Timeline:
             raise
         return Timeline()  # a managed database may withhold these functions
     return Timeline(system, int(file[:8], 16))
+
+
+def _shorten(error: Exception) -> str:
+    """Return the server's own reason from the text of a failed connection."""
+    return str(error).strip().partition("\n")[0].split(" failed: ", 2)[-1]
 
 
 def _name(address: Parameters) -> str:

@@ -91,10 +91,11 @@ class Sessions:
         self.token_min = 0
         """The lowest fencing token of new claims, so that a late outcome of a lost claim cannot end a new one."""
 
-    def begin(self, *, is_new_place: bool = False) -> tuple[PostgresConnection, int]:
+    def begin(self, predecessor: str = "", *, is_new_place: bool = False) -> tuple[PostgresConnection, int]:
         """Return a connection that owns the queue, and the stamp of the last commit there.
 
-        With `is_new_place`, an empty database is no loss. Raises QueueTaken, StoreError, psycopg.Error or OSError.
+        `predecessor` is the process that ran in the queue's folder before. With `is_new_place`, an empty database is
+        no loss. Raises QueueTaken, StoreError, psycopg.Error or OSError.
         """
         with contextlib.ExitStack() as undo:
             connection = undo.enter_context(contextlib.closing(self._servers.choose()))
@@ -105,7 +106,7 @@ class Sessions:
             owner, stamp = row or ("", 0)
             if owner != self.incarnation and 0 < self._first_stamp < stamp:
                 raise QueueTaken("another process has taken over this queue")
-            if not self._first_stamp and (stamp < COUNTED_MAX if row else is_new_place):
+            if not self._first_stamp and (stamp < COUNTED_MAX and owner == predecessor if row else is_new_place):
                 self.stamps.confirm(0)  # an earlier release has run since, or the stamp is from another database
             self.stamps.compare(stamp)
             if owner != self.incarnation:

@@ -15,6 +15,7 @@ import uuid
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -22,7 +23,7 @@ import psycopg
 import structlog
 
 from smtp_edge.base.runtime.watched_files import FileOwner
-from smtp_edge.base.storage.errors import StoreError, StoreFaultKind, StoreInUse
+from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind, StoreInUse
 from smtp_edge.base.storage.spool import INCOMING, create_directories, remove_orphans, translate_os_error
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.config.text_files import TextFileError, read_password
@@ -90,7 +91,7 @@ class PostgresStore(DatabaseStore, FileOwner):
         self._watching: list[asyncio.Task[None]] = []
         self.configure(settings)
         self._lease = PostgresLease(
-            self._servers.connect,
+            partial(self._servers.connect_for, "the heartbeat"),
             name=name,
             incarnation=incarnation,
             on_dead=self._on_dead,
@@ -135,7 +136,7 @@ class PostgresStore(DatabaseStore, FileOwner):
         await self._start(writer, count)
         self._loop = asyncio.get_running_loop()
         self._lease.start()
-        watches = self._watch.watch_primary(self._ask, writer), self._watch.watch_others()
+        watches = self._watch.watch_primary(self._ask, writer), self._watch.watch_others(), self._watch.watch_peers()
         self._watching = [self._loop.create_task(watch) for watch in watches]
 
     async def close(self) -> None:
@@ -177,7 +178,7 @@ class PostgresStore(DatabaseStore, FileOwner):
         with contextlib.ExitStack() as undo:
             try:
                 create_directories(self._directory)
-                self._lock.acquire(self._incarnation)
+                predecessor = self._lock.acquire(self._incarnation)
                 undo.callback(self._lock.release)
                 self._demand_no_local_mail()
                 self._stamps.open()
@@ -185,7 +186,7 @@ class PostgresStore(DatabaseStore, FileOwner):
                 before = find_remote(self._directory)
                 if before is None or before.name != self._name:
                     self._stamps.confirm(0)
-                first = self._wait_for_lock(is_new_place=before != place)
+                first = self._wait_for_lock(predecessor, is_new_place=before != place)
                 undo.callback(first[0].close)
                 self._offers.restart()
                 remove_orphans(self._directory, set())  # the files are not synced, so a power cut may have cut them
@@ -206,7 +207,7 @@ class PostgresStore(DatabaseStore, FileOwner):
             where = f"{count} message{'s wait' if count > 1 else ' waits'} in {self._directory / DATABASE}"
             raise StoreError(f'{where}: deliver them with queue.store = "" first, or move the file away')
 
-    def _wait_for_lock(self, *, is_new_place: bool) -> tuple[PostgresConnection, int]:
+    def _wait_for_lock(self, predecessor: str, *, is_new_place: bool) -> tuple[PostgresConnection, int]:
         """Begin the first session, waiting until the server has noticed that an earlier process is dead.
 
         Other relays that are just taking over from that process may end the session, which is then begun again.
@@ -214,11 +215,17 @@ class PostgresStore(DatabaseStore, FileOwner):
         deadline = time.monotonic() + LOCK_WAIT_S
         while True:
             try:
-                return self._sessions.begin(is_new_place=is_new_place)
+                return self._sessions.begin(predecessor, is_new_place=is_new_place)
             except (StoreInUse, psycopg.errors.AdminShutdown):
                 if time.monotonic() >= deadline:
                     raise
             time.sleep(LOCK_LOOK_S)
+
+    @property
+    def trouble(self) -> StoreFault | None:
+        if (fault := super().trouble) is None and (lack := self._servers.describe_lack()):
+            return StoreFault(StoreFaultKind.AWAY, lack)
+        return fault
 
     # -- whose mail it is ----------------------------------------------------------------------------------------------
 
@@ -379,7 +386,7 @@ class PostgresStore(DatabaseStore, FileOwner):
                 if not is_away(error):
                     raise
                 self._close_reader()
-        self._reader = reader = self._servers.connect()
+        self._reader = reader = self._servers.connect_for("queries")
         reader.execute(READING)
         return query(reader)
 

@@ -15,6 +15,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.rows import from_us
+from smtp_edge.features.postgres.heartbeats import BEAT_S
 from smtp_edge.features.postgres.servers import Servers
 from smtp_edge.features.postgres.stamps import Stamps
 from smtp_edge.features.postgres.writer import PostgresWriter
@@ -25,7 +26,8 @@ LOOK_S, SURVEY_S = 2.0, 3.0
 """The pauses between two looks at the primary, and between two searches for a server that was promoted beside it."""
 STATE = """SELECT current_setting('synchronous_standby_names'),
  (SELECT count(*) FROM pg_stat_replication JOIN pg_stat_activity a USING (pid)
-  WHERE a.datid IS NULL AND strpos(a.application_name, 'backup') = 0),
+  WHERE a.datid IS NULL AND a.application_name NOT IN
+   ('pg_basebackup', 'pg_receivewal', 'barman_streaming_backup', 'barman_receive_wal')),
  EXISTS (SELECT FROM pg_stat_activity WHERE pid = :pid AND wait_event = 'SyncRep'), pg_blocking_pids(:pid)"""
 """SQL that reads a `State` without privileges. Logical replication and backups are no standbys."""
 
@@ -54,7 +56,7 @@ class State(NamedTuple):
 
 
 class DatabaseWatch:
-    """Two loops that run while the queue is open. They are apart because a query hangs if the primary does."""
+    """Three loops that run while the queue is open. They are apart because a query hangs if the primary does."""
 
     def __init__(self, servers: Servers, stamps: Stamps, observer: OwnershipObserver) -> None:
         self._servers, self._stamps, self._observer = servers, stamps, observer
@@ -94,6 +96,12 @@ class DatabaseWatch:
             with contextlib.suppress(psycopg.Error, StoreError, OSError):
                 if await asyncio.to_thread(self._servers.is_superseded):
                     self._servers.hang_up()
+
+    async def watch_peers(self) -> None:
+        """Leave a primary that other relays know to be replaced, well before this one could take over their mail."""
+        while True:
+            self._servers.note_peers(self._observer.exchange_timelines(self._servers.describe_timeline()))
+            await asyncio.sleep(BEAT_S)
 
     def show_loss(self) -> None:
         """Show or clear the finding about lost commits."""

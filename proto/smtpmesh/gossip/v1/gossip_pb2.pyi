@@ -756,6 +756,7 @@ class NodePayload(_message.Message):
     RECEIVES_AT_FIELD_NUMBER: _builtins.int
     SECTION_DIGESTS_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
+    DATABASE_TIMELINE_FIELD_NUMBER: _builtins.int
     certificate: _builtins.bytes
     """DER; its key verifies all records of this origin"""
     name: _builtins.str
@@ -776,6 +777,8 @@ class NodePayload(_message.Message):
     """the node was stopped in an orderly way; false again when it starts"""
     machine: _builtins.str
     """for one of several workers, the name of their node; otherwise empty"""
+    database_timeline: _builtins.str
+    """"SYSTEM TIMELINE" of the PostgreSQL server that the node's queue uses now, or empty"""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -812,10 +815,11 @@ class NodePayload(_message.Message):
         receives_at: _abc.Iterable[_builtins.str] | None = ...,
         section_digests: _abc.Iterable[_builtins.str] | None = ...,
         machine: _builtins.str = ...,
+        database_timeline: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_address", b"admin_address", "certificate", b"certificate", "direct_mx", b"direct_mx", "draining", b"draining", "gossip_address", b"gossip_address", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_sources", b"mx_sources", "name", b"name", "no_transit", b"no_transit", "overloaded", b"overloaded", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_address", b"admin_address", "certificate", b"certificate", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "draining", b"draining", "gossip_address", b"gossip_address", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_sources", b"mx_sources", "name", b"name", "no_transit", b"no_transit", "overloaded", b"overloaded", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -79,8 +79,11 @@ class DirectoryLock:
         self._path = directory / LOCK
         self._number = -1
 
-    def acquire(self, incarnation: str) -> None:
-        """Take the lock. Raises StoreError, which names the process that holds it."""
+    def acquire(self, incarnation: str) -> str:
+        """Take the lock, and return the `incarnation` of its previous holder, if that is known.
+
+        Raises StoreError, which names the process that holds it.
+        """
         number = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(number, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -91,10 +94,12 @@ class DirectoryLock:
                 f"{self._path.parent} is in use by process {holder}: two nodes cannot share a queue; "
                 "stop the other one or give this one its own node.data_dir"
             ) from error
-        self._number = number
+        self._number, previous = number, ""
         with contextlib.suppress(OSError):  # the lock holds on a full disk too
+            previous = os.pread(number, 200, 0).decode("ascii", "replace").partition(" ")[2].strip()
             os.ftruncate(number, 0)
             os.write(number, f"{os.getpid()} {incarnation}\n".encode())
+        return previous
 
     def release(self) -> None:
         """Release the lock; harmless if it is not held."""

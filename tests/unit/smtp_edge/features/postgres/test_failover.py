@@ -43,6 +43,11 @@ class Node(OwnershipObserver):
         self.claims: list[Claim] = []
         self.findings: dict[Cause, str] = {}
         self.sessions = 0
+        self.timeline, self.peers = "", {}
+
+    def exchange_timelines(self, own: str) -> dict[str, str]:
+        self.timeline = own
+        return self.peers
 
     def keep(self, is_void: Callable[[Claim], bool]) -> list[Claim]:
         self.claims = [claim for claim in self.claims if not is_void(claim)]
@@ -197,9 +202,20 @@ async def test_a_new_session_an_earlier_release_and_another_database_are_no_loss
         assert (relay.node.claims, await store.claim(10, AT)) == (claims, [])
         await relay.stop()
         server.query("UPDATE mx1.writer SET incarnation = 'old', batch = 7", database)
+        (relay.folder / "lock").write_text("1 old\n")
         await (await relay.start(server, server.url(database))).put(build_new())
         await relay.start(server, server.url())
     assert list_losses(entries) == []
+
+
+@real
+async def test_a_backup_from_before_the_upgrade_is_a_loss(server: PostgreSQL, database: str, relay: Relay) -> None:
+    await (await relay.start(server, server.url(database))).put(build_new())
+    await relay.stop()
+    server.query("UPDATE mx1.writer SET incarnation = 'old', batch = 7", database)
+    with capture_logs() as entries:
+        await relay.start(server, server.url(database))
+    assert len(list_losses(entries)) == 1
 
 
 @real
@@ -258,6 +274,35 @@ async def test_a_relay_leaves_a_former_primary_and_never_goes_back(relay: Relay,
         await until(lambda: f"{new.port}: Connection refused" in relay.trouble)
         with pytest.raises(StoreAway, match="former primary"):
             await relay.start(old, url)
+
+
+@real
+async def test_a_relay_that_has_missed_a_failover_believes_the_others(
+    server: PostgreSQL, database: str, relay: Relay
+) -> None:
+    store = await relay.start(server, server.url(database))
+    await until(lambda: relay.node.timeline)
+    system, number = map(int, relay.node.timeline.split())
+    relay.node.peers = {"old": "", "odd": "x", "elsewhere": f"{system + 1} 9", "mx2": f"{system} {number + 1}"}
+    await until(lambda: "is a former primary: mx2 uses" in relay.trouble and not relay.node.timeline)
+    waiting = asyncio.create_task(store.put(build_new()))
+    assert await asyncio.to_thread(server.query, "SELECT count(*) FROM mx1.entry", database) == [("0",)]
+    del relay.node.peers["mx2"]
+    await waiting
+
+
+@real
+async def test_a_heartbeat_that_gets_no_connection_is_a_fault(
+    server: PostgreSQL, database: str, relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smtp_edge.features.postgres.servers.LACKING_S", 0.3)
+    await relay.start(server, server.url(database))
+    await until(lambda: relay.store._lease._connection)
+    server.query(f"ALTER DATABASE {database} ALLOW_CONNECTIONS false")
+    relay.store._lease._connection.hang_up()
+    await until(lambda: "no further connection" in relay.trouble and "not currently accepting" in relay.trouble)
+    server.query(f"ALTER DATABASE {database} ALLOW_CONNECTIONS true")
+    await until(lambda: not relay.trouble)
 
 
 @real
