@@ -50,7 +50,11 @@ class MachineNode:
         handle_loop_errors(node.problems)
         show_outages(node.problems)
         waiting = wait_for_start(settings, node.store, stop, self._show_waiting)
-        if not await blame_async("queue.store" if settings.queue.store else "node.data_dir", waiting):
+        try:
+            is_open = await blame_async("queue.store" if settings.queue.store else "node.data_dir", waiting)
+        finally:
+            self._admin.end_waiting()
+        if not is_open:
             await self._admin.stop()
             log.info("node.stopped")
             return False
@@ -80,7 +84,7 @@ class MachineNode:
     async def _show_waiting(self, reason: str) -> None:
         """Answer health probes while the start waits for an address or the database, showing the node as not ready."""
         self.node.closed_because = reason
-        await self._admin.start_probes()
+        await self._admin.show_waiting(reason)
 
 
 def _build_pickup(node: Node) -> Pickup | None:

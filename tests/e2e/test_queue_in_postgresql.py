@@ -82,6 +82,23 @@ def test_mail_survives_the_loss_of_the_machine_and_a_restart_of_the_database(fol
 
 
 @pytest.mark.peer("initdb")
+def test_health_says_for_what_a_starting_relay_waits(folder: Path) -> None:
+    with one_relay(folder) as (server, _, cluster):
+        relay, store = cluster.relays["relay A"], f'store = "{server.url()}"'
+        relay.config.write_text(
+            f'{relay.config.read_text()}\n[queue]\n{store}\nstore_password_file = "{server.password_file}"\n'
+        )
+        server.kill()
+        relay.server.spawn()
+        wait_until(lambda: "Connection refused" in smtpmesh(relay, "health").stdout, 60, "the reason")
+        assert smtpmesh(relay, "health").returncode == 2
+        server.start()
+        cluster.wait_relay(relay)
+        relay.server.stop()
+        assert "is the node running" in smtpmesh(relay, "health").stdout
+
+
+@pytest.mark.peer("initdb")
 def test_mail_moves_from_the_disk_to_the_database(folder: Path) -> None:
     with one_relay(folder) as (server, keeper, cluster):
         relay = cluster.relays["relay A"]

@@ -10,15 +10,17 @@ import contextlib
 import getpass
 import socket
 import ssl
+import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import grpc
 from google.protobuf import json_format
 
 from smtp_edge.admin.client.grpc_target import open_target
-from smtp_edge.config.values.endpoints import ClusterFiles, Endpoint, needs_certificates
+from smtp_edge.config.values.endpoints import WAITING_SUFFIX, ClusterFiles, Endpoint, needs_certificates
 from smtpmesh.admin.v1 import admin_pb2, admin_pb2_grpc
 
 if TYPE_CHECKING:  # imported late at run time, because most calls use a local socket and need no certificates
@@ -26,6 +28,8 @@ if TYPE_CHECKING:  # imported late at run time, because most calls use a local s
 
 TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 5.0
+WAITING_FRESH_S = 30.0
+"""A node that waits at its start repeats its reason within this time. An older reason is that of a killed node."""
 FORWARD_MARGIN_S = 4.0
 """How much longer than its timeout a forwarded call may take, so that the forwarding node can connect and report."""
 RESPONSE_BYTES_MAX = 256 * 1024 * 1024
@@ -165,6 +169,10 @@ def _user() -> tuple[tuple[str, str], ...]:
 
 def _explain_silence(address: str) -> str:
     if address.startswith("unix:"):
+        with contextlib.suppress(OSError):
+            path = Path(address.removeprefix("unix:") + WAITING_SUFFIX)
+            if time.time() - path.stat().st_mtime < WAITING_FRESH_S:
+                return f"the node has not started yet, and is {path.read_text('utf-8', 'replace')}"
         return f"no answer from {address}: is the node running, and may this user open its socket?"
     refused = ", was the certificate refused" if needs_certificates(address) else ""
     return f"no answer from {address}: is the node running, is this its admin.listen{refused}?"

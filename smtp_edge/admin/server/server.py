@@ -31,7 +31,7 @@ from smtp_edge.admin.server.forwarding import Forwarder, ForwardingService
 from smtp_edge.admin.server.member_check import MembersOnly
 from smtp_edge.admin.server.roles import ListenerRoles, PeerRoles
 from smtp_edge.admin.server.service import AdminService
-from smtp_edge.config.values.endpoints import LOCAL_SOCKET, UNIX, Endpoint, needs_certificates
+from smtp_edge.config.values.endpoints import LOCAL_SOCKET, UNIX, WAITING_SUFFIX, Endpoint, needs_certificates
 from smtp_edge.node.errors import blame_async
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2, admin_pb2_grpc
@@ -74,10 +74,23 @@ class AdminServer:
         """
         AdminService(self._node, self._peer_roles).add_calls(server, with_events=False)
 
-    async def start_probes(self) -> None:
-        """Answer health probes while the node cannot start yet, if their address exists."""
+    async def show_waiting(self, reason: str) -> None:
+        """Tell commands and health probes why the node cannot start yet."""
+        with contextlib.suppress(OSError):  # the disk may be full
+            self._waiting_path.write_text(reason, "utf-8", "replace")
         with contextlib.suppress(OSError):  # `start` reports an address that is still missing
             await self._start_metrics()
+
+    def end_waiting(self) -> None:
+        """Withdraw the reason that `show_waiting` has given."""
+        with contextlib.suppress(OSError):
+            self._waiting_path.unlink()
+
+    @property
+    def _waiting_path(self) -> Path:
+        settings = self._node.settings
+        listen = settings.admin.listen if settings.admin.listen.startswith(UNIX) else LOCAL_SOCKET
+        return settings.node.data_dir / f"{listen.removeprefix(UNIX)}{WAITING_SUFFIX}"
 
     async def start(self) -> None:
         """Start all servers, and note their addresses in the node. Raises NodeError."""

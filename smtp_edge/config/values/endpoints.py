@@ -13,6 +13,8 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 
 UNIX = "unix:"
+WAITING_SUFFIX = ".waiting"
+"""Ends the name of the file beside the admin socket in which a node says why it cannot start yet."""
 LOCAL_SOCKET = "unix:admin.sock"
 """The admin socket in node.data_dir, which a node has unless admin.listen names another socket."""
 PORT_MAX = 65535
