@@ -7,6 +7,7 @@ only its `Process` as the running loop, so every task, timer and executor job th
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
 from contextvars import Context
@@ -132,6 +133,9 @@ class Process(asyncio.AbstractEventLoop):
     def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
         """Start a task. A process that has ended starts none, so that nothing can restart what is cancelled."""
         if self.ended:
+            for given in inspect.getcoroutinelocals(coro).values():  # or Python warns that these were never awaited
+                if inspect.iscoroutine(given) and inspect.getcoroutinestate(given) == inspect.CORO_CREATED:
+                    given.close()
             coro.close()
             return cast("asyncio.Task[T]", self.create_future())
         task = asyncio.Task(coro, loop=self, **options)
