@@ -39,6 +39,8 @@ log = structlog.get_logger()
 ANSWER_BYTES_MAX = 4096
 """Most bytes that are read of a response body. Its first line is logged and shown to the operator."""
 TEXT_MAX = 120
+FAILED_COUNT_MAX = 10_000
+"""The most events whose failure is remembered."""
 PAUSE_MAX_S = 3600.0
 """The longest pause that an endpoint can ask for. All mail for the endpoint waits meanwhile."""
 NOT_NOW = frozenset({408, 425, 429})
@@ -199,6 +201,9 @@ class EventWebhook(Webhook):
     ) -> None:
         super().__init__(url, secret_file, timeout_s=timeout_s, ca_file=ca_file, proxy=proxy)
         self._client, self._connections = client, asyncio.Semaphore(connections_max)
+        self._accepted_count = 0
+        self._failed: dict[str, int] = {}
+        """For the ids of recent events that got 500, the `_accepted_count` when that first happened."""
 
     async def deliver(self, delivery: Delivery) -> Sequence[Reply]:
         """Post the event of each recipient. Raises MailDataLost."""
@@ -224,9 +229,20 @@ class EventWebhook(Webhook):
             log.error("webhook.gone", reason=GONE.text)
             self._is_gone = True
             return GONE
+        if answer.delivered:
+            self._accepted_count += 1
+            self._failed.pop(key, None)
+            return DELIVERED
         # Every other refusal is retried. One that may be about this event alone (4.2.0) does not hold up the others.
-        status = "4.3.2" if answer.later else "4.2.0"
-        return DELIVERED if answer.delivered else Reply(451, f"the endpoint answered {answer.status}", status)
+        is_own = not answer.later or (answer.status == 500 and self._fails_alone(key))
+        return Reply(451, f"the endpoint answered {answer.status}", "4.2.0" if is_own else "4.3.2")
+
+    def _fails_alone(self, key: str) -> bool:
+        """Record that an event got 500. Return True if it did so before, and others have been accepted since."""
+        first = self._failed[key] = self._failed.pop(key, self._accepted_count)
+        if len(self._failed) > FAILED_COUNT_MAX:
+            del self._failed[next(iter(self._failed))]
+        return first < self._accepted_count
 
 
 def decide(answer: WebhookAnswer, refused: str) -> Reply | Quarantine:

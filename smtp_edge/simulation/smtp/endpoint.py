@@ -17,7 +17,7 @@ class ModelledWebhook(EventWebhook):
 
     def __init__(self, endpoint: Endpoint, connections_max: int) -> None:
         self._endpoint, self._client, self._wait_until, self._session = endpoint, CLIENT, 0.0, None
-        self._connections = asyncio.Semaphore(connections_max)
+        self._connections, self._accepted_count, self._failed = asyncio.Semaphore(connections_max), 0, {}
 
     async def start(self) -> None:
         """Do nothing, because there is no HTTP client."""

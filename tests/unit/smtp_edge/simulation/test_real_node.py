@@ -145,6 +145,22 @@ def test_events_wait_for_their_endpoint_and_are_not_counted_as_mail(mesh: Mesh) 
     assert told == {("relayed", "ann@example.org"), ("failed", "gone@example.org")}
 
 
+@pytest.mark.mesh(delivery_events=True, queue=replace(QUEUE, retry_first_s=60, retry_max_s=600))
+def test_events_that_always_get_500_do_not_hold_up_the_others(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    ask = ModelledWebhook._ask
+
+    async def refuse_some(sink, queue_id, key, content_type, body):
+        return WebhookAnswer(500) if b"odd" in body else await ask(sink, queue_id, key, content_type, body)
+
+    monkeypatch.setattr(ModelledWebhook, "_ask", refuse_some)
+    declare(mesh, "a")
+    for number in range(3):
+        mesh.send("a", f"odd{number}@example.org", at=number / 10)
+    for number in range(20):
+        mesh.send("a", f"ann{number}@example.org", at=1 + 5 * number)
+    assert len(mesh.run(110).delivery_events) == 20
+
+
 @pytest.mark.mesh(delivery_events=True, queue=replace(QUEUE, retry_first_s=600, retry_max_s=600))
 def test_the_events_of_a_burst_share_entries_and_one_that_fails_is_soon_repeated_alone(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
