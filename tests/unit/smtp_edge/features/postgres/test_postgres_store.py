@@ -475,7 +475,7 @@ async def test_a_commit_that_was_cancelled_before_the_standby_had_it_is_no_succe
 ) -> None:
     ((pid,),) = _find_waiting(server)
     server.query(f"SELECT pg_cancel_backend({pid})")
-    await until(lambda: _find_waiting(server) not in ([], [(pid,)]))
+    await until(lambda: waits_for_standby.done() or _find_waiting(server) not in ([], [(pid,)]))
     assert not waits_for_standby.done()
     await _end_waiting(server)
     await asyncio.wait_for(waits_for_standby, LIMIT_S)

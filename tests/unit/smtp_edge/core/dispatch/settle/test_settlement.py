@@ -172,6 +172,17 @@ def test_lifetime_over_expires_with_a_report() -> None:
     assert (done.state, len(done.reports)) == (DeliveryState.EXPIRED, 1)
 
 
+def test_a_recipient_that_is_refused_while_another_expires_is_in_the_report() -> None:
+    old = claim(ANN, BOB, received_at=AT - timedelta(days=6))
+    done = settle(old, AttemptResult(OutcomeKind.MESSAGE_REFUSED, (GONE, LATER), LATER))
+    assert done is not None
+    assert done.state is DeliveryState.EXPIRED
+    (report,) = done.reports
+    body = report.entry.data.inline or b""
+    assert b"Final-Recipient: rfc822; ann@example.org" in body
+    assert b"Final-Recipient: rfc822; bob@example.org" in body
+
+
 @pytest.mark.rfc("3461 4.1b", "3461 5.2.5")
 def test_delay_is_reported_once() -> None:
     late = claim(received_at=AT - timedelta(hours=5))
@@ -202,6 +213,12 @@ def test_parking_counts_no_attempt() -> None:
     assert (done.state, done.attempted) == (DeliveryState.DEFERRED, False)
     assert done.next_attempt_at == AT + timedelta(seconds=10)
     assert done.reports == ()
+
+
+def test_parking_remembers_the_peer_that_may_have_the_message() -> None:
+    doubtful = claim()
+    done = park(replace(doubtful, delivery=replace(doubtful.delivery, in_doubt_hop=PEER.id)))
+    assert (done.state, done.in_doubt_hop) == (DeliveryState.DEFERRED, PEER.id)
 
 
 def test_unreachable_for_good_bounces() -> None:
