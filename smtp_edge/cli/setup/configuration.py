@@ -31,9 +31,10 @@ def check_config(config: Path, as_json: bool) -> None:
 
     All mistakes are reported at once, each with advice on how to fix it. The exit code is 78 if there is a mistake.
     """
-    config = write_container_config(config, trial=True)
+    given, config = config, write_container_config(config, trial=True)
+    is_trial = config != given  # the trial of a container's variables has a key of its own, whose id means nothing
     if as_json:
-        found = _examine(config)
+        found = _examine(config) | ({"nodes": []} if is_trial else {})
         click.echo(to_json_object(found))
         raise SystemExit(EXIT_BAD_CONFIGURATION if found["problems"] else 0)
     settings = load_settings(config)
@@ -52,7 +53,8 @@ def check_config(config: Path, as_json: bool) -> None:
     found = load_identities(settings)
     names = ", ".join(f"{name} ({identity.node_id})" for name, identity in found.items())
     cluster = next(iter(found.values())).cluster
-    click.echo(f"{settings.sources}: no mistakes. Node{'s' * (len(found) > 1)} {names} of the cluster {cluster}")
+    described = f"{settings.sources}: no mistakes. Node{'s' * (len(found) > 1)} {names} of the cluster {cluster}"
+    click.echo("The SMTPMESH_ variables have no mistakes." if is_trial else described)
 
 
 def _examine(config: Path) -> dict[str, Any]:

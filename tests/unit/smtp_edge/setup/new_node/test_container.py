@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
+from smtp_edge.cli.setup.configuration import check_config
 from smtp_edge.cli.setup.provision import init
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import Settings
@@ -66,6 +68,13 @@ def test_a_later_start_keeps_the_key_and_forgets_old_settings(tmp_path: Path) ->
 def test_a_mistake_names_its_variable(tmp_path: Path, variables: dict[str, str], message: str) -> None:
     with pytest.raises(ProvisionError, match=message):
         configure(tmp_path, **variables)
+
+
+def test_check_config_shows_no_id_of_a_key_that_it_throws_away(tmp_path: Path) -> None:
+    variables = {"CONFIG": f"{tmp_path}/missing.toml", "DATA_DIR": str(tmp_path), "SMART_HOSTS": "127.0.0.1:2600"}
+    runner = CliRunner(env={f"SMTPMESH_{name}": value for name, value in variables.items()})
+    assert runner.invoke(check_config).stdout == "The SMTPMESH_ variables have no mistakes.\n"
+    assert json.loads(runner.invoke(check_config, ["--json"]).stdout)["nodes"] == []
 
 
 def test_a_misspelt_variable_is_pointed_out() -> None:
