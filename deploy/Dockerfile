@@ -1,30 +1,43 @@
 # One image for relays. Build it in the root of a checkout; docker, podman and buildah do:
 #   docker build -t smtpmesh -f deploy/Dockerfile .
+# It has the extras speed, postgres and aws. `--build-arg EXTRAS=ldap,sql` adds others; docs/install.md lists them.
 # Without a file at SMTPMESH_CONFIG, variables such as SMTPMESH_SMART_HOSTS set up a single relay: docs/deploy.md.
 ARG BASE=docker.io/library/debian:bookworm-slim
-FROM ${BASE} AS build
-RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends python3 python3-venv ca-certificates
-COPY deploy/requirements.lock /src/deploy/
-RUN python3 -m venv /opt/smtpmesh \
- && /opt/smtpmesh/bin/pip install -q --no-cache-dir --only-binary :all: --require-hashes -r /src/deploy/requirements.lock
-COPY . /src
-RUN /opt/smtpmesh/bin/pip install -q --no-cache-dir --no-deps /src \
- && rm -rf /opt/smtpmesh/lib/python3*/site-packages/pip* /opt/smtpmesh/lib/python3*/site-packages/setuptools* /opt/smtpmesh/bin/pip* \
- && find /opt/smtpmesh -type d \( -name tests -o -name __pycache__ \) -prune -exec rm -rf {} + \
- && python3 -m compileall -q /opt/smtpmesh/lib
-
-FROM ${BASE}
+FROM ${BASE} AS system
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends python3 ca-certificates \
  && rm -rf /var/lib/apt/lists/* \
  && groupadd -g 10025 smtpmesh && useradd -r -u 10025 -g 10025 -d /var/lib/smtpmesh -m smtpmesh
+ENV PATH=/opt/smtpmesh/bin:$PATH
+
+FROM system AS build
+RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends python3-venv git
+# The libraries come first, so that a change of the source does not install them again.
+COPY deploy/requirements-extras.lock /src/deploy/
+RUN python3 -m venv /opt/smtpmesh \
+ && pip wheel -q --no-cache-dir --use-pep517 --require-hashes -r /src/deploy/requirements-extras.lock -w /locked
+ARG EXTRAS=""
+COPY pyproject.toml /src/
+COPY deploy/extras.py /src/deploy/
+RUN python3 /src/deploy/extras.py "speed,postgres,aws,$EXTRAS" > /wanted.txt \
+ && pip install -q --no-index --find-links /locked -r /wanted.txt
+COPY . /src
+# The version comes from the history. The .git of a linked worktree points to a folder that is not here.
+RUN { git -C /src rev-parse HEAD || rm -rf /src/.git; } \
+ && pip install -q --no-cache-dir --no-deps /src \
+ && rm -rf /opt/smtpmesh/lib/python3*/site-packages/pip* /opt/smtpmesh/lib/python3*/site-packages/setuptools* \
+    /opt/smtpmesh/lib/python3*/site-packages/distutils-precedence.pth /opt/smtpmesh/bin/pip* \
+ && find /opt/smtpmesh -type d -name tests -prune -exec rm -rf {} +
+
+FROM system
 COPY --from=build /opt/smtpmesh /opt/smtpmesh
-ENV PATH=/opt/smtpmesh/bin:$PATH SMTPMESH_CONFIG=/etc/smtpmesh/node.toml
+ENV SMTPMESH_CONFIG=/etc/smtpmesh/node.toml
 USER 10025:10025
 VOLUME /var/lib/smtpmesh
 # Clients, mail between relays, gossip, metrics and health.
 EXPOSE 2525 7925 7946 9427
 STOPSIGNAL SIGTERM
-# A warning (exit code 1), such as for mail that has waited an hour, is no reason to replace the container.
-HEALTHCHECK --interval=30s --timeout=10s --start-period=60s CMD smtpmesh health --local || [ $? = 1 ] || exit 1
+# This asks only whether the process answers. `smtpmesh health` also reports a provider's outage, which a new container
+# would not end.
+HEALTHCHECK --start-period=60s CMD smtpmesh status --local || exit 1
 ENTRYPOINT ["smtpmesh"]
 CMD ["run"]
