@@ -8,7 +8,8 @@ for node; do
     if [ "$node" = "$first" ]; then
         smtpmesh init "$folder" --cluster compose >/dev/null
     else
-        smtpmesh init "$folder" --from "/nodes/$first" >/dev/null
+        # --from reads the first node's node.toml, which takes its name from this variable.
+        NODE=$first smtpmesh init "$folder" --from "/nodes/$first" >/dev/null
     fi
     cp /node.toml "$folder/node.toml"
 done

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -27,3 +30,17 @@ def test_the_relays_unit_brings_along_the_renewal_which_runs_as_another_user() -
     assert find(r"ExecStart=\S+ (\S+)", f"deploy/systemd/{unit}") == "authority"
     assert find(r"User=(.*)", f"deploy/systemd/{unit}") != find(r"User=(.*)", "deploy/systemd/smtpmesh.service")
     assert unit in find(r"try-restart (.*)", "deploy/debian/postinst").split()
+
+
+def test_the_health_check_of_the_image_does_not_judge_the_smart_hosts() -> None:
+    assert find(r"HEALTHCHECK .* CMD (.*)", "deploy/Dockerfile") == "smtpmesh status --local || exit 1"
+
+
+@pytest.mark.slow
+def test_the_script_of_the_compose_file_makes_a_folder_for_each_node(tmp_path: Path) -> None:
+    compose = ROOT / "deploy" / "compose"
+    script = (compose / "cluster.sh").read_text("utf-8").replace("chown", ":")
+    script = script.replace("/nodes", str(tmp_path)).replace(" /node.toml", f" {compose}/node.toml")
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    subprocess.run(["sh", "-c", script, "sh", "mx1", "mx2"], env=os.environ | {"PATH": path}, check=True)
+    assert (tmp_path / "mx2" / "node.crt").exists()
