@@ -9,10 +9,7 @@ set -eu
 umask 022
 extras=${1:-}
 source=$(cd "$(dirname "$0")/../.." && pwd)
-for extra in $(echo "$extras" | tr , ' '); do
-    sed -n '/^\[project.optional-dependencies\]/,/^$/p' "$source/pyproject.toml" | grep -q "^$extra = " ||
-        { echo "$0: there is no extra named $extra; docs/install.md lists them" >&2; exit 2; }
-done
+/usr/bin/python3 "$source/deploy/extras.py" "$extras" >/dev/null
 version=$(cd "$source/deploy" && /usr/bin/python3 -Bc 'from version import *; print(to_debian(find_version()))')
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -40,7 +37,7 @@ mkdir -p "$stage/DEBIAN" "$stage/usr/bin" "$stage/usr/lib/sysusers.d" "$stage/li
 install -m 644 "$source"/deploy/systemd/*.service "$stage/lib/systemd/system/"
 install -m 644 "$source/deploy/systemd/smtpmesh.sysusers" "$stage/usr/lib/sysusers.d/smtpmesh.conf"
 ln -s /opt/smtpmesh/bin/smtpmesh "$stage/usr/bin/smtpmesh"
-for script in postinst prerm postrm; do
+for script in preinst postinst prerm postrm; do
     install -m 755 "$source/deploy/debian/$script" "$stage/DEBIAN/$script"
 done
 cat > "$stage/DEBIAN/control" <<CONTROL
