@@ -1,107 +1,209 @@
-"""Builds the files of a release from the last commit. Run it as `python3 deploy/run.py release`.
+"""Builds the files of a release from the last commit, and tries them. Run it as `python3 deploy/run.py release`.
 
 The files are the wheel, the source archive, both Debian packages, the image, the lock files and SHA256SUMS. They are
-built from a copy of the commit, so that no change and no stray file of the checkout, such as a node's key, gets into
-them. The output folder appears only when all of them are complete.
+built from a clone of the commit, so that no change and no stray file of the checkout, such as a node's key, gets into
+them. The output folder appears only when they have passed `bench shipped`. A second run continues where the first has
+failed, because the cache keeps the files and notes which parts of the trial they have passed.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import hashlib
 import os
+import platform
+import re
 import shutil
 import subprocess
 import sys
-import tempfile
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from deploy.version import BUILT, ROOT, find_version, git
+from deploy.version import ROOT, find_version, git
 
-ENGINES = ("docker", "podman")
 LOCKS = ("requirements.lock", "requirements-extras.lock")
+PARTS = {"wheel": "python", "git": "python", "debian": "debian", "image": "image", "compose": "image", "chart": "image"}
+"""The parts of the trial, each with the kind of files that it needs."""
+OWN_BASE = "localhost/smtpmesh-base"
+
+
+class Build:
+    """The files of one commit. Each kind is built when it is first asked for, and then kept in the cache."""
+
+    def __init__(self, cache: Path, commit: str = "HEAD", extras: str = "", base: str = "") -> None:
+        if not (ROOT / ".git").exists() or not shutil.which("git"):
+            sys.exit("the files are built from a commit, which needs git and a clone")
+        self.cache, self.commit, self.extras, self.base = cache.resolve(), git(ROOT, "rev-parse", commit), extras, base
+        self.options = [f"--cache={self.cache}", f"--commit={self.commit}", f"--extras={extras}", f"--base={base}"]
+        variant = f"-{hashlib.sha256(f'{extras} {base}'.encode()).hexdigest()[:8]}" if extras or base else ""
+        self.folder = self.cache / f"{self.commit[:8]}{variant}-files"
+        self.version = find_version(self.provide("source"))
+
+    def provide(self, kind: str) -> Path:
+        """Return the folder with the `source`, or with the files for `python`, `debian` or the `image`."""
+        if not (self.folder / kind).exists():
+            print(f"building {self.folder / kind}", file=sys.stderr, flush=True)
+            with completing(self.folder / kind) as folder:
+                getattr(self, f"_build_{kind}")(folder)
+        return self.folder / kind
+
+    def note_result(self, part: str, *, passed: bool) -> None:
+        """Record whether a part of the trial has passed with these files."""
+        note = self.folder / f"{part}.passed"
+        note.touch() if passed else note.unlink(missing_ok=True)
+
+    def has_passed(self, part: str) -> bool:
+        """Return True if the last run of a part of the trial has passed with these files."""
+        return (self.folder / f"{part}.passed").exists()
+
+    def collect(self, kinds: Iterable[str], output: Path) -> None:
+        """Copy the files of some kinds into a new folder, with checksums as `sha256sum --check` reads them."""
+        with completing(output) as folder:
+            for kind in kinds:
+                shutil.copytree(self.provide(kind), folder, dirs_exist_ok=True)
+            sums = [f"{hashlib.sha256(it.read_bytes()).hexdigest()}  {it.name}\n" for it in sorted(folder.iterdir())]
+            (folder / "SHA256SUMS").write_text("".join(sums))
+
+    def provide_wheels(self) -> Path:
+        """Return a folder from which pip can install and build everything without an index."""
+        lock = self.provide("source") / "deploy" / "requirements-extras.lock"
+        wheels = self.cache / f"wheels-{hashlib.sha256(lock.read_bytes()).hexdigest()[:8]}"
+        if not wheels.exists():
+            with completing(wheels) as folder:
+                run("/usr/bin/python3", "-m", "venv", folder / "venv")
+                download = [folder / "venv/bin/pip", "download", "-q", "--dest", folder]
+                run(*download, "--require-hashes", "-r", lock)
+                run(*download, "hatchling", "setuptools", "wheel")
+                shutil.rmtree(folder / "venv")
+        return wheels
+
+    def _build_source(self, folder: Path) -> None:
+        clone_commit(self.commit, folder)
+
+    def _build_python(self, folder: Path) -> None:
+        self._run(sys.executable, "-B", "-m", "hatchling", "build", "--directory", folder)
+        for lock in LOCKS:
+            shutil.copy(self.provide("source") / "deploy" / lock, folder)
+
+    def _build_debian(self, folder: Path) -> None:
+        (wheel,) = self.provide("python").glob("*.whl")
+        self._run("env", "-C", folder, f"WHEEL={wheel}", self.provide("source") / "deploy/debian/build.sh", self.extras)
+
+    def _build_image(self, folder: Path) -> None:
+        """Build the image as a user does in a checkout, and save it as a file for `docker load`."""
+        tag = self.version.replace("+", "-")  # a tag cannot contain a plus sign
+        name, file = f"smtpmesh:{tag}", folder / f"smtpmesh-{tag}-image.tar"
+        words = ["-t", name, "-f", "deploy/Dockerfile", "--build-arg", f"EXTRAS={self.extras}"]
+        words += ["--build-arg", f"BASE={self.base}"] if self.base else []
+        if has_docker():
+            self._run("docker", "build", *words, ".")
+            self._run("docker", "save", "-o", file, name)
+            return
+        buildah = ["buildah", "--root", self.cache / "images", "--runroot", self.cache / "images-run"]
+        if os.geteuid() == 0:  # buildah would leave mounts behind
+            buildah = ["unshare", "--mount", *buildah]
+        build = [*buildah, "bud", "--format=docker", "--isolation=chroot", "--layers"]  # OCI has no HEALTHCHECK
+        usual = re.findall(r"ARG BASE=(.*)", (self.provide("source") / "deploy/Dockerfile").read_text())
+        if not self.base and subprocess.call([*buildah, "pull", "--quiet", "--retry=0", *usual]):
+            words += self._work_without_registry(build)
+        run(*build, *words, ".", folder=self.provide("source"))
+        run(*buildah, "push", "--quiet", name, f"docker-archive:{file}:{name}")
+
+    def _work_without_registry(self, build: list[str | Path]) -> list[str]:
+        """Make a base image from Debian's packages, and return the options that build on it.
+
+        Such a network often has a mirror of the package index that only this machine's pip knows or trusts, so the
+        build gets its wheels from a folder.
+        """
+        print("the base image cannot be pulled, so one is made from Debian's packages", file=sys.stderr)
+        base = self.cache / "base"
+        if not base.exists():
+            with completing(base) as folder:
+                bootstrap(folder / "root.tar")
+        (base / "Dockerfile").write_text("FROM scratch\nADD root.tar /\n")
+        (base / "pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
+        run(*build, "-t", OWN_BASE, base)
+        mounts = [f"--volume={self.provide_wheels()}:/wheels:ro", f"--volume={base}/pip.conf:/etc/pip.conf:ro"]
+        return [f"--build-arg=BASE={OWN_BASE}", *mounts]
+
+    def _run(self, *words: str | Path) -> None:
+        """Run a command in the source, with the commit's time for the files that it makes."""
+        made_at = git(ROOT, "log", "-1", "--format=%ct", self.commit)
+        run("env", f"SOURCE_DATE_EPOCH={made_at}", *words, folder=self.provide("source"))
 
 
 def main() -> None:
-    """Check that everything can be built, then build it and print the checksums."""
-    options = parse_arguments()
-    if not (ROOT / ".git").exists() or not shutil.which("git"):
-        sys.exit("a release is built from a commit, so it needs git and a clone")
-    if options.debian and not shutil.which("dpkg-deb"):
-        sys.exit("the Debian packages can only be built on Debian; add --no-debian to leave them out")
-    engine = find_engine() if options.image else None
-    if options.image and engine is None:
-        sys.exit("the image needs a working docker or podman; add --no-image to leave it out")
-    version = find_version()
-    output = (options.output or ROOT / "dist" / version).resolve()
-    if output.exists():
-        sys.exit(f"{output} exists; remove it, or name another folder with --output")
-    if git(ROOT, "status", "--porcelain"):
-        print("changes that are not committed are left out", file=sys.stderr)
-    os.environ["SOURCE_DATE_EPOCH"] = git(ROOT, "log", "-1", "--format=%ct")
-    with tempfile.TemporaryDirectory(prefix="smtpmesh-release-") as work:
-        source, built = Path(work, "source"), Path(work, "built")
-        export_commit(source, version)
-        run(sys.executable, "-B", "-m", "hatchling", "build", "--directory", built, folder=source)
-        if options.debian:
-            (wheel,) = built.glob("*.whl")
-            run(source / "deploy/debian/build.sh", options.extras, folder=built, WHEEL=str(wheel))
-        if engine:
-            build_image(engine, options.base, version, source, built)
-        for lock in LOCKS:
-            shutil.copy(source / "deploy" / lock, built)
-        checksums = list_checksums(built)
-        (built / "SHA256SUMS").write_text(checksums)
-        output.parent.mkdir(parents=True, exist_ok=True)
-        shutil.move(built, output)
-    print(f"smtpmesh {version} is in {output}:\n{checksums}", end="")
-
-
-def parse_arguments() -> argparse.Namespace:
-    """Read the command line."""
+    """Check that everything can be built, then build and try it, and print the checksums."""
     parser = argparse.ArgumentParser("python3 deploy/run.py release", description=__doc__)
+    add_build_options(parser)
     parser.add_argument("--output", type=Path, metavar="FOLDER", help="a new folder; the default is dist/VERSION")
-    parser.add_argument("--extras", default="", metavar="EXTRA,...", help="extras to put into the Debian package")
-    parser.add_argument("--base", metavar="IMAGE", help="another Debian image to build the image on")
     parser.add_argument("--no-debian", dest="debian", action="store_false", help="leave out the Debian packages")
     parser.add_argument("--no-image", dest="image", action="store_false", help="leave out the image")
-    return parser.parse_args()
+    parser.add_argument("--no-trial", dest="trial", action="store_false", help="only for a commit between releases")
+    options = parser.parse_args()
+    build = Build(options.cache, options.commit, options.extras, options.base)
+    if git(ROOT, "status", "--porcelain"):
+        print("changes that are not committed are left out", file=sys.stderr)
+    if options.debian and not shutil.which("dpkg-deb"):
+        sys.exit("the Debian packages can only be built on Debian; add --no-debian to leave them out")
+    if options.image and not (has_docker() or shutil.which("buildah")):
+        sys.exit("the image needs a working docker or buildah; add --no-image to leave it out")
+    if not options.trial and ".dev" not in build.version:
+        sys.exit(f"{build.version} is a release, so its files must pass the trial")
+    output = (options.output or ROOT / "dist" / build.version).resolve()
+    if output.exists():
+        sys.exit(f"{output} exists; remove it, or name another folder with --output")
+    kinds = ["python", *["debian"] * options.debian, *["image"] * options.image]
+    untried = [part for part, kind in PARTS.items() if options.trial and kind in kinds and not build.has_passed(part)]
+    if untried:
+        run(sys.executable, "-m", "tests.bench.shipped", *build.options, *untried, folder=ROOT)
+    build.collect(kinds, output)
+    print(f"smtpmesh {build.version} is in {output}:\n{(output / 'SHA256SUMS').read_text()}", end="")
 
 
-def find_engine() -> str | None:
-    """Return the first container engine that works. Docker's command can be installed without its server."""
-    for engine in filter(shutil.which, ENGINES):
-        if subprocess.run([engine, "info"], capture_output=True, check=False).returncode == 0:
-            return engine
-    return None
+def add_build_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that a release shares with its trial."""
+    cache = ROOT / "build" / "release"
+    parser.add_argument("--cache", type=Path, default=cache, metavar="FOLDER", help="the default is build/release")
+    parser.add_argument("--commit", default="HEAD", help="the default is the last commit")
+    parser.add_argument("--extras", default="", metavar="EXTRA,...", help="extras to add to the package and the image")
+    parser.add_argument("--base", default="", metavar="IMAGE", help="another Debian image to build the image on")
 
 
-def export_commit(folder: Path, version: str) -> None:
-    """Write the files of the last commit into a new folder, with the version that their builds are to have."""
-    folder.mkdir()
-    archive = subprocess.check_output(["git", "-C", ROOT, "-c", "tar.umask=022", "archive", "HEAD"])
-    subprocess.run(["tar", "-xpC", folder], input=archive, check=True)
-    (folder / BUILT).write_text(f"{version}\n")
+def has_docker() -> bool:
+    """Return True if Docker works. Its command can be installed without its server."""
+    return bool(shutil.which("docker")) and not subprocess.run(["docker", "info"], capture_output=True).returncode
 
 
-def build_image(engine: str, base: str | None, version: str, source: Path, built: Path) -> None:
-    """Build the image, and save it as a file for `docker load`."""
-    tag = version.replace("+", "-")  # a tag cannot contain a plus sign
-    words = ["build", "-t", f"smtpmesh:{tag}", "-f", "deploy/Dockerfile"]
-    words += ["--build-arg", f"BASE={base}"] if base else []
-    run(engine, *words, ".", folder=source, BUILDAH_FORMAT="docker")  # podman's own format has no HEALTHCHECK
-    run(engine, "save", "-o", f"smtpmesh-{tag}-image.tar", f"smtpmesh:{tag}", folder=built)
+def clone_commit(commit: str, folder: Path) -> None:
+    """Check out a commit of this repository in a clone of its own."""
+    run("git", "clone", "-q", "--no-checkout", "--config=core.autocrlf=false", ROOT, folder)
+    run("git", "-C", folder, "checkout", "-q", "--detach", commit)
 
 
-def list_checksums(folder: Path) -> str:
-    """Return the checksums of the files in a folder, as `sha256sum --check` reads them."""
-    files = sorted(folder.iterdir())
-    return "".join(f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in files)
+def bootstrap(target: Path, *packages: str) -> None:
+    """Install the smallest system of this machine's Debian release, with some packages, into a folder or tar file."""
+    included = ",".join(["ca-certificates", *packages])
+    suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    run("mmdebstrap", "--quiet", "--variant=minbase", f"--include={included}", suite, target)
 
 
-def run(*words: str | Path, folder: Path, **variables: str) -> None:
-    """Run a command in a folder, with further environment variables. Exit if it fails."""
-    if subprocess.call(words, cwd=folder, env=os.environ | variables):
+@contextlib.contextmanager
+def completing(target: Path) -> Iterator[Path]:
+    """Yield an empty folder, and rename it to `target` unless an exception is raised."""
+    partial = target.with_name(f"{target.name}.partial")
+    shutil.rmtree(partial, ignore_errors=True)
+    partial.mkdir(parents=True)
+    yield partial
+    partial.rename(target)
+
+
+def run(*words: str | Path, folder: Path | None = None) -> None:
+    """Run a command. Exit if it fails."""
+    if not shutil.which(words[0]):
+        sys.exit(f"{words[0]} is not installed")
+    if subprocess.call(words, cwd=folder, umask=0o022):
         sys.exit(f"this failed: {' '.join(map(str, words))}")
 
 

@@ -12,7 +12,8 @@
     python3 deploy/run.py reference                 write the reference pages of the manual from the code
     python3 deploy/run.py site [FOLDER]             build the manual as a site, by default in build/site
     python3 deploy/run.py bench NAME                a benchmark of tests/bench
-    python3 deploy/run.py release [--help]          the wheel, source archive, Debian packages and image, below dist/
+    python3 deploy/run.py bench shipped [PART ...]  install and run the wheel, packages, image, compose file and chart
+    python3 deploy/run.py release [--help]          build these files, try them in that way, and put them below dist/
     python3 deploy/run.py setup                     only set up .venv
 
 This script uses only the standard library and runs from any folder. Its syntax is that of Python 3.9, so that an older

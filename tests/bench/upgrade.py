@@ -8,7 +8,7 @@ installer fails or changes nothing, or if mail is lost. With one copy, the held 
 afterwards. With two, its keeper takes it over if the installer needs more than half a minute.
 
 The trial needs root on Debian, and the full history. Each node has a throw-away copy of this machine's files, so
-nothing is installed on the machine itself. The trial starts and stops the nodes; deploy/debian/check.sh tests systemd.
+nothing is installed on the machine itself. The trial starts and stops the nodes; `bench shipped` tests systemd.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from deploy.release import Build, clone_commit
 from deploy.version import find_version
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT, Cluster, HostPlan, Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
 from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.releases import RELEASES
 from tests.e2e.scene import admin_calls, wait_members, wait_until
@@ -77,10 +78,12 @@ class Machine:
 
     pid: int
     shared: Path
+    namespaces: str = "--mount"
+    """The option of nsenter that enters the machine."""
 
     def wrap(self, *words: str) -> list[str]:
         """Return a command that runs on this machine, and finds neither the checkout nor its `.venv`."""
-        enter = ["nsenter", "--target", str(self.pid), "--mount", "--root", "env", "-C", str(self.shared)]
+        enter = ["nsenter", "--target", str(self.pid), self.namespaces, "--root", "env", "-C", str(self.shared)]
         return [*enter, "-u", "PYTHONPATH", "PATH=/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin", *words]
 
     def run(self, script: str) -> str:
@@ -106,13 +109,12 @@ def make_machine(shared: Path) -> Iterator[Machine]:
 def prepare_sources(folder: Path, release: Path | None) -> None:
     """Put the clones `old` and `new`, and the files of the new `release`, into a folder."""
     for name, commit in (("old", RELEASES[-1]), ("new", "HEAD")):
-        subprocess.run(["git", "clone", "-q", SOURCE_ROOT, folder / name], check=True)
-        subprocess.run(["git", "-C", folder / name, "checkout", "-q", commit], check=True)
+        clone_commit(commit, folder / name)
     if release:
         subprocess.run(["cp", "-r", release, folder / "release"], check=True)
     else:
-        build = [sys.executable, "-m", "deploy.release", "--no-image", "--output", folder / "release"]
-        subprocess.run(build, env=os.environ | {"DPKG_DEB_COMPRESSOR_LEVEL": "0"}, check=True)
+        os.environ["DPKG_DEB_COMPRESSOR_LEVEL"] = "0"
+        Build(folder / "cache").collect(["python", "debian"], folder / "release")
 
 
 class Trial:

@@ -1,24 +1,27 @@
-"""The files of a release, and the lock files in them. The bench `upgrade` builds and installs the Debian packages."""
+"""The files of a release, and the lock files in them. `bench shipped` installs and runs them."""
 
 from __future__ import annotations
 
 import os
 import re
+import runpy
 import subprocess
 import sys
 import tarfile
 import tomllib
 import zipfile
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 
+from deploy import release
 from deploy.version import ROOT, find_version
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-ENGINE = """#!/bin/sh
-[ "$1" != build ] || cp smtp_edge/VERSION "$0.context"
+ENGINE = f"""#!/bin/sh
+[ "$1" != build ] || {sys.executable} deploy/version.py > "$0.context"
 [ "$1" != save ] || echo "$4" > "$3"
 """
 """Stands in for Docker. It keeps the version that a build finds, and saves only the name of an image."""
@@ -40,16 +43,55 @@ def test_the_manual_names_every_extra() -> None:
     assert [extra for extra in PROJECT["optional-dependencies"] if f"`{extra}`" not in page] == []
 
 
-@pytest.mark.slow
-@pytest.mark.peer("git")
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")
-def test_all_files_of_a_release_have_one_version_and_a_checksum(tmp_path: Path) -> None:
+def test_the_image_and_the_package_refuse_an_unknown_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["extras.py", "aws,postgers"])
+    with pytest.raises(SystemExit, match="there is no extra named postgers"):
+        runpy.run_path(str(ROOT / "deploy" / "extras.py"))
+
+
+@pytest.fixture
+def make_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """A function that runs `release` without the Debian packages. Its files go into `tmp_path`."""
+    if not (ROOT / ".git").exists():
+        pytest.skip("not a git checkout")
     (tmp_path / "docker").write_text(ENGINE)
     (tmp_path / "docker").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+
+    def make(*options: str) -> None:
+        places = [f"--cache={tmp_path}/cache", f"--output={tmp_path}/release"]
+        monkeypatch.setattr(sys, "argv", ["release", "--no-debian", *places, *options])
+        release.main()
+
+    return make
+
+
+@pytest.mark.slow
+@pytest.mark.peer("git")
+def test_a_release_needs_each_part_of_the_trial_that_it_has_not_passed(
+    make_release: Callable[..., None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    release.Build(tmp_path / "cache").note_result("git", passed=True)
+    monkeypatch.setattr(release, "find_version", lambda _source: "0.3.0")
+    monkeypatch.setattr(sys, "executable", "false")
+    with pytest.raises(SystemExit, match="must pass the trial"):
+        make_release("--no-trial")
+    with pytest.raises(SystemExit, match=r"this failed: false -m tests.bench.shipped .* wheel image compose chart$"):
+        make_release()
+    assert not (tmp_path / "release").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.peer("git")
+def test_all_files_of_a_release_have_one_version_and_a_checksum(
+    make_release: Callable[..., None], tmp_path: Path
+) -> None:
     output, version = tmp_path / "release", find_version()
     tag = version.replace("+", "-")
-    build = [sys.executable, "-m", "deploy.release", "--no-debian", "--output", output]
-    subprocess.run(build, cwd=ROOT, env=os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}, check=True)
+    build = release.Build(tmp_path / "cache")
+    for part in release.PARTS:
+        build.note_result(part, passed=True)
+    make_release()
     wheel, archive = f"smtpmesh-{version}-py3-none-any.whl", f"smtpmesh-{version}.tar.gz"
     image = f"smtpmesh-{tag}-image.tar"
     checked = subprocess.check_output(["sha256sum", "--check", "SHA256SUMS"], cwd=output, text=True)

@@ -128,7 +128,7 @@ def start_cluster(folder: Path, image: Path) -> None:
     """Start the cluster with an image from `docker save`. The caller must have been started by `run_isolated`."""
     assert os.getpid() == 1, "this would change the host"
     os.chdir(folder)
-    _hide_host(folder)
+    hide_host(folder)
     ip("link", "set", "lo", "up")
     ip("link", "add", "eth0", "type", "bridge")
     ip("addr", "add", f"{ADDRESS}/24", "dev", "eth0")
@@ -189,7 +189,7 @@ def make_certificate(name: str, *options: str) -> dict[str, str]:
     return {f"tls.{kind}": Path(f"{name}.{kind}").read_text() for kind in ("crt", "key")}
 
 
-def _hide_host(folder: Path) -> None:
+def hide_host(folder: Path) -> None:
     """Cover the places that the kubelet and containerd would change."""
     run("hostname", "machine")
     for place in ("/run", "/var/lib", "/var/log"):
