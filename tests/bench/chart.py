@@ -62,9 +62,12 @@ class Provider:
         Controller(self, ADDRESS, 587, ready_timeout=60, **login).start()
 
     def _log_in(self, *arguments: Any) -> AuthResult:
-        return AuthResult(success=arguments[-1].password == self.password.encode(), handled=False)
+        given = arguments[-1].password.decode()
+        return AuthResult(success=given == self.password, handled=False, auth_data=given)
 
-    async def handle_DATA(self, _server: object, _session: object, envelope: Any) -> str:
+    async def handle_DATA(self, _server: object, session: Any, envelope: Any) -> str:
+        if session.auth_data != self.password:
+            return "421 4.7.0 log in again"
         if self.defers:
             return "451 4.3.0 try again later"
         if dkim.verify(envelope.content, dnsfunc=lambda *_, **__: self._record):
@@ -185,6 +188,9 @@ class Release:
         self.settle(3, "restarted")
         if has_faults:
             self.scale()
+        else:
+            self.renew_authority()
+            authority = get("secret", "smtpmesh-authority")["data"]
         run("helm", "uninstall", "smtpmesh")
         run("kubectl", "delete", "pod", "smtpmesh-test", "--ignore-not-found")
         wait_for("the pods to end", lambda: not get("pods")["items"])
@@ -220,6 +226,15 @@ class Release:
                 kill("smtpmesh-4")
             wait_for("two pods", lambda: len(get("pods", "--selector=app.kubernetes.io/component=relay")["items"]) == 2)
         self.settle(2, "scaled from 3 to 5 to 2")
+
+    def renew_authority(self) -> None:
+        """Renew the authority as cert-manager does."""
+        renewed = run("openssl", "req", "-x509", "-days", "3000", "-key", "authority.key", "-subj", "/CN=mesh")
+        put_secret("smtpmesh-authority", {"tls.crt": renewed, "tls.key": Path("authority.key").read_text()})
+        show = ("kubectl", "exec", "smtpmesh-0", "--", "cat", "/identity/ca.crt")
+        wait_for("the renewed authority", lambda: run(*show) == renewed)
+        self.send_to_each()
+        self.settle(3, "renewed the authority")
 
     def send_held(self) -> None:
         """Leave held mail on the last pod."""
