@@ -51,7 +51,7 @@ class Provider:
     def __init__(self) -> None:
         self.password, self.defers = "first", False
         self.arrived = Counter[str]()
-        logging.getLogger("mail.log").setLevel(logging.ERROR)  # aiosmtpd warns at every login
+        logging.getLogger("mail.log").setLevel(logging.CRITICAL)  # aiosmtpd logs logins and refused handshakes
         self.files = make_certificate("provider", "-subj", "/CN=provider", "-addext", f"subjectAltName=IP:{ADDRESS}")
         self.dkim_key = run("openssl", "genrsa", "2048")
         public = "".join(run("openssl", "rsa", "-pubout", stdin=self.dkim_key).splitlines()[1:-1])
