@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import time
+import weakref
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -51,6 +52,11 @@ class Database(ABC):
         """Close a connection."""
         connection.close()
 
+    def discard(self, connection: Any) -> None:
+        """Close a connection that may be broken or None."""
+        with contextlib.suppress(Exception):
+            self.disconnect(connection)
+
 
 class _OpenDatabase:
     """One version of a `.cf` file, with the idle connections that were opened with it. Raises TableError."""
@@ -74,6 +80,8 @@ class _OpenDatabase:
         self.warning = "; ".join(f"{name.source}: {warning}" for warning in settings.list_warnings())
         self.servers = Servers([f"{name} at {server}" for server in database.server_names], self._ask)
         self._idle = [deque[tuple[Any, float]]() for _ in database.server_names]
+        # A reload or a change of the file drops this object without notice, and look-ups may still be using it then.
+        weakref.finalize(self, _close_idle, database, self._idle)
 
     async def lookup(self, key: str) -> str | None:
         """Return the results for a key, joined by commas, or None. Raises LookupFailed."""
@@ -98,7 +106,7 @@ class _OpenDatabase:
                 connection, used_at = self._idle[position].popleft()
                 if time.monotonic() - used_at < IDLE_S:
                     return self._query(position, connection, key)
-                self._disconnect(connection)
+                self._database.discard(connection)
         return self._query(position, None, key)
 
     def _query(self, position: int, connection: Any, key: str) -> list[str]:
@@ -107,18 +115,14 @@ class _OpenDatabase:
             connection = connection or self._database.connect(position)
             results = self._database.query(connection, key)
         except Exception as error:  # the libraries have no common base class, not even for their time limits
-            self._disconnect(connection)
+            self._database.discard(connection)
             is_silent = time.monotonic() - began >= self._database.silence_s
             raise (TimeoutError if is_silent else ConnectionError)(describe_error(error)) from None
         if self._database.keeps_connections:
             self._idle[position].append((connection, time.monotonic()))
         else:
-            self._disconnect(connection)
+            self._database.discard(connection)
         return results
-
-    def _disconnect(self, connection: Any) -> None:
-        with contextlib.suppress(Exception):
-            self._database.disconnect(connection)
 
 
 class DatabaseTable(LookupTable):
@@ -136,6 +140,12 @@ class DatabaseTable(LookupTable):
     def _close_previous(self) -> None:
         self._servers.close()
         self._servers = self._file.value.servers
+
+
+def _close_idle(database: Database, idle: list[deque[tuple[Any, float]]]) -> None:
+    for connections in idle:
+        for connection, _ in connections:
+            database.discard(connection)
 
 
 def import_library(module: str, extra: str) -> Any:

@@ -87,15 +87,21 @@ class _Directory(Database):
             read_only=True,
             receive_timeout=self.silence_s,
         )
-        connection.open()
-        if (self._starts_tls and not connection.start_tls()) or (self._login and not connection.bind()):
-            reason = connection.last_error
-            connection.unbind()
-            raise LookupFailed(f"STARTTLS or the login failed: {reason}")
+        try:
+            connection.open()
+            if (self._starts_tls and not connection.start_tls()) or (self._login and not connection.bind()):
+                raise LookupFailed(f"STARTTLS or the login failed: {connection.last_error}")
+        except Exception:
+            self.discard(connection)
+            raise
         return connection
 
     def disconnect(self, connection: Any) -> None:
-        connection.unbind()
+        try:
+            connection.unbind()
+        finally:
+            if connection.socket is not None:  # ldap3 leaves it open if connecting or unbinding has failed
+                connection.socket.close()
 
     def query(self, connection: Any, key: str) -> list[str]:
         base, condition = (fill(template, key, key, _escape) or "" for template in self.templates)
