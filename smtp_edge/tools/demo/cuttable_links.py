@@ -21,6 +21,7 @@ class CuttableLinks:
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
+        self._servers: list[asyncio.Server] = []
         self._open: set[asyncio.StreamWriter] = set()
         self._cut = False
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -28,11 +29,8 @@ class CuttableLinks:
 
     def add(self, port: int, target: int) -> None:
         """Forward connections from the loopback port `port` to the port `target`. Raises OSError."""
-
-        async def serve() -> None:
-            await asyncio.start_server(lambda reader, writer: self._forward(reader, writer, target), "127.0.0.1", port)
-
-        asyncio.run_coroutine_threadsafe(serve(), self._loop).result(START_S)
+        start = asyncio.start_server(lambda reader, writer: self._forward(reader, writer, target), "127.0.0.1", port)
+        self._servers.append(asyncio.run_coroutine_threadsafe(start, self._loop).result(START_S))
 
     def cut(self) -> None:
         """Abort all open connections, and drop new ones until `heal` is called."""
@@ -43,10 +41,18 @@ class CuttableLinks:
         self._cut = False
 
     def close(self) -> None:
-        """Close all connections and stop the forwarding thread."""
-        self.cut()
+        """Close all connections and listening sockets, and stop the forwarding thread."""
+        asyncio.run_coroutine_threadsafe(self._end(), self._loop).result(START_S)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(START_S)
+        self._loop.close()
+
+    async def _end(self) -> None:
+        await self._break()
+        while forwarders := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(forwarders)
+        for server in self._servers:
+            server.close()
 
     async def _break(self) -> None:
         self._cut = True
@@ -64,7 +70,8 @@ class CuttableLinks:
             return
         self._open |= {writer, back}
         try:
-            await asyncio.gather(_pump(reader, back), _pump(there, writer))
+            if not self._cut:  # a cut may have come while the connection was being opened
+                await asyncio.gather(_pump(reader, back), _pump(there, writer))
         finally:
             self._open -= {writer, back}
             writer.transport.abort()
