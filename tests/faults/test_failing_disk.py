@@ -84,12 +84,14 @@ async def test_no_sync_is_repeated_and_believed_after_it_failed(fork_server: For
     refusals: list[str] = []
     relay = await Process.start(fork_server, tmp_path / "queue", host, names="a", errors=tmp_path / "errors")
     await relay.ask("stop")
+    await relay.wait()
     relay = await Process.start(
         fork_server, tmp_path / "queue", host, names="b", tracer=tracer, errors=tmp_path / "errors"
     )
     try:
         await submit_until_accepted(relay, MESSAGES[0], {}, refusals)
         await relay.ask("stop")
+        await relay.wait()
     finally:
         relay.kill()
         host.close()
