@@ -191,6 +191,7 @@ def boot(build: Build) -> Iterator[Server]:
 
 def try_debian(build: Build) -> None:
     """Take the packages through their life on one machine, and upgrade the last release on another."""
+    run("mount", "-t", "tmpfs", "tmpfs", "/run")  # nspawn refuses to clean up a /run that is on a disk
     packages = "/mnt" / build.provide("debian").relative_to(build.cache)
     with boot(build) as server:
         server.install(packages)
@@ -295,7 +296,7 @@ def try_image(build: Build) -> None:
     start = ["podman", "run", "--detach", "--name=relay", "--network=host", "--volume=mail:/var/lib/smtpmesh"]
     inside, probe = ("podman", "exec", "relay"), ("podman", "healthcheck", "run", "relay")
     run(*start, *variables, "smtpmesh")
-    wait_for("a healthy container", lambda: succeeds(*probe))
+    wait_for("the node", lambda: run(*inside, "smtpmesh", "status"))
     check(f"the image has {build.version}", run(*inside, "smtpmesh", "version") == f"smtpmesh {build.version}\n")
     check("it has its extras", succeeds(*inside, "python3", "-c", "import asyncpg, botocore.session, psycopg, uvloop"))
     check("it does not run as root", run(*inside, "id", "-u") == "10025\n")
