@@ -11,6 +11,7 @@ import hashlib
 import os
 import re
 import socket
+import struct
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -96,8 +97,12 @@ class PostgresConnection:
         self.raw.close()
 
     def hang_up(self) -> None:
-        """Shut the socket down, so that a thread that waits for the server gets an error."""
+        """Shut the socket down, so that a thread that waits for the server gets an error.
+
+        Closing it then discards what has not arrived, which the kernel would go on sending to a former primary.
+        """
         with contextlib.suppress(psycopg.Error, OSError), socket.socket(fileno=os.dup(self.raw.fileno())) as line:
+            line.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             line.shutdown(socket.SHUT_RDWR)
 
 
