@@ -269,3 +269,17 @@ class CopyAgain(Change[str]):
         ).fetchall()
         connection.executemany(f"INSERT OR IGNORE INTO temp.touched VALUES (?, {WHOLE})", rows)
         return str(rows[-1][0]) if rows else ""
+
+
+@dataclass(frozen=True, slots=True)
+class CopyOne(Change[bool]):
+    """Mark one message as changed if it waits. The result is False if its policy lets no other relay have it."""
+
+    queue_id: str
+
+    def apply(self, connection: AnyConnection, totals: TotalsChanges) -> bool:
+        key = (self.queue_id,)
+        waiting = f"SELECT queue_id, {WHOLE} FROM body WHERE queue_id = ?"
+        connection.execute(f"INSERT OR IGNORE INTO temp.touched {waiting}", key)
+        rows = connection.execute(f"SELECT {_as_json('d', 'policy')} FROM delivery d WHERE queue_id = ?", key)
+        return all(_read_policy(columns).transit for (columns,) in rows.fetchall())

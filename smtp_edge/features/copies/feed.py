@@ -118,6 +118,8 @@ class Feed:
         self._lineage: list[Mark] = []
         self._serving: NodeId | None = None
         """The relay with which a session for sending copies is open or being opened, or None."""
+        self._is_connected = False
+        """True once that relay has accepted the connection."""
         self._outbox: deque[Group] = deque()
         self._left_out = set[str]()
         """The queue ids of the waiting messages whose policy excludes the keeper, so that they have no copy."""
@@ -275,19 +277,20 @@ class Feed:
     async def judge(self) -> None:
         """Check several times a second whether another relay could have taken over the mail. Runs until cancelled."""
         waited: tuple[bool, ...] = ()
-        heard, was_away, judged_at = set[NodeId](), False, -math.inf
+        heard, was_away, judged_at = dict[NodeId, float](), False, -math.inf
         while True:
             now, owner, standing = self._now(), self._owner, self._cluster.standing()
             alone = self._settings().copies_takeover == "alone"
             # A keeper that fails while this relay runs has taken nothing. After a start or a freeze, nobody knows.
             was_away, judged_at = alone and (now - judged_at > SURE_S or (was_away and bool(owner.unasked))), now
             others = None if alone and not was_away else {*standing.heard_at, *standing.away_s}
-            for node in standing.heard_at.keys() - heard:
-                owner.note_return(node, now)
-            heard = set(standing.heard_at)
+            for node, heard_at in standing.heard_at.items():  # gossip lists a relay before it acknowledges a hello
+                if node not in heard or heard_at > heard[node] == -math.inf:
+                    owner.note_return(node, now)
+            heard = dict(standing.heard_at)
             owner.judge(find_sure_until(standing, alone=alone), now, others)
             self._report_overdue(now)
-            owner.check_patience(now)
+            owner.check_patience(now, is_opening=self._is_connected)
             if owner.alone:
                 self._confirmed.set()
             if owner.current and not owner.groups and (owner.current in owner.unasked or owner.current not in heard):
@@ -349,7 +352,7 @@ class Feed:
                     if not await self._try(node, self._hold_session):
                         self._owner.avoid(node, self._now())
                 finally:
-                    self._serving = None
+                    self._serving, self._is_connected = None, False
                     self._owner.lose(self._now())
             await asyncio.sleep(TICK_S if node is None else AGAIN_S if node == self._choose() else 0)
 
@@ -506,6 +509,7 @@ class Feed:
 
     async def _hold_session(self, node: NodeId, connection: Connection) -> None:
         """Send changes to a keeper until the session fails, or a better keeper can replace it."""
+        self._is_connected = True
         self._owner.name_keeper(node)
         stream = await self._open(node, connection)
         self._owner.open(node)

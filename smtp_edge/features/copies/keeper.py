@@ -64,6 +64,8 @@ QUIET_S = 30.0
 
 Its disk may have been replaced.
 """
+ASK_BACK_S = 1.0
+"""How long a returning relay may take to say which mail it has taken back, while it waits for its session."""
 IDS_MAX = 50_000
 """The most queue ids in one gRPC message that tells a relay which of its mail was taken over."""
 RECORD_IDS_MAX = 10_000
@@ -249,10 +251,10 @@ class Keeper:
                 shelf, taken = await self._open(owner, opening)
             except _DISK_ERRORS:  # there can be no session, but the owner must not send what was taken over
                 if taken := await self._read_taken(owner, opening.queue):
-                    for receipt in await self._report_taken(taken, ""):
+                    for receipt in await self._report_taken(owner, taken, ""):
                         yield receipt
                 raise
-            for receipt in await self._report_taken(taken, shelf.kept.state.heir_name):
+            for receipt in await self._report_taken(owner, taken, shelf.kept.state.heir_name):
                 receipt.blank = blank
                 yield receipt
             async for part in parts:
@@ -318,12 +320,26 @@ class Keeper:
             return []
         return list((await shelf.run(shelf.kept.read_taken)).items())
 
-    async def _report_taken(self, taken: Sequence[tuple[str, int]], heir: str) -> list[pb.Receipt]:
+    async def _report_taken(self, owner: NodeId, taken: Sequence[tuple[str, int]], heir: str) -> list[pb.Receipt]:
         """Build the gRPC messages that tell a returning relay which messages this relay, or `heir`, has taken over."""
-        if taken:  # once the owner has given this mail up, it would be on one disk only
+        if taken and not await self._is_taken_back(owner, taken):  # the mail would be on this disk only
             await self._heir.wait_copied()
         pages = (dict(taken[start : start + IDS_MAX]) for start in range(0, len(taken), IDS_MAX))
         return [*(pb.Receipt(taken=page, adoptions=page.values(), more=True) for page in pages), pb.Receipt(heir=heir)]
+
+    async def _is_taken_back(self, owner: NodeId, taken: Sequence[tuple[str, int]]) -> bool:
+        """Return True if `owner` has taken back all of `taken` that waits here, so that it will give up nothing.
+
+        It then accepts no copies from this relay until it has a keeper itself, so each would wait for the other.
+        """
+        if len(taken) > IDS_MAX:
+            return False
+        with suppress(*_DISK_ERRORS):
+            waiting = await self._store.find_waiting([queue_id for queue_id, _ in taken])
+            question = pb.Transfers(adoptions={key: count + 1 for key, count in taken if key in waiting})
+            async with asyncio.timeout(ASK_BACK_S), self._cluster.connect(owner) as connection:
+                return waiting <= set((await connection.find_transfers(question)).newer)
+        return False
 
     async def _rescue(self, shelf: _Shelf) -> None:
         """Take over the copies of a relay that was restored from a backup, before its older queue overwrites them.

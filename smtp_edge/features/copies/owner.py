@@ -300,13 +300,16 @@ class Owner:
         while self._waiting and self._waiting[0][0] <= number:
             self._waiting.popleft()[1](True)
 
-    def check_patience(self, now: float) -> None:
+    def check_patience(self, now: float, *, is_opening: bool) -> None:
         """Stop waiting for a relay to keep the copies if none has been found for `PATIENCE_S`.
 
         After a start, that time begins with the first call, because a restored relay can take seconds to get so far.
+        A relay that `is_opening` a session may first have to finish a takeover. It gets the time that clients have not
+        already spent on a silent keeper.
         """
         self._lost_at = min(self._lost_at, now)
-        if now - self._lost_at >= PATIENCE_S:
+        stalled_at = min(self._lost_at, self.groups[0].sent_at if self.groups else now)
+        if now - self._lost_at >= PATIENCE_S and not (is_opening and now - stalled_at < SILENT_S + PATIENCE_S):
             self.go_alone()
 
     def go_alone(self) -> None:

@@ -26,6 +26,7 @@ from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.core.queue.sqlite.writer import SQLiteWriter
 from smtp_edge.features.copies.capture import (
     CopyAgain,
+    CopyOne,
     Mark,
     QueueChanges,
     begin_capture,
@@ -152,7 +153,9 @@ class CopiedStore(SQLiteStore):
         reserved = revocable and not claim and all(item.state is DeliveryState.QUEUED for item in new.deliveries)
         stored = await super()._keep(new, accept_token=accept_token, claim=claim or reserved)
         try:
-            if not await self._wait_copy(new) and self.feed.defers:
+            if stored.duplicate_of:
+                await self._copy_earlier(stored.duplicate_of)
+            elif await self._lacks_copy(new.entry.queue_id, transit=all(it.policy.transit for it in new.deliveries)):
                 if not (revocable and await self._withdraw(new.entry.queue_id)):
                     raise StoreUncopied(NO_COPY)
                 raise StoreError(NO_COPY)
@@ -170,17 +173,27 @@ class CopiedStore(SQLiteStore):
         )
         return Stored()
 
-    async def _wait_copy(self, new: NewEntry) -> bool:
-        """Return False if a message gets no copy. Mail that may never leave this relay does not need one."""
-        if not await self.feed.wait_kept():
-            return False
-        return not (self.feed.is_left_out(new.entry.queue_id) and all(it.policy.transit for it in new.deliveries))
+    async def _lacks_copy(self, queue_id: str, *, transit: bool) -> bool:
+        """Wait for the copy of a message, and return True if it needs one and gets none.
+
+        Without `transit` it may never leave this relay, so it needs no copy at a keeper that it excludes.
+        """
+        is_kept = await self.feed.wait_kept() and not (transit and self.feed.is_left_out(queue_id))
+        return self.feed.defers and not is_kept
+
+    async def _copy_earlier(self, queue_id: str) -> None:
+        """Copy a message whose sender repeats it. Raises StoreUncopied if a required copy cannot be made.
+
+        The message may have stayed without a copy, and a new session may not have reached it yet.
+        """
+        if await self._lacks_copy(queue_id, transit=await self._commit(CopyOne(queue_id))):
+            raise StoreUncopied(NO_COPY)
 
     async def find_request(self, key_digest: str) -> KnownRequest | None:
         """Return an earlier HTTP request. Its message may have stayed without a required copy, so wait for the copy."""
         known = await super().find_request(key_digest)
-        if known is not None and not await self.feed.wait_kept() and self.feed.defers:
-            raise StoreError(NO_COPY)
+        if known is not None:
+            await self._copy_earlier(known.queue_id)
         return known
 
     async def _withdraw(self, queue_id: str) -> bool:

@@ -175,7 +175,7 @@ def test_the_heir_has_a_second_copy_before_the_returning_owner_gives_the_mail_up
     assert site.deliver() == [1]
 
 
-def test_two_relays_that_took_the_same_mail_from_each_other_do_not_both_give_it_up(build, monkeypatch) -> None:
+def test_mail_that_two_relays_took_from_each_other_stays_on_both_and_arrives_once(build, monkeypatch) -> None:
     site = build("ab", copies_takeover="alone")
     site.send()
     site.mesh.kill("a")
@@ -194,6 +194,9 @@ def test_two_relays_that_took_the_same_mail_from_each_other_do_not_both_give_it_
         site.mesh.kill("b")
         site.until(lambda: site.relays["a"].counters.takeovers)
     site.mesh.restart("b")
+    while site.waiting("b") and site.mesh.now < 60:
+        site.mesh.run(0.001)
+    assert (site.waiting("b"), len(site.relays["b"].read_copies())) == ([], 5)
     site.mesh.run(10)
     assert site.deliver() == [1]
 
@@ -347,6 +350,25 @@ def test_mail_gets_its_copy_elsewhere_if_the_next_keeper_falls_silent_before_it_
     site.until(lambda: site.mesh.accepted)
     (last,) = site.others("a", first, *silent)
     assert len(site.relays[last].read_copies()) == 1
+
+
+@pytest.mark.parametrize(("slow_s", "copies"), [(7, 1), (30, 0)])
+def test_a_client_waits_up_to_ten_seconds_for_a_keeper_that_is_opening_a_session(
+    build, monkeypatch, slow_s, copies
+) -> None:
+    """A keeper first finishes its takeover, and has that mail copied. Both are slow if a third relay is frozen."""
+    site, open_session = build("ab"), Keeper._open
+
+    async def open_slowly(keeper: Keeper, owner: Any, opening: Any) -> Any:
+        await asyncio.sleep(slow_s)
+        return await open_session(keeper, owner, opening)
+
+    monkeypatch.setattr(Keeper, "_open", open_slowly)
+    site.mesh.kill("b")
+    site.mesh.restart("b")
+    site.mesh.send("a", "ann@example.org", at=site.mesh.now + 0.1)
+    assert site.mesh.run_until(lambda: bool(site.mesh.accepted), 10.5)
+    assert len(site.relays["b"].read_copies()) == copies
 
 
 def test_a_damaged_file_is_reported_and_its_owner_makes_new_copies(build) -> None:

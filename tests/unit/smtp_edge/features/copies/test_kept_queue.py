@@ -13,10 +13,11 @@ from typing import Any
 import pytest
 
 from gossip.linkstate import NodeId
-from smtp_edge.base.storage.errors import StoreDoubt, StoreError
+from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreUncopied
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, KnownRequest
 from smtp_edge.core.queue.folder.layout import DATABASE
+from smtp_edge.core.queue.sql.requests import build_token
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.transfer import count_adoptions, list_transfers, read_messages
 from smtp_edge.envelope import MailData
@@ -372,6 +373,19 @@ async def test_mail_that_another_relay_had_taken_over_can_come_back(
     assert not store.entries_count
     assert await store.adopt([(copy.message, as_data(copy))], build_note("adopted"))
     assert [claim.entry.queue_id for claim in await store.claim(100, AT)] == [new.entry.queue_id]
+
+
+async def test_a_repeated_request_is_not_confirmed_while_it_has_no_copy(store, keeper, monkeypatch) -> None:
+    new, keeper.defers = build_new(), True
+    monkeypatch.setattr(keeper, "is_left_out", new.entry.queue_id.__eq__)
+    with pytest.raises(StoreUncopied):
+        await store.put(new, accept_token=build_token("key", "body"))
+    with pytest.raises(StoreUncopied):
+        await store.find_request("key")
+    monkeypatch.undo()
+    keeper.changes.clear()
+    assert await store.find_request("key") == KnownRequest(build_token("key", "body"), new.entry.queue_id)
+    assert [copy.queue_id for copy in await keeper.read()] == [new.entry.queue_id]
 
 
 def test_commits_are_merged_to_what_is_left_of_them() -> None:

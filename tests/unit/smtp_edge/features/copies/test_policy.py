@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from gossip.status import Standing
 from smtp_edge.config.settings import QueueSettings
+from smtp_edge.features.copies.feed import Feed
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.smtp.host import HostReply
 
@@ -83,6 +87,25 @@ def test_copies_move_at_once_when_a_relay_that_the_route_allows_has_come(build, 
             late_s += 0.1
     assert owner.copies.status().keeper == "b"
     assert late_s < 0.5
+
+
+def test_a_relay_that_failed_as_the_keeper_before_its_first_hello_is_not_avoided(build, monkeypatch) -> None:
+    """Relays that start together can know of each other before both are listening."""
+    mesh = build(a=(EU, EU_ROUTE), b=(EU, EU_ROUTE), c=("", EU_ROUTE))
+    owner, fit = mesh.relays["a"].node, mesh.relays["b"].node_id
+    standing = owner.gossip.standing
+
+    def list_unconfirmed() -> Standing:
+        found = standing()
+        return replace(found, heard_at={**found.heard_at, fit: -math.inf})
+
+    with monkeypatch.context() as patch:
+        patch.setattr(owner.gossip, "standing", list_unconfirmed)
+        mesh.kill("b")
+        assert mesh.run_until(lambda: owner.copies.status().keeper == "c", 8)
+        mesh.run(3).restart("b")
+        mesh.run(3)
+    assert mesh.run(3).relays["a"].node.copies.status().keeper == "b"
 
 
 def test_no_mail_is_accepted_without_a_copy_once_a_relay_that_the_route_allows_has_come(build) -> None:
@@ -175,6 +198,25 @@ def test_a_transfer_that_gets_no_copy_is_sent_once_and_without_delay(cut_through
         mesh.route("eu", require_tags=["eu"])
         mesh.send("b", "ann@example.org", at=1)
         assert (mesh.run(8).delivered, mesh.doubled, mesh.queued) == (1, 0, 0)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_repeated_transfer_is_not_confirmed_while_it_has_no_copy(monkeypatch, restarts: bool) -> None:
+    with Mesh(queue=QueueSettings(copies=2, copies_missing="defer", retry_first_s=1, retry_max_s=1)) as mesh:
+        mesh.host("s1", tags=["eu"], replies=[HostReply(450)])
+        mesh.relay("a", exits=["s1"], tags=["eu"])
+        mesh.relay("b")  # its own mail gets a copy at a, whose mail gets none
+        mesh.route("eu", require_tags=["eu"])
+        mesh.send("b", "ann@example.org", at=1)
+        assert (mesh.run(1.5).accepted, len(mesh.relays["a"].read_queue())) == (1, 1)
+        if restarts:  # without a session, a does not know yet which mail its keeper may not have
+            mesh.kill("a")
+            monkeypatch.setattr(Feed, "_choose", lambda _: None)
+            mesh.restart("a")
+        assert len(mesh.run(20).relays["b"].read_queue()) == 1
+        monkeypatch.undo()
+        mesh.answer("s1")
+        assert (mesh.run(40).delivered, mesh.doubled, mesh.queued) == (1, 0, 0)
 
 
 def test_the_messages_without_a_copy_are_counted_for_each_worker(build) -> None:
