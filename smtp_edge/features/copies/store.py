@@ -7,13 +7,22 @@ import sqlite3
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Protocol
 
 import structlog
 
 from smtp_edge.base.storage.errors import StoreError, StoreUncopied
-from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, KnownRequest, NewEntry, Settlement, Stored
+from smtp_edge.core.queue.entry import (
+    Claim,
+    DeliveryState,
+    HistoryNote,
+    KnownRequest,
+    NewEntry,
+    OperatorDecision,
+    Settlement,
+    Stored,
+)
 from smtp_edge.core.queue.fair_share import FairShare
 from smtp_edge.core.queue.sql.changes import Change, Claiming
 from smtp_edge.core.queue.sql.claim import claim_from
@@ -133,13 +142,34 @@ class CopiedStore(SQLiteStore):
     feed: CopyFeed
     _writer_type = CopyingWriter
 
+    @cached_property
+    def _undecided(self) -> dict[str, asyncio.Event]:
+        """The unclaimed messages that may yet be refused, by queue id. The event is set when that is decided."""
+        return {}
+
     def _create_writer(self, connection: sqlite3.Connection) -> SQLiteWriter:
         writer = super()._create_writer(connection)
         assert isinstance(writer, CopyingWriter)
         writer.begin(connection, self.feed)
         return writer
 
+    async def change(self, decided: Sequence[OperatorDecision]) -> list[bool]:
+        """Carry out an operator's orders. The end of a hold waits while the message's client may yet be refused."""
+        for step in (decision.settlement for decision in decided):
+            if step.state is not DeliveryState.HELD and step.queue_id in self._undecided:
+                await self._undecided[step.queue_id].wait()
+        return await super().change(decided)
+
     async def _keep(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
+        if claim or accept_token or not self.feed.defers:
+            return await self._keep_copied(new, accept_token, claim=claim)
+        self._undecided[new.entry.queue_id] = asyncio.Event()
+        try:
+            return await self._keep_copied(new, accept_token, claim=claim)
+        finally:
+            self._undecided.pop(new.entry.queue_id).set()
+
+    async def _keep_copied(self, new: NewEntry, accept_token: str, *, claim: bool) -> Stored:
         """Store a message and wait for its second copy. If a required copy cannot be made, raise StoreError.
 
         A client's message is then deleted again. A peer's message stays, because a relay that has taken over that
