@@ -362,7 +362,9 @@ class Feed:
         asked = await asyncio.gather(*(self._inquire(node) for node in standing.heard_at if node not in owner.answers))
         all_here = bool(standing.heard_at) and standing.away_s.keys() <= standing.stopped
         nobody_new = self._cluster.standing().heard_at.keys() <= standing.heard_at.keys()
-        if all(asked) and nobody_new and owner.is_recent(asked_at) and (all_here or standing.age_s >= SURVEY_S):
+        # Only witnesses know what a keeper has forgotten, so absent relays then get more time.
+        has_waited = standing.age_s >= SURVEY_S and asked_at >= owner.blank_at + ASK_MIN_S
+        if all(asked) and nobody_new and owner.is_recent(asked_at) and (all_here or has_waited):
             owner.surveying = self._is_new = False
 
     async def _inquire(self, node: NodeId) -> bool:
@@ -378,7 +380,7 @@ class Feed:
         if answer.has_file or answer.session:
             self._owner.suspect(node)
         else:
-            self._owner.note_blank(node)
+            self._owner.note_blank(node, self._now())
         return True
 
     async def _tell_alone(self) -> None:
@@ -482,7 +484,7 @@ class Feed:
             taken.update(zip(receipt.taken, receipt.adoptions or [1] * len(receipt.taken), strict=True))
             more = receipt.more
         if receipt.blank and queue == self.record.queue:
-            self._owner.note_blank(node)
+            self._owner.note_blank(node, self._now())
         if taken:
             self._owner.note_taken(node)
             await self._on_taken(taken, receipt.heir or self._cluster.name_of(node))

@@ -255,7 +255,7 @@ class Keeper:
                         yield receipt
                 raise
             for receipt in await self._report_taken(owner, taken, shelf.kept.state.heir_name):
-                receipt.blank = blank
+                receipt.blank = blank or shelf.kept.state.restored
                 yield receipt
             async for part in parts:
                 if part.taken_noted:
@@ -365,8 +365,9 @@ class Keeper:
         answer = self._heir.describe_queue(asking, question)
         answer.away = owner != self._cluster.node_id and is_dead(self._cluster.standing(), owner)
         has_news = bool(question.record or question.complete or question.outdated)
+        may_take = answer.away and not question.waits
         try:
-            if has_news or (asking != owner != self._cluster.node_id and (answer.away or question.taken)):
+            if has_news or (asking != owner != self._cluster.node_id and (may_take or question.taken)):
                 with suppress(*() if has_news else _DISK_ERRORS):  # a full disk must not prevent a takeover
                     await self._witness(asking, question)
             with suppress(_RemovedError):
@@ -502,12 +503,14 @@ class Keeper:
             return Verdict.TAKE_OVER if state.phase is KeeperState.TAKING else Verdict.KEEP
         latest, members = shelf.kept.latest, frozenset(state.members)
         orphans = Orphans(state.owner, latest, members, shelf.current, abandoned, state.outdated, state.restored)
-        others = self._list_others(state.owner)
-        answers = await asyncio.gather(*(ask(self._cluster, node, _build_question(shelf.kept)) for node in others))
+        others, alone = self._list_others(state.owner), self._heir.may_take_alone()
+        question = _build_question(shelf.kept)
+        question.waits = state.restored and not (abandoned or alone)
+        answers = await asyncio.gather(*(ask(self._cluster, node, question) for node in others))
         given = {node: answer for node, answer in zip(others, answers, strict=True) if answer is not None}
         excluded = await self._find_excluded(shelf, [node for node, it in given.items() if it.session > latest])
         votes = {node: Vote(it.away, it.session, it.outdated, bool(excluded.get(node))) for node, it in given.items()}
-        return judge_orphans(orphans, votes, self._cluster.standing(), alone=self._heir.may_take_alone())
+        return judge_orphans(orphans, votes, self._cluster.standing(), alone=alone)
 
     async def _find_excluded(self, shelf: _Shelf, nodes: Iterable[NodeId]) -> dict[NodeId, set[str]]:
         """Return for each relay the ids of the messages in this file of which its tags allow it no copy.
@@ -535,7 +538,9 @@ class Keeper:
             await self._take_over(shelf, hold=verdict is Verdict.HOLD)
         elif verdict is Verdict.DROP:
             state = kept.state
-            if len(state.wholes) > 1 or state.heirs or state.outdated or await shelf.run(kept.has_taken):
+            # Witnesses may name this relay as an heir. Without the file, the owner would suspect a lost disk.
+            is_needed = not shelf.owner_has_queue or len(state.wholes) > 1 or state.heirs or state.outdated
+            if is_needed or await shelf.run(kept.has_taken):
                 await shelf.run(kept.retire)
             else:
                 await self._remove(shelf)

@@ -73,7 +73,9 @@ class Owner:
         The deadline is infinite until this relay is in contact with the cluster again.
         """
         self.blank = set[NodeId]()
-        """The keepers that knew nothing of this queue when they were asked, as after the loss of their disk."""
+        """The keepers that may have forgotten a takeover when they were asked: their disk was new or restored."""
+        self.blank_at = -math.inf
+        """When the last of them has answered."""
         self._reporting = set[NodeId]()
         """The relays that have named mail as taken over which this relay has not been able to give up yet."""
         self._suspected = set[NodeId]()
@@ -113,10 +115,11 @@ class Owner:
         """Return the keepers that may have taken over mail according to a witness, and no longer know which."""
         return {node for witness, heirs in self.answers.items() for node in self.blank & heirs if node != witness}
 
-    def note_blank(self, node: NodeId) -> None:
-        """Record that a relay knows nothing of this queue. That matters only if its answer is awaited."""
-        if node in self.unasked:
+    def note_blank(self, node: NodeId, now: float) -> None:
+        """Record that a relay may have forgotten a takeover. If its answer is awaited, the witnesses are asked."""
+        if node in self.unasked and node not in self.blank:
             self.blank.add(node)
+            self.surveying, self.blank_at = True, now
 
     def is_cut_off(self, now: float) -> bool:
         """Return True if another relay may be taking over this relay's mail right now."""

@@ -270,7 +270,7 @@ class Receipt(_message.Message):
     heir: _builtins.str
     """name of the relay that has the taken messages, if the answering one is only a witness"""
     blank: _builtins.bool
-    """in an answer to the opening: the keeper knew nothing of this queue before"""
+    """in an answer to the opening: the keeper knew nothing of this queue before, or only from a backup"""
     @_builtins.property
     def taken(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """in an answer to the opening: messages that the keeper has taken over"""
@@ -329,6 +329,7 @@ class Question(_message.Message):
     RECORD_FIELD_NUMBER: _builtins.int
     COMPLETE_FIELD_NUMBER: _builtins.int
     OUTDATED_FIELD_NUMBER: _builtins.int
+    WAITS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     """node id"""
     queue: _builtins.str
@@ -340,6 +341,8 @@ class Question(_message.Message):
     """to a witness: it has now been told all that the asking relay has taken over"""
     outdated: _builtins.int
     """from the owner: it works without a keeper, so copies up to this session are out of date"""
+    waits: _builtins.bool
+    """to a witness: the asking relay will take nothing over, whatever the answer"""
     @_builtins.property
     def mark(self) -> Global___Mark:
         """of the asking relay's copies"""
@@ -359,10 +362,11 @@ class Question(_message.Message):
         record: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         complete: _builtins.bool = ...,
         outdated: _builtins.int = ...,
+        waits: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "mark", b"mark", "outdated", b"outdated", "owner", b"owner", "queue", b"queue", "record", b"record", "taken", b"taken", "unreported", b"unreported"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "mark", b"mark", "outdated", b"outdated", "owner", b"owner", "queue", b"queue", "record", b"record", "taken", b"taken", "unreported", b"unreported", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -43,6 +43,7 @@ RARE_FAULTS = {
     "mail is imported into the queue from which it was taken over": (2448, 9),
     "a keeper takes over long after it has lost a disk": (2640, 9),
     "the replies to two transfers of one message are lost": (2156, 4),
+    "a keeper that has asked for a takeover drops its copies before the owner asks it": (20693, 6),
 }
 """Cases that few seeds have, each with such a seed and the number of its faults."""
 REPEATED_SEEDS = ["1", "2", "3"] if FULL else ["5", "6"]

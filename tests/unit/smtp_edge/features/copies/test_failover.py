@@ -434,6 +434,39 @@ def test_a_returning_owner_learns_from_a_witness_what_a_lost_heir_took_over(buil
     assert (site.deliver(), site.waiting("a"), site.problems("a")) == ([1], [], "")
 
 
+@pytest.mark.parametrize("then", ["new disk", "restored"])
+def test_an_owner_waits_for_a_late_witness_if_its_keeper_may_have_forgotten_a_takeover(build, then) -> None:
+    site = build()
+    heir = site.keeper_of("a")
+    (witness,) = site.others("a", heir)
+    site.send()
+    site.mesh.run(5)
+    backup = site.relays[heir].disk.back_up()
+    site.mesh.kill("a")
+    assert site.deliver() == [1]
+    site.start_with(heir, backup if then == "restored" else None)
+    site.mesh.run(5)
+    site.mesh.kill(witness)
+    site.mesh.restart("a")
+    site.mesh.run(4)
+    site.mesh.restart(witness)
+    assert (site.deliver(), site.waiting("a")) == ([1], [])
+
+
+def test_a_restored_keeper_that_has_only_waited_for_the_owner_causes_no_hold(build) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    site.send()
+    site.mesh.run(5)
+    backup = site.relays[keeper].disk.back_up()
+    site.mesh.run(5)
+    site.mesh.kill("a")
+    site.start_with(keeper, backup)
+    site.until(lambda: site.relays[keeper].alive and "this relay was restored" in site.problems(keeper))
+    site.mesh.restart("a")
+    assert site.deliver() == [1]
+
+
 @pytest.mark.parametrize("back_first", ["heir", "owner"])
 def test_mail_is_held_if_its_heir_had_the_only_copy_and_has_lost_its_disk(build, back_first) -> None:
     site = build()
@@ -855,3 +888,16 @@ def test_mail_for_several_recipients_is_not_sent_before_it_has_the_copy_that_it_
         mesh.kill("b", at=1)
         mesh.send("a", ["ann@example.org", "late@example.org"], at=2)  # while a still looks for another keeper
         assert (mesh.run(9).accepted, mesh.delivered) == (0, 0)
+
+
+@pytest.mark.parametrize(("fault_s", "count"), [(20, 0), (2.5, 1)])
+def test_held_mail_is_not_released_before_it_has_the_copy_that_it_requires(fault_s, count) -> None:
+    with Mesh(queue=QueueSettings(copies=2, copies_missing="defer")) as mesh:
+        mesh.host("s1")
+        mesh.relay("a", exits=["s1"])
+        mesh.relay("b")
+        mesh.stop_sender("a", "ann@client.test", at=0)
+        mesh.freeze("b", fault_s, at=1.5)
+        mesh.send("a", "bob@example.org", sender="ann@client.test", at=2)
+        mesh.resume_sender("a", "ann@client.test", at=2.5)
+        assert (mesh.run(15).accepted, len(mesh.ledger.deliveries), mesh.held) == (count, count, 0)
