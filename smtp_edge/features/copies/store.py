@@ -186,7 +186,7 @@ class CopiedStore(SQLiteStore):
             if stored.duplicate_of:
                 await self._copy_earlier(stored.duplicate_of)
             elif await self._lacks_copy(new.entry.queue_id, transit=all(it.policy.transit for it in new.deliveries)):
-                if not (revocable and await self._withdraw(new.entry.queue_id)):
+                if not (revocable and await self._withdraw(new)):
                     raise StoreUncopied(NO_COPY)
                 raise StoreError(NO_COPY)
         except (StoreUncopied, asyncio.CancelledError):
@@ -226,9 +226,11 @@ class CopiedStore(SQLiteStore):
             await self._copy_earlier(known.queue_id)
         return known
 
-    async def _withdraw(self, queue_id: str) -> bool:
+    async def _withdraw(self, new: NewEntry) -> bool:
+        queue_id, note = new.entry.queue_id, HistoryNote(self._clock(), "removed", detail=NO_COPY)
+        path = new.entry.data.path if self.is_passing(queue_id) else None
         try:
-            return await self._commit(Withdraw(queue_id, HistoryNote(self._clock(), "removed", detail=NO_COPY)))
+            return await self._commit(Withdraw(queue_id, note, path.name if path else ""))
         except StoreError:
             return False
 
@@ -273,9 +275,12 @@ class Withdraw(Change[bool]):
 
     queue_id: str
     note: HistoryNote
+    in_use: str
+    """The name of the spool file that such an attempt reads, or an empty string. It is removed when that ends."""
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> bool:
         if not GiveUp({self.queue_id: 1}, self.note).apply(connection, totals):
             return False
         forget(connection, totals, [self.queue_id])
+        totals.unlinked = [name for name in totals.unlinked if name != self.in_use]
         return True

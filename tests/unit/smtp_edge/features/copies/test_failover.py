@@ -23,6 +23,7 @@ from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.control.restored_queue import order_hold
 from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.receive.data.writer import KEPT_BYTES_MAX
 from smtp_edge.features.copies import kept_queue
 from smtp_edge.features.copies.cluster import Cluster
 from smtp_edge.features.copies.feed import Feed
@@ -901,3 +902,18 @@ def test_held_mail_is_not_released_before_it_has_the_copy_that_it_requires(fault
         mesh.send("a", "bob@example.org", sender="ann@client.test", at=2)
         mesh.resume_sender("a", "ann@client.test", at=2.5)
         assert (mesh.run(15).accepted, len(mesh.ledger.deliveries), mesh.held) == (count, count, 0)
+
+
+def test_a_cut_through_attempt_keeps_its_file_when_the_message_gets_no_copy() -> None:
+    with Mesh(queue=QueueSettings(copies=2, copies_missing="defer")) as mesh:
+        mesh.host("s1")
+        mesh.relay("a", exits=["s1"])
+        mesh.relay("b")
+        mesh.kill("b", at=1)
+        mesh.block("a", "s1", at=1.9)
+        mesh.send("a", "ann@example.org", size_bytes=KEPT_BYTES_MAX + 100, at=2)
+        relay = mesh.run(9).relays["a"]
+        spool = relay.disk.folder / "queue" / "spool"
+        assert (relay.read_queue(), len(list(spool.glob("?" * 32)))) == ([], 1)
+        mesh.unblock("a", "s1")
+        assert (mesh.run(30).accepted, mesh.delivered, list(spool.glob("?" * 32))) == (1, 1, [])
