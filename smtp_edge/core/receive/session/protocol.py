@@ -128,6 +128,8 @@ class ProtocolState:
         """
         self.sink_keywords: Callable[[], Iterable[str]] = tuple
         """Returns the extra lines of the EHLO reply, which announce the commands that sinks (plug-ins) add."""
+        self._own_client: Client | None = None
+        """The value of `client` that was last found to be allowed to relay, so that each command need not ask again."""
         self._extended = False
         self._bad_count = self._idle_count = self._refused_recipients_count = self.messages_count = 0
         self.transaction: InboundTransaction | None = None
@@ -160,7 +162,10 @@ class ProtocolState:
     @property
     def rules(self) -> SessionOptions:
         """The options whose limits and strictness apply to the client now."""
-        return self.options.choose_rules(own=self.is_own)
+        if self.client is not self._own_client and not self.is_own:
+            return self.options
+        self._own_client = self.client
+        return self.options.choose_rules(own=True)
 
     @property
     def is_device(self) -> bool:
