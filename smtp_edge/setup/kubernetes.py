@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import ssl
 from collections.abc import Sequence
 from datetime import datetime
 from http import HTTPStatus
@@ -20,6 +19,7 @@ from gossip.durable_file import replace_file
 from gossip.pki.identity import Authority
 from gossip.status import MemberState
 from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.base.runtime.tls_context import create_client_context
 from smtp_edge.setup.enrollment.renewal import is_due
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -98,7 +98,7 @@ def _call(group: str, resource: str, body: object = None) -> Any:
     try:
         host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
         namespace, token = ((ACCOUNT / name).read_text("ascii").strip() for name in ("namespace", "token"))
-        context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+        context = create_client_context(ACCOUNT / "ca.crt")
     except (KeyError, OSError) as error:
         raise KubernetesError(f"only a pod with a service account can ask it; {error} is missing") from None
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}

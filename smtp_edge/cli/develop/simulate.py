@@ -110,6 +110,7 @@ def simulate(
 
     click.get_current_context().with_resource(warnings.catch_warnings())
     warnings.showwarning = lambda message, *_: click.echo(f"smtpmesh: warning: {message}", err=True)
+    warnings.simplefilter("default", UserWarning)
     warnings.filterwarnings("ignore", "coroutine .* was never awaited")  # a simulated kill leaves such coroutines
     if plots:
         check_plots(plots)
