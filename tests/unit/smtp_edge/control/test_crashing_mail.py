@@ -21,7 +21,7 @@ from tests.unit.smtp_edge.core.queue.builders import build_new
 @pytest.fixture
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Return a function that begins a run after the previous one has ended while it worked on `culprit`."""
-    monkeypatch.setattr(crashing_mail.Breadcrumbs, "install", lambda self: self._traceback.close())
+    monkeypatch.setattr(crashing_mail.Breadcrumbs, "install", lambda self: None)
 
     def start(culprit: str, context=None):
         monkeypatch.setattr(crashing_mail, "find_culprit", lambda _: (culprit, ""))

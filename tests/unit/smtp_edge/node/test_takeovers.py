@@ -18,5 +18,5 @@ def test_transfers_without_a_reply_are_looked_up_for_the_node_of_the_dead_queue(
         doubts=SimpleNamespace(look=lambda relay, _: asked.append(relay)),
         context=SimpleNamespace(store=SimpleNamespace(find_received=None)),
     )
-    Takeovers(parts).shared(queue)
+    Takeovers(parts, lambda: None).shared(queue)
     assert asked == [node]

@@ -269,4 +269,6 @@ def test_one_slow_search_of_a_small_queue_does_not_hide_stuck_mail(mesh: Mesh, m
     mesh.run(4)
     send(mesh, 1)
     mesh.run(4)
-    assert "True 1 wait because every exit refuses them" in problems(mesh)
+    stuck = [it.text for it in mesh.relays["a"].node.problems.current() if it.critical]
+    assert "1 wait because every exit refuses them" in " ".join(stuck)
+    assert "True provider refuses mail" in problems(mesh)  # the finding of the cause stands for the stuck mail

@@ -35,7 +35,7 @@ async def test_deferred_mail_that_is_taken_over_during_a_stop_is_held_before_it_
     await parts.senders.stop_sender(SENDER, "sue", "")
     (claim,) = (await parts.store.put(build_new())).claims
     await parts.store.settle([build_deferral(claim, 10)])
-    Takeovers(parts).taken_over("dead", 1, done=False)
+    Takeovers(parts, lambda: None).taken_over("dead", 1, done=False)
     counts, _ = await parts.senders.count()
     assert counts.stopped == {SENDER: 1}
 

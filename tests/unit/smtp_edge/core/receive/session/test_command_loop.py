@@ -120,6 +120,7 @@ async def test_a_client_that_sends_much_rests_for_a_turn_of_the_loop(wire):
             wire.session.data_received(bytes(60_000))
             fed += 60_000
         assert TURN_BYTES < fed <= TURN_BYTES + 60_000
+        await asyncio.sleep(0)  # it is first in the line of large messages, which lets it go on in the next iteration
         await asyncio.sleep(0)
         assert not wire.paused
 
