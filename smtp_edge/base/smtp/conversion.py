@@ -184,7 +184,7 @@ class _Converter:
         is_message: bool,
         default_kind: str = "text/plain",
     ) -> Iterator[bytes]:
-        """Do as `convert_entity` does, for content that is split already. The first piece is the whole header."""
+        """Yield the whole converted header, and then the body in pieces. `blank` is the empty line between them."""
         self._count_part(depth)
         pieces, encoding = self._convert_body(fields, body, depth, default_kind)
         kept = [field for field in fields if not (encoding and _name(field) == b"content-transfer-encoding")]

@@ -100,10 +100,6 @@ class Content:
         """Yield the whole stored message in chunks, still dot-stuffed."""
         return read_stuffed(self.data)
 
-    def body(self) -> AsyncGenerator[bytes, None]:
-        """Yield the stored body in chunks, still dot-stuffed."""
-        return read_stuffed(self.data, self.body_at)
-
 
 def read(data: MailData, name: str) -> list[str]:
     """Return the values of a header field, from the part of the header that `data` keeps in memory."""

@@ -220,7 +220,7 @@ class MailDataWriter:
         self._taken_bytes, self._kept = 0, None
 
     def _list_facts(self) -> tuple[bool, bool]:
-        """Return `has_no_dots` and `is_plain` of the complete data."""
+        """Return whether the complete data has no stuffed dots, and whether it is 7-bit text with short lines."""
         return not self._conversion.dots_count, self._is_plain and self._form.finish()
 
     def _repair_header(self, *, is_whole: bool) -> bytes:

@@ -129,7 +129,7 @@ class ProtocolState:
         self.sink_keywords: Callable[[], Iterable[str]] = tuple
         """Returns the extra lines of the EHLO reply, which announce the commands that sinks (plug-ins) add."""
         self._own_client: Client | None = None
-        """The value of `client` that was last found to be allowed to relay, so that each command need not ask again."""
+        """The client as it was when it was last found to be allowed to relay. While it is unchanged, that holds."""
         self._extended = False
         self._bad_count = self._idle_count = self._refused_recipients_count = self.messages_count = 0
         self.transaction: InboundTransaction | None = None
