@@ -275,7 +275,7 @@ class RoutingEngine:
             return f"the route's policy keeps {class_id} from {hop.id}: {refusal}"
         if hop in view.set_aside:
             return f"{hop.id} is set aside by its canaries; `smtpmesh host undrain {hop.name}` brings it back"
-        exits = [edge.hop.id for edge in view.exits]
+        exits = [link.hop.id for link in view.exits]
         if hop.kind is not HopKind.PEER and hop.id not in exits:
             return f"{hop.id} is no exit of the class {class_id} here; there are: {', '.join(exits) or 'none'}"
         return "" if self._adjacency.get(hop) is not None else f"there is no link to {hop.id} here"
@@ -310,7 +310,7 @@ class RoutingEngine:
         if self.limits:
             if (excess := self._backlogs.count_excess(query.class_id, now)) > 0:
                 tiers = view.list_in_use(self._forwarding.lines.find_cost_max(query, view, now))
-                exits = [edge for tier in tiers for edge in self._forwarding.find_exits(case, tier)]
+                exits = [link for tier in tiers for link in self._forwarding.find_exits(case, tier)]
                 self.limits.note_waiting(exits, query.recipients, excess, now)
             if reason is WaitReason.OVER_QUOTA:
                 self.limits.note_over_quota(view.exits, query.recipients, urgent=query.urgent)
@@ -318,8 +318,8 @@ class RoutingEngine:
             self.views.note_stranded(query.class_id)
         return choice
 
-    def _find_errand(self, case: Eligible, edge: MeasuredLink, rule: Rule) -> Errand:
-        if edge.exit:
+    def _find_errand(self, case: Eligible, link: MeasuredLink, rule: Rule) -> Errand:
+        if link.exit:
             return Errand(overflow=rule == Rule.OVERFLOW)
         owed = self._forwarding.choose_owed(case) if rule == Rule.PROMISED else None
         cost_max = self._forwarding.lines.find_cost_max(case.query, case.view, case.now)
@@ -327,18 +327,18 @@ class RoutingEngine:
 
     def free_slots(self, hop: Hop, now: float) -> int:
         """Return how many more transactions may begin with a hop now."""
-        edge = self._adjacency.get(hop)
-        return edge.free_slots(now) if edge is not None else 0
+        link = self._adjacency.get(hop)
+        return link.free_slots(now) if link is not None else 0
 
     def extra_slots(self, hop: Hop) -> int:
         """Return how many transactions with a hop may be in flight beyond its connections, by pipelining."""
-        edge = self._adjacency.get(hop)
-        return edge.extra_slots if edge is not None else 0
+        link = self._adjacency.get(hop)
+        return link.extra_slots if link is not None else 0
 
     def surplus(self, hop: Hop) -> int:
         """Return how many of the transactions in flight with a hop must share a connection with another one."""
-        edge = self._adjacency.get(hop)
-        return max(0, edge.inflight - edge.window.size_max) if edge is not None and edge.pipelines else 0
+        link = self._adjacency.get(hop)
+        return max(0, link.inflight - link.window.size_max) if link is not None and link.pipelines else 0
 
     def note_pipelining(self, round_trips_s: Mapping[Hop, float]) -> None:
         """Record which hops accept pipelining on their busy connections, given with their round-trip times."""
@@ -352,9 +352,9 @@ class RoutingEngine:
         With `any_relay`, an exit that was tried from here counts if another relay reaches it.
         """
         view = self.view(class_id, now)
-        if any(edge.usable and edge.hop not in tried for edge in view.exits):
+        if any(link.usable and link.hop not in tried for link in view.exits):
             return True
-        if view.refusing and any(way.edge.usable for way in view.find_ways(())):  # it may step back from a held exit
+        if view.refusing and any(way.link.usable for way in view.find_ways(())):  # it may step back from a held exit
             return True
         return any(self._forwarding.find_other_exits(view, () if any_relay else tried, trace))
 
@@ -364,8 +364,8 @@ class RoutingEngine:
         The class is then woken when it has a path again.
         """
         view = self.view(class_id, now)
-        has_failed = bool(view.exits) and all(edge.breaker.fault for edge in (*view.exits, *view.fallbacks))
-        if not has_failed or any(way.edge.usable for way in view.find_ways(())):
+        has_failed = bool(view.exits) and all(link.breaker.fault for link in (*view.exits, *view.fallbacks))
+        if not has_failed or any(way.link.usable for way in view.find_ways(())):
             return False
         self.views.note_stranded(class_id)
         return True
@@ -411,18 +411,18 @@ class RoutingEngine:
 
         `hop` and `rule` are what `pick` returned for the first of them.
         """
-        edge = self._adjacency.get(hop)
+        link = self._adjacency.get(hop)
         if (
-            edge is None
+            link is None
             or hop.kind is MX
             or rule not in (Rule.NEXT_IN_TURN, Rule.SHORTEST)
-            or (count := edge.burst(now)) == 1
+            or (count := link.burst(now)) == 1
         ):
             return 1
         view = self.views.of(query.class_id, now)
         if view.shares:
             return 1
-        room = self._forwarding.count_room(edge, query, view, now) if view.neighbours else count
+        room = self._forwarding.count_room(link, query, view, now) if view.neighbours else count
         return max(1, int(min(count, room)))
 
     def begin(
@@ -441,18 +441,18 @@ class RoutingEngine:
         They count against its limit until `record` is called. `recipients` is the number that each message has.
         `source` is the relay from which the messages have come, if any, and whether they are urgent.
         """
-        edge = self._adjacency.get(hop)
-        if edge is None:  # a user's sink chose it
-            edge = self._adjacency.add(hop, hop.id, now)
+        link = self._adjacency.get(hop)
+        if link is None:  # a user's sink chose it
+            link = self._adjacency.add(hop, hop.id, now)
             self.views.forget()
-        edge.begin(now, size_bytes, count)
-        if edge.limiter is not None:
+        link.begin(now, size_bytes, count)
+        if link.limiter is not None:
             for _ in range(count):
-                edge.limiter.begin(now, recipients)
+                link.limiter.begin(now, recipients)
         for _ in range(count) if hop.kind is MX else ():
             self.sites.begin(hop, recipients, now)
-        self._adjacency.use(edge)
-        self._rooms.begin(edge, class_id, source, count, now)
+        self._adjacency.use(link)
+        self._rooms.begin(link, class_id, source, count, now)
         self._forwarding.lines.note_begin(class_id, source, count)
         if class_id not in self._errands:
             return NO_ERRAND
@@ -495,10 +495,10 @@ class RoutingEngine:
 
         Return False, recording nothing, if they might change the link's state; the caller must then `record` each one.
         """
-        edge = self._adjacency.get(hop)
-        if edge is None or began < edge.began_at or not edge.steady:
+        link = self._adjacency.get(hop)
+        if link is None or began < link.began_at or not link.steady:
             return False
-        edge.record_accepted(latencies_s, size_bytes, now)
+        link.record_accepted(latencies_s, size_bytes, now)
         count = len(latencies_s)
         self._rooms.end(hop, class_id, count, count, room, now, urgent=urgent)
         if hop.kind is MX:
@@ -515,7 +515,7 @@ class RoutingEngine:
         """Record that a smart host has refused a message. Most 4yz replies count only if mail has another way."""
         view = self.view(class_id, now)
         other_relay = refusal.reading.about is About.ADDRESS and any(
-            edge.hop.name in view.beyond for edge in view.neighbours
+            link.hop.name in view.beyond for link in view.neighbours
         )
         if not (is_firm(refusal.reading) or len(view.wanted.exits) > 1 or other_relay):
             return RoutingChanges()
@@ -608,7 +608,7 @@ class RoutingEngine:
         exits_of = {name: self.views.find_class(name).exits for name in self.refusals.held_classes}
         return self.refusals.advertise(links, exits_of) if exits_of else links
 
-    def edges(self) -> list[MeasuredLink]:
+    def measured_links(self) -> list[MeasuredLink]:
         """Return this node's links for metrics, to be read only.
 
         There can be ten thousand, so process them in parts.
@@ -626,8 +626,8 @@ class RoutingEngine:
 
     def describe(self, hop: Hop) -> str:
         """Return a hop's id for display, with a peer's name in place of its node id."""
-        edge = self._adjacency.get(hop)
-        return f"{hop.kind}:{edge.label}" if edge is not None and not edge.exit else hop.id
+        link = self._adjacency.get(hop)
+        return f"{hop.kind}:{link.label}" if link is not None and not link.exit else hop.id
 
     def load(self, now: float) -> Load:
         """Return this node's backlogs and its room for more mail, in the form in which they are advertised."""
@@ -638,8 +638,8 @@ class RoutingEngine:
 
     def state_of(self, hop: Hop) -> HopState | None:
         """Return the state of the link to a hop, or None if there is no link."""
-        edge = self._adjacency.get(hop)
-        return edge.breaker.state if edge is not None else None
+        link = self._adjacency.get(hop)
+        return link.breaker.state if link is not None else None
 
     @property
     def class_ids(self) -> list[str]:

@@ -65,5 +65,5 @@ class ClassView:
         """The link to the hop that the operator pinned the class to; None if there is none that serves the class."""
         if self.pin is None:
             return None
-        edge = next((edge for edge in (*self.exits, *self.neighbours) if edge.hop == self.pin.hop), None)
-        return edge if edge is None or edge.exit or edge.hop.name in self.find_ranks() else None
+        link = next((link for link in (*self.exits, *self.neighbours) if link.hop == self.pin.hop), None)
+        return link if link is None or link.exit or link.hop.name in self.find_ranks() else None

@@ -171,7 +171,7 @@ class ClassViews:
     def _is_reached(self, class_id: str, now: float) -> bool:
         """Return True if a usable peer leads to an exit of this class. The cheap test for exits comes first."""
         elsewhere = self._exits_elsewhere(self.find_class(class_id))
-        return bool(elsewhere) and any(way.edge.usable for way in self.of(class_id, now).find_ways(()))
+        return bool(elsewhere) and any(way.link.usable for way in self.of(class_id, now).find_ways(()))
 
     # -- weights -------------------------------------------------------------------------------------------------------
 
@@ -182,15 +182,15 @@ class ClassViews:
         configured exits if `hops` is None. A dead hop that is retried and fails again does not count as changed.
         """
         changed, weights, links = False, self._weights, self._adjacency
-        for edge in links.standing.values() if hops is None else filter(None, map(links.get, hops)):
-            weight = (edge.weight(now), edge.is_full(now)) if edge.open else CLOSED_WEIGHT
-            before, weights[edge.hop] = weights.get(edge.hop), weight
+        for link in links.standing.values() if hops is None else filter(None, map(links.get, hops)):
+            weight = (link.weight(now), link.is_full(now)) if link.open else CLOSED_WEIGHT
+            before, weights[link.hop] = weights.get(link.hop), weight
             if weight == before or (before is None and hops is None):
                 continue  # a link that a full scan sees for the first time has not changed
             changed = True
             self.links_filled += weight[1] and not (before is not None and before[1])
-            if edge.exit:
-                for class_id in self._leaving_by.pop(edge.hop, ()):
+            if link.exit:
+                for class_id in self._leaving_by.pop(link.hop, ()):
                     self.forget_class(class_id)
             else:
                 self.forget()
@@ -212,7 +212,7 @@ class ClassViews:
 
     def list_full(self) -> tuple[str, ...]:
         """Return the ids of the peers and smart hosts whose links were full when they were last weighed, sorted."""
-        hops = (edge.hop for edge in self._adjacency.standing.values() if edge.hop.kind is not HopKind.MX)
+        hops = (link.hop for link in self._adjacency.standing.values() if link.hop.kind is not HopKind.MX)
         return tuple(sorted(hop.id for hop in hops if self._weights.get(hop, CLOSED_WEIGHT)[1]))
 
     # -- the graph -----------------------------------------------------------------------------------------------------
@@ -223,9 +223,9 @@ class ClassViews:
 
     def _read_peers(self, now: float) -> tuple[list[MeasuredLink], list[Arc]]:
         if self._peers is None:
-            links = sorted((edge for edge in self._adjacency.standing.values() if not edge.exit), key=_by_id)
+            links = sorted((link for link in self._adjacency.standing.values() if not link.exit), key=_by_id)
             self._peers = links, measured_arcs(self._node_id, links, now)
-            self._peers_by_id = {edge.hop.name: edge for edge in links}
+            self._peers_by_id = {link.hop.name: link for link in links}
         return self._peers
 
     def closed_to(self, policy: RoutePolicy = ANY_WAY) -> frozenset[str]:
@@ -246,7 +246,7 @@ class ClassViews:
             return policy.refuse_exit(replace(terms, tls=wanted.policy.tls_min) if hop.kind is HopKind.MX else terms)
 
         own = [it for hop in (*wanted.exits, *wanted.fallbacks) if (it := self._adjacency.get(Hop.parse(hop)))]
-        hops = {edge.hop.id: refusal for edge in own if (refusal := refuse(edge.hop, edge.terms))}
+        hops = {link.hop.id: refusal for link in own if (refusal := refuse(link.hop, link.terms))}
         has_exit, relays = len(hops) < len(own), self.topology.refused_relays(policy)
         search = self._search(self._read_peers(now)[1], self.closed_to(policy))
         allowed = {
@@ -315,7 +315,7 @@ class ClassViews:
         if class_id in self.refusals.held_classes and not self._forwarding.draining:
             futile = {(a.origin, a.hop.id) for a in elsewhere if self.refusals.is_futile(a.origin, a.hop, class_id)}
             elsewhere = [arc for arc in elsewhere if (arc.origin, arc.hop.id) not in futile]
-        if any(edge.open for edge in exits) or any(arc.capacity_mmps for arc in elsewhere):
+        if any(link.open for link in exits) or any(arc.capacity_mmps for arc in elsewhere):
             elsewhere = [arc for arc in elsewhere if arc.capacity_mmps]  # the others have used up their quotas
         search = partial(self._search, peer_arcs)
         known: list[MeasuredLink | Arc] = [*exits, *elsewhere]
@@ -325,12 +325,12 @@ class ClassViews:
 
         is_held = bool(self.refusals.find_closed(class_id))
         refusing = self._refusing(exits, elsewhere if reaches_exit() else (), class_id) if is_held else {}
-        exits = sorted((edge for edge in exits if edge.hop not in refusing), key=_by_id)
+        exits = sorted((link for link in exits if link.hop not in refusing), key=_by_id)
         own = measured_arcs(self._node_id, exits, now)
         blocked = ""
         if wanted.policy.judges_relays:
             relays = topology.refused_relays(wanted.policy)
-            refused |= {edge.hop: relays[edge.hop.name] for edge in peers if edge.hop.name in relays}
+            refused |= {link.hop: relays[link.hop.name] for link in peers if link.hop.name in relays}
         if refused and not own and not reaches_exit():
             lifted = topology.compute_ranks(wanted, without=self._node_id, closed=self.closed_to())
             blocked = self._blocked(refused, lifted)
@@ -348,7 +348,7 @@ class ClassViews:
                 topology,
                 search,
                 self._peers_by_id,
-                tuple(edge for edge in exits if edge.cost == cost),
+                tuple(link for link in exits if link.cost == cost),
                 [arc for arc in own if arc.cost == cost],
                 [arc for arc in elsewhere if arc.cost == cost],
                 closed,
@@ -358,7 +358,7 @@ class ClassViews:
         view = ClassView(
             wanted,
             tuple(exits),
-            tuple([edge for edge in peers if edge.hop.name not in closed] if closed else peers),
+            tuple([link for link in peers if link.hop.name not in closed] if closed else peers),
             tuple(map(build_tier, sorted({link.cost for link in known}))),
             {arc.hop: arc.share for arc in (*elsewhere, *own) if arc.share},
             find_ranks,
@@ -392,7 +392,7 @@ class ClassViews:
         """
         closed = self.refusals.find_closed(class_id)
         everywhere = {hop for hop, run in closed.items() if run.cause and run.cause.reading.about is not About.ADDRESS}
-        others = any(edge.open and edge.hop not in closed for edge in exits) or any(
+        others = any(link.open and link.hop not in closed for link in exits) or any(
             arc.hop not in everywhere for arc in elsewhere
         )
         return {hop: str(run.cause) for hop, run in closed.items() if others or run.firm}
@@ -405,8 +405,8 @@ class ClassViews:
         """
         rules = set[str]()
         for hop, refusal in refused.items():
-            edge = self._adjacency.get(hop)
-            if edge is not None and edge.open and (edge.exit or hop.name in lifted):
+            link = self._adjacency.get(hop)
+            if link is not None and link.open and (link.exit or hop.name in lifted):
                 rules.add(refusal.rule)
         return f"policy: {', '.join(sorted(rules))}" if rules else ""
 
@@ -418,16 +418,16 @@ class ClassViews:
         found, refused = list[MeasuredLink](), dict[Hop, PolicyRefusal]()
         for hop in map(Hop.parse, wanted.exits):
             self._leaving_by.setdefault(hop, set()).add(wanted.class_id)
-            edge = self._adjacency.get(hop)
-            if edge is None and hop.kind is HopKind.MX and self._delivers_direct:
-                edge = self._adjacency.add(hop, hop.name, now)
-            if edge is None or hop in self.set_aside:
+            link = self._adjacency.get(hop)
+            if link is None and hop.kind is HopKind.MX and self._delivers_direct:
+                link = self._adjacency.add(hop, hop.name, now)
+            if link is None or hop in self.set_aside:
                 continue
-            refusal = wanted.policy.refuse_exit(edge.terms)
+            refusal = wanted.policy.refuse_exit(link.terms)
             if refusal is None:
-                found.append(edge)
+                found.append(link)
             else:
-                refused[edge.hop] = refusal
+                refused[link.hop] = refusal
         return found, refused
 
 
@@ -438,5 +438,5 @@ def _exits_by_relay(arcs: Iterable[Arc]) -> dict[str, frozenset[Hop]]:
     return {relay: frozenset(hops) for relay, hops in found.items()}
 
 
-def _by_id(edge: MeasuredLink) -> str:
-    return edge.hop.id
+def _by_id(link: MeasuredLink) -> str:
+    return link.hop.id

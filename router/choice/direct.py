@@ -57,7 +57,7 @@ class DirectRule:
         excluded: dict[Hop, Exclusion] = {}
         may_move = is_ordered(query, view, now) or self._forwarding.draining
         if (domain is None or _is_throttled(link, domain)) and not may_move:
-            excluded = {edge.hop: Exclusion.STAYS_HERE for edge in view.neighbours}
+            excluded = {it.hop: Exclusion.STAYS_HERE for it in view.neighbours}
         if domain is None or not self._sites.has_slot(domain.site, now):
             excluded[link.hop] = Exclusion.SITE
         return excluded
@@ -86,12 +86,8 @@ class DirectRule:
             return None
         fallbacks = _find_fallbacks(query, view, now)
         if fallbacks and (blocked or _is_unreachable(query, link, self._sites.get(link.hop), now)):
-            free = [edge for edge in fallbacks if _has_room(edge, query, now)]
-            return (
-                (min(free, key=lambda edge: (edge.cost, edge.offer(now))), Rule.TO_FALLBACK)
-                if free
-                else (None, NO_SLOT)
-            )
+            free = [it for it in fallbacks if _has_room(it, query, now)]
+            return (min(free, key=lambda it: (it.cost, it.offer(now))), Rule.TO_FALLBACK) if free else (None, NO_SLOT)
         if not blocked or self._forwarding.draining:
             return None
         if (partner := self._find_partner_link(query, view)) is None:
@@ -106,7 +102,7 @@ class DirectRule:
         if any(find_partner(one, nodes, policy) == other for one, other in pairwise((*query.trace, self._node_id))):
             return None
         partner = find_partner(self._node_id, nodes, policy)
-        link = next((edge for edge in view.neighbours if edge.hop.name == partner and edge.open), None)
+        link = next((it for it in view.neighbours if it.hop.name == partner and it.open), None)
         reaches = Hop.parse(view.wanted.exits[0]) in view.beyond.get(partner, ())
         return link if link is not None and reaches and link.hop not in query.avoid else None
 
@@ -155,18 +151,18 @@ def _find_sources(info: NodeInfo) -> set[str]:
 def _find_fallbacks(query: RouteQuery, view: ClassView, now: float) -> list[MeasuredLink]:
     """Return the fallback hosts that can take a message, now or when they have a free connection."""
     return [
-        edge
-        for edge in view.fallbacks
-        if edge.open
-        and edge.hop not in query.avoid
-        and not 0 < edge.terms.size_bytes_max < query.size_bytes
-        and not (edge.limiter is not None and edge.limiter.is_closed(query.recipients, now, urgent=query.urgent))
+        link
+        for link in view.fallbacks
+        if link.open
+        and link.hop not in query.avoid
+        and not 0 < link.terms.size_bytes_max < query.size_bytes
+        and not (link.limiter is not None and link.limiter.is_closed(query.recipients, now, urgent=query.urgent))
     ]
 
 
-def _has_room(edge: MeasuredLink, query: RouteQuery, now: float) -> bool:
-    within_quota = edge.limiter is None or edge.limiter.admits(query.recipients, now, urgent=query.urgent)
-    return within_quota and edge.offer(now) < math.inf
+def _has_room(link: MeasuredLink, query: RouteQuery, now: float) -> bool:
+    within_quota = link.limiter is None or link.limiter.admits(query.recipients, now, urgent=query.urgent)
+    return within_quota and link.offer(now) < math.inf
 
 
 def _is_throttled(link: MeasuredLink, domain: Domain) -> bool:

@@ -57,9 +57,9 @@ class Eligible:
     futile: tuple[Hop, ...]
     """The exits to which it is of no use to send the message through another relay."""
 
-    def may_wait_for(self, edge: MeasuredLink) -> bool:
+    def may_wait_for(self, link: MeasuredLink) -> bool:
         """Return True if the message may use a usable link, now or in a moment."""
-        return edge.usable and (edge.hop not in self.excluded or self.excluded[edge.hop].is_brief)
+        return link.usable and (link.hop not in self.excluded or self.excluded[link.hop].is_brief)
 
 
 def find_eligible(
@@ -73,12 +73,12 @@ def find_eligible(
             excluded |= dict.fromkeys((*held, *backups), Exclusion.MAY_BE_SPAM)
         else:
             excluded |= dict.fromkeys(held, Exclusion.SENDER_HELD)
-    for edge in () if query.peers_only else view.exits:
-        if (limiter := edge.limiter) is not None and edge.usable:
+    for link in () if query.peers_only else view.exits:
+        if (limiter := link.limiter) is not None and link.usable:
             if limiter.is_closed(query.recipients, now, urgent=query.urgent):
-                excluded[edge.hop] = Exclusion.QUOTA
+                excluded[link.hop] = Exclusion.QUOTA
             elif not limiter.admits(query.recipients, now, urgent=query.urgent):
-                excluded.setdefault(edge.hop, Exclusion.UNCONFIRMED)
+                excluded.setdefault(link.hop, Exclusion.UNCONFIRMED)
     for hop in view.set_aside:
         excluded[hop] = Exclusion.SET_ASIDE
     everywhere = [hop for hop, exclusion in excluded.items() if exclusion.is_everywhere]
@@ -96,7 +96,7 @@ def find_sender_holds(query: RouteQuery, view: ClassView, holds: HeldExits, now:
         return {}
     if query.peers_only or is_ordered(query, view, now):
         return {}
-    usable = [edge.hop for edge in view.exits if edge.usable]
+    usable = [link.hop for link in view.exits if link.usable]
     runs = {hop: holds.find_hold(hop, query.class_id, query.sender) for hop in usable}
     barred = {
         hop: run

@@ -106,15 +106,15 @@ class ForwardingRule:
             return found[0], Rule.PROMISED
         return self._choose_by_tiers(case)
 
-    def count_room(self, edge: MeasuredLink, query: RouteQuery, view: ClassView, now: float) -> float:
+    def count_room(self, link: MeasuredLink, query: RouteQuery, view: ClassView, now: float) -> float:
         """Return how many more messages a hop has room for, whatever its free slots. The result may be infinite."""
-        if edge.exit:
-            return self._rooms.count_at_exit(edge, view, now)
-        return math.inf if self.draining else self._rooms.count_at_peer(edge, query, now)
+        if link.exit:
+            return self._rooms.count_at_exit(link, view, now)
+        return math.inf if self.draining else self._rooms.count_at_peer(link, query, now)
 
     def in_panic(self, view: ClassView) -> bool:
         """Return True if most exits of a class are suspect or down. Draining exits do not count."""
-        states = [edge.breaker.state for edge in view.exits if edge.breaker.state is not HopState.DRAINING]
+        states = [link.breaker.state for link in view.exits if link.breaker.state is not HopState.DRAINING]
         return sum(state in TRUSTED for state in states) < len(states) * (1 - PANIC_SHARE)
 
     # -- tiers ---------------------------------------------------------------------------------------------------------
@@ -133,16 +133,16 @@ class ForwardingRule:
             if found is not None:
                 overflows = in_use and tier.cost and (cheaper_works or self._has_overflowed(case, tier))
                 return found, Rule.OVERFLOW if overflows else rule
-            exits += [edge for edge in tier.exits if edge.usable and in_use and not query.peers_only]
-            peers += [way.edge for way in ways]
-            cheaper_works |= any(edge.open and case.may_wait_for(edge) for edge in (*tier.exits, *peers))
-        for edge in exits:
-            if edge.awaits_probe and edge.free_slots(now) > 0 and edge.hop not in case.excluded:
-                return edge, Rule.TRIAL
+            exits += [link for link in tier.exits if link.usable and in_use and not query.peers_only]
+            peers += [way.link for way in ways]
+            cheaper_works |= any(link.open and case.may_wait_for(link) for link in (*tier.exits, *peers))
+        for link in exits:
+            if link.awaits_probe and link.free_slots(now) > 0 and link.hop not in case.excluded:
+                return link, Rule.TRIAL
         others = self._find_second_opinions(case) if case.futile and not cheaper_works else []
         free = [it for it in others if it.open and it.free_slots(now) > 0 and self.count_room(it, query, view, now) > 0]
         if free:
-            return min(free, key=lambda edge: edge.weight(now)), Rule.SECOND_OPINION
+            return min(free, key=lambda link: link.weight(now)), Rule.SECOND_OPINION
         if cheaper_works and not (exits or peers or query.peers_only):  # gossip may be about to tell of an exit
             return None, NO_SLOT
         return None, _blame_limits(case, self._explain_hold(case, exits, [*peers, *others]))
@@ -172,7 +172,7 @@ class ForwardingRule:
         for hop in () if query.peers_only else self.shares.list_due(view):
             if hop in case.excluded or hop in case.futile:
                 continue
-            if own := next((edge for edge in view.exits if edge.hop == hop and edge.open), None):
+            if own := next((link for link in view.exits if link.hop == hop and link.open), None):
                 if own.offer(now) < math.inf and not own.stalled and count_within(own, find_inside_s(own), now) > 0:
                     return own, hop
             elif len(query.trace) < self.hops_max and self._node_id not in query.trace:
@@ -193,31 +193,31 @@ class ForwardingRule:
         query, view, now, excluded = case.query, case.view, case.now, case.excluded
         best: MeasuredLink | None = None
         best_stride = math.inf
-        for edge in self.find_exits(case, tier) if query.trace else tier.exits:
-            stride = edge.offer(now)
-            if stride >= best_stride or (excluded and edge.hop in excluded):
+        for link in self.find_exits(case, tier) if query.trace else tier.exits:
+            stride = link.offer(now)
+            if stride >= best_stride or (excluded and link.hop in excluded):
                 continue
-            if not (view.neighbours and edge.inflight) or self._rooms.count_at_exit(edge, view, now) > 0:
-                best, best_stride = edge, stride
+            if not (view.neighbours and link.inflight) or self._rooms.count_at_exit(link, view, now) > 0:
+                best, best_stride = link, stride
         if best is None and tier.exits and self.in_panic(view):
             free = (it for it in tier.exits if it.open and it.free_slots(now, panic=True) > 0)
-            best = next((edge for edge in free if edge.hop not in excluded), None)
+            best = next((link for link in free if link.hop not in excluded), None)
         if best is not None and best.stalled and any(tier.cost < it.cost < BACKUP_COST for it in view.list_working()):
             return None  # in the queue the message can still overflow, but not inside a host that may be dead
         return best
 
     def _choose_pinned(self, case: Eligible) -> Choice:
         """Choose the pinned hop if it can take the message, but never a relay that the message has visited."""
-        edge, query = case.view.pinned, case.query
-        if edge is None or not edge.open:
+        link, query = case.view.pinned, case.query
+        if link is None or not link.open:
             return None, PIN_DOWN
-        if not edge.exit and (edge.hop.name in query.trace or len(query.trace) >= self.hops_max):
-            return None, PIN_LEADS_BACK if edge.hop.name in query.trace else PIN_DOWN
-        if edge.exit and query.peers_only:
+        if not link.exit and (link.hop.name in query.trace or len(query.trace) >= self.hops_max):
+            return None, PIN_LEADS_BACK if link.hop.name in query.trace else PIN_DOWN
+        if link.exit and query.peers_only:
             return None, PIN_NOT_DUE
-        if edge.hop in case.excluded:
+        if link.hop in case.excluded:
             return None, _blame_limits(case, PIN_BACKING_OFF)
-        return (edge, Rule.PINNED) if edge.free_slots(case.now) > 0 else (None, _blame_limits(case, PIN_NO_SLOT))
+        return (link, Rule.PINNED) if link.free_slots(case.now) > 0 else (None, _blame_limits(case, PIN_NO_SLOT))
 
     # -- ways ----------------------------------------------------------------------------------------------------------
 
@@ -230,10 +230,10 @@ class ForwardingRule:
         if not view.neighbours or len(trace) >= self.hops_max:
             return (), Rule.SHORTEST
         has_exit = not (query.peers_only or self.draining) and any(
-            edge.usable
-            and edge.cost <= max(tier.cost, BACKUP_COST - 1)
-            and case.excluded.get(edge.hop) is not Exclusion.QUOTA
-            for edge in view.exits
+            link.usable
+            and link.cost <= max(tier.cost, BACKUP_COST - 1)
+            and case.excluded.get(link.hop) is not Exclusion.QUOTA
+            for link in view.exits
         )
         if query.about is not None and case.futile and has_exit and len(trace) + 1 >= OPINIONS_MAX:
             return (), Rule.SHORTEST
@@ -242,12 +242,12 @@ class ForwardingRule:
         stays = has_exit and (returned or len(set(trace)) < len(trace))
 
         def find_any() -> list[Way]:
-            back = [way for way in tier.find_ways(()) if way.edge.hop.name in trace]
+            back = [way for way in tier.find_ways(()) if way.link.hop.name in trace]
             return sorted([*tier.find_ways(trace, True), *back], key=attrgetter("length"))
 
         def find_untried() -> list[Way]:
             made = {to for origin, to in pairwise(trace) if origin == self._node_id}
-            return [way for way in tier.find_ways(()) if way.edge.hop.name not in made]
+            return [way for way in tier.find_ways(()) if way.link.hop.name not in made]
 
         rules: tuple[tuple[Rule, object, Callable[[], Sequence[Way]]], ...] = (
             (Rule.OVERDUE, trace and query.overdue and not stays, find_any),
@@ -256,7 +256,7 @@ class ForwardingRule:
             (Rule.STEP_BACK, trace and not has_exit, find_untried),
         )
         for rule, applies, find in rules:
-            if applies and (ways := [it for it in find() if it.edge.usable and not it.exits.issubset(case.futile)]):
+            if applies and (ways := [it for it in find() if it.link.usable and not it.exits.issubset(case.futile)]):
                 return ways, rule
         return (), Rule.SHORTEST
 
@@ -267,15 +267,15 @@ class ForwardingRule:
         best: MeasuredLink | None = None
         best_score = math.inf, 0.0
         for way in ways:
-            edge = way.edge
+            link = way.link
             if way.length >= bound or way.length > best_score[0]:
                 break
-            if edge.free_slots(now) <= 0 or edge.hop in case.excluded or edge.awaits_probe:
+            if link.free_slots(now) <= 0 or link.hop in case.excluded or link.awaits_probe:
                 continue
-            wait_s = offers.get((edge.hop.name, query.urgent), NO_OFFER).find_wait_s(now)
-            score = way.length + wait_s / WAIT_UNIT_S // WEIGHT_STEP * WEIGHT_STEP, edge.faded_sent(now)
-            if score < best_score and self.count_room(edge, query, case.view, now) > 0:
-                best, best_score = edge, score
+            wait_s = offers.get((link.hop.name, query.urgent), NO_OFFER).find_wait_s(now)
+            score = way.length + wait_s / WAIT_UNIT_S // WEIGHT_STEP * WEIGHT_STEP, link.faded_sent(now)
+            if score < best_score and self.count_room(link, query, case.view, now) > 0:
+                best, best_score = link, score
         return best
 
     def _find_length_worth_going(self, case: Eligible, tier: Tier) -> float:
@@ -295,10 +295,10 @@ class ForwardingRule:
         """Yield the links to the unvisited neighbours that have an exit which has not refused a message."""
         if len(trace) + 1 >= min(OPINIONS_MAX, self.hops_max):
             return
-        for edge in view.neighbours:
-            exits = view.beyond.get(edge.hop.name, frozenset())
-            if edge.usable and edge.hop.name not in trace and exits.difference(refused_by):
-                yield edge
+        for link in view.neighbours:
+            exits = view.beyond.get(link.hop.name, frozenset())
+            if link.usable and link.hop.name not in trace and exits.difference(refused_by):
+                yield link
 
     def _find_second_opinions(self, case: Eligible) -> list[MeasuredLink]:
         query = case.query
@@ -312,14 +312,14 @@ class ForwardingRule:
     def _explain_hold(self, case: Eligible, exits: list[MeasuredLink], neighbours: list[MeasuredLink]) -> Obstacle:
         """Return why a message waits, given the usable links to exits and to neighbours that it could have taken."""
         query, view = case.query, case.view
-        if any(edge.hop not in case.excluded for edge in exits):
+        if any(link.hop not in case.excluded for link in exits):
             return NO_SLOT
-        peers = [edge for edge in neighbours if edge.hop not in case.excluded]
+        peers = [link for link in neighbours if link.hop not in case.excluded]
         if peers and not (exits and exits[0].hop.kind is MX):
-            return NO_ROOM if any(edge.free_slots(case.now) > 0 for edge in peers) else NO_SLOT
+            return NO_ROOM if any(link.free_slots(case.now) > 0 for link in peers) else NO_SLOT
         if exits or neighbours:
             return BACKING_OFF
-        if not any(way.edge.usable for way in view.find_ways(())):
+        if not any(way.link.usable for way in view.find_ways(())):
             if view.set_aside:
                 return Obstacle(f"hold: {view.set_aside[0].id} is set aside by its canaries", WaitReason.NO_PATH)
             return Obstacle(view.blocked) if view.blocked else NO_PATH
@@ -333,9 +333,9 @@ def _blame_limits(case: Eligible, obstacle: Obstacle) -> Obstacle:
     query, now = case.query, case.now
     if query.peers_only or obstacle.reason not in (WaitReason.NO_SLOT, WaitReason.BACKING_OFF):
         return obstacle
-    for edge in case.view.exits:
-        limiter, exclusion = edge.limiter, case.excluded.get(edge.hop)
-        if limiter is not None and edge.usable and (exclusion is None or exclusion in OF_QUOTAS):
+    for link in case.view.exits:
+        limiter, exclusion = link.limiter, case.excluded.get(link.hop)
+        if limiter is not None and link.usable and (exclusion is None or exclusion in OF_QUOTAS):
             is_held_back = now < limiter.next_at or exclusion is Exclusion.UNCONFIRMED
             if is_held_back and limiter.is_worth_waiting(query.recipients, now, urgent=query.urgent):
                 return OVER_RATE

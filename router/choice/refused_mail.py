@@ -26,20 +26,20 @@ def choose_same_exit(case: Eligible, hop: Hop, holds: HeldExits) -> Choice | Non
         return None
     if hop in (held := _find_held(case, holds)):
         return None, _wait_for({hop: held[hop]})
-    edge = next((edge for edge in case.view.exits if edge.hop == hop), None)
-    if edge is None or edge.breaker.state is HopState.DRAINING:
+    link = next((link for link in case.view.exits if link.hop == hop), None)
+    if link is None or link.breaker.state is HopState.DRAINING:
         return None
-    if not edge.open:
+    if not link.open:
         if query.about in (About.RECIPIENT, About.SIZE):
             return None
-        words = f"{EXITS_REFUSE}: it waits for {hop.id}, which has objected to it and is {edge.breaker.state} now"
+        words = f"{EXITS_REFUSE}: it waits for {hop.id}, which has objected to it and is {link.breaker.state} now"
         return None, Obstacle(words, WaitReason.EXITS_REFUSE)
     if hop in query.avoid:
         return None, BACKING_OFF
     if case.excluded.get(hop) is Exclusion.QUOTA:
         return None, OVER_QUOTA
-    is_free = edge.free_slots(case.now) > 0 and case.excluded.get(hop) is not Exclusion.UNCONFIRMED
-    return (edge, Rule.STAYS) if is_free else (None, NO_SLOT)
+    is_free = link.free_slots(case.now) > 0 and case.excluded.get(hop) is not Exclusion.UNCONFIRMED
+    return (link, Rule.STAYS) if is_free else (None, NO_SLOT)
 
 
 def blame_holds(case: Eligible, obstacle: Obstacle, holds: HeldExits) -> Obstacle:

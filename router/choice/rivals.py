@@ -97,6 +97,6 @@ class Rivals:
     def _find_exits(self, query: RouteQuery, view: ClassView, now: float) -> frozenset[Hop]:
         """Return the exits, here and at other relays, that a message may use in the tiers which are in use."""
         tiers = view.list_in_use(self._lines.find_cost_max(query, view, now))
-        own = [edge for tier in tiers for edge in tier.exits if edge.open]
-        found = {edge.hop for edge in own}.union(*(way.exits for tier in tiers for way in tier.find_ways(query.trace)))
-        return frozenset(found.difference(edge.hop for edge in own if edge.stalled))
+        own = [link for tier in tiers for link in tier.exits if link.open]
+        found = {link.hop for link in own}.union(*(way.exits for tier in tiers for way in tier.find_ways(query.trace)))
+        return frozenset(found.difference(link.hop for link in own if link.stalled))

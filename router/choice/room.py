@@ -51,26 +51,26 @@ class Rooms:
 
     # -- asking --------------------------------------------------------------------------------------------------------
 
-    def count_at_exit(self, edge: MeasuredLink, view: ClassView, now: float) -> float:
+    def count_at_exit(self, link: MeasuredLink, view: ClassView, now: float) -> float:
         """Return how many more messages an exit may get, whatever its free slots. The result may be infinite."""
         if not view.neighbours or len(view.wanted.exits) < 2:
             return math.inf
-        within_s = min(find_inside_s(edge), self.find_time_left_s(view.wanted.class_id, now))
-        return count_within(edge, max(within_s, _find_needed_s(view, edge.cost)), now)
+        within_s = min(find_inside_s(link), self.find_time_left_s(view.wanted.class_id, now))
+        return count_within(link, max(within_s, _find_needed_s(view, link.cost)), now)
 
-    def count_at_peer(self, edge: MeasuredLink, query: RouteQuery, now: float) -> int:
+    def count_at_peer(self, link: MeasuredLink, query: RouteQuery, now: float) -> int:
         """Return how many more messages a neighbour may get, whatever the free slots of its link.
 
         Two relays with backlogs would only exchange mail. A relay with a backlog therefore gets mail only from those
         whose own exits deliver less than half as much as it passes on.
         """
         flow = self._backlogs.flows.get(query.class_id, NO_FLOW)
-        there = self._backlogs.there(edge.hop.name, query.class_id)
+        there = self._backlogs.there(link.hop.name, query.class_id)
         if there.waiting_count and not query.urgent:
             leaving_mps = (there.exit_mmps + there.onward_mmps) / 1000
             if there.waiting_count > BUSY_S * (leaving_mps + 1) and 2 * flow.delivered.read(now) > leaving_mps:
                 return 0
-        return flow.offers.get((edge.hop.name, query.urgent), NO_OFFER).count_free(now)
+        return flow.offers.get((link.hop.name, query.urgent), NO_OFFER).count_free(now)
 
     def find_time_left_s(self, class_id: str, now: float) -> float:
         """Return the time within which an exit must be able to finish the mail of a class that it gets."""
@@ -87,7 +87,7 @@ class Rooms:
         passed_mps = flow.passed[trace[-1], urgent].read(now)
         count, pause_s = _find_room(1.5 + passed_mps * HORIZON_S - waiting, max(passed_mps, PAUSE_RATE_MIN_MPS))
         exits = [it for tier in view.list_in_use(BACKUP_COST - 1) for it in tier.find_exits(trace) if it.usable]
-        if mps := sum([edge.speed_mps(now) for edge in exits]):
+        if mps := sum([link.speed_mps(now) for link in exits]):
             # The rate of a neighbour's mail is also low if little has come, and a long pause would keep it so.
             pause_s = min(pause_s, max(waiting, self._backlogs.count_waiting(class_id)) / mps)
             has_choice = flow.inflight and len(view.wanted.exits) > 1
@@ -98,19 +98,19 @@ class Rooms:
                 )
                 count, pause_s = min(count, fewer), max(pause_s, longer_s)
         wait_s = self._backlogs.count_waiting(class_id) / (flow.leaving_mps(now) + 1)
-        wait_s += min([edge.latency.typical or 0.0 for edge in view.exits if edge.usable], default=0.0)
+        wait_s += min([link.latency.typical or 0.0 for link in view.exits if link.usable], default=0.0)
         return Room(self._backlogs.here(class_id), count, pause_s, wait_s)
 
     # -- recording -----------------------------------------------------------------------------------------------------
 
-    def begin(self, edge: MeasuredLink, class_id: str, source: Neighbour, count: int, now: float) -> None:
+    def begin(self, link: MeasuredLink, class_id: str, source: Neighbour, count: int, now: float) -> None:
         """Record that attempts begin for messages from a neighbour. Its node id is empty for the mail of clients."""
         flow = self._backlogs.flows.get(class_id) or self._backlogs.flow(class_id)
         flow.inflight += count
         if source[0]:
-            flow.passed[source].add(count, now, edge.latency.least_s)
-        if edge.hop.kind is PEER:
-            flow.offers[edge.hop.name, source[1]].inflight += count
+            flow.passed[source].add(count, now, link.latency.least_s)
+        if link.hop.kind is PEER:
+            flow.offers[link.hop.name, source[1]].inflight += count
 
     def end(
         self, hop: Hop, class_id: str, count: int, accepted: int, room: Room | None, now: float, *, urgent: bool
@@ -160,15 +160,15 @@ class Rooms:
         return len(self._opens_at) < before
 
 
-def find_inside_s(edge: MeasuredLink) -> float:
+def find_inside_s(link: MeasuredLink) -> float:
     """Return the longest time that a host should need for all the mail that it has."""
-    usual_s = min(INSIDE_MAX_S, INSIDE_BASELINES * edge.window.baseline_s)
-    return min(LEFT_MAX_S, max(INSIDE_MIN_S, usual_s, INSIDE_LATENCIES * edge.latency.least_s))
+    usual_s = min(INSIDE_MAX_S, INSIDE_BASELINES * link.window.baseline_s)
+    return min(LEFT_MAX_S, max(INSIDE_MIN_S, usual_s, INSIDE_LATENCIES * link.latency.least_s))
 
 
-def count_within(edge: MeasuredLink, within_s: float, now: float) -> int:
+def count_within(link: MeasuredLink, within_s: float, now: float) -> int:
     """Return how many more messages a host can finish in this time. It may always have one."""
-    return max(1, round(edge.speed_mps(now) * within_s)) - edge.inflight
+    return max(1, round(link.speed_mps(now) * within_s)) - link.inflight
 
 
 def _find_needed_s(view: ClassView, cost: int) -> float:

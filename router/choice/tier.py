@@ -24,7 +24,7 @@ TRACES_MAX = 256
 class Way:
     """A neighbour that brings mail nearer to some exits."""
 
-    edge: MeasuredLink
+    link: MeasuredLink
     length: float
     """The length of the shortest path to one of those exits, from this node."""
     exits: frozenset[Hop]
@@ -61,7 +61,7 @@ class Tier:
 
     def works(self) -> bool:
         """Return True if an exit of the tier takes ordinary mail, here or at a relay that this one reaches."""
-        has_own = any(edge.open and not (edge.limiter and edge.limiter.is_used_up) for edge in self.exits)
+        has_own = any(link.open and not (link.limiter and link.limiter.is_used_up) for link in self.exits)
         return has_own or bool(self.find_ways(()))
 
     def find_latency_s(self) -> float:
@@ -71,9 +71,9 @@ class Tier:
         exit that only other relays reach, their typical latency is all that is known, and it includes that wait.
         """
         own = {
-            edge.hop: min(edge.latency.typical or 0.0, 2 * edge.latency.least_s) if edge.window.starting else 0.0
-            for edge in self.exits
-            if edge.open
+            link.hop: min(link.latency.typical or 0.0, 2 * link.latency.least_s) if link.window.starting else 0.0
+            for link in self.exits
+            if link.open
         }
         links = [
             self.topology.graph.get_edge_data(it.origin, it.head, {}) for it in self.elsewhere if it.hop not in own
@@ -103,7 +103,7 @@ class Tier:
         if trace[-1] not in self._exits:
             self._exits[trace[-1]] = self._leave_out_fed(trace[-1])
         found = self._exits[trace[-1]]
-        return found if overflowed or any(edge.open for edge in found) else self.exits
+        return found if overflowed or any(link.open for link in found) else self.exits
 
     def _search_ways(self, behind: frozenset[str], feeding: frozenset[str]) -> Sequence[Way]:
         """Return the ways that avoid the relays `behind` a message, to exits that those in `feeding` do not feed."""
@@ -123,7 +123,7 @@ class Tier:
             for path in reversed(search.choose_paths(into)):
                 found.setdefault(path.first, {})[hop] = path.length
         ways = [Way(self.peers[first], min(to.values()), frozenset(to)) for first, to in found.items() if first]
-        return sorted(ways, key=lambda way: (way.length, way.edge.hop.id))
+        return sorted(ways, key=lambda way: (way.length, way.link.hop.id))
 
     def _leave_out_fed(self, previous: str) -> tuple[MeasuredLink, ...]:
         """Return the exits without those to which a relay has a shorter path."""
@@ -132,4 +132,4 @@ class Tier:
         mine = {arc.hop: (here + arc.weight, self.node_id) for arc in self.own}
         rivals = [arc for arc in self.elsewhere if arc.hop in mine and arc.origin in lengths and not arc.full]
         fed = {arc.hop for arc in rivals if (lengths[arc.origin] + arc.weight, arc.origin) < mine[arc.hop]}
-        return tuple([edge for edge in self.exits if edge.hop not in fed]) if here < math.inf else self.exits
+        return tuple([link for link in self.exits if link.hop not in fed]) if here < math.inf else self.exits

@@ -58,13 +58,13 @@ class Explanations:
         ages_s: dict[str, float] = {node.node_id: node.load_age_s for node in self.views.snapshot.nodes}
         tiers = self._describe_tiers(eligible, rule)
         in_use = [it for it, row in zip(view.tiers, tiers, strict=True) if row.state in IN_USE]
-        ways = {way.edge.hop: way for tier in reversed(in_use) for way in forwarding.find_ways(eligible, tier)[0]}
+        ways = {way.link.hop: way for tier in reversed(in_use) for way in forwarding.find_ways(eligible, tier)[0]}
         case = Case(
             query, view, eligible.excluded, now, in_use, no_transit, chosen, rule, hops_max, ways, pin, tags, ages_s
         )
-        exits = {edge.hop for tier in in_use for edge in tier.exits if edge.usable and edge.capacity_mps(now)}
+        exits = {link.hop for tier in in_use for link in tier.exits if link.usable and link.capacity_mps(now)}
         exits = exits.union(*(way.exits for way in ways.values()))
-        candidates = explain_candidates(case, self._edges_for(view, now), forwarding, self.backlogs)
+        candidates = explain_candidates(case, self._links_for(view, now), forwarding, self.backlogs)
         if query.class_id in self.views.refusals.held_classes:
             candidates = tuple(self._name_refusal(candidate, query.class_id, now) for candidate in candidates)
         is_short = 0 < sum(it.room for it in candidates) < self.backlogs.count_waiting(query.class_id)
@@ -100,7 +100,7 @@ class Explanations:
             TierRow(it.cost, tuple(sorted(it.hops)), states.get(it, TierState.OUT), wait_s) for it in view.tiers
         )
 
-    def _edges_for(self, view: ClassView, now: float) -> Iterable[MeasuredLink]:
+    def _links_for(self, view: ClassView, now: float) -> Iterable[MeasuredLink]:
         """Return the links to the peers and the class's exits, and to other configured exits if there are few."""
         links = self.adjacency.standing.values()
         others = links if len(links) <= EDGES_SHOWN_MAX else self.views.peers(now)

@@ -28,7 +28,7 @@ from router.decision import (
     Transition,
 )
 from router.links.breaker import CLOSED
-from router.links.measured_link import MeasuredLink, build_edge
+from router.links.measured_link import MeasuredLink, build_link
 from router.policy import KEEPS_ANY_FLOOR, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
 
@@ -81,7 +81,7 @@ class Adjacency:
     ) -> None:
         """Create the links to the configured exits. `tags` are this node's own."""
         self._settings, self._rng = settings, rng
-        self._edges: dict[str, MeasuredLink] = {}
+        self._links: dict[str, MeasuredLink] = {}
         """All links of this node, by hop id."""
         self.standing: dict[str, MeasuredLink] = {}
         """The links to peers and configured exits. Timers scan only these, so that domains do not delay them."""
@@ -140,12 +140,12 @@ class Adjacency:
         self._classes = {}
         self._table, self._direct_terms = table, Terms(tuple(sorted(tags)), KEEPS_ANY_FLOOR)
         direct, wanted = any(rule.direct for rule in table.rules), {exit_hop.hop for exit_hop in exits}
-        for edge in list(self._edges.values()):
-            hop = edge.hop
+        for link in list(self._links.values()):
+            hop = link.hop
             if hop.kind is HopKind.MX:
-                edge.terms = self._direct_terms
-            if edge.breaker.state is HopState.REFUSING:
-                self._note(edge, HopState.REFUSING, edge.breaker.regain("the configuration was loaded again", now), now)
+                link.terms = self._direct_terms
+            if link.breaker.state is HopState.REFUSING:
+                self._note(link, HopState.REFUSING, link.breaker.regain("the configuration was loaded again", now), now)
             leaves = not direct if self._is_on_demand(hop) else hop not in wanted or hop in anew
             if leaves and hop.kind is not HopKind.PEER:
                 self.remove(hop)
@@ -164,12 +164,12 @@ class Adjacency:
 
     def _configure(self, exit_hop: ExitHop, now: float, *, begins: bool) -> bool:
         """Create or update the link to an exit. Return True if the exit is new."""
-        edge = self._edges.get(exit_hop.hop.id)
-        new = edge is None
-        if edge is None:
-            edge = self.add(exit_hop.hop, exit_hop.label, now, window_max=exit_hop.window_max)
-            edge.began_at = now if begins else edge.began_at
-        edge.configure(
+        link = self._links.get(exit_hop.hop.id)
+        new = link is None
+        if link is None:
+            link = self.add(exit_hop.hop, exit_hop.label, now, window_max=exit_hop.window_max)
+            link.began_at = now if begins else link.began_at
+        link.configure(
             cost=exit_hop.cost,
             window_max=exit_hop.window_max,
             terms=self._direct_terms if exit_hop.hop.kind is HopKind.MX else exit_hop.terms,
@@ -182,11 +182,11 @@ class Adjacency:
 
     def all(self) -> Iterable[MeasuredLink]:
         """Return all links, in no particular order."""
-        return self._edges.values()
+        return self._links.values()
 
     def get(self, hop: Hop) -> MeasuredLink | None:
         """Return the link to a hop, or None."""
-        return self._edges.get(hop.id)
+        return self._links.get(hop.id)
 
     def peer(self, node_id: str) -> MeasuredLink | None:
         """Return the link to a relay, or None."""
@@ -194,19 +194,19 @@ class Adjacency:
 
     def add(self, hop: Hop, label: str, now: float, *, window_max: int = DIRECT_WINDOW_MAX) -> MeasuredLink:
         """Create a link to a next hop, as yet without measurements, and return it."""
-        edge = self._edges[hop.id] = build_edge(
+        link = self._links[hop.id] = build_link(
             hop, label, window_max=window_max, settings=self._settings, rng=self._rng, now=now
         )
-        (self.domains if self._is_on_demand(hop) else self.standing)[hop.id] = edge
+        (self.domains if self._is_on_demand(hop) else self.standing)[hop.id] = link
         if hop.kind is MX:
-            edge.terms, edge.breaker.succeeded_at = self._direct_terms, self._worked_at.pop(hop.id, -math.inf)
+            link.terms, link.breaker.succeeded_at = self._direct_terms, self._worked_at.pop(hop.id, -math.inf)
         else:
-            self._new.append(edge)
-        return edge
+            self._new.append(link)
+        return link
 
     def remove(self, hop: Hop) -> None:
         """Remove the link to a hop."""
-        answered_at = self._edges.pop(hop.id).breaker.succeeded_at
+        answered_at = self._links.pop(hop.id).breaker.succeeded_at
         for table in (self.standing, self.domains, self._shown, self._reported):
             table.pop(hop.id, None)
         self._find_closed(hop).discard(hop)
@@ -221,70 +221,70 @@ class Adjacency:
         Return True if any was added or removed.
         """
         members = {node.node_id for node in snapshot.nodes}
-        peers = [edge for edge in self.standing.values() if edge.hop.kind is HopKind.PEER]
-        gone = [edge.hop for edge in peers if edge.hop.name not in members and not edge.open_count]
+        peers = [link for link in self.standing.values() if link.hop.kind is HopKind.PEER]
+        gone = [link.hop for link in peers if link.hop.name not in members and not link.open_count]
         for hop in gone:
             self.remove(hop)
-        before = len(self._edges)
+        before = len(self._links)
         for node in snapshot.nodes:
             if node.node_id == self_id:
                 continue
-            edge = self.peer(node.node_id) or self.add(
+            link = self.peer(node.node_id) or self.add(
                 Hop(HopKind.PEER, node.node_id), node.info.name, now, window_max=self._settings.window_max
             )
-            edge.label, edge.headroom_permille = node.info.name, node.load.headroom_permille
-        return bool(gone) or len(self._edges) != before
+            link.label, link.headroom_permille = node.info.name, node.load.headroom_permille
+        return bool(gone) or len(self._links) != before
 
     # -- what happens to them ------------------------------------------------------------------------------------------
 
     def record(self, outcome: AttemptOutcome, now: float) -> RoutingChanges:
         """Record the outcome of an attempt or a probe. It is ignored if the link no longer exists."""
-        edge = self._edges.get(outcome.hop.id)
-        if edge is None or outcome.began < edge.began_at:
+        link = self._links.get(outcome.hop.id)
+        if link is None or outcome.began < link.began_at:
             return RoutingChanges()
-        before = edge.breaker.state
-        was_first_trial = before is not UP and edge.breaker.on_first_trial
-        closed_count = len(self._find_closed(edge.hop))
-        edge.breaker.pause_min_s = closed_count / TRIALS_PER_S if closed_count > TRIALS_PER_S else 0.0
-        paused_until = edge.breaker.retry_at
-        reason = edge.record(outcome, now)
-        if paused_until is not None and (until := edge.breaker.retry_at) is not None and until != paused_until:
-            heapq.heappush(self._pauses, (until, edge.hop.id, edge.hop))  # `Retry-After` has extended the pause
+        before = link.breaker.state
+        was_first_trial = before is not UP and link.breaker.on_first_trial
+        closed_count = len(self._find_closed(link.hop))
+        link.breaker.pause_min_s = closed_count / TRIALS_PER_S if closed_count > TRIALS_PER_S else 0.0
+        paused_until = link.breaker.retry_at
+        reason = link.record(outcome, now)
+        if paused_until is not None and (until := link.breaker.retry_at) is not None and until != paused_until:
+            heapq.heappush(self._pauses, (until, link.hop.id, link.hop))  # `Retry-After` has extended the pause
         if reason is None and not was_first_trial:
             return NO_CHANGES
-        transitions = self._note(edge, before, reason, now)
-        passed = was_first_trial and edge.breaker.state is HopState.HALF_OPEN and edge.breaker.successes > 0
-        recovered = bool(transitions) and before in (HopState.HALF_OPEN, *CLOSED) and edge.usable
-        return _changes(transitions, opened=(edge.hop,) if passed or recovered else ())
+        transitions = self._note(link, before, reason, now)
+        passed = was_first_trial and link.breaker.state is HopState.HALF_OPEN and link.breaker.successes > 0
+        recovered = bool(transitions) and before in (HopState.HALF_OPEN, *CLOSED) and link.usable
+        return _changes(transitions, opened=(link.hop,) if passed or recovered else ())
 
     def note_session(self, node_id: str, up: bool, now: float) -> RoutingChanges:
         """Record that the gossip session with a peer began or was lost."""
-        edge = self.peer(node_id)
-        if edge is None:
+        link = self.peer(node_id)
+        if link is None:
             return RoutingChanges()
-        before = edge.breaker.state
+        before = link.breaker.state
         if up:
-            edge.breaker.pause.length_s = 0.0
-            reason = edge.breaker.regain("gossip session is up", now)
+            link.breaker.pause.length_s = 0.0
+            reason = link.breaker.regain("gossip session is up", now)
         else:
-            reason = edge.breaker.lose("gossip session lost", now)
-        return _changes(self._note(edge, before, reason, now))
+            reason = link.breaker.lose("gossip session lost", now)
+        return _changes(self._note(link, before, reason, now))
 
     def drain(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
         """Start no new transactions on a link that an operator drains. Transactions in flight continue."""
-        edge = self._edges.get(hop.id)
-        if edge is None:
+        link = self._links.get(hop.id)
+        if link is None:
             return RoutingChanges()
-        before = edge.breaker.state
-        return _changes(self._note(edge, before, edge.breaker.drain(reason, now), now))
+        before = link.breaker.state
+        return _changes(self._note(link, before, link.breaker.drain(reason, now), now))
 
     def undrain(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
         """End the operator's drain of a link. The link is tested before it gets its full load again."""
-        edge = self._edges.get(hop.id)
-        if edge is None:
+        link = self._links.get(hop.id)
+        if link is None:
             return RoutingChanges()
-        before = edge.breaker.state
-        return _changes(self._note(edge, before, edge.breaker.undrain(reason, now), now))
+        before = link.breaker.state
+        return _changes(self._note(link, before, link.breaker.undrain(reason, now), now))
 
     def hear_reports(self, others: Sequence[NodeRecord], now: float) -> tuple[Transition, ...]:
         """Read what other relays report about this node's exits.
@@ -299,20 +299,20 @@ class Adjacency:
         before, reports = self._reported, dict[str, dict[NodeId, LinkStatus]]()
         for node in others:
             fresh = node.age_s <= self._settings.report_fresh_s
-            for link in node.links:
-                if (edge := self._edges.get(link.hop)) is None or not edge.exit:
+            for advertised in node.links:
+                if (link := self._links.get(advertised.hop)) is None or not link.exit:
                     continue
-                self.connections_told.setdefault(link.hop, []).append(link.taken)
-                if most := link.revealed.recipients_max:
-                    self.recipients_told[link.hop] = min(most, self.recipients_told.get(link.hop, most))
-                is_heeded = fresh or before.get(link.hop, {}).get(node.node_id) is link.status
-                if link.status is not LinkStatus.UNKNOWN and is_heeded:
-                    reports.setdefault(link.hop, {})[node.node_id] = link.status
+                self.connections_told.setdefault(advertised.hop, []).append(advertised.taken)
+                if most := advertised.revealed.recipients_max:
+                    self.recipients_told[advertised.hop] = min(most, self.recipients_told.get(advertised.hop, most))
+                is_heeded = fresh or before.get(advertised.hop, {}).get(node.node_id) is advertised.status
+                if advertised.status is not LinkStatus.UNKNOWN and is_heeded:
+                    reports.setdefault(advertised.hop, {})[node.node_id] = advertised.status
         self._reported = dict(reports)
         transitions: list[Transition] = []
         for hop, told in reports.items():
-            edge = self._edges[hop]
-            transitions += self._note(edge, edge.breaker.state, _believe(edge, before.get(hop, {}), told, now), now)
+            link = self._links[hop]
+            transitions += self._note(link, link.breaker.state, _believe(link, before.get(hop, {}), told, now), now)
         return tuple(transitions)
 
     def is_down_elsewhere(self, hop: Hop) -> bool:
@@ -325,12 +325,12 @@ class Adjacency:
         Return the changes of state, and whether the links should be advertised again.
         """
         transitions: list[Transition] = []
-        for edge in list(self._active):
-            stall_at = edge.stall_at()
+        for link in list(self._active):
+            stall_at = link.stall_at()
             if stall_at is not None and now >= stall_at:
-                transitions += self._note(edge, edge.breaker.state, edge.note_stall(now), now)
-            elif not self._is_active(edge):
-                self._active.discard(edge)
+                transitions += self._note(link, link.breaker.state, link.note_stall(now), now)
+            elif not self._is_active(link):
+                self._active.discard(link)
         while self._pauses and self._pauses[0][0] <= now:
             found = self.get(heapq.heappop(self._pauses)[2])
             if found is not None:
@@ -338,25 +338,25 @@ class Adjacency:
                 transitions += self._note(found, before, found.breaker.on_timer(now), now, trial=True)
         return tuple(transitions), self._drifted(now)
 
-    def _is_active(self, edge: MeasuredLink) -> bool:
-        if self._edges.get(edge.hop.id) is not edge:
+    def _is_active(self, link: MeasuredLink) -> bool:
+        if self._links.get(link.hop.id) is not link:
             return False
-        state = edge.breaker.state
-        return bool(edge.inflight) or edge.probing or state is HopState.UNKNOWN or state in ON_TRIAL
+        state = link.breaker.state
+        return bool(link.inflight) or link.probing or state is HopState.UNKNOWN or state in ON_TRIAL
 
-    def use(self, edge: MeasuredLink) -> None:
+    def use(self, link: MeasuredLink) -> None:
         """Include a link in the periodic checks for due probes and stalls, because it is carrying mail or being tested.
 
         Links to MX hosts are ignored.
         """
-        if edge.hop.kind is not MX:
-            self._active.add(edge)
+        if link.hop.kind is not MX:
+            self._active.add(link)
 
     def note_pipelining(self, round_trips_s: Mapping[Hop, float]) -> None:
         """Record which hops accept pipelining on their busy connections, given with their round-trip times."""
         for hop in self._pipelining.union(round_trips_s):
-            if (edge := self.get(hop)) is not None:
-                edge.note_pipelining(round_trips_s.get(hop, 0.0))
+            if (link := self.get(hop)) is not None:
+                link.note_pipelining(round_trips_s.get(hop, 0.0))
         self._pipelining = set(round_trips_s)
 
     def _drifted(self, now: float) -> bool:
@@ -367,7 +367,7 @@ class Adjacency:
         if now - self._drift_at < max(DRIFT_S, PER_LINK_S * len(self.standing)):
             return False
         self._drift_at = now
-        key = tuple(edge.advert_key(now) for edge in (*self.standing.values(), *self._list_shown()))
+        key = tuple(link.advert_key(now) for link in (*self.standing.values(), *self._list_shown()))
         drifted, self._advertised = key != self._advertised, key
         return drifted
 
@@ -378,19 +378,19 @@ class Adjacency:
         while self._pauses and self._is_over(*self._pauses[0]):
             heapq.heappop(self._pauses)
         pauses = [self._pauses[0][0]] if self._pauses else []
-        active = [edge for edge in self._active if self._edges.get(edge.hop.id) is edge]
+        active = [link for link in self._active if self._links.get(link.hop.id) is link]
         trials = [
-            edge.used_at + self._settings.trial_interval_s
-            for edge in active
-            if not edge.probing and (edge.stalled or (edge.breaker.state in ON_TRIAL and not edge.inflight))
-            if edge.usable
+            link.used_at + self._settings.trial_interval_s
+            for link in active
+            if not link.probing and (link.stalled or (link.breaker.state in ON_TRIAL and not link.inflight))
+            if link.usable
         ]
-        stalls = [at for at in (edge.stall_at() for edge in active) if at is not None]
+        stalls = [at for at in (link.stall_at() for link in active) if at is not None]
         return min([*pauses, *trials, *stalls], default=None)
 
     def _is_over(self, at: float, _: str, hop: Hop) -> bool:
-        edge = self._edges.get(hop.id)
-        return edge is None or edge.breaker.retry_at != at
+        link = self._links.get(hop.id)
+        return link is None or link.breaker.retry_at != at
 
     def take_probes(self, now: float) -> tuple[Hop, ...]:
         """Return the hops to probe now. Each is marked as being probed until its outcome is recorded."""
@@ -401,113 +401,113 @@ class Adjacency:
         if now >= self._scan_at:
             self._scan_at = now + PER_LINK_S * len(self.standing)
             known, checked = self.standing.values(), self._take_check(now)
-        due = [edge for edge in known if self._probe_due(edge, now)]
-        due.sort(key=lambda edge: (edge.used_at, edge.hop.id))
+        due = [link for link in known if self._probe_due(link, now)]
+        due.sort(key=lambda link: (link.used_at, link.hop.id))
         del due[PROBES_AT_ONCE:]
-        for edge in due:
-            edge.probing, edge.used_at = True, now
-            self._active.add(edge)
-        return tuple(sorted((*checked, *(edge.hop for edge in due))))
+        for link in due:
+            link.probing, link.used_at = True, now
+            self._active.add(link)
+        return tuple(sorted((*checked, *(link.hop for link in due))))
 
     def _take_check(self, now: float) -> tuple[Hop, ...]:
         """Return the peer whose link has been idle and unchecked for the longest time, if a check is due."""
         if now < self._check_at:
             return ()
-        up = (edge for edge in self.standing.values() if not edge.exit and edge.breaker.state is UP)
+        up = (link for link in self.standing.values() if not link.exit and link.breaker.state is UP)
         idle = [(max(it.used_at, it.checked_at), it.hop.id) for it in up if not (it.inflight or it.probing)]
         if not idle or now - min(idle)[0] < PEER_IDLE_S:
             return ()
-        edge, self._check_at = self._edges[min(idle)[1]], now + CHECK_GAP_S
-        edge.probing, edge.checking, edge.checked_at = True, True, now
-        return (edge.hop,)
+        link, self._check_at = self._links[min(idle)[1]], now + CHECK_GAP_S
+        link.probing, link.checking, link.checked_at = True, True, now
+        return (link.hop,)
 
-    def _is_new(self, edge: MeasuredLink) -> bool:
-        return edge.breaker.state is HopState.UNKNOWN and edge not in self._active and self.get(edge.hop) is edge
+    def _is_new(self, link: MeasuredLink) -> bool:
+        return link.breaker.state is HopState.UNKNOWN and link not in self._active and self.get(link.hop) is link
 
     # -- what is advertised --------------------------------------------------------------------------------------------
 
     def show_domains(self, links: Iterable[MeasuredLink]) -> None:
         """Set the links in `domains` that are worth advertising. A link whose state changes joins them at once."""
-        self._shown = {edge.hop.id: edge for edge in _find_last_used(links)}
+        self._shown = {link.hop.id: link for link in _find_last_used(links)}
 
     def _list_shown(self) -> list[MeasuredLink]:
-        has_peers = self._shown and not all(edge.exit for edge in self.standing.values())
-        return sorted(_find_last_used(self._shown.values()), key=lambda edge: edge.hop.id) if has_peers else []
+        has_peers = self._shown and not all(link.exit for link in self.standing.values())
+        return sorted(_find_last_used(self._shown.values()), key=lambda link: link.hop.id) if has_peers else []
 
     def links(self, now: float, *, any_domain: bool = False) -> tuple[LinkState, ...]:
         """Return the links for an advertisement, sorted by hop id. `any_domain` adds domains that help no peer."""
-        edges = _find_last_used(self.domains.values()) if any_domain else self._list_shown()
+        links = _find_last_used(self.domains.values()) if any_domain else self._list_shown()
         unused: list[MeasuredLink] = []
-        for edge in self.standing.values():
-            (unused if edge.hop.kind is HopKind.SMART_HOST and edge.breaker.state in UNUSED else edges).append(edge)
-        edges += sorted(unused, key=lambda edge: -edge.breaker.succeeded_at)[:UNUSED_ADVERTISED_MAX]
-        edges.sort(key=lambda edge: edge.hop.id)
-        return tuple(edge.link_state(self._classes_of(edge), now) for edge in edges)
+        for link in self.standing.values():
+            (unused if link.hop.kind is HopKind.SMART_HOST and link.breaker.state in UNUSED else links).append(link)
+        links += sorted(unused, key=lambda link: -link.breaker.succeeded_at)[:UNUSED_ADVERTISED_MAX]
+        links.sort(key=lambda link: link.hop.id)
+        return tuple(link.link_state(self._classes_of(link), now) for link in links)
 
     # -- private -------------------------------------------------------------------------------------------------------
 
     def _note(
-        self, edge: MeasuredLink, before: HopState, reason: str | None, now: float, *, trial: bool = False
+        self, link: MeasuredLink, before: HopState, reason: str | None, now: float, *, trial: bool = False
     ) -> list[Transition]:
         """Update counters and retry times if a link's state differs from `before`, and return the change as a list.
 
         The list is empty if the state is unchanged. `trial` is True if the only cause was that the pause before a retry
         ended.
         """
-        after = edge.breaker.state
+        after = link.breaker.state
         if reason is None or after is before:
             return []
-        edge.note_state(now)
-        self._find_closed(edge.hop).discard(edge.hop)
-        if edge.breaker.retry_at is not None:
-            heapq.heappush(self._pauses, (edge.breaker.retry_at, edge.hop.id, edge.hop))
+        link.note_state(now)
+        self._find_closed(link.hop).discard(link.hop)
+        if link.breaker.retry_at is not None:
+            heapq.heappush(self._pauses, (link.breaker.retry_at, link.hop.id, link.hop))
         if after in ON_TRIAL:
-            self.use(edge)
-        is_domain = edge.hop.id in self.domains
+            self.use(link)
+        is_domain = link.hop.id in self.domains
         quiet = (trial and after is HopState.HALF_OPEN) or (is_domain and (before, after) == (HopState.UNKNOWN, UP))
         if after in CLOSED:
-            self._find_closed(edge.hop).add(edge.hop)
-            quiet = before is HopState.HALF_OPEN and after is edge.breaker.closed_as
-            edge.breaker.closed_as = after
+            self._find_closed(link.hop).add(link.hop)
+            quiet = before is HopState.HALF_OPEN and after is link.breaker.closed_as
+            link.breaker.closed_as = after
         if is_domain and not quiet:
-            self._shown[edge.hop.id] = edge
-        return [Transition(edge.hop, before, after, reason, quiet)]
+            self._shown[link.hop.id] = link
+        return [Transition(link.hop, before, after, reason, quiet)]
 
     def _find_closed(self, hop: Hop) -> set[Hop]:
         """Return the hops that are out of use and share `TRIALS_PER_S` with this one."""
         return self._closed_domains if hop.kind is MX else self._closed_hosts
 
-    def _probe_due(self, edge: MeasuredLink, now: float) -> bool:
+    def _probe_due(self, link: MeasuredLink, now: float) -> bool:
         """Return True if a link should be probed now.
 
         MX hosts belong to others, and are contacted only to deliver mail.
         """
-        if edge.probing or (edge.inflight and not edge.stalled) or not edge.usable or edge.hop.kind is HopKind.MX:
+        if link.probing or (link.inflight and not link.stalled) or not link.usable or link.hop.kind is HopKind.MX:
             return False
-        idle_s = now - edge.used_at
-        if edge.stalled or edge.breaker.state in ON_TRIAL or edge.breaker.state is HopState.UNKNOWN:
+        idle_s = now - link.used_at
+        if link.stalled or link.breaker.state in ON_TRIAL or link.breaker.state is HopState.UNKNOWN:
             return idle_s >= self._settings.trial_interval_s  # a new link is probed before mail depends on it
-        return edge.exit and idle_s >= self._settings.probe_interval_s
+        return link.exit and idle_s >= self._settings.probe_interval_s
 
-    def _classes_of(self, edge: MeasuredLink) -> tuple[str, ...]:
+    def _classes_of(self, link: MeasuredLink) -> tuple[str, ...]:
         """Return the classes that a link serves. The result is cached until the configuration changes."""
-        if edge.hop.kind is not HopKind.SMART_HOST:
-            return (edge.hop.id,) if edge.exit else ()
-        found = self._classes.get(edge.hop)
+        if link.hop.kind is not HopKind.SMART_HOST:
+            return (link.hop.id,) if link.exit else ()
+        found = self._classes.get(link.hop)
         if found is None:
             if not self._classes:
                 self._serving = _rules_by_host(self._table)
-            found = self._classes[edge.hop] = self._find_classes(edge)
+            found = self._classes[link.hop] = self._find_classes(link)
         return found
 
-    def _find_classes(self, edge: MeasuredLink) -> tuple[str, ...]:
+    def _find_classes(self, link: MeasuredLink) -> tuple[str, ...]:
         """Return the classes whose policies allow a smart host. Its size limit is advertised separately."""
-        serving = self._serving.get(edge.hop.name, ())
-        return tuple(sorted(rule.name for rule in serving if rule.policy.refuse_exit(edge.terms) is None))
+        serving = self._serving.get(link.hop.name, ())
+        return tuple(sorted(rule.name for rule in serving if rule.policy.refuse_exit(link.terms) is None))
 
 
 def _find_last_used(links: Iterable[MeasuredLink]) -> list[MeasuredLink]:
-    return heapq.nsmallest(DIRECT_ADVERTISED_MAX, links, key=lambda edge: (-edge.used_at, edge.hop.id))
+    return heapq.nsmallest(DIRECT_ADVERTISED_MAX, links, key=lambda link: (-link.used_at, link.hop.id))
 
 
 def _rules_by_host(table: RouteTable) -> dict[str, list[RouteRule]]:
@@ -518,16 +518,16 @@ def _rules_by_host(table: RouteTable) -> dict[str, list[RouteRule]]:
     return found
 
 
-def _believe(edge: MeasuredLink, before: Reports, told: Reports, now: float) -> str | None:
+def _believe(link: MeasuredLink, before: Reports, told: Reports, now: float) -> str | None:
     """Update the state of the link to an exit, because other relays' reports about it changed from `before` to `told`.
 
     The link becomes suspect if most relays now report the exit down, and is retried if one newly reports it up. Return
     the reason if the state changed, otherwise None.
     """
     if _is_reported_down(told) and not _is_reported_down(before):
-        return edge.breaker.suspect("most other relays report it down", now)
+        return link.breaker.suspect("most other relays report it down", now)
     if any(status is LinkStatus.UP and before.get(node) is not status for node, status in told.items()):
-        return edge.breaker.regain("another relay reports it up", now)
+        return link.breaker.regain("another relay reports it up", now)
     return None
 
 

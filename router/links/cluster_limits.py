@@ -114,10 +114,10 @@ class ClusterLimits:
 
     def _apply_limits(self, item: ExitHop, before: Limiter | None, now: float) -> None:
         """Give an exit its configured and reported limits. Rates that `before` has too keep their state."""
-        edge, limits = self._adjacency.get(item.hop), (*item.all_limits, *self._reported.get(item.hop, ()))
-        if edge is not None and (limits or edge.limiter is not None):
+        link, limits = self._adjacency.get(item.hop), (*item.all_limits, *self._reported.get(item.hop, ()))
+        if link is not None and (limits or link.limiter is not None):
             paces = {pace.key: pace for pace in before.paces} if before is not None else {}
-            limiter = edge.limiter or self._attach(edge, now)
+            limiter = link.limiter or self._attach(link, now)
             rates = {f"{item.hop.id} {limit}": limit for limit in limits if not limit.is_quota}
             limiter.paces = [paces.get(key) or Pace(key, limit) for key, limit in rates.items()]
             limiter.quotas = self._find_quotas(item, [limit for limit in limits if limit.is_quota])
@@ -130,11 +130,11 @@ class ClusterLimits:
             quota.limit, quota.reserve = limit, item.urgent_reserve
         return list(found.values())
 
-    def _attach(self, edge: MeasuredLink, now: float) -> Limiter:
-        limiter = edge.limiter = self.limiters[edge.hop] = Limiter(edge.hop.id, open_count=edge.open_count)
-        limiter.wall_offset_s, limiter.recipients_max = self._wall_offset_s, self._find_recipients_max(edge.hop)
-        if edge.hop.kind is HopKind.SMART_HOST:
-            limiter.scope = RateScope(f"{edge.hop.id} scope", edge.capacity.estimate_times(now))
+    def _attach(self, link: MeasuredLink, now: float) -> Limiter:
+        limiter = link.limiter = self.limiters[link.hop] = Limiter(link.hop.id, open_count=link.open_count)
+        limiter.wall_offset_s, limiter.recipients_max = self._wall_offset_s, self._find_recipients_max(link.hop)
+        if link.hop.kind is HopKind.SMART_HOST:
+            limiter.scope = RateScope(f"{link.hop.id} scope", link.capacity.estimate_times(now))
         return limiter
 
     def set_wall_clock(self, wall: float, now: float) -> None:
@@ -153,17 +153,17 @@ class ClusterLimits:
         Return the outcome that the link should record, in which throttling is not a failure of the hop, and whether
         something should be saved or shown.
         """
-        edge = self._adjacency.get(outcome.hop)
-        if edge is None or not edge.exit:
+        link = self._adjacency.get(outcome.hop)
+        if link is None or not link.exit:
             return outcome, False
-        is_surplus = _is_surplus(outcome, edge)
+        is_surplus = _is_surplus(outcome, link)
         if outcome.probe:
             return replace(outcome, kind=CANCELLED) if is_surplus else outcome, False
-        news = bool(outcome.recipients_max) and self._learn_recipients(edge.hop, outcome.recipients_max, now)
-        ending, limiter = _read_ending(outcome, edge, now), edge.limiter
+        news = bool(outcome.recipients_max) and self._learn_recipients(link.hop, outcome.recipients_max, now)
+        ending, limiter = _read_ending(outcome, link, now), link.limiter
         wait_s = outcome.retry_after_s if outcome.reading is not None else 0.0  # a refused login is for the breaker
         if limiter is None and (ending in THROTTLED or ending is Ending.UNEXPLAINED or wait_s or is_surplus):
-            limiter, news = self._attach(edge, now), True
+            limiter, news = self._attach(link, now), True
         if limiter is None:
             return outcome, news
         if limiter.end(ending, outcome.began, now, outcome.recipients, outcome.sender, outcome.recipients_refused):
@@ -171,14 +171,14 @@ class ClusterLimits:
             if outcome.reading is not None and outcome.reading.about in ABOUT_A_LIMIT:
                 outcome = replace(outcome, kind=OutcomeKind.MESSAGE_REFUSED)
         elif is_surplus:  # the others may have ended while this one waited, so `open_count` would be too low
-            edge.crowd -= 1
-            limiter.connections.refuse(edge.crowd, outcome.began, now, silent=True)
+            link.crowd -= 1
+            limiter.connections.refuse(link.crowd, outcome.began, now, silent=True)
             limiter.reply, news = outcome.reason, True
         if is_surplus and outcome.kind in SURPLUS_FAILURES:
             outcome = replace(outcome, kind=CANCELLED)
         if wait_s:
             limiter.rate.wait(wait_s, now)
-        return outcome, news or self.needs_saving(edge.hop)
+        return outcome, news or self.needs_saving(link.hop)
 
     def needs_saving(self, hop: Hop) -> bool:
         """Return True if a crash now would forget a noticeable part of the use of one of the hop's quotas."""
@@ -187,18 +187,18 @@ class ClusterLimits:
 
     def note_waiting(self, exits: Iterable[MeasuredLink], recipients: int, count: int, now: float) -> None:
         """Record that `count` messages find no hop, at the exits whose limits hold them back."""
-        for edge in exits:
+        for link in exits:
             if (
-                (it := edge.limiter) is not None
-                and edge.usable
+                (it := link.limiter) is not None
+                and link.usable
                 and not (it.free_slots(now) and it.admits(recipients, now))
             ):
                 it.note_waiting(count, now)
 
     def note_over_quota(self, exits: Iterable[MeasuredLink], recipients: int, *, urgent: bool) -> None:
         """Record that a message waits because the quotas of its exits have no room for it."""
-        for edge in exits:
-            if (limiter := edge.limiter) is not None:
+        for link in exits:
+            if (limiter := link.limiter) is not None:
                 for quota in limiter.quotas:
                     quota.note_waiting(quota.limit.cost(recipients, limiter.recipients_max), urgent=urgent)
 
@@ -224,8 +224,8 @@ class ClusterLimits:
         before, _ = self._recipients.pop(hop, (0, 0.0))
         if count:
             self._recipients[hop] = count, now + RECIPIENTS_KEPT_S
-        if advertise and (edge := self._adjacency.get(hop)) is not None:
-            edge.revealed = replace(edge.revealed, recipients_max=count)
+        if advertise and (link := self._adjacency.get(hop)) is not None:
+            link.revealed = replace(link.revealed, recipients_max=count)
         if hop in self.limiters:
             self.limiters[hop].recipients_max = self._find_recipients_max(hop)
         return count != before
@@ -265,9 +265,9 @@ class ClusterLimits:
                 gone = [*self.forgotten, *(node for node, report in reports.items() if report.hops)]
                 quota.hear(self._find_users(limiter.name, quota.key, now), gone, wall)
         for hop, item in self._exits.items() if self._shares_connections else ():
-            if item.shared_window and (edge := self._adjacency.get(hop)) is not None:
+            if item.shared_window and (link := self._adjacency.get(hop)) is not None:
                 users = [self._node_id, *self._find_users(hop.id, "", now)]
-                edge.limit_window(divide(item.window_max, self._node_id, users))
+                link.limit_window(divide(item.window_max, self._node_id, users))
 
     def _find_users(self, hop_id: str, key: str, now: float) -> dict[str, LimitUse | None]:
         """Return the other relays that use a hop, each with its recent report on the limit `key`, or else None."""
@@ -331,34 +331,34 @@ class ClusterLimits:
 
     def _update(self, hop: Hop, limiter: Limiter, now: float) -> bool:
         """Let a hop's learned limits grow, and discard an idle limiter. Return True if others should be told."""
-        edge = self._adjacency.get(hop)
-        if edge is None or edge.limiter is not limiter:
+        link = self._adjacency.get(hop)
+        if link is None or link.limiter is not limiter:
             del self.limiters[hop]
             return False
-        limiter.on_timer(now, edge.window.size_max)
+        limiter.on_timer(now, link.window.size_max)
         if limiter.rate.active and limiter.count_waiting(now):
             limiter.rate.hear(self._find_uses(hop.id, now), now, is_of_account=limiter.is_of_account)
         if limiter.scope is not None:
             limiter.hear_scope(self._find_uses(limiter.scope.key, now), now)
         if not (limiter.paces or limiter.quotas or limiter.remembers(now)):
-            edge.limiter = None
+            link.limiter = None
             del self.limiters[hop]
-        before, rate_milli = edge.revealed, round(limiter.rate.settled * MILLI)
+        before, rate_milli = link.revealed, round(limiter.rate.settled * MILLI)
         is_of_account = limiter.is_of_account and rate_milli > 0
-        edge.revealed = RevealedLimits(rate_milli, limiter.connections.most, before.recipients_max, is_of_account)
-        return edge.revealed != before
+        link.revealed = RevealedLimits(rate_milli, limiter.connections.most, before.recipients_max, is_of_account)
+        return link.revealed != before
 
     # -- showing -------------------------------------------------------------------------------------------------------
 
     def describe(self, hop: Hop) -> str:
         """Describe the use of a hop's quotas and its learned limits for an operator; empty if there are none."""
-        edge = self._adjacency.get(hop)
-        if edge is None:
+        link = self._adjacency.get(hop)
+        if link is None:
             return ""
-        quotas = edge.limiter.quotas if edge.limiter is not None else ()
+        quotas = link.limiter.quotas if link.limiter is not None else ()
         parts = [f"{quota.used} of {quota.limit} used" for quota in quotas]
         recipients_max, _ = self._recipients.get(hop, (0, 0.0))
-        if learned := describe_limits(replace(edge.revealed, recipients_max=recipients_max)):
+        if learned := describe_limits(replace(link.revealed, recipients_max=recipients_max)):
             parts.append(f"learned limits: {learned}")
         return "; ".join(parts)
 
@@ -374,26 +374,26 @@ def describe_limits(limits: RevealedLimits) -> str:
     return ", ".join(text for text in found if text)
 
 
-def _is_surplus(outcome: AttemptOutcome, edge: MeasuredLink) -> bool:
+def _is_surplus(outcome: AttemptOutcome, link: MeasuredLink) -> bool:
     """Return True if a smart host has turned away one of many connections, and may well be serving the others.
 
     That is no failure of the link. If the host is down, the last of the connections or a stall shows it.
     """
     reading = outcome.reading
-    if outcome.kind not in SURPLUS_FAILURES or edge.hop.kind is not HopKind.SMART_HOST or not edge.open:
+    if outcome.kind not in SURPLUS_FAILURES or link.hop.kind is not HopKind.SMART_HOST or not link.open:
         return False
     if outcome.kind is OutcomeKind.HOP_TEMPFAIL and not (outcome.probe or (reading and reading.stage is Stage.CONNECT)):
         return False
-    are_many = edge.crowd > edge.settings.window_first_smart_host or (edge.limiter and edge.limiter.connections.most)
-    has_others = edge.inflight > (0 if outcome.probe else 1) and not edge.stalled
-    return bool(are_many) and (has_others or edge.breaker.succeeded_at > outcome.began)
+    are_many = link.crowd > link.settings.window_first_smart_host or (link.limiter and link.limiter.connections.most)
+    has_others = link.inflight > (0 if outcome.probe else 1) and not link.stalled
+    return bool(are_many) and (has_others or link.breaker.succeeded_at > outcome.began)
 
 
-def _read_ending(outcome: AttemptOutcome, edge: MeasuredLink, now: float) -> Ending:
+def _read_ending(outcome: AttemptOutcome, link: MeasuredLink, now: float) -> Ending:
     """Return what the outcome of an attempt says about the limits of its hop."""
     if outcome.kind in (ACCEPTED, OutcomeKind.IN_DOUBT):
         return Ending.ACCEPTED if outcome.kind is ACCEPTED else Ending.IN_DOUBT
-    reading, crowded = outcome.reading, edge.usable and edge.open_count > 1
+    reading, crowded = outcome.reading, link.usable and link.open_count > 1
     if reading is None or reading.per_session:
         return Ending.OTHER
     if reading.about is About.RATE:
@@ -405,6 +405,6 @@ def _read_ending(outcome: AttemptOutcome, edge: MeasuredLink, now: float) -> End
         return Ending.OTHER
     if reading.stage is Stage.CONNECT:
         return Ending.CONNECTIONS if crowded and outcome.kind is OutcomeKind.HOP_TEMPFAIL else Ending.OTHER
-    after_mail = edge.capacity.count_lately(now) > 0 or (edge.limiter is not None and edge.limiter.rate.active)
+    after_mail = link.capacity.count_lately(now) > 0 or (link.limiter is not None and link.limiter.rate.active)
     unexplained = reading.about is About.UNKNOWN and reading.stage is not Stage.RCPT  # greylisting is done at RCPT
     return Ending.UNEXPLAINED if unexplained and after_mail else Ending.OTHER

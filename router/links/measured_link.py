@@ -299,7 +299,7 @@ class MeasuredLink:
             size = min(size, self.inflight + self.limiter.free_slots(now))
         if self.stranded:
             size = min(size, self.window.size_max - self.stranded, 1 if self.may_be_queued else size)
-        if breaker.state is UP and now >= breaker.stable_at:  # nearly always: asked for every edge and message
+        if breaker.state is UP and now >= breaker.stable_at:  # nearly always: asked for every link and message
             return size + self.extra_slots - self.inflight
         trial = self.probing and breaker.state is HopState.HALF_OPEN
         return min(size, breaker.slots(size, now, panic=panic)) - self.inflight - trial
@@ -620,7 +620,7 @@ def _is_own_deferral(reading: Reading | None) -> bool:
     return reading.about is About.HOST or (reading.about is About.UNKNOWN and reading.stage is not Stage.RCPT)
 
 
-def build_edge(
+def build_link(
     hop: Hop, label: str, *, cost: int = 0, window_max: int, settings: RouterSettings, rng: random.Random, now: float
 ) -> MeasuredLink:
     """Create a link without measurements."""
@@ -638,6 +638,6 @@ def build_edge(
         exit=hop.kind is not HopKind.PEER,
         refused_pauses_s=refused,
     )
-    edge = MeasuredLink(hop, label, cost, settings, breaker, window, StallWatch(settings))
-    edge.availability.since = edge.reliability.since = edge.capacity.bin_began = edge.used_at = now
-    return edge
+    link = MeasuredLink(hop, label, cost, settings, breaker, window, StallWatch(settings))
+    link.availability.since = link.reliability.since = link.capacity.bin_began = link.used_at = now
+    return link

@@ -351,18 +351,18 @@ def measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) -> list
     return [
         Arc(
             self_id,
-            edge.hop,
-            edge.weight(now),
-            round(1000 * edge.effective_capacity(now)),
+            link.hop,
+            link.weight(now),
+            round(1000 * link.effective_capacity(now)),
             (),
-            round(1000 * edge.capacity.sustained(now)),
-            edge.distance,
-            edge.is_full(now),
-            edge.cost,
-            edge.share,
+            round(1000 * link.capacity.sustained(now)),
+            link.distance,
+            link.is_full(now),
+            link.cost,
+            link.share,
         )
-        for edge in own
-        if edge.open
+        for link in own
+        if link.open
     ]
 
 

@@ -174,7 +174,7 @@ def decide(claim: Claim, memos: Sequence[KeptMemo], at: datetime, *, hold: str) 
         ended = plan_state(claim, DeliveryState.RELAYED, HistoryNote(at, "ended", detail=text))
         return Fate.ENDED, OperatorDecision(delivery.state, replace(ended, reply=text))
     wait = delivery.wait.hold([AFTER_RESTORE]) if hold or left is None else delivery.wait
-    was_held = any(item.memo.holds(delivery.queue_id, delivery.recipients) for item in memos)
+    was_held = any(item.memo.contains(delivery.queue_id, delivery.recipients) for item in memos)
     if was_held and AFTER_RESTORE not in delivery.wait.holds:
         wait = wait.hold([BY_OPERATOR])
     fate = Fate.HELD if wait.holds else Fate.WAITING

@@ -88,7 +88,7 @@ def read_facts(node: Parts) -> Facts:
         records[it.node_id] for it in members if it.state not in (*AWAY, MemberState.SELF) and it.node_id in records
     ]
     backlogs = {item.class_id: item for item in totals.classes if item.count}
-    links = node.engine.edges()
+    links = node.engine.measured_links()
     hosts = [link for link in links if link.hop.kind is HopKind.SMART_HOST]
     troubled = [link for link in hosts if link.breaker.fault or link.deferrals or not link.usable]
     sound = {it.hop for it in hosts}.difference((it.hop for it in troubled), node.engine.views.set_aside)
@@ -168,13 +168,13 @@ def _read_route(
     works_here = any(exit_.state is HopState.UP for exit_ in exits)
     if others and (pin is None or peer) and not works_here:
         view = engine.view(class_id, now)
-        ways = [(way.edge, way.exits) for way in view.find_ways(())]
-        ways += [(edge, view.beyond.get(edge.hop.name, frozenset())) for edge in view.neighbours]
+        ways = [(way.link, way.exits) for way in view.find_ways(())]
+        ways += [(link, view.beyond.get(link.hop.name, frozenset())) for link in view.neighbours]
         # Gossip tells neither that a host defers all mail nor of one refusal, and the router seeks no other way to it.
         futile = {link.hop for link in links if link.deferrals is not None and link.deferrals.are_of_all_mail}
         futile.update(link.hop for link in links if backlog and _find_stopping_refusal(node, link.hop, class_id))
         failed = dict(_find_failed_elsewhere(wanted, others))
-        is_relayed = any(ends - futile - failed.keys() for edge, ends in ways if edge.open and peer in (None, edge.hop))
+        is_relayed = any(ends - futile - failed.keys() for link, ends in ways if link.open and peer in (None, link.hop))
         exits = exits or ([] if is_relayed else list(failed.values()))
     is_limited = len(links) < len(named) or wanted.policy.judges_relays or wanted.too_large or pin is not None
     route = Route(

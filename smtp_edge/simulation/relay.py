@@ -262,9 +262,9 @@ class SimulatedRelay:
             self.kill()
             process.world.call_soon(self.start)
             return
-        for edge in node.engine.edges():
-            if edge.hop.name != EVENTS_CLASS and self._environment.topology.link_to(self.name, edge.hop.id).missing:
-                node.routing.act(node.engine.drain_hop(edge.hop, "there is no link", self.now()))
+        for link in node.engine.measured_links():
+            if link.hop.name != EVENTS_CLASS and self._environment.topology.link_to(self.name, link.hop.id).missing:
+                node.routing.act(node.engine.drain_hop(link.hop, "there is no link", self.now()))
         await self._obey(node, process)
         if not process.ended:
             self.alive, self.server.refusing = True, False

@@ -75,7 +75,7 @@ def bars(repeats: int = 5) -> list[Row]:
     decision, ratio = statistics.median(found), statistics.median(found) / statistics.median(lookups)
     growth = statistics.median(many) / statistics.median(few)
     return [
-        bar("9  a decision, 8 edges", "2 us", f"{spread(found, 1e6, 1)} us", met=decision <= 2e-6),
+        bar("9  a decision, 8 links", "2 us", f"{spread(found, 1e6, 1)} us", met=decision <= 2e-6),
         bar("9  a decision / a lookup in a dictionary", "50", f"{ratio:.0f}", met=ratio <= 50),
         bar("9  class of a domain: 5,000 routes / 50", "about 1", f"{growth:.2f}", met=growth <= 1.5),
     ]
@@ -108,8 +108,8 @@ def build_engine(exits: int, peers: int) -> RoutingEngine:
     )
     nodes = [node(number, [exit_link(f"s{number % exits}")]) for number in range(1, peers + 1)]
     engine.apply(Snapshot("root", (node(0, []), *nodes)), 0.0)
-    for edge in engine.edges():
-        engine.record(AttemptOutcome(edge.hop, OutcomeKind.ACCEPTED, 0.0, 0.005, probe=True), CLASS, 0.1)
+    for link in engine.measured_links():
+        engine.record(AttemptOutcome(link.hop, OutcomeKind.ACCEPTED, 0.0, 0.005, probe=True), CLASS, 0.1)
     engine.set_backlog(CLASS, 50)
     return engine
 

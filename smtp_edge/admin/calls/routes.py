@@ -32,7 +32,7 @@ async def get_routes(node: Node, request: pb.GetRoutesRequest) -> pb.GetRoutesRe
     _check_class(node, request.class_id)
     waiting, routes = node.store.backlog_counts(), []
     known = [request.class_id] if request.class_id else node.engine.class_ids
-    failed = {link.hop.id for link in node.engine.edges() if link.breaker.fault}
+    failed = {link.hop.id for link in node.engine.measured_links() if link.breaker.fault}
     domains = [name for name in known if name.startswith(DIRECT_PREFIX)]
     domains.sort(key=lambda name: (-waiting.get(name, 0), name not in failed))
     shown = domains[: request.domains_max or None]
@@ -47,7 +47,7 @@ async def get_routes(node: Node, request: pb.GetRoutesRequest) -> pb.GetRoutesRe
         node_name=node.settings.node.name,
         database_root=node.gossip.snapshot().root,
         routes=routes,
-        limits=convert.convert_limits(node.engine.edges()),
+        limits=convert.convert_limits(node.engine.measured_links()),
         domains_omitted=len(domains) - len(shown),
         omitted_backlog=sum(waiting.get(name, 0) for name in domains[len(shown) :]),
     )

@@ -140,41 +140,41 @@ def _list_departed(node: Node) -> list[str]:
 
 async def _read_hops(node: Node, refusing: Collection[str]) -> tuple[tuple[HopSample, ...], Counter[HopState]]:
     """Read the links. A smart host in `refusing` takes no mail, although its link may be up."""
-    edges = [edge for edge in node.engine.edges() if edge.usable or edge.hop not in node.engine.departed]
+    links = [link for link in node.engine.measured_links() if link.usable or link.hop not in node.engine.departed]
     held = {Hop(HopKind.SMART_HOST, name) for name in refusing}
-    states = {edge.hop: HopState.REFUSING if edge.hop in held else edge.breaker.state for edge in edges}
-    shown = heapq.nsmallest(HOPS_MAX, edges, key=_rank)
-    names = {edge.hop for edge in shown}
+    states = {link.hop: HopState.REFUSING if link.hop in held else link.breaker.state for link in links}
+    shown = heapq.nsmallest(HOPS_MAX, links, key=_rank)
+    names = {link.hop for link in shown}
     now = node.context.now()
-    hops = [_read_hop(edge, states[edge.hop], now) for edge in shown]
+    hops = [_read_hop(link, states[link.hop], now) for link in shown]
     rest: list[HopSample] = []
-    for number, edge in enumerate(edges):
-        if edge.hop not in names:
-            rest.append(_read_hop(edge, states[edge.hop], now))
+    for number, link in enumerate(links):
+        if link.hop not in names:
+            rest.append(_read_hop(link, states[link.hop], now))
         if number % SLICE == SLICE - 1:
             await asyncio.sleep(0)
     return (*hops, *_combine(rest)), Counter(states.values())
 
 
-def _rank(edge: MeasuredLink) -> tuple[object, ...]:
+def _rank(link: MeasuredLink) -> tuple[object, ...]:
     """Return a sort key that puts smart hosts first, then busy links, then the most recently used."""
-    return edge.hop.kind is not HopKind.SMART_HOST, -edge.open_count, -edge.used_at, edge.hop.id
+    return link.hop.kind is not HopKind.SMART_HOST, -link.open_count, -link.used_at, link.hop.id
 
 
-def _read_hop(edge: MeasuredLink, state: HopState, now: float) -> HopSample:
-    quotas = edge.limiter.quotas if edge.limiter is not None else ()
+def _read_hop(link: MeasuredLink, state: HopState, now: float) -> HopSample:
+    quotas = link.limiter.quotas if link.limiter is not None else ()
     return HopSample(
-        next_hop=edge.hop.id,
-        name=edge.label,
+        next_hop=link.hop.id,
+        name=link.label,
         up=float(state is HopState.UP),
-        availability=edge.availability.at(now),
-        reliability=edge.reliability.value,
-        capacity_mps=edge.capacity_mps(now),
-        latency_s=edge.latency.typical,
-        inflight=edge.open_count,
-        window=edge.breaker.slots(edge.window.size, now),
+        availability=link.availability.at(now),
+        reliability=link.reliability.value,
+        capacity_mps=link.capacity_mps(now),
+        latency_s=link.latency.typical,
+        inflight=link.open_count,
+        window=link.breaker.slots(link.window.size, now),
         quota_used=max((quota.used / quota.limit.count for quota in quotas), default=None),
-        learned_mps=edge.revealed.rate_milli / 1000 or None,
+        learned_mps=link.revealed.rate_milli / 1000 or None,
     )
 
 

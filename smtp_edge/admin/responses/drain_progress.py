@@ -39,7 +39,7 @@ async def read_progress(node: Node) -> pb.GetDrainResponse:
         deferred=sum(item.deferred for item in summary.classes),
         held=summary.held,
         corrupt=summary.corrupt,
-        in_flight=sum(edge.open_count for edge in engine.edges()),
+        in_flight=sum(link.open_count for link in engine.measured_links()),
         in_doubt=sum(bool(claim.delivery.in_doubt_hop) for claim in oldest),
         sessions=sessions,
         classes=[

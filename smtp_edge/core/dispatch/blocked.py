@@ -20,7 +20,7 @@ class Patience(enum.Enum):
     """It is moved to disk at once, where it blocks no other mail, and is due again soon."""
     SHORT = enum.auto()
     """It is soon moved to disk, so that one dead destination cannot fill the memory that others need."""
-    WHILE_ROOM = enum.auto()
+    WHILE_MEMORY = enum.auto()
     """It stays while waiting mail fills less than half of the memory."""
     UNLIMITED = enum.auto()
 
@@ -76,12 +76,12 @@ _WAYS_OF_WAITING: dict[WaitReason, Blocked] = {
     WaitReason.ADDRESS_BLOCKED: Blocked(pause=Pause.SPREAD),
     WaitReason.BACKING_OFF: Blocked(ends_cut_through=True),
     WaitReason.PIN_DOWN: Blocked(ends_cut_through=True),
-    WaitReason.NO_SLOT: Blocked(patience=Patience.WHILE_ROOM, in_line=True),
-    WaitReason.NO_ROOM: Blocked(patience=Patience.WHILE_ROOM, in_line=True),
+    WaitReason.NO_SLOT: Blocked(patience=Patience.WHILE_MEMORY, in_line=True),
+    WaitReason.NO_ROOM: Blocked(patience=Patience.WHILE_MEMORY, in_line=True),
     WaitReason.OVER_RATE: Blocked(patience=Patience.UNLIMITED),
-    WaitReason.LOOKING_UP: Blocked(patience=Patience.WHILE_ROOM, is_woken=True),
-    WaitReason.SITE_THROTTLED: Blocked(patience=Patience.WHILE_ROOM, is_woken=True),
-    WaitReason.SITE_BUSY: Blocked(patience=Patience.WHILE_ROOM, is_woken=True, in_line=True),
+    WaitReason.LOOKING_UP: Blocked(patience=Patience.WHILE_MEMORY, is_woken=True),
+    WaitReason.SITE_THROTTLED: Blocked(patience=Patience.WHILE_MEMORY, is_woken=True),
+    WaitReason.SITE_BUSY: Blocked(patience=Patience.WHILE_MEMORY, is_woken=True, in_line=True),
 }
 """How mail waits for each of the router's reasons. For all others it waits as a plain `Blocked` says."""
 

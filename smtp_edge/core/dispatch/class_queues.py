@@ -454,7 +454,7 @@ class ActiveSet:
         if len(self._held) < free:  # no lane can have too many
             return True
         shares = self.shares()
-        return free > 0 and all(shares.room(taken.get(lane[:2], 0), taken.get(lane, 0)) for lane in lanes)
+        return free > 0 and all(shares.count_allowed(taken.get(lane[:2], 0), taken.get(lane, 0)) for lane in lanes)
 
     def shares(self) -> FairShare:
         """Return an object that divides the free room in memory fairly among the classes and senders."""
@@ -468,7 +468,7 @@ class ActiveSet:
         """Return how many more deliveries that are not due may be added. Half of the places are kept for due mail."""
         return self.limit() // 2 - sum(waiting.early for waiting in self._held.values())
 
-    def holds(self, unwanted: Callable[[Claim], bool]) -> bool:
+    def contains(self, unwanted: Callable[[Claim], bool]) -> bool:
         """Return True if the predicate `unwanted` is true for any delivery in memory."""
         return any(unwanted(waiting.claim) for waiting in self._held.values())
 

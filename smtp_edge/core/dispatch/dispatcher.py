@@ -95,8 +95,8 @@ class Dispatcher:
 
     # -- taking mail in ------------------------------------------------------------------------------------------------
 
-    def has_room(self, lanes: Sequence[LaneKey]) -> bool:
-        """Return True if there is room in memory for a new message with deliveries of these classes and senders.
+    def admits(self, lanes: Sequence[LaneKey]) -> bool:
+        """Return True if a new message with deliveries of these classes and senders fits into memory.
 
         Otherwise it has to wait on disk.
         """
@@ -107,7 +107,7 @@ class Dispatcher:
         queue = self._queues.get(key)
         return 0 if queue is None else len(queue.waiting)
 
-    def early_room(self) -> int:
+    def count_early_free(self) -> int:
         """Return how many more deliveries that are not yet due may be passed to `submit_early` for peers."""
         return 0 if self._context.tasks.stopping else self._active.early_free()
 
@@ -253,9 +253,9 @@ class Dispatcher:
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
-    def holds(self, unwanted: Callable[[Claim], bool]) -> bool:
+    def contains(self, unwanted: Callable[[Claim], bool]) -> bool:
         """Return True if the predicate `unwanted` is true for any delivery in memory, waiting or being attempted."""
-        return self._active.holds(unwanted)
+        return self._active.contains(unwanted)
 
     def request_of(self, claim: Claim) -> RouteRequest:
         """Build the request that the route sinks (plugins) would get for a delivery, whether or not it is in memory."""

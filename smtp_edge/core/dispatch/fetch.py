@@ -75,11 +75,11 @@ class ClaimFetcher:
         if due_at < self._asleep_until:
             self._wanted.set()
 
-    def note_room(self, lane: LaneKey) -> None:
+    def note_free(self, lane: LaneKey) -> None:
         """Have more mail loaded if the store may hold some, and memory has room for several deliveries of a sender."""
         if self._unclaimed:
             shares = self._active.shares()
-            if shares.room(shares.count(lane[:2]), shares.count(lane)) >= self._batch_min:
+            if shares.count_allowed(shares.count(lane[:2]), shares.count(lane)) >= self._batch_min:
                 self._wanted.set()
 
     async def wait_submitted(self) -> None:
@@ -93,14 +93,14 @@ class ClaimFetcher:
             try:
                 await self._wait()
                 self._wanted.clear()
-                await self._claim_while_room()
+                await self._claim_while_free()
             except StoreError as error:
                 log.error("queue.claim_failed", reason=str(error))
                 self._unclaimed = True
                 await asyncio.sleep(RETRY_S)
                 self._wanted.set()
 
-    async def _claim_while_room(self) -> None:
+    async def _claim_while_free(self) -> None:
         """Load due mail from the store until memory is full, or no class with room in memory has any left."""
         self._dry = True
         while (room := min(BATCH_MAX, self._active.free)) > 0:

@@ -108,7 +108,7 @@ class Originator:
 
     async def _admit(self, entry: QueueEntry, chain: SinkChain, *, stranger: bool = False) -> NewEntry:
         """Let the sinks edit a message of this node, and divide it into deliveries as that of a client would be."""
-        chain.hold()
+        chain.acquire()
         try:
             with answering(entry.generation):
                 envelope, data = await edit_own(

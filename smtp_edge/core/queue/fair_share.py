@@ -59,7 +59,7 @@ class FairShare:
         taken = self.taken.get(key, 0)
         return max(taken, self.retries.get(key, 0)) if deferred else taken
 
-    def room(self, in_group: int, in_lane: int, *, loaded: int = 0) -> int:
+    def count_allowed(self, in_group: int, in_lane: int, *, loaded: int = 0) -> int:
         """Return how many more deliveries a sender may load that has `in_lane` of the `in_group` places of its class.
 
         `loaded` is the number of free places that have been given away since this object was made.

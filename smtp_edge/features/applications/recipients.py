@@ -81,7 +81,7 @@ class RecipientList:
     def __len__(self) -> int:
         return self._count
 
-    def holds(self, address: str) -> bool:
+    def contains(self, address: str) -> bool:
         """Return True if the address is listed, or is in a domain that the list does not mention."""
         local, at, domain = split_address(canonical_address(address))
         if not at or not self._checked.matches(domain) or self._valid.find(address):
@@ -157,7 +157,7 @@ class Recipients(Sink):
             found = await find_address(self._tables, checked.address, plus=self._plus, local=self._local)
             return None if found else UNKNOWN_SENDER if self._checks_senders else UNKNOWN
         if self._file is not None:
-            return None if (await self._file.current()).holds(recipient.address) else UNKNOWN
+            return None if (await self._file.current()).contains(recipient.address) else UNKNOWN
         address = recipient.address.lower()  # not canonical, because a mail store may know only one spelling
         valid = self._cache.find(address, self._now())
         if valid is None and address.isascii():

@@ -37,7 +37,7 @@ class Post:
         """Send a canary. Return an empty string if the host has accepted it, and otherwise the reason."""
         chain = self._context.configuration.sinks
         envelope = Envelope(sender, (Recipient(recipient, notify=Notify.NEVER),))
-        chain.hold()
+        chain.acquire()
         try:
             envelope, data = await edit_own(chain, envelope, build_data(content))
             leaving = await depart(chain, envelope)

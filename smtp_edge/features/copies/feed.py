@@ -349,7 +349,7 @@ class Feed:
             node = self._serving = self._choose()
             if node is not None:
                 try:
-                    if not await self._try(node, self._hold_session):
+                    if not await self._try(node, self._run_session):
                         self._owner.avoid(node, self._now())
                 finally:
                     self._serving, self._is_connected = None, False
@@ -509,7 +509,7 @@ class Feed:
             task.cancel()
         return task.result()
 
-    async def _hold_session(self, node: NodeId, connection: Connection) -> None:
+    async def _run_session(self, node: NodeId, connection: Connection) -> None:
         """Send changes to a keeper until the session fails, or a better keeper can replace it."""
         self._is_connected = True
         self._owner.name_keeper(node)

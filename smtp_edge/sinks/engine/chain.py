@@ -257,8 +257,8 @@ WORDS = {"helo": (b"HELO", b"EHLO"), "mail": (b"MAIL",), "rcpt": (b"RCPT",)}
 class SinkChain:
     """A node's configured sinks in the order in which they are asked: by priority, then as in the file.
 
-    Whatever uses the chain, such as an SMTP session, calls `hold` first and `release` afterwards. After a reload, the
-    sinks of the replaced chain are stopped when its last user has released it.
+    Whatever uses the chain, such as an SMTP session, calls `acquire` first and `release` afterwards. After a reload,
+    the sinks of the replaced chain are stopped when its last user has released it.
     """
 
     def __init__(
@@ -311,7 +311,7 @@ class SinkChain:
         """The configured sinks of which each mail transaction gets its own copy."""
         self._questions: Counter[tuple[int, str]] = Counter()
         """The number of `route` calls in progress, by the sink's position and the delivery's `class_id`."""
-        self._holders = 0
+        self._users = 0
         self._idle: asyncio.Event | None = None
         """The event for which `retire` waits. It is set when the last user of the chain calls `release`."""
 
@@ -357,20 +357,20 @@ class SinkChain:
         """Stop every sink, the last one first. Errors are logged."""
         await _stop(self.bindings)
 
-    def hold(self) -> None:
+    def acquire(self) -> None:
         """Keep the sinks running until `release` is called, even if a reload replaces the chain."""
-        self._holders += 1
+        self._users += 1
 
     def release(self) -> None:
-        """Undo one call of `hold`, so that the sinks can be stopped after a reload."""
-        self._holders -= 1
-        if self._idle is not None and not self._holders:
+        """Undo one call of `acquire`, so that the sinks can be stopped after a reload."""
+        self._users -= 1
+        if self._idle is not None and not self._users:
             self._idle.set()
 
     async def retire(self) -> None:
-        """Wait until every call of `hold` has been matched by `release`, then stop the sinks."""
+        """Wait until every call of `acquire` has been matched by `release`, then stop the sinks."""
         self._idle = asyncio.Event()
-        if self._holders:
+        if self._users:
             await self._idle.wait()
         await self.stop()
 
@@ -436,7 +436,7 @@ class SinkChain:
         on the current load.
         """
         answers = {} if answers is None else answers
-        self._holders += 1
+        self._users += 1
         try:
             if self._rank is not None:
                 delivery = replace(delivery, rank=self._rank, graph_of=self._graph_of or delivery.graph_of)

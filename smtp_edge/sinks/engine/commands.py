@@ -81,7 +81,7 @@ class Commands:
     def __init__(self, chain: SinkChain, *, peers: bool) -> None:
         self._chain = chain
         self._found = {name: found for name, found in chain.verbs.items() if found[1].peers_only is peers}
-        chain.hold()
+        chain.acquire()
 
     def close(self) -> None:
         """Release the sinks at the end of the session. Call this exactly once."""

@@ -58,7 +58,7 @@ class Reports:
 
     async def _tell(self, report: Report) -> None:
         chain = self._chain()
-        chain.hold()
+        chain.acquire()
         try:
             if isinstance(report, LinkOutcome):
                 await _ask(chain, "link", MessageFacts(), lambda sink: sink.link(report))

@@ -106,7 +106,7 @@ class Term:
     globs: tuple[str, ...] = ()
     """The term's patterns in their parsed form, for `RecipientIndex`."""
 
-    def holds(self, facts: MessageFacts) -> bool:
+    def matches(self, facts: MessageFacts) -> bool:
         """Return True if the message that `facts` describes meets this condition.
 
         With `=`, some value of the key must match a pattern. With `!=`, no value may match.
@@ -136,7 +136,7 @@ class BindingRule:
 
     def select(self, facts: MessageFacts) -> tuple[Recipient, ...] | None:
         """Return the recipients that the sink sees, or None if the rule does not hold."""
-        if not all(term.holds(facts) for term in self.terms):
+        if not all(term.matches(facts) for term in self.terms):
             return None
         if not self.recipients:
             return facts.recipients

@@ -118,7 +118,7 @@ class SessionHooks:
 
         MAIL is included even if no sink handles it, whenever state of the previous transaction has to be reset.
         """
-        chain.hold()
+        chain.acquire()
 
     def asks(self, event: str) -> bool:
         """Return True if some sink handles the event."""

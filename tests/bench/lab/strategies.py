@@ -33,7 +33,7 @@ LATENCY_UNKNOWN_S = 0.001
 class Option:
     """A hop that a message may take."""
 
-    edge: MeasuredLink
+    link: MeasuredLink
     rank: float
     """The rank of the next hop; 0 for an exit."""
 
@@ -59,13 +59,13 @@ class Other(Sink):
     def open_options(self, query: RouteQuery, now: float) -> Iterator[Option]:
         """Return the next hops that are neither down nor avoided: exits first, and then in the order of their ids."""
         view = self._engine.view(query.class_id, now)
-        for edge in view.exits:
-            if edge.open and edge.hop not in query.avoid:
-                yield Option(edge, 0.0)
+        for link in view.exits:
+            if link.open and link.hop not in query.avoid:
+                yield Option(link, 0.0)
         ranks = view.find_ranks()
-        for edge in view.neighbours:
-            if edge.open and (rank := ranks.get(edge.hop.name)) is not None and edge.hop not in query.avoid:
-                yield Option(edge, rank)
+        for link in view.neighbours:
+            if link.open and (rank := ranks.get(link.hop.name)) is not None and link.hop not in query.avoid:
+                yield Option(link, rank)
 
 
 class Nearer(Other):
@@ -78,15 +78,15 @@ class Nearer(Other):
     def choose(self, query: RouteQuery, now: float) -> Hop | None:
         """Return the nearer next hop that `pick` prefers."""
         view = self._engine.view(query.class_id, now)
-        lengths = [edge.weight(now) + edge.cost for edge in view.exits if edge.open]
+        lengths = [link.weight(now) + link.cost for link in view.exits if link.open]
         lengths += [way.length + tier.cost for tier in view.tiers for way in tier.find_ways(())]
         here = min(lengths, default=None)
         usable = [
             option
             for option in self.open_options(query, now)
-            if option.edge.exit or (option.edge.hop.name not in query.trace and (here is None or option.rank < here))
+            if option.link.exit or (option.link.hop.name not in query.trace and (here is None or option.rank < here))
         ]
-        return self._pick(usable, self._rng).edge.hop if usable else None
+        return self._pick(usable, self._rng).link.hop if usable else None
 
 
 class Backpressure(Other):
@@ -97,18 +97,18 @@ class Backpressure(Other):
         backlogs, best, best_gain = self._engine.backlogs, None, 0.0
         here = backlogs.here(query.class_id)
         for option in self.open_options(query, now):
-            edge = option.edge
-            there = 0 if edge.exit else backlogs.there(edge.hop.name, query.class_id).backlog_count
-            gain = edge.reliability.value * (here - there)
-            if gain > best_gain and edge.inflight < CONNECTIONS_MAX:
-                best, best_gain = edge.hop, gain
+            link = option.link
+            there = 0 if link.exit else backlogs.there(link.hop.name, query.class_id).backlog_count
+            gain = link.reliability.value * (here - there)
+            if gain > best_gain and link.inflight < CONNECTIONS_MAX:
+                best, best_gain = link.hop, gain
         return best
 
 
 def _distance(option: Option, now: float) -> tuple[float, str]:
     """Return the expected number of attempts from here to an exit by this next hop."""
-    edge = option.edge
-    return 1 / max(0.01, edge.availability.at(now) * edge.reliability.value) + edge.cost + option.rank, edge.hop.id
+    link = option.link
+    return 1 / max(0.01, link.availability.at(now) * link.reliability.value) + link.cost + option.rank, link.hop.id
 
 
 class LeastCost(Nearer):
@@ -119,7 +119,7 @@ class LeastCost(Nearer):
 
 
 def _first_of_list(usable: Sequence[Option], _: random.Random) -> Option:
-    return min(usable, key=lambda item: (not item.edge.exit, item.edge.label))
+    return min(usable, key=lambda item: (not item.link.exit, item.link.label))
 
 
 def _any(usable: Sequence[Option], rng: random.Random) -> Option:
@@ -128,7 +128,7 @@ def _any(usable: Sequence[Option], rng: random.Random) -> Option:
 
 def _better_of_two(usable: Sequence[Option], rng: random.Random) -> Option:
     two = rng.sample(usable, min(2, len(usable)))
-    return min(two, key=lambda item: (item.edge.latency.typical or LATENCY_UNKNOWN_S) * (item.edge.inflight + 1))
+    return min(two, key=lambda item: (item.link.latency.typical or LATENCY_UNKNOWN_S) * (item.link.inflight + 1))
 
 
 def _strategy(pick: Choose) -> Strategy:

@@ -89,12 +89,12 @@ def test_relays_that_use_a_host_divide_what_it_takes() -> None:
     engine = build(ExitHop(host("a"), "a", messages_per_minute=10))
     users = [record(number, [link(host("a"))]) for number in (1, 2, 3)]
     engine.apply(Snapshot("s", (*users, record(4))), 0.0)
-    (edge,) = (edge for edge in engine.edges() if edge.exit)
+    (edge,) = (edge for edge in engine.measured_links() if edge.exit)
     assert edge.limiter is not None
     assert edge.limiter.paces[0].part == 4
     engine = build(ExitHop(host("a"), "a", window_max=10, shared_window=True))
     engine.apply(Snapshot("s", (*users, record(4))), 0.0)
-    (edge,) = (edge for edge in engine.edges() if edge.exit)
+    (edge,) = (edge for edge in engine.measured_links() if edge.exit)
     assert edge.window.size_max == 4
     engine.apply(Snapshot("t", (record(1),)), 1.0)
     assert edge.window.size_max == 10

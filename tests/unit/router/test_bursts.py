@@ -110,7 +110,7 @@ def test_a_link_is_measured_the_same_together_as_one_by_one(bursts: list[tuple[i
         outcome = AttemptOutcome(A, OutcomeKind.ACCEPTED, began, latency_s, 100)
         for _ in range(ended):
             singly.record(outcome, CLASS, now)
-        one, other = (next(edge for edge in engine.edges() if edge.hop == A) for engine in (together, singly))
+        one, other = (next(edge for edge in engine.measured_links() if edge.hop == A) for engine in (together, singly))
         for name in ("inflight", "sent", "used_at", "watch.inflight_bytes", "watch.progress_at"):
             assert attrgetter(name)(one) == pytest.approx(attrgetter(name)(other)), name
         assert (asdict(one.latency), asdict(one.delay)) == tuple(

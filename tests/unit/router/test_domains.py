@@ -33,7 +33,7 @@ def build_direct(*, with_peer: bool = False) -> RoutingEngine:
 
 def remembered(engine: RoutingEngine, now: float) -> list[str]:
     engine.on_timer(now)
-    return sorted(edge.hop.name for edge in engine.edges() if edge.exit)
+    return sorted(edge.hop.name for edge in engine.measured_links() if edge.exit)
 
 
 def advertised(engine: RoutingEngine, now: float) -> dict[str, LinkStatus]:

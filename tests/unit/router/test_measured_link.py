@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from gossip.linkstate import LinkStatus
 from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind, RouteQuery
 from router.links.adjacency import Adjacency
-from router.links.measured_link import MeasuredLink, build_edge
+from router.links.measured_link import MeasuredLink, build_link
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
 from tests.unit.router.example_meshes import CLASS, peer, record
@@ -22,7 +22,7 @@ OK, REFUSED, TIMEOUT = OutcomeKind.ACCEPTED, OutcomeKind.CONNECT_FAILED, Outcome
 
 
 def build(hop: Hop = A, window_max: int = 20) -> MeasuredLink:
-    return build_edge(
+    return build_link(
         hop, hop.name, cost=0, window_max=window_max, settings=RouterSettings(), rng=random.Random(1), now=0.0
     )
 

@@ -40,7 +40,7 @@ def build(here: int, links: dict[int, list], full: dict[int, list] | None = None
 
 
 def ways(engine, *trace: int) -> list[int]:
-    return [int(way.edge.hop.name[0], 16) for way in engine.view(CLASS, 0).find_ways(tuple(map(node_id, trace)))]
+    return [int(way.link.hop.name[0], 16) for way in engine.view(CLASS, 0).find_ways(tuple(map(node_id, trace)))]
 
 
 def with_exits(links: dict[int, list], **exits: list[int]) -> dict[int, list]:
@@ -100,7 +100,7 @@ def test_while_no_link_is_full_each_way_is_a_shortest_path_and_each_exit_has_one
     assert {hop for way in found for hop in way.exits} == {host(f"h{n}") for n in reached}
     for way in found:
         for target in (int(hop.name[1]) for hop in way.exits):
-            first = int(way.edge.hop.name[0])
+            first = int(way.link.hop.name[0])
             assert nx.shortest_path_length(graph, first, target) == nx.shortest_path_length(graph, 1, target) - 1
 
 

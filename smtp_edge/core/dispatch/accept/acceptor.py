@@ -152,7 +152,7 @@ class QueueAcceptor:
         sinks, envelope, data = self._configuration.sinks, message.envelope, message.data
         facts = MessageFacts(None, envelope.sender, envelope.recipients, data.size_bytes, partial(read, data))
         expands = True
-        sinks.hold()
+        sinks.acquire()
         try:
             with suppress(TimeoutError, SinkFailure):
                 expands = await asyncio.wait_for(sinks.may_expand(facts), ALIAS_CHECK_S)
@@ -315,7 +315,7 @@ class QueueAcceptor:
             find_lane(message.envelope.sender, message.client.user),
             message.transfer.priority if message.transfer else NORMAL,
         )
-        return self._dispatcher.has_room(
+        return self._dispatcher.admits(
             [(class_id, choose_priority(found, priority), lane) for class_id, (found, _) in groups.items()]
         )
 
@@ -347,7 +347,7 @@ class QueueAcceptor:
         except SinkFailure as failure:
             raise StoreError(str(failure)) from failure
         try:
-            at_once = self._dispatcher.has_room([(item.class_id, item.priority, item.lane) for item in new.deliveries])
+            at_once = self._dispatcher.admits([(item.class_id, item.priority, item.lane) for item in new.deliveries])
             stored = await self._store.put(new, claim=at_once)
         except StoreError as error:
             if not isinstance(error, StoreDoubt):

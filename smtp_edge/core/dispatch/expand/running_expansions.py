@@ -54,7 +54,7 @@ class RunningExpansions:
         context, claim = self._context, waiting.claim
         sinks, reporting, at = context.configuration.sinks, context.configuration.reporting, context.clock()
         classifier = context.configuration.classifier
-        sinks.hold()
+        sinks.acquire()
         on_slow_call.set(partial(self._set_aside, waiting))
         try:
             ending = await expand(claim, sinks, self._originator, reporting.reporter, at)

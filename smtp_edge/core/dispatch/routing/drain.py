@@ -81,7 +81,7 @@ class DrainHandover:
     async def _offer(self, class_id: str) -> None:
         mark: EarlyMark | None = None
         while self._wanted.is_set():
-            room = self._dispatcher.early_room()
+            room = self._dispatcher.count_early_free()
             if room <= 0:
                 await asyncio.sleep(ROOM_S)
                 continue

@@ -96,13 +96,13 @@ class Reclassifier:
 
         try:
             misplaced = await self._sort_memory(classifier, moved, parts_doubts)
-            misplaced |= self._dispatcher.holds(is_misplaced)  # it may reach the disk after its page was read
+            misplaced |= self._dispatcher.contains(is_misplaced)  # it may reach the disk after its page was read
             misplaced |= await self._sort_disk(classifier, moved, parts_doubts)
         except StoreError as error:
             log.error("queue.reroute_failed", reason=str(error))
             return True
         await self._dispatcher.wait_fetched()  # mail that is being claimed is neither in a page nor in memory
-        return misplaced or self._dispatcher.holds(is_misplaced)
+        return misplaced or self._dispatcher.contains(is_misplaced)
 
     async def _sort_memory(self, classifier: Classifier, moved: Counter[str], parts_doubts: bool) -> bool:
         taken = self._dispatcher.take_out(lambda claim: _plan(classifier, claim, parts_doubts) is not None)

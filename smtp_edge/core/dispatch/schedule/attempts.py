@@ -67,10 +67,10 @@ class Attempts:
         """The attempts whose results have arrived, and that have not been handled yet."""
         self._info = record_writer(log)
 
-    def count_room(self, target: DeliveryTarget) -> int:
+    def count_free(self, target: DeliveryTarget) -> int:
         """Return how many more attempts the target's limit on connections allows, whoever chooses the hop."""
-        room = target.connections_max - self.inflight.get(target.hop.id, 0)
-        return room if room > 0 else max(0, room + self._context.observer.extra_slots(target.hop))
+        free = target.connections_max - self.inflight.get(target.hop.id, 0)
+        return free if free > 0 else max(0, free + self._context.observer.extra_slots(target.hop))
 
     def must_yield(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
         """Return True if a retry of deferred mail must wait, to leave the hop's free connections to other mail."""

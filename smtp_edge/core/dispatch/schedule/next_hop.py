@@ -61,7 +61,7 @@ def choose_free(
     waiting: WaitingDelivery,
     route: Route,
     target_of: Callable[[str], DeliveryTarget | None],
-    count_room: Callable[[DeliveryTarget], int],
+    count_free: Callable[[DeliveryTarget], int],
     now: float,
 ) -> DeliveryTarget | str:
     """Return the first hop of a route that may take the delivery and has a free connection.
@@ -80,6 +80,6 @@ def choose_free(
             why = f"{hop.hop} is set aside by its canaries"
         elif waiting.early and target.hop.kind is not HopKind.PEER:
             why = f"{hop.hop} is no relay, and the next attempt is not due"
-        elif count_room(target):
+        elif count_free(target):
             return target
     return why

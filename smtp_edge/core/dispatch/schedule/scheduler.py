@@ -121,7 +121,7 @@ class Scheduler:
         while True:
             await asyncio.sleep(SWEEP_S)
             now = self._context.now()
-            patient = (Patience.UNLIMITED, Patience.WHILE_ROOM) if self._has_room() else (Patience.UNLIMITED,)
+            patient = (Patience.UNLIMITED, Patience.WHILE_MEMORY) if self._is_memory_spare() else (Patience.UNLIMITED,)
             self._note_shared_progress(now)
             for queue in self._queues.all():
                 queue.end_rest(now, everybody=False)
@@ -138,7 +138,7 @@ class Scheduler:
                         self._committer.park(waiting, queue.blocked.give_up())
             self.serve(*thin_out(self._queues.all(), self._context.rng))
 
-    def _has_room(self) -> bool:
+    def _is_memory_spare(self) -> bool:
         """Return True if waiting mail fills less than half of the memory, so that it keeps no other mail out."""
         return (
             2 * sum(len(queue.waiting) for queue in self._queues.all()) < self._context.configuration.queue.active_max
@@ -235,7 +235,7 @@ class Scheduler:
             hops = tuple(hop for hop in choice.route.hops if hop.hop not in ban.hops)
             choice = Send(replace(choice.route, hops=hops)) if hops else Obstructed.by(ban.obstacle)
         if isinstance(choice, Send):
-            target = choose_free(waiting, choice.route, context.target_of, self.attempts.count_room, now)
+            target = choose_free(waiting, choice.route, context.target_of, self.attempts.count_free, now)
             if isinstance(target, str):
                 return self._wait(queue, waiting, Blocked(target) if target else queue.blocked, now)
             if waiting.retry and self.attempts.must_yield(waiting, target):
@@ -293,7 +293,7 @@ class Scheduler:
         """Attempt `first`, and up to `count - 1` new deliveries behind it that have visited the same relays."""
         context, burst = self._context, [first]
         if count > 1 and first is queue.waiting[0]:
-            free = self.attempts.count_room(target)
+            free = self.attempts.count_free(target)
             for other in islice(queue.waiting, 1, min(count, free)):
                 alike = other.fresh and other.claim.entry.trace == first.claim.entry.trace
                 alike = alike and other.claim.delivery.policy == first.claim.delivery.policy

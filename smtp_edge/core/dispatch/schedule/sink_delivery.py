@@ -66,7 +66,7 @@ async def deliver(
 
     The sink is called with at most `recipients_max` recipients at a time; 0 means no limit.
     """
-    chain.hold()
+    chain.acquire()
     try:
         binding = chain.find("deliver", name)
         if binding is None:
@@ -82,7 +82,7 @@ async def depart(chain: SinkChain, envelope: Envelope, failures: int = 0) -> Env
 
     `failures` is how often sinks have failed for this delivery before.
     """
-    chain.hold()
+    chain.acquire()
     try:
         for binding in chain.departures:
             if seen := binding.rule.select(MessageFacts(None, envelope.sender, envelope.recipients)):

@@ -385,7 +385,7 @@ class ClaimCommitter:
                 self._fetcher.note_unclaimed()
             elif settlement.next_attempt_at is not None:
                 self._fetcher.note_deferred(settlement.next_attempt_at)
-        self._fetcher.note_room(settled[0][0].lane_key)
+        self._fetcher.note_free(settled[0][0].lane_key)
 
     def _count(self, state: DeliveryState) -> None:
         match state:

@@ -129,7 +129,7 @@ def _regroup_one(
         " WHERE queue_id = ? AND copy = ?",
         (item.queue_id, item.copy),
     ).fetchone()
-    if row is None or not _holds(row[5], item):
+    if row is None or not _has_recipients(row[5], item):
         return False
     class_id, received_us, state = row[:3]
     free = state in UNCLAIMED if not item.token else (state, *row[3:5]) == (CLAIMED, item.token, incarnation)
@@ -152,7 +152,7 @@ def _describe(group: ClassGroup) -> str:
     return group.class_id if group.priority is NORMAL else f"{group.class_id} (priority {WORDS[group.priority]})"
 
 
-def _holds(recipients: str, item: Reclassification) -> bool:
+def _has_recipients(recipients: str, item: Reclassification) -> bool:
     try:
         return decode_recipients(recipients) == item.recipients
     except CorruptRow:  # counted and logged when it is claimed

@@ -90,7 +90,7 @@ def _take_turns(group: GroupKey, candidates: Iterable[Candidate], shares: FairSh
     for _, _, found in sorted(ranked):
         in_group = shares.count(group, deferred=found.retry) + len(chosen)
         in_lane = shares.count((*group, found.lane), deferred=found.retry) + added[found.lane]
-        if shares.room(in_group, in_lane, loaded=len(chosen)):
+        if shares.count_allowed(in_group, in_lane, loaded=len(chosen)):
             chosen.append(found)
             added[found.lane] += 1
             if len(chosen) == limit:
@@ -173,7 +173,7 @@ class _Search:
         Each query reads the beginning of one sender's mail, and runs on into that of the next senders if it is short.
         """
         retry = state == DEFERRED
-        count = min(self.limit, self.shares.room(self.shares.count(group, deferred=retry), 0))
+        count = min(self.limit, self.shares.count_allowed(self.shares.count(group, deferred=retry), 0))
         if not count:
             return []
         since, due = ("due_at", f"AND due_at <= {self.now_us}") if retry else ("received_at", "")
@@ -199,7 +199,9 @@ class _Search:
     def _is_full_of_retries(self, group: GroupKey) -> bool:
         """Return True if retries in memory keep a class from loading mail for which it would otherwise have room."""
         taken, with_retries = self.shares.count(group), self.shares.count(group, deferred=True)
-        return self.shares.room(with_retries, with_retries) < min(self.limit, self.shares.room(taken, taken))
+        return self.shares.count_allowed(with_retries, with_retries) < min(
+            self.limit, self.shares.count_allowed(taken, taken)
+        )
 
     def _read_without_way(self, group: GroupKey) -> list[Candidate]:
         """Return due deliveries that were deferred for lack of a next hop, and not by a host's reply."""

@@ -105,7 +105,7 @@ class QueueMemo:
             return None
         return tuple(item for item in recipients if digest_recipient(queue_id, item) in listed)
 
-    def holds(self, queue_id: str, recipients: Sequence[Recipient]) -> bool:
+    def contains(self, queue_id: str, recipients: Sequence[Recipient]) -> bool:
         """Return True if an operator held the message for one of `recipients` when this memo was written."""
         return any(digest_hold(queue_id, item) in self.waiting.held for item in recipients)
 

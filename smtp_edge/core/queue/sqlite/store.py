@@ -89,7 +89,7 @@ class SQLiteStore(DatabaseStore):
         connection, snapshot = await self._read(self._open)
         writer = self._create_writer(connection)
         try:
-            await self._read(self._reserve.hold)
+            await self._read(self._reserve.acquire)
         except OSError as error:
             if error.errno in FULL_ERRORS:  # the relay delivers its mail, but takes none until the space is reserved
                 writer.note_error(error)
@@ -207,7 +207,7 @@ class SQLiteStore(DatabaseStore):
     # -- files and threads ---------------------------------------------------------------------------------------------
 
     def _test_disk(self) -> None:
-        self._reserve.hold()
+        self._reserve.acquire()
         try_disk(self._directory)
 
     async def _sync_file(self, path: Path) -> None:

@@ -210,7 +210,7 @@ class DiskReserve:
     def __init__(self, directory: Path) -> None:
         self._path = directory / RESERVE
 
-    def hold(self) -> None:
+    def acquire(self) -> None:
         """Reserve the space unless it is reserved already. If OSError is raised, no space is reserved."""
         if self._path.exists():
             return

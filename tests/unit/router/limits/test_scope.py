@@ -64,7 +64,7 @@ def test_an_address_that_is_locked_out_shows_nothing_about_the_account() -> None
 
 def test_a_throttled_link_is_full_until_its_limit_is_found_to_be_the_accounts() -> None:
     engine = build(limited())
-    (link,) = (edge for edge in engine.edges() if edge.hop == A)
+    (link,) = (edge for edge in engine.measured_links() if edge.hop == A)
     for _ in range(20):
         succeed(engine, A, 1.0)
     throttle(engine, 1.5)

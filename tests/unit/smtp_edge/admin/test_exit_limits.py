@@ -25,9 +25,9 @@ def test_a_rate_has_the_part_of_this_node_and_a_quota_what_is_used() -> None:
         rng=random.Random(1),
         now=NOW,
     )
-    (limiter,) = (link.limiter for link in engine.edges() if link.limiter is not None)
+    (limiter,) = (link.limiter for link in engine.measured_links() if link.limiter is not None)
     limiter.quotas[0].used = 120
-    assert list(convert_limits(engine.edges())) == [
+    assert list(convert_limits(engine.measured_links())) == [
         pb.ExitLimit(hop="host:a", label="a", limit="14/second", count=14, part=14),
         pb.ExitLimit(hop="host:a", label="a", limit="500/day", count=500, used=120),
     ]

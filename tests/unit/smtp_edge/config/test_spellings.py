@@ -97,7 +97,7 @@ def share_a_mailbox(one: str, other: str) -> bool:
 
 
 def is_listed(pattern: str, address: str) -> bool:
-    return RecipientList(f"{pattern}\nsomebody@{domain_of(address)}").holds(address)
+    return RecipientList(f"{pattern}\nsomebody@{domain_of(address)}").contains(address)
 
 
 Decision = Callable[[str, str], bool]

@@ -43,7 +43,7 @@ from smtp_edge.features.applications.rewrite import RewriteTable
 )
 def test_a_line_of_recipients_is_understood(text: str) -> None:
     valid = RecipientList(text)
-    assert [valid.holds(name) for name in ("ann@a.example", "eve@a.example", "eve@b.example")] == [True, False, True]
+    assert [valid.contains(name) for name in ("ann@a.example", "eve@a.example", "eve@b.example")] == [True, False, True]
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_a_line_of_senders_is_understood(text: str) -> None:
 def test_every_file_takes_the_same_patterns(pattern: str) -> None:
     address = "x@m.a.example"
     assert SenderMap(f"sue: {pattern}").permits("sue", address)
-    assert RecipientList(f"{pattern} OK\ny@m.a.example").holds(address)
+    assert RecipientList(f"{pattern} OK\ny@m.a.example").contains(address)
     assert RewriteTable(f"{pattern},new@b.example").replace(address) == "new@b.example"
     assert AliasTable(f"{pattern}: new@b.example").resolve(address) == ("new@b.example",)
 
@@ -108,4 +108,4 @@ async def test_a_change_is_not_lost_with_the_caller_that_noticed_it(tmp_path: Pa
     first = asyncio.create_task(file.current())
     await asyncio.sleep(0)
     first.cancel()
-    assert (await file.current()).holds("bob@a.example")
+    assert (await file.current()).contains("bob@a.example")

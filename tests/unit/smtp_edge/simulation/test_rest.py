@@ -34,7 +34,10 @@ def test_a_node_forgets_the_domains_for_which_no_mail_waits(mesh: Mesh) -> None:
     declare_domains(mesh)
     mesh.run(310)
     node = mesh.relays["a"].node
-    assert ([link.hop.id for link in node.engine.edges()], node.engine.class_ids) == (["mx:z.test"], ["mx:z.test"])
+    assert ([link.hop.id for link in node.engine.measured_links()], node.engine.class_ids) == (
+        ["mx:z.test"],
+        ["mx:z.test"],
+    )
     assert {hop for _, hop, _ in node.counters.attempts} == {"mx:z.test", "other"}
     assert node.counters.attempts["other", "other", "accepted"] == 5
     assert node.dispatcher._scheduler.attempts.inflight == {}

@@ -99,7 +99,7 @@ async def test_mail_that_is_due_still_leaves_by_exits(tmp_path: Path) -> None:
         async with draining(bench):
             await bench.acceptor.accept(message())
             await until(lambda: bench.counters.relayed == 1)
-            await until(lambda: bench.dispatcher.early_room() < 50)
+            await until(lambda: bench.dispatcher.count_early_free() < 50)
         assert [hop for hop, _ in bench.client.attempts] == [EXIT]
         bench.dispatcher.return_early()
         await until(lambda: bench.dispatcher.active_count == 0)
@@ -111,7 +111,7 @@ async def test_early_mail_without_a_slot_does_not_stand_before_mail_that_is_due(
         for _ in range(20):
             await defer(bench)
         async with draining(bench):
-            await until(lambda: bench.dispatcher.early_room() == 30)
+            await until(lambda: bench.dispatcher.count_early_free() == 30)
             await bench.acceptor.accept(message())
             await until(lambda: bench.counters.relayed == 1)
 

@@ -64,7 +64,7 @@ async def test_each_acceptance_of_a_burst_is_counted_and_frees_its_slot(bursts_c
     for _ in range(bursts_count):
         shell.began([slow, *quick], hop)
         shell.ended([Attempt(waiting, hop, 0.9, result) for waiting in quick])
-    (edge,) = engine.edges()
+    (edge,) = engine.measured_links()
     assert (edge.breaker.state, edge.latency.typical) == (HopState.UP, 0.01)
     assert (edge.inflight, edge.watch.inflight_bytes) == (bursts_count, 1000 * bursts_count)
     assert counters.attempts == {(CLASS, hop.id, "accepted"): 2 * bursts_count}

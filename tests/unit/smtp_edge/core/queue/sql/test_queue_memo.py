@@ -93,7 +93,7 @@ def test_the_marks_of_held_mail_fit_into_a_memo_too() -> None:
     ids = [IDS.new(AT) for _ in range(5000)]
     encoded = encode_memo(QueueMemo((OWN,), list_waiting((queue_id, [ANN], True) for queue_id in ids)))
     assert len(encoded) < 1.1 * MESSAGES_BYTES_MAX
-    assert [decode_memo(encoded).holds(ids[0], some) for some in ([BOB, ANN], [BOB])] == [True, False]
+    assert [decode_memo(encoded).contains(ids[0], some) for some in ([BOB, ANN], [BOB])] == [True, False]
 
 
 def test_two_messages_with_one_digest_both_wait(monkeypatch: pytest.MonkeyPatch) -> None:

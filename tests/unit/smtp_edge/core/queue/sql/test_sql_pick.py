@@ -42,16 +42,16 @@ async def claim(store: SQLiteStore, limit: int, shares: FairShare | None = None)
     [(10, 0, 5), (10, 4, 3), (10, 9, 1), (10, 10, 0), (10, 50, 0), (1, 0, 1), (0, 0, 0), (2000, 0, 1000)],
 )
 def test_the_only_sender_of_a_class_may_have_as_many_places_as_it_leaves_free(free: int, taken: int, room: int) -> None:
-    assert FairShare(free, {}).room(taken, taken) == room
+    assert FairShare(free, {}).count_allowed(taken, taken) == room
 
 
 def test_there_is_room_for_a_class_that_comes_as_long_as_any_place_is_free() -> None:
-    assert FairShare(1, {}).room(0, 0) == 1
+    assert FairShare(1, {}).count_allowed(0, 0) == 1
 
 
 def test_there_is_room_for_another_sender_in_a_class_that_one_sender_has_filled() -> None:
-    assert FairShare(1000, {}).room(1000, 1000) == 0
-    assert FairShare(1000, {}).room(1000, 0) == 250
+    assert FairShare(1000, {}).count_allowed(1000, 1000) == 0
+    assert FairShare(1000, {}).count_allowed(1000, 0) == 250
 
 
 @pytest.mark.parametrize(
