@@ -215,6 +215,11 @@ class LearnedConnections:
         self._test_s = GROW_FIRST_S
         """How long a test must go without a refusal to count as a success."""
 
+    @property
+    def taken(self) -> int:
+        """The connections that the host was seen to take. During a test, `most` is higher."""
+        return self._proven if self._step else self.most
+
     def refuse(self, others: int, began: float, now: float, *, silent: bool = False) -> None:
         """Record that the host refused a connection while `others` are open. If it was `silent`, it gave no reply."""
         if began > self._cut_at:  # otherwise the attempt was under way at the last refusal, which stands for both

@@ -230,7 +230,7 @@ class Limiter:
         if now < self.rate.next_at:
             return f"it was seen to take about {describe_rate(self.rate.settled)} from this relay"
         if not self.free_slots(now):
-            return f"it was seen to take only {self.connections.most} connections from this relay"
+            return f"it was seen to take only {self.connections.taken} connections from this relay"
         return "" if self.admits(1, now) else "the other relays must first confirm their use of its quota"
 
 

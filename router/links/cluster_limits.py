@@ -345,7 +345,7 @@ class ClusterLimits:
             del self.limiters[hop]
         before, rate_milli = link.revealed, round(limiter.rate.settled * MILLI)
         is_of_account = limiter.is_of_account and rate_milli > 0
-        link.revealed = RevealedLimits(rate_milli, limiter.connections.most, before.recipients_max, is_of_account)
+        link.revealed = RevealedLimits(rate_milli, limiter.connections.taken, before.recipients_max, is_of_account)
         return link.revealed != before
 
     # -- showing -------------------------------------------------------------------------------------------------------

@@ -183,7 +183,7 @@ class LimitKeeper:
 
     def _log_learned(self, hop: Hop, limiter: Limiter, now: float) -> None:
         rate, connections, was_paused = self._logged.pop(hop, (0.0, 0, False))
-        settled, most, paused_at = limiter.rate.settled, limiter.connections.most, limiter.rate.paused_at
+        settled, most, paused_at = limiter.rate.settled, limiter.connections.taken, limiter.rate.paused_at
         paused = paused_at is not None and now - paused_at >= PAUSE_LOGGED_S
         if paused and not was_paused:
             log.warning("limit.paused", next_hop=hop.id, reply=limiter.reply)
@@ -210,10 +210,8 @@ class LimitKeeper:
         elif rate:
             what, key = f"was seen to take only {describe_rate(limiter.rate.settled)} from this relay", "limits"
         else:
-            what, key = (
-                f"was seen to take only {limiter.connections.most} connections from this relay",
-                "connections_max",
-            )
+            what = f"was seen to take only {limiter.connections.taken} connections from this relay"
+            key = "connections_max"
         text = f"mail waits because {hop.name} {what}; set `{key}` in its {section} to avoid refusals: {limiter.reply}"
         self._problems.show(Cause.THROTTLED, hop.name, text, lasts_s=SHOWN_S)
 

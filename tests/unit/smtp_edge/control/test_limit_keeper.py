@@ -18,6 +18,7 @@ from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.control.limit_keeper import LimitKeeper
 from smtp_edge.core.send.transaction.result import find_recipients_max
 from smtp_edge.reply import Reply
+from router.reading import About, Reading, Stage
 from tests.unit.router.example_meshes import CLASS, host
 from tests.unit.router.limits.test_cluster import hear, send_to, throttle
 from tests.unit.router.test_backups_and_rates import build
@@ -222,3 +223,18 @@ def test_a_learned_limit_is_logged_and_is_a_warning_while_mail_waits_for_it(tmp_
 )
 def test_the_replies_to_recipients_show_how_many_a_message_may_have(replies: list[Reply], found: int) -> None:
     assert find_recipients_max(replies) == found
+
+
+def test_a_test_for_more_connections_does_not_raise_the_limit_that_is_shown(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.send(1)
+    node.engine.begin(host("a"), CLASS, 1.0, count=3)
+    throttle(node.engine, 1.0, Reading(About.CONNECTIONS, Stage.DOT))
+    node.now, limiter = 3.5, node.engine.limits.limiters[host("a")]
+    node.engine.on_timer(node.now)
+    node.engine.begin(host("a"), CLASS, node.now)
+    limiter.note_waiting(10, node.now)
+    assert limiter.connections.most == 4
+    assert "was seen to take only 3 connections" in node.health()[0]
+    assert limiter.explain(node.now) == "it was seen to take only 3 connections from this relay"
+    assert node.engine.limits.describe(host("a")) == "learned limits: 3 connections"
