@@ -416,7 +416,19 @@ def install_peers():
     with ThreadPoolExecutor() as beside:
         installed = beside.map(install_pip, PIP_PEERS, PIP_PEERS.values())
         unpack_peers()
+        install_helm()
         list(installed)
+
+
+def install_helm():
+    """Install Helm below .venv for the chart's tests. Debian lacks it, so this needs micromamba and conda-forge."""
+    prefix = os.path.join(PEERS, "helm", "usr")
+    if shutil.which("helm") or os.path.exists(os.path.join(prefix, "bin", "helm")) or not shutil.which("micromamba"):
+        return
+    say(f"installing helm below {os.path.relpath(PEERS, ROOT)} for the tests")
+    words = ["micromamba", "create", "--yes", "--quiet", "--prefix", prefix, "--override-channels", "-c", "conda-forge"]
+    if subprocess.call([*words, "kubernetes-helm"], stdout=subprocess.DEVNULL):
+        say("micromamba failed; tests that need helm will be skipped")
 
 
 def unpack_peers():

@@ -10,6 +10,9 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from tests.conftest import find_command
+
+HELM = find_command("helm") or "helm"
 DEPLOY = Path(__file__).parents[2] / "deploy"
 CHART = DEPLOY / "helm/smtpmesh"
 MANIFESTS = DEPLOY / "kubernetes/smtpmesh.yaml"
@@ -50,7 +53,7 @@ VALUE_SETS: dict[str, dict[str, Any]] = {
 def render(values: dict[str, Any] | Path) -> str:
     """Return the chart's manifests for some values. Raises ValueError with Helm's message."""
     text = values.read_text("utf-8") if isinstance(values, Path) else json.dumps(values)
-    command = ["helm", "template", "smtpmesh", str(CHART), "--skip-tests", "--kube-version=1.29.0", "--values=-"]
+    command = [HELM, "template", "smtpmesh", str(CHART), "--skip-tests", "--kube-version=1.29.0", "--values=-"]
     done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=120, check=False)
     if done.returncode:
         raise ValueError(done.stderr)

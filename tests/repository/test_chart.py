@@ -21,6 +21,7 @@ from tests.repository.manifests import (
     ALERTS_OF_CHART,
     CHART,
     DEPLOY,
+    HELM,
     MANIFESTS,
     VALUE_SETS,
     VALUES,
@@ -35,7 +36,7 @@ Load = Callable[[str], Settings]
 
 def needs_helm(test: Any) -> Any:
     reason = "needs helm (conda-forge's kubernetes-helm)"
-    return pytest.mark.slow(pytest.mark.skipif(shutil.which("helm") is None, reason=reason)(test))
+    return pytest.mark.slow(pytest.mark.skipif(shutil.which(HELM) is None, reason=reason)(test))
 
 
 @pytest.fixture
@@ -99,7 +100,7 @@ def test_every_file_that_the_configuration_names_is_mounted(name: str, load: Loa
 @pytest.mark.parametrize("page", ["README.md", "docs/kubernetes.md"])
 def test_the_documented_command_gives_a_provider_with_verified_tls(page: str, load: Load) -> None:
     (line,) = re.findall(r"helm install (.*)", (DEPLOY.parent / page).read_text("utf-8").replace("\\\n", ""))
-    command = ["helm", "template", "--kube-version=1.29.0", *shlex.split(line)]
+    command = [HELM, "template", "--kube-version=1.29.0", *shlex.split(line)]
     settings = load(subprocess.check_output(command, cwd=DEPLOY.parent, text=True))
     assert [(host.port, host.tls, host.user) for host in settings.smart_host] == [(587, "starttls", "relay")]
     assert [*map(str, settings.listener[0].allow_networks)] == ["10.244.0.0/16"]

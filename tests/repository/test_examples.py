@@ -29,7 +29,7 @@ from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import SectionError, parse_section
 from smtp_edge.sinks.engine.bindings import BUILT_IN
-from tests.repository.manifests import render
+from tests.repository.manifests import HELM, render
 from tests.repository.test_documentation import FENCE, PAGES
 from tests.repository.test_monitoring import PROMTOOL
 
@@ -148,7 +148,7 @@ def check_prometheus(text: str, folder: Path) -> None:
 def check_yaml(text: str, folder: Path) -> None:
     if "scrape_configs" in text:
         check_prometheus(text, folder)
-    elif shutil.which("helm") is None:
+    elif shutil.which(HELM) is None:
         pytest.skip("needs helm (conda-forge's kubernetes-helm)")
     else:
         (folder / "values.yaml").write_text(text, "utf-8")
