@@ -19,10 +19,10 @@ other relays' mail: it accepts no clients, drains, and ends when it is empty.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -76,11 +76,12 @@ class Worker:
         shared = share(settings, self.count)
         ahead = self.number - 1
         node, gossip, mesh = settings.node, settings.gossip, settings.mesh
-        admin, metrics = settings.admin, settings.metrics
+        admin, metrics, cluster = settings.admin, settings.metrics, settings.cluster
+        certificate, key = number_file(cluster.certificate, self.number), number_file(cluster.key, self.number)
         return replace(
             shared,
             node=replace(node, name=self.name_of(node.name), data_dir=self.data_dir(settings)),
-            cluster=_own_identity(settings, self.number),
+            cluster=replace(cluster, certificate=certificate, key=key),
             gossip=replace(
                 gossip,
                 listen=move_port(gossip.listen, ahead),
@@ -153,51 +154,29 @@ def share(settings: Settings, count: int) -> Settings:
 
     The results are rounded up, and 0 (no limit) stays 0.
     """
-    updates: dict[str, Any] = {}
-    for section, keys in SHARED.items():
-        value = getattr(settings, section)
-        if section == "smart_host":  # a cluster-wide limit is not divided here: each worker counts as a relay
-            updates[section] = tuple(
-                host if host.shares_connections else _share_section(host, keys, count) for host in value
-            )
-        elif isinstance(value, tuple):
-            updates[section] = tuple(_share_section(item, keys, count) for item in value)
-        else:
-            updates[section] = _share_section(value, keys, count)
-    updates["listener"] = tuple(
-        _keep_limits(whole, settings.limits) if whole.protocol == "http" else _share_own_limits(divided, count)
-        for whole, divided in zip(settings.listener, updates["listener"], strict=True)
+    hosts = tuple(  # a cluster-wide limit is not divided here: each worker counts as a relay
+        host if host.shares_connections else _share_section(host, SHARED["smart_host"], count)
+        for host in settings.smart_host
     )
-    return replace(settings, **updates)
+    listeners = tuple(_share_listener(listener, settings.limits, count) for listener in settings.listener)
+    others = {name: _share_section(getattr(settings, name), SHARED[name], count) for name in ("limits", "mx", "queue")}
+    return replace(settings, smart_host=hosts, listener=listeners, **others)
 
 
-def _keep_limits(listener: ListenerSettings, limits: LimitsSettings) -> ListenerSettings:
-    """Return an HTTP listener with the undivided limits of the machine, since only the first worker serves it."""
-    whole = limits.overridden_by(listener.limits)
-    keys = (whole.given | set(SHARED["limits"]) - STRANGERS_KEYS) - {"buffer_bytes_max"}
-    return replace(listener, limits=replace(whole, given=keys))
-
-
-def _share_own_limits(listener: Any, count: int) -> Any:
-    """Return a listener with one worker's part of the limits that the listener sets itself."""
+def _share_listener(listener: ListenerSettings, limits: LimitsSettings, count: int) -> ListenerSettings:
+    """Return a listener with one worker's part of its limits. Only the first worker serves HTTP, so it gets all."""
     own = listener.limits
-    if own is None:
-        return listener
-    keys = tuple(key for key in SHARED["limits"] if key in own.given)
-    return replace(listener, limits=_share_section(own, keys, count))
+    if listener.protocol == "http":
+        whole = limits.overridden_by(own)
+        keys = (whole.given | set(SHARED["limits"]) - STRANGERS_KEYS) - {"buffer_bytes_max"}
+        return replace(listener, limits=replace(whole, given=keys))
+    if own is not None:
+        listener = replace(listener, limits=_share_section(own, own.given.intersection(SHARED["limits"]), count))
+    return _share_section(listener, SHARED["listener"], count)
 
 
-def _share_section(section: Model, keys: tuple[str, ...], count: int) -> Model:
+def _share_section(section: Model, keys: Iterable[str], count: int) -> Model:
     parts = {key: -(-getattr(section, key) // count) for key in keys}
     if "buffer_bytes_max" in parts:
         parts["buffer_bytes_max"] = max(parts["buffer_bytes_max"], BUFFER_BYTES_MIN)
     return replace(section, **parts)
-
-
-# -- private -----------------------------------------------------------------------------------------------------------
-
-
-def _own_identity(settings: Settings, number: int) -> Section:
-    cluster = settings.cluster
-    files = {name: number_file(getattr(cluster, name), number) for name in ("certificate", "key")}
-    return replace(cluster, **files)

@@ -161,7 +161,7 @@ def test_a_wrong_configuration_is_kept_out_and_every_fault_is_a_sentence(cluster
     edit(relay, ('via = ["a", "b"]', 'via = ["c"]'), ("", '\n[limits]\nhops_max = "many"\n'))
     mistakes = [
         f"smtpmesh: {relay.config}: limits.hops_max: must be a whole number, not 'many'",
-        f"smtpmesh: {relay.config}: route[0].via: no smart host is named 'c'; known names: a, b",
+        f"smtpmesh: {relay.config}: route[0].via: no [[smart_host]] is named 'c'; known names: a, b",
     ]
     for words in ([], ["--admin", relay.admin]):
         done = smtpmesh(relay, "reload", *words)

@@ -12,6 +12,8 @@ from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
 
+from msgspec.structs import asdict
+
 from router.policy import KEEPS_ANY_FLOOR, MX_VIA, Terms
 from smtp_edge.config import event_route
 from smtp_edge.config.checks import listeners as listener_checks
@@ -30,13 +32,27 @@ from smtp_edge.config.sections.sites import find_site_problems
 from smtp_edge.config.settings import RouteSettings, Settings, SmartHostSettings, sink_names
 from smtp_edge.config.values.endpoints import DNS_PORT, IMPLICIT_TLS_PORT, Endpoint, check_host
 from smtp_edge.config.values.extras import advise_extra
-from smtp_edge.config.values.problem import Problem
+from smtp_edge.config.values.problem import Problem, suggest
+from smtp_edge.config.values.section import Section
+from smtp_edge.config.values.types import TOKEN_MECHANISMS
 
 SMTP_PORT, SUBMISSION_PORT = 25, 587
 DANE_NEEDS_TRUST = '"dane" needs a resolver that validates DNSSEC: name it in dns.servers and set dns.trust_ad = true'
 SIZE_BYTES_MIN = 65536
 """The message size that every server has to accept (RFC 5321 section 4.5.3.1.7)."""
 RESERVED_LISTENER_NAMES = ("mesh", "gossip", "admin", "metrics")
+NAMED_SECTIONS = ("listener", "auth", "smart_host", "oauth", "route", "domain", "site", "sink")
+REFERENCES = {
+    ("listener", "auth"): "auth",
+    ("access", "listener"): "listener",
+    ("sender_limit", "listeners"): "listener",
+    ("smart_host", "sink"): "sink",
+    ("smart_host", "oauth"): "oauth",
+    ("canary", "oauth"): "oauth",
+    ("route", "via"): "smart_host",
+    ("reply", "hosts"): "smart_host",
+}
+"""For each section and key that names other sections, the kind of those sections."""
 _WORD = r'[^ "(),:;<>@[\\\]]+'
 _AUTHOR = re.compile(rf'{_WORD}@{_WORD}|(?:(?:{_WORD}|"[^"\\]*") )*<{_WORD}@{_WORD}>')
 
@@ -47,7 +63,6 @@ def find_problems(settings: Settings, *, files: bool) -> Iterator[Problem]:
     yield from _check_routes(settings)
     yield from route_matches.find_problems(settings)
     yield from tier_checks.find_problems(settings)
-    yield from _check_transports(settings)
     yield from _check_listen_addresses(settings)
     yield from _check_advertised(settings)
     yield from _check_policies(settings)
@@ -58,12 +73,11 @@ def find_problems(settings: Settings, *, files: bool) -> Iterator[Problem]:
     yield from find_site_problems(settings.site)
     yield from listener_checks.find_problems(settings.listener, settings.auth, settings.access)
     yield from worker_checks.find_problems(settings, files=files)
-    yield from sender_settings.find_problems(settings.sender_limit, [listener.name for listener in settings.listener])
-    yield from reply_settings.find_problems(settings.reply, [host.name for host in settings.smart_host])
+    yield from sender_settings.find_problems(settings.sender_limit)
+    yield from reply_settings.find_problems(settings.reply)
     yield from event_route.find_problems(settings)
-    oauth_names = [section.name for section in settings.oauth]
-    yield from canary_settings.find_problems(settings.canary, len(settings.list_canary_hosts()), oauth_names)
-    yield from oauth_checks.find_problems(settings.oauth, settings.smart_host)
+    yield from canary_settings.find_problems(settings.canary, len(settings.list_canary_hosts()))
+    yield from oauth_checks.find_problems(settings.oauth)
     for number, host in enumerate(settings.smart_host):
         yield from _check_smart_host(f"smart_host[{number}]", host)
     if files:
@@ -102,57 +116,63 @@ def find_warnings(settings: Settings) -> Iterator[str]:
 
 
 def _check_names(settings: Settings) -> Iterator[Problem]:
-    for key, names in (
-        ("listener", [section.name for section in settings.listener]),
-        ("auth", [section.name for section in settings.auth]),
-        ("smart_host", [section.name for section in settings.smart_host]),
-        ("route", [section.name for section in settings.route]),
-        ("domain", [section.name for section in settings.domain]),
-        ("site", [section.name for section in settings.site]),
-        ("sink", sink_names(settings.sink)),
-    ):
-        firsts: dict[str, int] = {}
+    """Report names that are used twice or reserved, and references to names that no section has."""
+    known: dict[str, dict[str, int]] = {kind: {} for kind in NAMED_SECTIONS}
+    for kind, firsts in known.items():
+        names = sink_names(settings.sink) if kind == "sink" else [section.name for section in getattr(settings, kind)]
         for number, name in enumerate(names):
+            key = f"{kind}[{number}].name"
             if (first := firsts.setdefault(name, number)) != number:
-                text = f"{name!r} is already the name of {key}[{first}]; names must be unique"
-                yield Problem(f"{key}[{number}].name", text, depends_on=(f"{key}[{first}]",))
-    for number, host in enumerate(settings.smart_host):
-        if host.sink and host.sink not in (names := sink_names(settings.sink)):
-            text = f"no [[sink]] is named {host.sink!r}; known names: {', '.join(names) or 'none'}"
-            yield Problem(f"smart_host[{number}].sink", text, depends_on=("sink",))
-    for number, listener in enumerate(settings.listener):
-        if listener.name in RESERVED_LISTENER_NAMES:
-            text = f"{listener.name!r} is reserved for the node's own service; choose another name"
-            yield Problem(f"listener[{number}].name", text)
-    for number, host in enumerate(settings.smart_host):
-        if host.name == MX_VIA:
-            yield Problem(f"smart_host[{number}].name", '"mx" means direct delivery in a route; choose another name')
+                text = f"{name!r} is already the name of {kind}[{first}]; names must be unique"
+                yield Problem(key, text, depends_on=(f"{kind}[{first}]",))
+            if kind == "listener" and name in RESERVED_LISTENER_NAMES:
+                yield Problem(key, f"{name!r} is reserved for the node's own service; choose another name")
+            if kind == "smart_host" and name == MX_VIA:
+                yield Problem(key, '"mx" means direct delivery in a route; choose another name')
+    for key, name, kind in _list_references(settings):
+        if name not in known[kind]:
+            text = f"no [[{kind}]] is named {name!r}; {suggest(name, known[kind], 'names')}"
+            yield Problem(key, text, depends_on=(kind,))
+
+
+def _list_references(settings: Settings) -> Iterator[tuple[str, str, str]]:
+    """Yield each key that refers to a section, with the name that it gives and the kind of that section."""
+    for (owner, key), kind in REFERENCES.items():
+        for place, section in _list_sections(settings, owner):
+            value = getattr(section, key)
+            names = value if isinstance(value, tuple) else filter(None, [value])
+            yield from ((f"{place}.{key}", name, kind) for name in names if (key, name) != ("via", MX_VIA))
+    for number, name in _list_transport_hosts(settings):
+        yield f"sink[{number}].with.hosts", name, "smart_host"
+
+
+def _list_sections(settings: Settings, kind: str) -> list[tuple[str, Section]]:
+    """Return the sections of one kind, each after its place in the file, such as `route[2]` or `queue`."""
+    found = getattr(settings, kind)
+    if isinstance(found, Section):
+        return [(kind, found)]
+    return [(f"{kind}[{number}]", section) for number, section in enumerate(found)]
 
 
 def _check_routes(settings: Settings) -> Iterator[Problem]:
     if not settings.route:
         text = 'at least one [[route]] is required; its `via` lists smart hosts, or is ["mx"] for direct delivery'
         yield Problem("route", text)
-    known = {host.name for host in settings.smart_host}
     offers_login = any(listener.auth or listener.auth_users for listener in settings.listener)
     for number, route in enumerate(settings.route):
-        yield from _check_route(f"route[{number}]", route, known)
+        yield from _check_route(f"route[{number}]", route)
         if route.users and not offers_login:
             text = "never matches: no [[listener]] has auth or auth_users"
             yield Problem(f"route[{number}].users", text, depends_on=("listener",))
 
 
-def _check_route(key: str, route: RouteSettings, known: set[str]) -> Iterator[Problem]:
+def _check_route(key: str, route: RouteSettings) -> Iterator[Problem]:
     if not route.via:
         yield Problem(f"{key}.via", 'is empty; list smart hosts by name, or "mx" for direct delivery')
     if not route.domains:
         yield Problem(f"{key}.domains", 'is empty, so the route matches nothing; "*" matches every domain')
     if MX_VIA in route.via[1:]:
         yield Problem(f"{key}.via", 'must have "mx" first; the smart hosts after it take what direct delivery cannot')
-    for name in route.via:
-        if name != MX_VIA and name not in known:
-            text = f"no smart host is named {name!r}; known names: {', '.join(sorted(known)) or 'none'}"
-            yield Problem(f"{key}.via", text, depends_on=("smart_host",))
 
 
 def _check_fallbacks(settings: Settings) -> Iterator[Problem]:
@@ -197,15 +217,7 @@ def _list_transport_hosts(settings: Settings) -> Iterator[tuple[int, str]]:
     """Yield each smart host that a `transport` sink names, after the number of the sink."""
     for number, sink in enumerate(settings.sink):
         if sink.use == "transport" and isinstance(hosts := sink.with_.get("hosts"), Mapping):
-            yield from ((number, name) for name in dict.fromkeys(map(str, hosts.values())))
-
-
-def _check_transports(settings: Settings) -> Iterator[Problem]:
-    known = [*(host.name for host in settings.smart_host), MX_VIA]
-    for number, name in _list_transport_hosts(settings):
-        if name not in known:
-            text = f"there is no smart host {name!r}; the choices are {', '.join(known)}"
-            yield Problem(f"sink[{number}].with.hosts", text, depends_on=("smart_host",))
+            yield from ((number, name) for name in dict.fromkeys(map(str, hosts.values())) if name != MX_VIA)
 
 
 def _warn_policies(settings: Settings) -> Iterator[str]:
@@ -360,6 +372,14 @@ def _check_smtp_host(key: str, host: SmartHostSettings) -> Iterator[Problem]:
         yield Problem(f"{key}.password_file", "is required with user: a file that holds nothing but the password")
     if host.password_file is not None and not host.user:
         yield Problem(f"{key}.user", "is required with password_file")
+    if host.oauth and not host.user:
+        yield Problem(f"{key}.user", "is required with oauth: the mailbox that sends")
+    if host.oauth and host.password_file is not None:
+        yield Problem(f"{key}.oauth", "cannot be combined with password_file")
+    for name in host.auth_mechanisms:
+        needed = "oauth" if name in TOKEN_MECHANISMS else "password_file"
+        if not getattr(host, needed):
+            yield Problem(f"{key}.auth_mechanisms", f"{name} needs {needed}")
     if host.password_without_tls and host.password_file is None:
         yield Problem(f"{key}.password_without_tls", "needs password_file; access tokens are sent over TLS only")
     if host.mx_lookup and (not host.host or Endpoint(host.host).address is not None):
@@ -441,7 +461,6 @@ def _warn_ports(hosts: tuple[SmartHostSettings, ...]) -> Iterator[str]:
 
 
 def _warn_direct(settings: Settings) -> Iterator[str]:
-    direct = any(MX_VIA in route.via for route in settings.route)
     for server in settings.dns.servers if settings.dns.trust_ad else ():
         if not Endpoint.parse(server, default_port=DNS_PORT).is_local:
             yield (
@@ -450,45 +469,27 @@ def _warn_direct(settings: Settings) -> Iterator[str]:
             )
     if settings.dns.trust_ad and not settings.dns.servers:
         yield "dns.trust_ad applies to the resolvers of /etc/resolv.conf: name your validating ones in dns.servers"
-    for domain in settings.domain if not direct else ():
-        yield f'[[domain]] {domain.name} has no effect: no route delivers directly (via = ["mx"])'
-    for site in settings.site if not direct else ():
-        yield f'[[site]] {site.name} has no effect: no route delivers directly (via = ["mx"])'
-    for table in settings.tls if not direct else ():
-        yield f'[[tls]] for {", ".join(table.domains)} has no effect: no route delivers directly (via = ["mx"])'
+    if not any(MX_VIA in route.via for route in settings.route):
+        unused = [f"[[domain]] {domain.name}" for domain in settings.domain]
+        unused += [f"[[site]] {site.name}" for site in settings.site]
+        unused += [f"[[tls]] for {', '.join(table.domains)}" for table in settings.tls]
+        yield from (f'{name} has no effect: no route delivers directly (via = ["mx"])' for name in unused)
 
 
 # -- files -------------------------------------------------------------------------------------------------------------
 
 
 def _check_files(settings: Settings) -> Iterator[Problem]:
-    for name in ("ca", "certificate", "key"):
-        yield from _check_file(f"cluster.{name}", getattr(settings.cluster, name), "; `smtpmesh init` creates it")
+    """Report the files that cannot be read. Sinks and password backends report their own when they are created."""
     revocations = settings.cluster.revocations
     if revocations is not None and not os.path.isdir(revocations):
         yield Problem("cluster.revocations", f"{revocations} is not a folder; create it, or remove the key")
-    for number, listener in enumerate(settings.listener):
-        for name in ("certificate", "key", "auth_users", "senders"):
-            yield from _check_file(f"listener[{number}].{name}", getattr(listener, name))
-    for number, host in enumerate(settings.smart_host):
-        for name in ("password_file", "aws_credentials_file", "tls_ca", "certificate", "key"):
-            yield from _check_file(f"smart_host[{number}].{name}", getattr(host, name))
-    for number, section in enumerate(settings.oauth):
-        for name in ("client_secret_file", "refresh_token_file"):
-            yield from _check_file(f"oauth[{number}].{name}", getattr(section, name))
-    for number, table in enumerate(settings.tls):
-        yield from _check_file(f"tls[{number}].ca", table.ca)
-    for name in ("password_file", "tls_ca"):
-        yield from _check_file(f"canary.{name}", getattr(settings.canary, name))
-    yield from _check_file("mta_sts.ca", settings.mta_sts.ca)
-    yield from _check_file("queue.store_password_file", settings.queue.store_password_file)
-
-
-def _check_file(key: str, path: Path | None, remedy: str = "") -> Iterator[Problem]:
-    if path is None:
-        return
-    try:
-        with path.open("rb"):
-            return
-    except OSError as error:
-        yield Problem(key, f"{path}: {error.strerror}{remedy}")
+    for kind in ("cluster", "listener", "smart_host", "oauth", "tls", "canary", "mta_sts", "queue"):
+        remedy = "; `smtpmesh init` creates it" if kind == "cluster" else ""
+        for place, section in _list_sections(settings, kind):
+            for key, path in asdict(section).items():
+                if isinstance(path, Path) and key not in ("revocations", "socket"):
+                    try:
+                        path.open("rb").close()
+                    except OSError as error:
+                        yield Problem(f"{place}.{key}", f"{path}: {error.strerror}{remedy}")

@@ -10,7 +10,7 @@ from smtp_edge.config.access_conditions import AccessConditions
 from smtp_edge.config.routes import lets_clients_relay
 from smtp_edge.config.sections.listeners import AccessSettings, AuthSettings, LimitsSettings, ListenerSettings
 from smtp_edge.config.values.endpoints import IMPLICIT_TLS_PORT, Endpoint
-from smtp_edge.config.values.problem import Problem, suggest
+from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.values.table_names import is_plain_item
 from smtp_edge.config.values.types import NetworkItem
 
@@ -27,14 +27,14 @@ def find_problems(
     """Yield the errors in the [[listener]], [[auth]] and [[access]] sections."""
     for number, listener in enumerate(listeners):
         yield from _check_tls(f"listener[{number}]", listener)
-        yield from _check_auth(f"listener[{number}]", listener, [auth.name for auth in auths])
+        yield from _check_auth(f"listener[{number}]", listener)
         yield from _check_trust(f"listener[{number}]", listener)
     for number, auth in enumerate(auths):
         if auth.use in ("file", "dovecot") and auth.path is None:
             what = "the users file" if auth.use == "file" else "Dovecot's socket, usually /run/dovecot/auth-client"
             yield Problem(f"auth[{number}].path", f'is required with use = "{auth.use}": {what}')
     for number, rule in enumerate(rules):
-        yield from _check_rule(f"access[{number}]", rule, [listener.name for listener in listeners])
+        yield from _check_rule(f"access[{number}]", rule)
         yield from _check_users(f"access[{number}]", rule, listeners)
     yield from _check_reach(rules)
 
@@ -82,7 +82,7 @@ def _check_tls(key: str, listener: ListenerSettings) -> Iterator[Problem]:
         )
 
 
-def _check_auth(key: str, listener: ListenerSettings, known: Sequence[str]) -> Iterator[Problem]:
+def _check_auth(key: str, listener: ListenerSettings) -> Iterator[Problem]:
     offers = bool(listener.auth or listener.auth_users)
     for name in ("auth_users", "auth", "auth_any_password"):
         if getattr(listener, name) and listener.tls == "none" and not listener.legacy_networks:
@@ -91,9 +91,6 @@ def _check_auth(key: str, listener: ListenerSettings, known: Sequence[str]) -> I
             yield Problem(f"{key}.{name}", f"{text} in legacy_networks")
     if listener.auth and listener.auth_users is not None:
         yield Problem(f"{key}.auth", "cannot be combined with auth_users")
-    if listener.auth and listener.auth not in known:
-        hint = suggest(listener.auth, known, "names")
-        yield Problem(f"{key}.auth", f"no [[auth]] is named {listener.auth!r}; {hint}", depends_on=("auth",))
     if listener.auth_required and not offers:
         yield Problem(f"{key}.auth_required", "would refuse every client: neither auth nor auth_users is set")
     if listener.auth_required and listener.auth_any_password:
@@ -153,11 +150,7 @@ def _contains_everyone(networks: Sequence[NetworkItem]) -> bool:
 # -- access rules ------------------------------------------------------------------------------------------------------
 
 
-def _check_rule(key: str, rule: AccessSettings, listeners: Sequence[str]) -> Iterator[Problem]:
-    for name in rule.listener:
-        if name not in listeners:
-            text = f"no listener is named {name!r}; known names: {', '.join(listeners) or 'none'}"
-            yield Problem(f"{key}.listener", text, depends_on=("listener",))
+def _check_rule(key: str, rule: AccessSettings) -> Iterator[Problem]:
     if rule.action == "permit":
         for name, value in (("code", rule.code), ("status", rule.status), ("text", rule.text)):
             if value:

@@ -1,38 +1,19 @@
-"""Checks the [[oauth]] sections and the smart hosts that use them."""
+"""Checks the [[oauth]] sections."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from urllib.parse import urlsplit
 
-from smtp_edge.config.settings import OAuthSettings, SmartHostSettings
+from smtp_edge.config.settings import OAuthSettings
 from smtp_edge.config.values.endpoints import check_host, is_loopback
 from smtp_edge.config.values.problem import Problem
-from smtp_edge.config.values.types import TOKEN_MECHANISMS
 
 
-def find_problems(sections: Sequence[OAuthSettings], hosts: Sequence[SmartHostSettings]) -> Iterator[Problem]:
-    """Yield the errors in the [[oauth]] sections and in the smart hosts' references to them."""
-    names = [section.name for section in sections]
+def find_problems(sections: Sequence[OAuthSettings]) -> Iterator[Problem]:
+    """Yield the errors in the [[oauth]] sections."""
     for number, section in enumerate(sections):
         yield from _check_section(f"oauth[{number}]", section)
-        if section.name in names[:number]:
-            yield Problem(f"oauth[{number}].name", f"{section.name!r} is used twice")
-    for number, host in enumerate(hosts):
-        key = f"smart_host[{number}]"
-        if host.oauth and host.oauth not in names:
-            text = f"no [[oauth]] is named {host.oauth!r}; known names: {', '.join(names) or 'none'}"
-            yield Problem(f"{key}.oauth", text, depends_on=("oauth",))
-        if host.is_api:  # `api_checks` knows which keys each API needs
-            continue
-        if host.oauth and not host.user:
-            yield Problem(f"{key}.user", "is required with oauth: the mailbox that sends")
-        if host.oauth and host.password_file is not None:
-            yield Problem(f"{key}.oauth", "cannot be combined with password_file")
-        for name in host.auth_mechanisms:
-            needed = "oauth" if name in TOKEN_MECHANISMS else "password_file"
-            if not getattr(host, needed):
-                yield Problem(f"{key}.auth_mechanisms", f"{name} needs {needed}")
 
 
 def _check_section(key: str, section: OAuthSettings) -> Iterator[Problem]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated
@@ -71,7 +71,7 @@ class CanarySettings(Section):
         return canonical_address(self.to) if self.to and not self.imap else ""
 
 
-def find_problems(canary: CanarySettings, hosts_count: int, oauth_names: Collection[str]) -> Iterator[Problem]:
+def find_problems(canary: CanarySettings, hosts_count: int) -> Iterator[Problem]:
     """Yield the errors of a `[canary]` section that would test `hosts_count` smart hosts."""
     if canary == CanarySettings():
         return
@@ -87,8 +87,5 @@ def find_problems(canary: CanarySettings, hosts_count: int, oauth_names: Collect
         return
     if (canary.password_file is None) != bool(canary.oauth):
         yield Problem("canary.imap", "needs either canary.password_file or canary.oauth")
-    if canary.oauth and canary.oauth not in oauth_names:
-        text = f"no [[oauth]] is named {canary.oauth!r}; known names: {', '.join(oauth_names) or 'none'}"
-        yield Problem("canary.oauth", text, depends_on=("oauth",))
     if find_spec("imapclient") is None:
         yield Problem("canary.imap", f"needs the library IMAPClient: {advise_extra('imap')}")

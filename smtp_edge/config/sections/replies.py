@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Literal
 
 from msgspec import Meta, field
 
-from smtp_edge.config.values.problem import Problem, suggest
+from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.values.section import Section, show_value
 
 PHRASE_CHARACTERS_MAX = 500
@@ -58,15 +58,11 @@ class ReplySettings(Section):
     """The period of the limit that such replies report, if they do not name it themselves."""
 
 
-def find_problems(entries: Sequence[ReplySettings], hosts: Collection[str]) -> Iterator[Problem]:
-    """Yield the mistakes in the `[[reply]]` sections. `hosts` are the names of the smart hosts."""
+def find_problems(entries: Sequence[ReplySettings]) -> Iterator[Problem]:
+    """Yield the mistakes in the `[[reply]]` sections."""
     for number, entry in enumerate(entries):
         place = f"reply[{number}]"
         if not entry.text and not entry.status:
             yield Problem(place, 'needs text = ["words of the reply"] or status = ["5.7.1"]', depends_on=(place,))
         if entry.class_ not in (0, 4, 5):
             yield Problem(f"{place}.class", f"must be 4, 5, or 0 for both, not {entry.class_}")
-        for name in entry.hosts:
-            if name not in hosts:
-                text = f"no [[smart_host]] is named {name!r}; {suggest(name, hosts, 'names')}"
-                yield Problem(f"{place}.hosts", text, depends_on=("smart_host",))

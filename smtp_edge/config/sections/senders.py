@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Literal
 
 from msgspec import field
 
-from smtp_edge.config.values.problem import Problem, suggest
+from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.values.section import Section
 from smtp_edge.config.values.sender_names import narrow_names, parse_name
 from smtp_edge.config.values.types import Limits
@@ -34,8 +34,8 @@ class SenderLimitSettings(Section):
     """The names of the listeners whose mail is counted. Empty = all."""
 
 
-def find_problems(sections: Sequence[SenderLimitSettings], listeners: Collection[str]) -> Iterator[Problem]:
-    """Yield the mistakes in the `[[sender_limit]]` sections. `listeners` are the names of the listeners."""
+def find_problems(sections: Sequence[SenderLimitSettings]) -> Iterator[Problem]:
+    """Yield the mistakes in the `[[sender_limit]]` sections."""
     if sum(len(section.limits) for section in sections) > LIMITS_MAX:
         yield Problem("sender_limit", f"all sections together may have at most {LIMITS_MAX} limits")
     for number, section in enumerate(sections):
@@ -46,7 +46,3 @@ def find_problems(sections: Sequence[SenderLimitSettings], listeners: Collection
             for name in names:
                 if not narrow_names([name], section.by):
                     yield Problem(f"{place}.{key}", f'{name} does not fit by = "{section.by}"', depends_on=(place,))
-        for name in section.listeners:
-            if name not in listeners:
-                text = f"no [[listener]] is named {name!r}; {suggest(name, listeners, 'names')}"
-                yield Problem(f"{place}.listeners", text, depends_on=("listener",))

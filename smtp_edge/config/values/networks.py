@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 
 CACHE_MAX = 10_000
-"""Most addresses whose result is cached. The cache is cleared when full."""
+"""Most addresses whose result is cached."""
 
 
 def parse_address(text: str) -> IPv4Address | IPv6Address | None:
@@ -59,28 +60,15 @@ class Networks:
         ]
 
 
-class ClientKeys:
-    """Maps addresses to the keys under which clients are counted. Addresses with one prefix share a key."""
+@lru_cache(maxsize=CACHE_MAX)
+def find_client_key(address: str, prefix_v4: int = 32, prefix_v6: int = 64) -> str:
+    """Return the key under which a client is counted, such as `192.0.2.7` or `2001:db8:1:2::/64`.
 
-    def __init__(self, prefix_v4: int, prefix_v6: int) -> None:
-        self._shift_v4, self._shift_v6 = 32 - prefix_v4, 128 - prefix_v6
-        self._keys: dict[str, str] = {}
-
-    def key(self, address: str) -> str:
-        """Return the key of an address, such as `192.0.2.7` or `2001:db8:1:2::/64`. Any other text is its own key."""
-        key = self._keys.get(address)
-        if key is None:
-            if len(self._keys) >= CACHE_MAX:
-                self._keys.clear()
-            key = self._keys[address] = self._build(address)
-        return key
-
-    def _build(self, address: str) -> str:
-        parsed = parse_address(address)
-        if parsed is None:
-            return address
-        shift = self._shift_v4 if parsed.version == 4 else self._shift_v6
-        if not shift:
-            return str(parsed)
-        first = type(parsed)(int(parsed) >> shift << shift)
-        return f"{first}/{parsed.max_prefixlen - shift}"
+    Addresses with one prefix share a key. Any other text is its own key.
+    """
+    parsed = parse_address(address)
+    if parsed is None:
+        return address
+    prefix = prefix_v4 if parsed.version == 4 else prefix_v6
+    shift = parsed.max_prefixlen - prefix
+    return f"{type(parsed)(int(parsed) >> shift << shift)}/{prefix}" if shift else str(parsed)

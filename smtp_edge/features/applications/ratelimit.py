@@ -13,7 +13,7 @@ from typing import Literal
 
 import structlog
 
-from smtp_edge.config.values.networks import ClientKeys
+from smtp_edge.config.values.networks import find_client_key
 from smtp_edge.config.values.sender_names import identify
 from smtp_edge.sinks.api import Client, Envelope, Recipient, Sink, TempFail, Verdict
 
@@ -39,7 +39,6 @@ class RateLimit(Sink):
         if per_s <= 0:
             raise ValueError("per_s must be a number of seconds above 0")
         self._by, self._messages, self._recipients, self._per_s = by, messages, recipients, per_s
-        self._clients = ClientKeys(32, 64)
 
     async def mail(self, client: Client, envelope: Envelope) -> Verdict | None:
         """Count a message, and refuse it temporarily if the limit is reached."""
@@ -66,7 +65,7 @@ class RateLimit(Sink):
             case "user":
                 return sender.user
             case "client":
-                return self._clients.key(client.address)
+                return find_client_key(client.address)
             case "sender":
                 return envelope.sender and sender.sender
             case _:

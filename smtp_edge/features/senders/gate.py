@@ -18,7 +18,7 @@ from functools import partial
 from router.limits.limit import Limit
 from router.policy import Submission
 from smtp_edge.config.sections.senders import SenderLimitSettings
-from smtp_edge.config.values.networks import ClientKeys
+from smtp_edge.config.values.networks import find_client_key
 from smtp_edge.config.values.sender_names import Sender, SenderNames, identify, narrow_names
 from smtp_edge.core.dispatch.transfer import read_record
 from smtp_edge.core.hooks import Ticket
@@ -82,7 +82,6 @@ class Gate:
     ) -> None:
         self._ledger, self._stops, self._exchange, self._on_above = ledger, stops, exchange, on_above
         self._now, self._wall, self._rng = exchange.now, exchange.wall, rng
-        self._clients = ClientKeys(32, 64)
         self.rules: Sequence[Rule] = ()
 
     def configure(self, sections: Sequence[SenderLimitSettings]) -> None:
@@ -180,7 +179,7 @@ class Gate:
         wanted = []
         for rule in self.rules:
             by, listeners = rule.section.by, rule.section.listeners
-            key = self._clients.key(sender.client) if by == "client" else getattr(sender, by)
+            key = find_client_key(sender.client) if by == "client" else getattr(sender, by)
             if key and (not listeners or listener in listeners) and rule.covers(sender):
                 name = STRANGERS + rule.name if stranger and by in ("sender", "domain") else rule.name
                 wanted.append((rule, Demand((name, key), rule.limit.cost(recipients), rule.limit.count)))

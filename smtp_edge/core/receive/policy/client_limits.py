@@ -16,7 +16,7 @@ from collections import Counter
 
 from smtp_edge.auth.guard import Rates
 from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings, apply_own_defaults
-from smtp_edge.config.values.networks import ClientKeys, Networks
+from smtp_edge.config.values.networks import Networks, find_client_key
 from smtp_edge.reply import Reply
 
 MINUTE_S = 60.0
@@ -65,7 +65,6 @@ class ClientLimits:
         self._settings, self._own_settings = settings, apply_own_defaults(settings)
         self._is_shared = "connections_max" in settings.given
         self._exempt = Networks(limits.exempt_networks)
-        self._keys = ClientKeys(limits.client_prefix_v4, limits.client_prefix_v6)
         sizes = {
             ClientEvent.CONNECTION: limits.connections_per_minute,
             ClientEvent.HANDSHAKE: limits.handshakes_per_minute,
@@ -87,7 +86,7 @@ class ClientLimits:
 
     def find_key(self, address: str) -> str:
         """Return the key under which the connections of an address are counted."""
-        return self._keys.key(address)
+        return find_client_key(address, *self._prefixes)
 
     def must_wait(self, key: str) -> bool:
         """Return True if another connection of an own client has to wait until one has ended."""
@@ -96,7 +95,7 @@ class ClientLimits:
 
     def find_refusal(self, address: str, *, own: bool = False) -> Reply | None:
         """Return the refusal if another connection would exceed a limit on open connections, else None."""
-        key, settings = self._keys.key(address), self._own_settings if own else self._settings
+        key, settings = self.find_key(address), self._own_settings if own else self._settings
         rivals = self._open if self._is_shared else self._open - self._own_open
         if self.must_wait(key) if own and not self._is_shared else rivals >= settings.connections_max:
             return LISTENER_FULL
@@ -106,7 +105,7 @@ class ClientLimits:
 
     def connect(self, address: str, now: float, *, own: bool = False) -> tuple[str, Reply | None]:
         """Count a new connection. Return the key for `disconnect`, and the refusal if a limit is exceeded."""
-        key, refusal = self._keys.key(address), self.find_refusal(address, own=own)
+        key, refusal = self.find_key(address), self.find_refusal(address, own=own)
         self._open += 1
         self._own_open += own
         self._counts[key] += 1
@@ -123,6 +122,6 @@ class ClientLimits:
     def count(self, event: ClientEvent, address: str, now: float) -> Reply | None:
         """Count an event of a client. Return the refusal if there were too many, else None."""
         rates = self._rates[event]
-        if not rates.count_max or self._exempt.hold(address) or rates.take(self._keys.key(address), now):
+        if not rates.count_max or self._exempt.hold(address) or rates.take(self.find_key(address), now):
             return None
         return event.value

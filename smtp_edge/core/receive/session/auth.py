@@ -19,7 +19,7 @@ from smtp_edge.auth.guard import Guard
 from smtp_edge.auth.users import USER_CHARACTERS_MAX
 from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
 from smtp_edge.config.sections.listeners import LimitsSettings
-from smtp_edge.config.values.networks import ClientKeys
+from smtp_edge.config.values.networks import find_client_key
 from smtp_edge.core.receive.policy.session_lists import LOOKUP_FAILED, LookupNeeded
 from smtp_edge.core.receive.session.protocol import BAD_SEQUENCE, ProtocolState
 from smtp_edge.envelope import Client
@@ -55,15 +55,15 @@ class PasswordCheck:
         self._server = OutsideServer(
             f"the password backend {name}".strip(), timeout_s, probe=authenticator.probe, errors=(AuthUnavailable,)
         )
-        self._keys = ClientKeys(limits.client_prefix_v4, limits.client_prefix_v6)
+        self._prefixes = limits.client_prefix_v4, limits.client_prefix_v6
 
     def has_logged_in(self, address: str) -> bool:
         """Return True if any user has recently logged in from an address."""
-        return self._guard.is_known(None, self._keys.key(address), time.monotonic())
+        return self._guard.is_known(None, find_client_key(address, *self._prefixes), time.monotonic())
 
     async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
         """Check a password. Return the reply (235, 535 or 454), and with 235 the user's name."""
-        guard, key, known_as = self._guard, self._keys.key(client.address), None
+        guard, key, known_as = self._guard, find_client_key(client.address, *self._prefixes), None
         if not 0 < len(user) <= USER_CHARACTERS_MAX or not user.isprintable():
             guard.record_failure("", user + password, key, time.monotonic())
             return self._refuse(WRONG, "no user's name", "", client)

@@ -98,7 +98,12 @@ def warnings(folder: Path, text: str) -> list[str]:
         ("[[route]]", '[[route]]\ndomains = ["a@b"]', "route[0].domains[0]: 'a@b' is not a domain; write example.org, *.example.org for all its subdomains, or *"),
         # routes and names
         ('[[route]]\nvia = ["up"]', "", 'route: at least one [[route]] is required; its `via` lists smart hosts, or is ["mx"] for direct delivery'),
-        ('via = ["up"]', 'via = ["down"]', "route[0].via: no smart host is named 'down'; known names: up"),
+        ('via = ["up"]', 'via = ["down"]', "route[0].via: no [[smart_host]] is named 'down'; known names: up"),
+        ("[node]", '[[reply]]\nabout = "rate"\ntext = ["slow"]\nhosts = ["mx"]\n[node]', "reply[0].hosts: no [[smart_host]] is named 'mx'; known names: up"),
+        ("[node]", '[[sender_limit]]\nlimits = ["1/day"]\nlisteners = ["smpt"]\n[node]', "sender_limit[0].listeners: no [[listener]] is named 'smpt'; did you mean smtp?"),
+        ('host = "smtp.example.net"', 'sink = "store"', "smart_host[0].sink: no [[sink]] is named 'store'; known names: none"),
+        ("[[route]]", 'user = "ann"\ntls = "starttls"\noauth = "m"\n[[route]]', "smart_host[0].oauth: no [[oauth]] is named 'm'; known names: none"),
+        ("[node]", '[[oauth]]\nname = "m"\ncommand = ["a"]\n' * 2 + "[node]", "oauth[1].name: 'm' is already the name of oauth[0]; names must be unique"),
         ('via = ["up"]', 'via = ["up", "mx"]', 'route[0].via: must have "mx" first; the smart hosts after it take what direct delivery cannot'),
         ('via = ["up"]', "via = []", 'route[0].via: is empty; list smart hosts by name, or "mx" for direct delivery'),
         ("[[route]]", "[[route]]\ndomains = []", 'route[0].domains: is empty, so the route matches nothing; "*" matches every domain'),
@@ -238,7 +243,7 @@ def test_all_mistakes_come_at_once(node: Path) -> None:
         "node.nmae: unknown key; did you mean name?",
         "queue.retry_first_s: must be greater than 0, not 0",
         "log.level: must be one of 'debug', 'info', 'warning' or 'error', not 'loud'",
-        "route[0].via: no smart host is named 'down'; known names: up",
+        "route[0].via: no [[smart_host]] is named 'down'; known names: up",
         "gossip.join[0]: 'x' is not HOST:PORT",
     ]
 

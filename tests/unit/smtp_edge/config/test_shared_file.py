@@ -12,7 +12,7 @@ import pytest
 from smtp_edge.config.load import ConfigurationError, load_configuration, load_sources
 from smtp_edge.config.named_files import list_named_files
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.shared_file import Sources, find_shared_file, list_shared_files
+from smtp_edge.config.shared_file import Sources, find_shared_file, read_sources
 from smtp_edge.config.values.section import list_keys
 
 NODE = 'include = "cluster.toml"\n[node]\nname = "a"\n'
@@ -65,7 +65,7 @@ def test_node_without_the_include_ignores_the_other_file(tmp_path: Path) -> None
     (tmp_path / "node.toml").write_text('[node]\nname = "a"\n' + SHARED)
     assert load_configuration(tmp_path / "node.toml", files=False)[0].queue.retry_max_s == 50
     assert find_shared_file(tmp_path / "node.toml") is None
-    assert list_shared_files(tmp_path / "node.toml") == []
+    assert read_sources(tmp_path / "node.toml").list_shared_files() == []
 
 
 @pytest.mark.parametrize(
@@ -131,7 +131,8 @@ with = { key = "not a file", token_file = "token" }
 
 
 def test_named_files_are_listed_with_their_place_and_secrecy(tmp_path: Path) -> None:
-    assert [(it.key, it.name or it.path, it.secret) for it in list_shared_files(write(tmp_path, "", FILES))] == [
+    files = read_sources(write(tmp_path, "", FILES)).list_shared_files()
+    assert [(it.key, it.name or it.path, it.secret) for it in files] == [
         ("auth[0].path", "users", True),
         ("access[0].client", "tables/good", False),
         ("access[0].client", Path("/etc/bad"), False),

@@ -61,7 +61,7 @@ def test_a_transport_must_name_smart_hosts_that_exist(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError) as caught:
         list_warnings(tmp_path, sink)
     assert [str(problem) for problem in caught.value.problems] == [
-        "sink[0].with.hosts: there is no smart host 'upp'; the choices are up, mx"
+        "sink[0].with.hosts: no [[smart_host]] is named 'upp'; did you mean up?"
     ]
 
 

@@ -148,12 +148,8 @@ def test_mistakes_in_an_entry_are_named() -> None:
     for wrong in ({"text": ["*"]}, {"text": ["a * b * c * d * e"]}, {"status": ["550"]}, {"text": "virus"}):
         with pytest.raises(SectionError):
             parse_section(ReplySettings, {"about": "host", **wrong})
-    entry = ReplySettings("host", hosts=("c",), class_=2)
-    assert [problem.key for problem in find_problems([entry], ["a"])] == [
-        "reply[0]",
-        "reply[0].class",
-        "reply[0].hosts",
-    ]
+    entry = ReplySettings("host", class_=2)
+    assert [problem.key for problem in find_problems([entry])] == ["reply[0]", "reply[0].class"]
 
 
 def test_each_recipient_gets_the_reading_of_its_own_reply_and_a_client_cannot_choose_it() -> None:

@@ -52,7 +52,7 @@ def load(folder: Path, text: str) -> list[str]:
         ('[[access]]\naction = "defer"\nstatus = "5.7.1"', "must begin with 4"),
         ('[[access]]\naction = "permit"\ntext = "hello"', "applies to refusals only"),
         ('[[access]]\naction = "reject"\ntext = "a\\r\\n250 ok"', "access[0].text"),
-        ('[[access]]\naction = "reject"\nlistener = ["smpt"]', "no listener is named 'smpt'; known names: smtp"),
+        ('[[access]]\naction = "reject"\nlistener = ["smpt"]', "no [[listener]] is named 'smpt'; did you mean smtp?"),
         ('[[access]]\naction = "reject"\nuser = ["*"]', "never matches: none of the rule's listeners has auth"),
         ('[[access]]\naction = "reject"\nsender = ["a b"]', "is not a pattern"),
     ],

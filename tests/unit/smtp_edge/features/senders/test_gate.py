@@ -158,12 +158,11 @@ def test_a_peer_learns_the_submitter_only_if_it_asks_for_it() -> None:
         assert received == Transfer(TOKEN, submitter=submitter)
 
 
-def test_names_and_listeners_that_can_match_nothing_are_mistakes() -> None:
-    section = parse_section(SenderLimitSettings, {"limits": [], "only": ["10.0.0.0/8"], "listeners": ["smpt"]})
-    assert [str(problem).partition(":")[0] for problem in find_problems([section], ["smtp"])] == [
+def test_names_that_can_match_nothing_are_mistakes() -> None:
+    section = parse_section(SenderLimitSettings, {"limits": [], "only": ["10.0.0.0/8"]})
+    assert [str(problem).partition(":")[0] for problem in find_problems([section])] == [
         "sender_limit[0].limits",
         "sender_limit[0].only",
-        "sender_limit[0].listeners",
     ]
 
 

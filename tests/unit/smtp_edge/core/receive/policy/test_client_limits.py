@@ -6,7 +6,7 @@ import pytest
 
 from smtp_edge.auth.guard import NAMES_MAX, Rates
 from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
-from smtp_edge.config.values.networks import ClientKeys, Networks
+from smtp_edge.config.values.networks import Networks, find_client_key
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.config.values.types import parse_network
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
@@ -31,12 +31,12 @@ def build_crowd(connections_max: int = 100, per_client: int = 2, **limits: objec
     ],
 )
 def test_an_ipv6_customer_is_one_client(address: str, key: str) -> None:
-    assert ClientKeys(32, 64).key(address) == key
+    assert find_client_key(address) == key
 
 
 def test_shorter_prefixes_make_larger_clients() -> None:
-    assert ClientKeys(24, 48).key("192.0.2.7") == "192.0.2.0/24"
-    assert ClientKeys(24, 48).key("2001:db8:1:2::1") == "2001:db8:1::/48"
+    assert find_client_key("192.0.2.7", 24, 48) == "192.0.2.0/24"
+    assert find_client_key("2001:db8:1:2::1", 24, 48) == "2001:db8:1::/48"
 
 
 @pytest.mark.slow
