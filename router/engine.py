@@ -19,7 +19,8 @@
     explain                explanations, forecasts and the graph for users
 
 Callers ask only when a slot may be free, so that mail is not assigned early. Paths are computed again only when
-membership, policy, or the state, weight or fullness of a link has changed.
+membership, policy, or the state, weight or fullness of a link has changed. Callers change the parts through
+the methods of the engine, so that a simulation can record and replay the calls.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ from router.choice.room import Rooms
 from router.decision import (
     ACCEPTED,
     MX,
+    NO_CHANGES,
     NO_ERRAND,
     AttemptOutcome,
     Decision,
@@ -62,8 +64,8 @@ from router.decision import (
 from router.domains import Domains
 from router.explain.explanations import Explanations
 from router.explain.user_graph import UserGraphs
-from router.explain.whatif import Hypothesis, WhatIfAnswer
 from router.links.adjacency import Adjacency
+from router.links.breaker import Breaker
 from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import HEADROOM_FULL, MeasuredLink
 from router.planning.graph_copy import MeshGraph
@@ -97,38 +99,29 @@ class RoutingEngine:
         self._adjacency = Adjacency(table, exits, settings, rng, now, tags=tags)
         self.limits = ClusterLimits(self._node_id, self._adjacency)
         self.limits.configure(exits, now)
-        self._backlogs = Backlogs()
+        self.backlogs = Backlogs()
         topology = Topology()
-        self._rooms = Rooms(self._backlogs, topology)
+        self._rooms = Rooms(self.backlogs, topology)
         self.headroom_permille = HEADROOM_FULL
-        """How much room this node has for more mail, in thousandths.
-
-        It is advertised, and peers send less as it falls.
-        """
+        """The advertised room of this node for more mail, in thousandths. Peers send less as it falls."""
         self.departed: Collection[Hop] = ()
         """The peers that have left or were forgotten. Explanations leave them out while their links are down."""
-        self._forwarding = ForwardingRule(node_id, settings, self._backlogs, self._rooms, now)
+        self._forwarding = ForwardingRule(node_id, settings, self.backlogs, self._rooms, now)
         self.refusals = HeldExits()
         """The record of which exits refuse which mail. Callers must not change it."""
         self.views = ClassViews(
-            self._node_id, table, topology, self._adjacency, self._backlogs, self.refusals, self._forwarding
+            self._node_id, table, topology, self._adjacency, self.backlogs, self.refusals, self._forwarding
         )
-        self._rivals = Rivals(self.views, self._backlogs, self._forwarding.lines)
+        self._rivals = Rivals(self.views, self.backlogs, self._forwarding.lines)
         self._errands: dict[str, tuple[Hop, Errand]] = {}
         """For each class with tiers or shares, the hop that was last picked and why, until its attempt begins."""
         self.sites = Sites(settings)
         """The groups of MX hosts that domains share. Callers may only read them."""
-        self.domains = Domains(self._adjacency, self.views, self.sites, self._backlogs)
+        self.domains = Domains(self._adjacency, self.views, self.sites, self.backlogs)
         self._direct = DirectRule(node_id, self.sites, self.views, self._forwarding)
         self._graphs = UserGraphs(node_id, node_name, self.views, self._adjacency)
-        self._explanations = Explanations(
-            self._node_id,
-            node_name,
-            self.views,
-            self._adjacency,
-            self._backlogs,
-            self._forwarding,
-            self.limits,
+        self.explanations = Explanations(
+            self._node_id, node_name, self.views, self._adjacency, self.backlogs, self._forwarding, self.limits
         )
 
     def reconfigure(
@@ -171,14 +164,12 @@ class RoutingEngine:
     # -- news ----------------------------------------------------------------------------------------------------------
 
     def apply(self, snapshot: Snapshot, now: float) -> RoutingChanges:
-        """Take in a new state of the gossip database: add links to new peers, and read the peers' backlogs and link
-        reports.
-        """
+        """Take in a new state of the gossip database: the members, their backlogs and their links."""
         reranked = self.views.update_topology(snapshot, now)
         self._forwarding.count_nodes(len(snapshot.nodes))
         others = [node for node in snapshot.nodes if node.node_id != self._node_id]
         met = self._adjacency.meet(self._node_id, snapshot, now)
-        self._backlogs.hear_gossip(others)
+        self.backlogs.hear_gossip(others)
         transitions = self._adjacency.hear_reports(others, now)
         limited = self.limits.hear(snapshot, now)
         woken: tuple[str, ...] = ()
@@ -199,10 +190,7 @@ class RoutingEngine:
         )
 
     def peer_session(self, node_id: str, up: bool, now: float) -> RoutingChanges:
-        """Record that the gossip session with a peer began or was lost.
-
-        This is the quickest way to detect a failure.
-        """
+        """Record that the gossip session with a peer began or was lost, which shows a failure soonest."""
         return self._after(self._adjacency.note_session(node_id, up, now), now)
 
     def set_wall_clock(self, wall: float, now: float) -> None:
@@ -215,14 +203,14 @@ class RoutingEngine:
 
     def set_backlog(self, class_id: str, count: int) -> None:
         """Set the number of messages of a class that this node stores."""
-        self._backlogs.set_own(class_id, count)
+        self.backlogs.set_own(class_id, count)
 
     def note_arrivals(self, counts: Mapping[str, int], now: float) -> None:
         """Record how many messages of each class clients have submitted since the last call.
 
         The rates are advertised for `what-if`, and for relays of earlier releases, which plan with them.
         """
-        self._backlogs.note_arrivals(
+        self.backlogs.note_arrivals(
             {name: count for name, count in counts.items() if not name.startswith(DIRECT_PREFIX)}, now
         )
 
@@ -244,19 +232,15 @@ class RoutingEngine:
         """Register the destination class with this id, unless it is known already or belongs to no route."""
         self.views.ensure_class(class_id)
 
-    def is_too_large(self, class_id: str) -> bool:
-        """Return True if the mail of a class is too large for every exit of its route."""
-        return self.views.find_class(class_id).too_large
-
     # -- orders --------------------------------------------------------------------------------------------------------
 
     def drain_hop(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
         """Start no new transactions on a hop, because an operator is draining it."""
-        return self._after(self._adjacency.drain(hop, reason, now), now)
+        return self._after(self._adjacency.order(hop, Breaker.drain, reason, now), now)
 
     def undrain_hop(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
         """End the operator's drain of a hop. The hop is tested before it gets its full load again."""
-        return self._after(self._adjacency.undrain(hop, reason, now), now)
+        return self._after(self._adjacency.order(hop, Breaker.undrain, reason, now), now)
 
     def set_aside(self, hops: Sequence[Hop], now: float) -> RoutingChanges:
         """Send no mail to these smart hosts, which accept mail but do not deliver it, and use all others again."""
@@ -290,7 +274,7 @@ class RoutingEngine:
     def unpin(self, class_id: str, now: float) -> RoutingChanges:
         """Cancel the operator's order to send all mail of a class to one hop."""
         if self.views.pins.pop(class_id, None) is None:
-            return RoutingChanges()
+            return NO_CHANGES
         self.views.forget_class(class_id)
         return RoutingChanges(routes_changed=True, woken=(class_id,))
 
@@ -306,9 +290,9 @@ class RoutingEngine:
             return choice[0].hop, choice[1]
         reason = choice[1].reason
         if reason.is_in_line and not query.peers_only and not query.class_id.startswith(DIRECT_PREFIX):
-            self._forwarding.lines.note_waiting(view, self._backlogs.count_waiting(query.class_id), now)
+            self._forwarding.lines.note_waiting(view, self.backlogs.count_waiting(query.class_id), now)
         if self.limits:
-            if (excess := self._backlogs.count_excess(query.class_id, now)) > 0:
+            if (excess := self.backlogs.count_excess(query.class_id, now)) > 0:
                 tiers = view.list_in_use(self._forwarding.lines.find_cost_max(query, view, now))
                 exits = [link for tier in tiers for link in self._forwarding.find_exits(case, tier)]
                 self.limits.note_waiting(exits, query.recipients, excess, now)
@@ -389,20 +373,12 @@ class RoutingEngine:
         return case, (None, blame_holds(case, choice[1], self.refusals))
 
     def view(self, class_id: str, now: float) -> ClassView:
-        """Return the next hops that can take the mail of a class, with their distances from an exit.
-
-        Simulations use this to compare other routing rules.
-        """
+        """Return the next hops that can take the mail of a class, with their distances from an exit."""
         return self.views.of(class_id, now)
-
-    @property
-    def backlogs(self) -> Backlogs:
-        """The undelivered mail here and at the neighbours. Callers must not change it."""
-        return self._backlogs
 
     def decide(self, query: RouteQuery, now: float) -> Decision:
         """Choose a next hop, and give the verdict on every link of this node. This is too slow for every message."""
-        decision = self._explanations.describe(*self._choose(query, self.view(query.class_id, now), now, waits=False))
+        decision = self.explanations.describe(*self._choose(query, self.view(query.class_id, now), now, waits=False))
         shown = (item for item in decision.candidates if item.usable or item.hop not in self.departed)
         return replace(decision, candidates=tuple(self._direct.describe(item, now) for item in shown))
 
@@ -412,15 +388,9 @@ class RoutingEngine:
         `hop` and `rule` are what `pick` returned for the first of them.
         """
         link = self._adjacency.get(hop)
-        if (
-            link is None
-            or hop.kind is MX
-            or rule not in (Rule.NEXT_IN_TURN, Rule.SHORTEST)
-            or (count := link.burst(now)) == 1
-        ):
+        if link is None or hop.kind is MX or rule not in (Rule.NEXT_IN_TURN, Rule.SHORTEST):
             return 1
-        view = self.views.of(query.class_id, now)
-        if view.shares:
+        if (count := link.burst(now)) == 1 or (view := self.views.of(query.class_id, now)).shares:
             return 1
         room = self._forwarding.count_room(link, query, view, now) if view.neighbours else count
         return max(1, int(min(count, room)))
@@ -518,7 +488,7 @@ class RoutingEngine:
             link.hop.name in view.beyond for link in view.neighbours
         )
         if not (is_firm(refusal.reading) or len(view.wanted.exits) > 1 or other_relay):
-            return RoutingChanges()
+            return NO_CHANGES
         return self._after_refusals(self.refusals.note_refused(hop, class_id, refusal, now), class_id)
 
     def note_accepted(self, hop: Hop, class_id: str, sender: str, began: float, now: float) -> RoutingChanges:
@@ -557,14 +527,8 @@ class RoutingEngine:
     def next_timer(self, now: float) -> float | None:
         """Return the latest time at which `on_timer` must be called, or None if nothing is scheduled."""
         ends = [pin.until for pin in self.views.pins.values()]
-        return min(
-            (
-                at
-                for at in (self._adjacency.next_timer(), self.limits.next_timer(), self._rooms.next_timer(), *ends)
-                if at is not None
-            ),
-            default=None,
-        )
+        times = self._adjacency.next_timer(), self.limits.next_timer(), self._rooms.next_timer(), *ends
+        return min((at for at in times if at is not None), default=None)
 
     def on_timer(self, now: float) -> RoutingChanges:
         """Retry the links that have been down long enough, and check the measurements for significant changes.
@@ -633,7 +597,7 @@ class RoutingEngine:
         """Return this node's backlogs and its room for more mail, in the form in which they are advertised."""
         headroom = 0 if self.draining else self.headroom_permille
         limits, beat = self.limits.advertise(now)
-        classes, full = self._backlogs.load(now, self._forwarding.lines.find_ages_s(now)), self.views.list_full()
+        classes, full = self.backlogs.load(now, self._forwarding.lines.find_ages_s(now)), self.views.list_full()
         return Load(headroom_permille=headroom, classes=classes, limits=limits, beat=beat, full=full)
 
     def state_of(self, hop: Hop) -> HopState | None:
@@ -649,36 +613,15 @@ class RoutingEngine:
     def row(self, class_id: str, now: float) -> RouteRow:
         """Return the routing table's row for a class: the decision that a new message would get."""
         exits = self.views.find_class(class_id).exits
-        return RouteRow(class_id, exits, self.decide(RouteQuery(class_id), now), self._backlogs.here(class_id))
-
-    def rows(self, now: float) -> tuple[RouteRow, ...]:
-        """Return the whole routing table."""
-        return tuple(self.row(class_id, now) for class_id in self.class_ids)
+        return RouteRow(class_id, exits, self.decide(RouteQuery(class_id), now), self.backlogs.here(class_id))
 
     def explain(self, query: RouteQuery, now: float) -> Callable[[], Explanation]:
         """Return a function, for any thread, that gives a decision with the maximum flow, its bottleneck and paths."""
-        return self._explanations.explain(self.decide(query, now), now)
+        return self.explanations.explain(self.decide(query, now), now)
 
     def graph(self, class_id: str, now: float) -> MeshGraph:
         """Return a read-only graph of the links that may carry mail of a class; of any class if `class_id` is empty."""
         return self._graphs.get(class_id, now)
-
-    def what_if(
-        self,
-        hypothesis: Hypothesis,
-        now: float,
-        *,
-        load_mps: float | None = None,
-        at: Sequence[str] = (),
-        offered_mps: Mapping[str, Mapping[str, float]] | None = None,
-    ) -> Callable[[], tuple[WhatIfAnswer, ...]]:
-        """Return a function, for any thread, that forecasts where each class goes now and under a hypothesis.
-
-        `load_mps` is the load of each class, or None for as much as can be delivered now. It is spread evenly over the
-        node ids in `at`, by default over all relays that are not draining. `offered_mps` replaces both: it gives the
-        messages a second by class id and node id. Classes of single domains are left out.
-        """
-        return self._explanations.what_if(hypothesis, now, load_mps=load_mps, at=at, offered_mps=offered_mps)
 
     # -- private -------------------------------------------------------------------------------------------------------
 

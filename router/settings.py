@@ -34,9 +34,7 @@ class RouterSettings:
     clock_offset_s: float = 0.0
     """The wall-clock time minus `now`. Relays use the wall clock to measure a shared host at the same instants."""
     latency_floor_s: float = 0.02
-    """A latency below this is not taken as a sign of congestion, so that the jitter of a fast host does not throttle
-    it.
-    """
+    """Latencies below this are no sign of congestion, so that the jitter of a fast host does not throttle it."""
     suspect_after: int = 3
     """Failures in a row that make a link suspect. A link that often fails needs more (`links.breaker`)."""
     down_after: int = 5

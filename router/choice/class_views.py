@@ -277,24 +277,13 @@ class ClassViews:
         return lambda: sorted([*(arcs[head] for arcs in between for head in open_ & arcs.keys()), *rest], key=by_ends)
 
     def own_arcs(self, wanted: DestinationClass, now: float) -> list[Arc]:
-        """Return this node's usable links for the mail of a class.
-
-        Exits that refuse the class are left out. If the operator has pinned the class to one hop, so are all other
-        hops.
-        """
+        """Return this node's usable links for a class: none to exits that refuse it, and only one if it is pinned."""
         exits, _ = self._exits(wanted, now)
         own = [*measured_arcs(self._node_id, exits, now), *self._read_peers(now)[1]]
         refused = self.refusals.find_closed(wanted.class_id)
-        return [arc for arc in self._pinned(own, wanted.class_id, now) if arc.hop not in refused]
-
-    def _pinned(self, arcs: Sequence[Arc], class_id: str, now: float) -> Sequence[Arc]:
-        """Return only the link to the hop that the operator has pinned the class to, or all of `arcs` if it is not
-        pinned.
-        """
-        pin = self.pins.get(class_id)
-        if pin is None or now >= pin.until:
-            return arcs
-        return [arc for arc in arcs if arc.hop == pin.hop]
+        if (pin := self.pins.get(wanted.class_id)) is not None and now < pin.until:
+            own = [arc for arc in own if arc.hop == pin.hop]
+        return [arc for arc in own if arc.hop not in refused]
 
     # -- views ---------------------------------------------------------------------------------------------------------
 

@@ -6,8 +6,9 @@ Links to the MX hosts of other domains are left out: there can be thousands, and
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
+from gossip.linkstate import NodeRecord
 from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
 from router.choice.eligible import Exclusion
@@ -28,32 +29,27 @@ class Case:
     view: ClassView
     excluded: Mapping[Hop, Exclusion]
     now: float
+    forwarding: ForwardingRule
     in_use: Sequence[Tier]
     """The tiers that get mail now."""
     no_transit: frozenset[str]
     chosen: MeasuredLink | None
     rule: str
-    hops_max: int
     ways: Mapping[Hop, Way]
     """The ways that the message may take, by their first hops."""
-    pin: Pin | None = None
+    pin: Pin | None
     """The operator's order to send all mail of the class to one hop, if one is in force."""
-    peer_tags: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """The tags of the relays, by node id."""
-    load_ages_s: Mapping[str, float] = field(default_factory=dict)
-    """The age of each relay's last report on its backlogs, by node id."""
+    relays: Mapping[str, NodeRecord]
 
 
-def explain_candidates(
-    case: Case, links: Iterable[MeasuredLink], forwarding: ForwardingRule, backlogs: Backlogs
-) -> tuple[Candidate, ...]:
+def explain_candidates(case: Case, links: Iterable[MeasuredLink], backlogs: Backlogs) -> tuple[Candidate, ...]:
     """Describe every link as a candidate: the chosen one first, then the allowed ones, then the excluded ones."""
     view, now = case.view, case.now
     own = [link.weight(now) + link.cost for link in view.exits if link.open]
     here = min([*own, *(way.length + it.cost for it in view.tiers for way in it.find_ways(()))], default=None)
     shares = _plan_shares(case)
     found = [
-        _build(case, link, forwarding, backlogs, shares.get(link.hop, 0.0), here)
+        _build(case, link, backlogs, shares.get(link.hop, 0.0), here)
         for link in links
         if link.hop.kind is not HopKind.MX or link in view.exits
     ]
@@ -73,18 +69,12 @@ def _plan_shares(case: Case) -> dict[Hop, float]:
     return {hop: (1 - sum(promised.values())) * weight / sum(rest.values()) for hop, weight in rest.items()} | promised
 
 
-def _build(
-    case: Case,
-    link: MeasuredLink,
-    forwarding: ForwardingRule,
-    backlogs: Backlogs,
-    share: float,
-    rank_here: float | None,
-) -> Candidate:
+def _build(case: Case, link: MeasuredLink, backlogs: Backlogs, share: float, rank_here: float | None) -> Candidate:
     class_id, now, name = case.query.class_id, case.now, link.hop.name
     rank = 0.0 if link.exit else case.view.find_ranks().get(name)
-    room = forwarding.count_room(link, case.query, case.view, now)
+    room = case.forwarding.count_room(link, case.query, case.view, now)
     verdict, reason = _judge(case, link, rank, room)
+    relay = None if link.exit else case.relays.get(name)
     is_way = link.hop in case.ways or link in case.view.exits
     return Candidate(
         hop=link.hop,
@@ -93,7 +83,7 @@ def _build(
         room=max(0, int(min(room, link.free_slots(now)))) if is_way else 0,
         backlog_here=backlogs.here(class_id),
         backlog_there=0 if link.exit else backlogs.there(name, class_id).backlog_count,
-        backlog_age_s=None if link.exit else case.load_ages_s.get(name),
+        backlog_age_s=relay.load_age_s if relay is not None else None,
         rank_here=rank_here,
         rank_there=None if rank is None else rank + link.distance,
         availability=link.availability.at(now),
@@ -109,7 +99,7 @@ def _build(
         reason=reason,
         usable=link.usable,
         flow_share=_find_flow_share(backlogs, class_id, link, now),
-        tags=link.terms.tags if link.exit else case.peer_tags.get(link.hop.name, ()),
+        tags=relay.info.tags if relay is not None else link.terms.tags,
         tier=next((at for at, tier in enumerate(case.view.tiers, 1) if _leads_to(link, tier)), 0),
         share_min=link.share if link in case.view.exits else 0.0,
     )
@@ -172,8 +162,8 @@ def _judge_peer(case: Case, link: MeasuredLink, rank: float | None) -> tuple[Can
         return CandidateVerdict.NO_TRANSIT, "it accepts no more: its disk, its queue or its memory is full"
     if rank is None:
         return CandidateVerdict.NO_PATH, "it reaches no exit of the class without this node"
-    if len(case.query.trace) >= case.hops_max:
-        return CandidateVerdict.POLICY, f"the message made all {case.hops_max} transfers that it may"
+    if len(case.query.trace) >= case.forwarding.hops_max:
+        return CandidateVerdict.POLICY, f"the message made all {case.forwarding.hops_max} transfers that it may"
     return None
 
 

@@ -51,20 +51,18 @@ class Explanations:
     def describe(self, eligible: Eligible, choice: Choice) -> Decision:
         """Build the `Decision` for a choice, with the reason why each link of this node was or was not chosen."""
         query, view, now, forwarding = eligible.query, eligible.view, eligible.now, self.forwarding
-        chosen, rule, hops_max = choice[0], str(choice[1]), forwarding.hops_max
-        no_transit = self.views.closed_to()
+        chosen, rule, no_transit = choice[0], str(choice[1]), self.views.closed_to()
         pin = view.pin if view.pin is not None and now < view.pin.until else None
-        tags: dict[str, tuple[str, ...]] = {node.node_id: node.info.tags for node in self.views.snapshot.nodes}
-        ages_s: dict[str, float] = {node.node_id: node.load_age_s for node in self.views.snapshot.nodes}
+        relays = {str(node.node_id): node for node in self.views.snapshot.nodes}
         tiers = self._describe_tiers(eligible, rule)
         in_use = [it for it, row in zip(view.tiers, tiers, strict=True) if row.state in IN_USE]
         ways = {way.link.hop: way for tier in reversed(in_use) for way in forwarding.find_ways(eligible, tier)[0]}
         case = Case(
-            query, view, eligible.excluded, now, in_use, no_transit, chosen, rule, hops_max, ways, pin, tags, ages_s
+            query, view, eligible.excluded, now, forwarding, in_use, no_transit, chosen, rule, ways, pin, relays
         )
         exits = {link.hop for tier in in_use for link in tier.exits if link.usable and link.capacity_mps(now)}
         exits = exits.union(*(way.exits for way in ways.values()))
-        candidates = explain_candidates(case, self._links_for(view, now), forwarding, self.backlogs)
+        candidates = explain_candidates(case, self._links_for(view, now), self.backlogs)
         if query.class_id in self.views.refusals.held_classes:
             candidates = tuple(self._name_refusal(candidate, query.class_id, now) for candidate in candidates)
         is_short = 0 < sum(it.room for it in candidates) < self.backlogs.count_waiting(query.class_id)
@@ -145,11 +143,16 @@ class Explanations:
         hypothesis: Hypothesis,
         now: float,
         *,
-        load_mps: float | None,
-        at: Sequence[str],
-        offered_mps: Mapping[str, Mapping[str, float]] | None,
+        load_mps: float | None = None,
+        at: Sequence[str] = (),
+        offered_mps: Mapping[str, Mapping[str, float]] | None = None,
     ) -> Callable[[], tuple[WhatIfAnswer, ...]]:
-        """Return a function that forecasts each class. `RoutingEngine.what_if` describes the arguments."""
+        """Return a function, for any thread, that forecasts where each class goes now and under a hypothesis.
+
+        `load_mps` is the load of each class, or None for as much as can be delivered now. It is spread evenly over the
+        node ids in `at`, by default over all relays that are not draining. `offered_mps` replaces both: it gives the
+        messages a second by class id and node id. Classes of single domains are left out.
+        """
         drained = {self.node_id} if self.forwarding.draining else set()
         serving = self._names().keys() - self._leaving()
         relays = sorted(at or serving)

@@ -147,7 +147,7 @@ def _bound(
 ) -> float:
     """Compute the maximum flow in messages a second, with each exit's limit applied to all relays together."""
     open_arcs = [
-        Arc(arc.origin, arc.hop, arc.weight, UNLIMITED_MMPS, arc.classes)
+        Arc(arc.origin, arc.hop, arc.weight, UNLIMITED_MMPS)
         for arc in arcs
         if arc.hop.kind is not HopKind.PEER or arc.hop.name not in no_transit
     ]

@@ -11,7 +11,7 @@ import heapq
 import math
 import random
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
 
 from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeRecord, Snapshot, TakenConnections
@@ -27,7 +27,7 @@ from router.decision import (
     RoutingChanges,
     Transition,
 )
-from router.links.breaker import CLOSED
+from router.links.breaker import CLOSED, Breaker
 from router.links.measured_link import MeasuredLink, build_link
 from router.policy import KEEPS_ANY_FLOOR, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
@@ -64,10 +64,7 @@ Reports = Mapping[NodeId, LinkStatus]
 
 
 class Adjacency:
-    """Holds all links from one node to its next hops.
-
-    Methods return the `RoutingChanges` that the caller must act on.
-    """
+    """Holds all links from one node to its next hops. Methods return changes that the caller must act on."""
 
     def __init__(
         self,
@@ -138,7 +135,7 @@ class Adjacency:
         delivers directly.
         """
         self._classes = {}
-        self._table, self._direct_terms = table, Terms(tuple(sorted(tags)), KEEPS_ANY_FLOOR)
+        self._rules, self._direct_terms = _rules_by_host(table), Terms(tuple(sorted(tags)), KEEPS_ANY_FLOOR)
         direct, wanted = any(rule.direct for rule in table.rules), {exit_hop.hop for exit_hop in exits}
         for link in list(self._links.values()):
             hop = link.hop
@@ -169,28 +166,16 @@ class Adjacency:
         if link is None:
             link = self.add(exit_hop.hop, exit_hop.label, now, window_max=exit_hop.window_max)
             link.began_at = now if begins else link.began_at
-        link.configure(
-            cost=exit_hop.cost,
-            window_max=exit_hop.window_max,
-            terms=self._direct_terms if exit_hop.hop.kind is HopKind.MX else exit_hop.terms,
-            reserve=exit_hop.reserve,
-            share=exit_hop.share,
-        )
+        link.configure(exit_hop, self._direct_terms if exit_hop.hop.kind is HopKind.MX else exit_hop.terms)
         return new
 
     # -- which exist ---------------------------------------------------------------------------------------------------
 
     def all(self) -> Iterable[MeasuredLink]:
-        """Return all links, in no particular order."""
         return self._links.values()
 
     def get(self, hop: Hop) -> MeasuredLink | None:
-        """Return the link to a hop, or None."""
         return self._links.get(hop.id)
-
-    def peer(self, node_id: str) -> MeasuredLink | None:
-        """Return the link to a relay, or None."""
-        return self.get(Hop(HopKind.PEER, node_id))
 
     def add(self, hop: Hop, label: str, now: float, *, window_max: int = DIRECT_WINDOW_MAX) -> MeasuredLink:
         """Create a link to a next hop, as yet without measurements, and return it."""
@@ -216,10 +201,7 @@ class Adjacency:
                 del self._worked_at[next(iter(self._worked_at))]
 
     def meet(self, self_id: NodeId, snapshot: Snapshot, now: float) -> bool:
-        """Add and remove links so that there is one to each other relay in `snapshot`.
-
-        Return True if any was added or removed.
-        """
+        """Keep one link to each other relay in `snapshot`. Return True if any link was added or removed."""
         members = {node.node_id for node in snapshot.nodes}
         peers = [link for link in self.standing.values() if link.hop.kind is HopKind.PEER]
         gone = [link.hop for link in peers if link.hop.name not in members and not link.open_count]
@@ -229,9 +211,8 @@ class Adjacency:
         for node in snapshot.nodes:
             if node.node_id == self_id:
                 continue
-            link = self.peer(node.node_id) or self.add(
-                Hop(HopKind.PEER, node.node_id), node.info.name, now, window_max=self._settings.window_max
-            )
+            hop = Hop(HopKind.PEER, node.node_id)
+            link = self.get(hop) or self.add(hop, node.info.name, now, window_max=self._settings.window_max)
             link.label, link.headroom_permille = node.info.name, node.load.headroom_permille
         return bool(gone) or len(self._links) != before
 
@@ -241,7 +222,7 @@ class Adjacency:
         """Record the outcome of an attempt or a probe. It is ignored if the link no longer exists."""
         link = self._links.get(outcome.hop.id)
         if link is None or outcome.began < link.began_at:
-            return RoutingChanges()
+            return NO_CHANGES
         before = link.breaker.state
         was_first_trial = before is not UP and link.breaker.on_first_trial
         closed_count = len(self._find_closed(link.hop))
@@ -259,32 +240,21 @@ class Adjacency:
 
     def note_session(self, node_id: str, up: bool, now: float) -> RoutingChanges:
         """Record that the gossip session with a peer began or was lost."""
-        link = self.peer(node_id)
-        if link is None:
-            return RoutingChanges()
-        before = link.breaker.state
-        if up:
+        hop = Hop(HopKind.PEER, node_id)
+        if not up:
+            return self.order(hop, Breaker.lose, "gossip session lost", now)
+        if (link := self.get(hop)) is not None:
             link.breaker.pause.length_s = 0.0
-            reason = link.breaker.regain("gossip session is up", now)
-        else:
-            reason = link.breaker.lose("gossip session lost", now)
-        return _changes(self._note(link, before, reason, now))
+        return self.order(hop, Breaker.regain, "gossip session is up", now)
 
-    def drain(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
-        """Start no new transactions on a link that an operator drains. Transactions in flight continue."""
+    def order(
+        self, hop: Hop, change: Callable[[Breaker, str, float], str | None], reason: str, now: float
+    ) -> RoutingChanges:
+        """Change the state of a link without an attempt. `change` is a method such as `Breaker.drain`."""
         link = self._links.get(hop.id)
         if link is None:
-            return RoutingChanges()
-        before = link.breaker.state
-        return _changes(self._note(link, before, link.breaker.drain(reason, now), now))
-
-    def undrain(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
-        """End the operator's drain of a link. The link is tested before it gets its full load again."""
-        link = self._links.get(hop.id)
-        if link is None:
-            return RoutingChanges()
-        before = link.breaker.state
-        return _changes(self._note(link, before, link.breaker.undrain(reason, now), now))
+            return NO_CHANGES
+        return _changes(self._note(link, link.breaker.state, change(link.breaker, reason, now), now))
 
     def hear_reports(self, others: Sequence[NodeRecord], now: float) -> tuple[Transition, ...]:
         """Read what other relays report about this node's exits.
@@ -345,10 +315,7 @@ class Adjacency:
         return bool(link.inflight) or link.probing or state is HopState.UNKNOWN or state in ON_TRIAL
 
     def use(self, link: MeasuredLink) -> None:
-        """Include a link in the periodic checks for due probes and stalls, because it is carrying mail or being tested.
-
-        Links to MX hosts are ignored.
-        """
+        """Check a link for due probes and stalls while it carries mail or is tested, unless it leads to MX hosts."""
         if link.hop.kind is not MX:
             self._active.add(link)
 
@@ -360,10 +327,7 @@ class Adjacency:
         self._pipelining = set(round_trips_s)
 
     def _drifted(self, now: float) -> bool:
-        """Return True if measurements have drifted from the advertised ones.
-
-        This is checked every `DRIFT_S` at most.
-        """
+        """Return True if measurements have drifted from the advertised ones. They are compared only now and then."""
         if now - self._drift_at < max(DRIFT_S, PER_LINK_S * len(self.standing)):
             return False
         self._drift_at = now
@@ -490,20 +454,13 @@ class Adjacency:
         return link.exit and idle_s >= self._settings.probe_interval_s
 
     def _classes_of(self, link: MeasuredLink) -> tuple[str, ...]:
-        """Return the classes that a link serves. The result is cached until the configuration changes."""
+        """Return the classes whose policies allow a link. A smart host's size limit is advertised separately."""
         if link.hop.kind is not HopKind.SMART_HOST:
             return (link.hop.id,) if link.exit else ()
-        found = self._classes.get(link.hop)
-        if found is None:
-            if not self._classes:
-                self._serving = _rules_by_host(self._table)
-            found = self._classes[link.hop] = self._find_classes(link)
-        return found
-
-    def _find_classes(self, link: MeasuredLink) -> tuple[str, ...]:
-        """Return the classes whose policies allow a smart host. Its size limit is advertised separately."""
-        serving = self._serving.get(link.hop.name, ())
-        return tuple(sorted(rule.name for rule in serving if rule.policy.refuse_exit(link.terms) is None))
+        if link.hop not in self._classes:
+            allowed = (it for it in self._rules.get(link.hop.name, ()) if it.policy.refuse_exit(link.terms) is None)
+            self._classes[link.hop] = tuple(sorted(rule.name for rule in allowed))
+        return self._classes[link.hop]
 
 
 def _find_last_used(links: Iterable[MeasuredLink]) -> list[MeasuredLink]:

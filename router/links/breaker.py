@@ -21,7 +21,7 @@ import math
 import random
 from dataclasses import dataclass, field
 
-from router.decision import ACCEPTED, HALF_OPEN, UP, HopState, OutcomeKind
+from router.decision import ACCEPTED, HALF_OPEN, UP, HopKind, HopState, OutcomeKind
 from router.pause import Pause
 from router.settings import RouterSettings
 
@@ -67,8 +67,8 @@ class Breaker:
 
     settings: RouterSettings
     rng: random.Random
+    hop_kind: HopKind
     state: HopState = HopState.UNKNOWN
-    since: float = 0.0
     reason: str = ""
     """Why the link is in this state, for display."""
     failures: int = 0
@@ -81,21 +81,9 @@ class Breaker:
     closed_as: HopState = HopState.DOWN
     fault: str = ""
     """Why the link went out of use, as DOWN or REFUSING (`closed_as`). It stays during retries, until one succeeds."""
-    exit: bool = False
-    """Whether the hop is outside of the cluster.
-
-    Such a host refuses sessions on purpose, whereas a peer's refusal counts as an ordinary failure.
-    """
-    refused_pauses_s: tuple[float, float] = (1.0, 3.0)
-    """The first and the longest pause, in seconds, before retrying a host that refuses sessions."""
     succeeded_at: float = -math.inf
     trial_at: float = -math.inf
     """When the link was last retried after being out of use."""
-    pause_max_s: float = math.inf
-    """The longest pause before this link is retried after a failure.
-
-    It applies only if the general setting is longer.
-    """
     pause_min_s: float = 0.0
     """The shortest pause before the link is retried.
 
@@ -132,7 +120,7 @@ class Breaker:
         if message and message == self.failed_message and self.state is not HALF_OPEN and kind in ITS_OWN_FAULT:
             return None
         self.failed_message = message
-        if self.exit and kind in REFUSED:
+        if kind in REFUSED and self.hop_kind is not HopKind.PEER:  # only exits refuse sessions on purpose
             return self._refuse(kind, reason or kind.value, now)
         return self._fail(kind, reason or kind.value, now)
 
@@ -145,7 +133,7 @@ class Breaker:
         if self.state not in (HopState.UP, HopState.UNKNOWN):
             return None
         self.failures = max(self.failures, self.settings.suspect_after)
-        return self._enter(HopState.SUSPECT, reason, now)
+        return self._enter(HopState.SUSPECT, reason)
 
     def lose(self, reason: str, now: float) -> str | None:
         """Mark the link as down at once, because the gossip session with the peer was lost."""
@@ -157,7 +145,7 @@ class Breaker:
 
     def drain(self, reason: str, now: float) -> str | None:
         """Take the link out of use on the operator's order. Transactions in flight continue."""
-        return None if self.state is HopState.DRAINING else self._enter(HopState.DRAINING, reason, now)
+        return None if self.state is HopState.DRAINING else self._enter(HopState.DRAINING, reason)
 
     def undrain(self, reason: str, now: float) -> str | None:
         """End the operator's drain, and put the link in the half-open state, in which it is tested before full use."""
@@ -202,9 +190,9 @@ class Breaker:
             return None
         match self.state:
             case HopState.UNKNOWN:
-                return self._enter(HopState.UP, "first success", now)
+                return self._enter(HopState.UP, "first success")
             case HopState.SUSPECT:
-                return self._enter(HopState.UP, "it answers again", now)
+                return self._enter(HopState.UP, "it answers again")
             case HopState.DOWN | HopState.REFUSING:
                 return self._try("an attempt from before it went down succeeded", now)
             case HopState.HALF_OPEN:
@@ -217,7 +205,7 @@ class Breaker:
         if self.successes < self.settings.trial_successes:
             return None
         self.pause, self.stable_at = Pause(), now + FLAP_STABLE_S
-        return self._enter(HopState.UP, f"{self.successes} successes on trial", now)
+        return self._enter(HopState.UP, f"{self.successes} successes on trial")
 
     def _fail(self, kind: OutcomeKind, reason: str, now: float) -> str | None:
         self.failures += 1
@@ -226,7 +214,7 @@ class Breaker:
         if self._is_unlikely(self.settings.down_after, DOWN_CHANCE):
             return self._go_down(f"{self.failures} failures in a row, the last: {reason}", now)
         if self.state is not HopState.SUSPECT and self._is_unlikely(self.settings.suspect_after, SUSPECT_CHANCE):
-            return self._enter(HopState.SUSPECT, f"{self.failures} failures in a row, the last: {reason}", now)
+            return self._enter(HopState.SUSPECT, f"{self.failures} failures in a row, the last: {reason}")
         return None
 
     def _refuse(self, kind: OutcomeKind, reason: str, now: float) -> str | None:
@@ -242,7 +230,12 @@ class Breaker:
         if taking and not login:
             return None
         settings = self.settings
-        pauses = (settings.login_first_s, settings.login_max_s) if login else self.refused_pauses_s
+        if login:
+            pauses = settings.login_first_s, settings.login_max_s
+        elif self.hop_kind is HopKind.MX:
+            pauses = settings.refused_domain_first_s, settings.refused_domain_max_s
+        else:
+            pauses = settings.refused_first_s, settings.refused_max_s
         return self._close(HopState.REFUSING, reason, now, *pauses)
 
     def _is_unlikely(self, least: int, chance: float) -> bool:
@@ -252,9 +245,8 @@ class Breaker:
 
     def _go_down(self, reason: str, now: float) -> str:
         settings = self.settings
-        return self._close(
-            HopState.DOWN, reason, now, settings.retry_first_s, min(settings.retry_max_s, self.pause_max_s)
-        )
+        longest_s = settings.retry_smart_host_max_s if self.hop_kind is HopKind.SMART_HOST else math.inf
+        return self._close(HopState.DOWN, reason, now, settings.retry_first_s, min(settings.retry_max_s, longest_s))
 
     def _close(self, state: HopState, reason: str, now: float, first_s: float, longest_s: float) -> str:
         """Take the link out of use and schedule its retry.
@@ -270,13 +262,13 @@ class Breaker:
         jitter = 1 + settings.retry_jitter * (self.rng.random() * 2 - 1)
         self.pause.until = max(now, since + self.pause.length_s * jitter)
         self.fault = reason
-        return self._enter(state, reason, now)
+        return self._enter(state, reason)
 
     def _try(self, reason: str, now: float) -> str:
         self.failures = self.successes = 0
         self.trial_at = now
-        return self._enter(HopState.HALF_OPEN, reason, now)
+        return self._enter(HopState.HALF_OPEN, reason)
 
-    def _enter(self, state: HopState, reason: str, now: float) -> str:
-        self.state, self.since, self.reason = state, now, reason
+    def _enter(self, state: HopState, reason: str) -> str:
+        self.state, self.reason = state, reason
         return reason

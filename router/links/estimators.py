@@ -167,9 +167,7 @@ class Capacity:
         self.full, self.full_since = full, now
 
     def proven(self, now: float) -> bool:
-        """Return True if the capacity is measured rather than assumed, because the link was fully used within the last
-        `PROOF_KEPT_S`.
-        """
+        """Return True if the capacity is measured and not assumed, because the link was full within `PROOF_KEPT_S`."""
         self._learn(now)
         return self.known
 

@@ -16,6 +16,7 @@ from router.decision import (
     TLS_FAILED,
     UP,
     AttemptOutcome,
+    ExitHop,
     Hop,
     HopKind,
     HopState,
@@ -120,14 +121,10 @@ class Deferrals:
 
 @dataclass(slots=True, eq=False)
 class MeasuredLink:
-    """The link from this node to one next hop.
-
-    It measures the hop, and decides how many more messages may be sent to it now.
-    """
+    """The link from this node to one next hop. It measures the hop, and decides how much more mail it may get now."""
 
     hop: Hop
     label: str
-    cost: int
     settings: RouterSettings
     breaker: Breaker
     window: CongestionWindow
@@ -172,16 +169,14 @@ class MeasuredLink:
     """When the last check began. A *check* is a probe of an idle peer that is up, and only looks for a failure."""
     checking: bool = False
     headroom_permille: int = HEADROOM_FULL
-    """The room for more mail that the peer advertises, in thousandths.
-
-    Only this share of the link's slots may be used.
-    """
+    """The room for more mail that the peer advertises, in thousandths. Only this share of the slots may be used."""
     defers: bool = False
     """Whether the last failed attempt was deferred by the host, which another relay's link to it would not avoid."""
     deferrals: Deferrals | None = None
     is_insecure: bool = False
     """Whether the last attempt failed because the hop did not meet the TLS policy."""
     probing: bool = False
+    cost: int = 0
     terms: Terms = NO_TERMS
     reserve: float = 0.0
     """The fraction by which the operator has lowered the link's weight in its tier, and its advertised capacity."""
@@ -200,10 +195,7 @@ class MeasuredLink:
     advertised_mps: float = 0.0
     advertised_latency_s: float = 0.0
     began_at: float = -math.inf
-    """When a reload made this link's name refer to a different server.
-
-    The results of attempts that began earlier are ignored.
-    """
+    """When a reload made this link's name refer to a different server. Attempts from before then are ignored."""
 
     @property
     def usable(self) -> bool:
@@ -293,8 +285,9 @@ class MeasuredLink:
         or flapping link. `repeat` is for a message that the peer may already have: it may be sent even if the peer
         advertises no room.
         """
-        breaker = self.breaker
-        size = self.window.size if self.headroom_permille >= HEADROOM_FULL or repeat else self._shrunk()
+        breaker, size = self.breaker, self.window.size
+        if self.headroom_permille < HEADROOM_FULL and not repeat:
+            size = math.ceil(size * self.headroom_permille / HEADROOM_FULL)
         if self.limiter is not None:
             size = min(size, self.inflight + self.limiter.free_slots(now))
         if self.stranded:
@@ -303,13 +296,6 @@ class MeasuredLink:
             return size + self.extra_slots - self.inflight
         trial = self.probing and breaker.state is HopState.HALF_OPEN
         return min(size, breaker.slots(size, now, panic=panic)) - self.inflight - trial
-
-    def _shrunk(self) -> int:
-        """Return the allowed number of simultaneous transactions, scaled down by the room that the peer advertises.
-
-        The result is 0 if the peer has no room for more mail.
-        """
-        return math.ceil(self.window.size * self.headroom_permille / HEADROOM_FULL)
 
     def capacity_mps(self, now: float) -> float:
         """Return the estimated messages a second that the hop can take, within its configured and learned limits."""
@@ -417,10 +403,10 @@ class MeasuredLink:
         """Return the number of recently sent messages, in which older ones count less."""
         return self.sent * exp((self.sent_at - now) / SENT_DECAY_S) if now > self.sent_at else self.sent
 
-    def configure(self, *, cost: int, window_max: int, terms: Terms, reserve: float, share: float = 0.0) -> None:
+    def configure(self, exit_hop: ExitHop, terms: Terms) -> None:
         """Apply the operator's settings; measurements are kept."""
-        self.cost, self.terms, self.reserve, self.share = cost, terms, reserve, share
-        self.limit_window(window_max)
+        self.cost, self.terms, self.reserve, self.share = exit_hop.cost, terms, exit_hop.reserve, exit_hop.share
+        self.limit_window(exit_hop.window_max)
         self.planned_until = -math.inf
 
     def limit_window(self, size_max: int) -> None:
@@ -621,23 +607,11 @@ def _is_own_deferral(reading: Reading | None) -> bool:
 
 
 def build_link(
-    hop: Hop, label: str, *, cost: int = 0, window_max: int, settings: RouterSettings, rng: random.Random, now: float
+    hop: Hop, label: str, *, window_max: int, settings: RouterSettings, rng: random.Random, now: float
 ) -> MeasuredLink:
     """Create a link without measurements."""
     first = settings.window_first_smart_host if hop.kind is HopKind.SMART_HOST else settings.window_first
     window = CongestionWindow(min(first, window_max), window_max, settings.queued, settings.latency_floor_s)
-    pause_max_s = settings.retry_smart_host_max_s if hop.kind is HopKind.SMART_HOST else settings.retry_max_s
-    refused = (settings.refused_first_s, settings.refused_max_s)
-    if hop.kind is HopKind.MX:
-        refused = (settings.refused_domain_first_s, settings.refused_domain_max_s)
-    breaker = Breaker(
-        settings,
-        rng,
-        since=now,
-        pause_max_s=pause_max_s,
-        exit=hop.kind is not HopKind.PEER,
-        refused_pauses_s=refused,
-    )
-    link = MeasuredLink(hop, label, cost, settings, breaker, window, StallWatch(settings))
+    link = MeasuredLink(hop, label, settings, Breaker(settings, rng, hop.kind), window, StallWatch(settings))
     link.availability.since = link.reliability.since = link.capacity.bin_began = link.used_at = now
     return link

@@ -60,8 +60,6 @@ class Arc:
     weight: float
     """The link's length for shortest paths: the expected attempts per delivery, plus its `distance`."""
     capacity_mmps: int
-    classes: tuple[str, ...]
-    """The ids of the destination classes that may leave by this link if it leads to an exit. It is empty for a peer."""
     sustained_mmps: int = 0
     """The rate that the link was seen to sustain, in thousandths of a message per second, or 0 if not measured yet."""
     distance: float = 0.0
@@ -176,7 +174,7 @@ class Topology:
             if old is not None and not same_use:
                 self.filled.add(relay)
             weight = weight_of(link)
-            measured = weight, link.capacity_mmps, link.classes, link.sustained_mmps, link.distance, is_full
+            measured = weight, link.capacity_mmps, link.sustained_mmps, link.distance, is_full
             arc = Arc(relay, hop, *measured, link.cost, link.share_ppm / 1e6)
             graph.add_edge(
                 relay,
@@ -215,9 +213,7 @@ class Topology:
     # -- policies ------------------------------------------------------------------------------------------------------
 
     def closed_to(self, policy: RoutePolicy = ANY_WAY) -> frozenset[str]:
-        """Return the node ids of the relays to which other relays may not forward mail that has the route policy
-        `policy`.
-        """
+        """Return the node ids of the relays to which other relays may not forward mail with this policy."""
         busy = self._refusing_transit
         return busy.union(self.refused_relays(policy)) if policy.judges_relays else busy
 
@@ -354,7 +350,6 @@ def measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) -> list
             link.hop,
             link.weight(now),
             round(1000 * link.effective_capacity(now)),
-            (),
             round(1000 * link.capacity.sustained(now)),
             link.distance,
             link.is_full(now),
@@ -383,10 +378,7 @@ def vertex_of(hop: Hop) -> str:
 
 
 def is_exit(vertex: str) -> bool:
-    """Return True if a graph vertex is an exit and not a relay.
-
-    Hop ids of exits contain a colon, and node ids do not.
-    """
+    """Return True if a graph vertex is an exit. Hop ids of exits contain a colon, and node ids do not."""
     return ":" in vertex
 
 

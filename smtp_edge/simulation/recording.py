@@ -6,7 +6,7 @@
     replay(lines)                   # repeats the calls on a new engine, and returns the results that differ
 
 The results of an engine depend only on its settings, its seed and the calls that it gets, including their `now`.
-Queries (`rows`, `explain`, `what_if`) are recorded too, because the first query for a destination class changes the
+Queries (`row`, `decide`) are recorded too, because the first query for a destination class changes the
 engine's state. This module does no I/O.
 """
 
@@ -35,7 +35,7 @@ from router.waiting import Obstacle
 TOLD = (
     "apply", "peer_session", "set_backlog", "note_arrivals", "ensure_class", "pick", "decide", "begin",
     "burst", "record", "record_accepted", "on_timer", "probes_due", "links", "load", "row",
-    "rows", "drain_hop", "undrain_hop", "pin", "unpin", "set_aside", "reconfigure",
+    "drain_hop", "undrain_hop", "pin", "unpin", "set_aside", "reconfigure",
     "note_pipelining", "set_wall_clock", "restore_connections", "tell_room", "note_errand",
     "begin_trial", "note_refused", "note_accepted",
     "configure_sites", "take_lookups", "locate", "next_turn",

@@ -228,7 +228,7 @@ class Topology:
     def _build_arc(self, prefix: str, here: str, there: str) -> Arc:
         link = self.link(here, there)
         hop = self.hosts[there].hop if there in self.hosts else Hop(HopKind.PEER, prefix + there)
-        return Arc(NodeId(prefix + here), hop, 1.0, _mmps(link.capacity_mps * link.speed * (1 - link.loss)), ())
+        return Arc(NodeId(prefix + here), hop, 1.0, _mmps(link.capacity_mps * link.speed * (1 - link.loss)))
 
     def _find_capacity(self, name: str) -> int:
         host = self.hosts[name]

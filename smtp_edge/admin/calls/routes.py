@@ -109,7 +109,7 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
     except HypothesisError as error:
         raise CallError(str(error), INVALID_ARGUMENT) from error
     offered = read_load(snapshot, at) if request.current_load and not request.load_mps else {}
-    forecast = node.engine.what_if(
+    forecast = node.engine.explanations.what_if(
         hypothesis, node.context.now(), load_mps=request.load_mps or None, at=at, offered_mps=offered or None
     )
     answers = await asyncio.to_thread(forecast)

@@ -79,7 +79,7 @@ class MeshRouter(Sink):
         if choice[0] is not None:
             count = min(count, engine.burst(choice[0], choice[1], query, now)) if count > 1 and not by_sender else 1
             return _route_to(choice[0].id), count
-        if engine.is_too_large(delivery.class_id):
+        if engine.views.find_class(delivery.class_id).too_large:
             return Unreachable(TOO_LARGE, for_good=True, status=TOO_LARGE_STATUS), 1
         by_size = choice[1].reason is WaitReason.OVER_QUOTA and len(delivery.recipients) > 1
         return Obstructed.by(choice[1], whole_class=not (by_sender or by_size)), 1

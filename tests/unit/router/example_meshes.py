@@ -22,6 +22,7 @@ from router.decision import (
     OutcomeKind,
     Room,
     RouteQuery,
+    RouteRow,
     RoutingChanges,
     Transition,
 )
@@ -162,7 +163,7 @@ class World:
 
     def slots_taken(self) -> int:
         """As the engines see it."""
-        rows = [row for engine in self.engines for row in engine.rows(self.now)]
+        rows = [row for engine in self.engines for row in list_rows(engine, self.now)]
         return sum(candidate.inflight for row in rows for candidate in row.decision.candidates)
 
     # -- inner workings ------------------------------------------------------------------------------------------------
@@ -277,3 +278,8 @@ def refuse(
     for number in range(2):
         refusal = Refusal(f"m{number}", "ann@example.org", Reading(about, Stage.MAIL, True), "550 no", now)
         engine.note_refused(host(name), class_id, refusal, now)
+
+
+def list_rows(engine: RoutingEngine, now: float) -> list[RouteRow]:
+    """Return the whole routing table."""
+    return [engine.row(class_id, now) for class_id in engine.class_ids]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from gossip.linkstate import ClassLoad, LinkStatus, Load, NodeRecord, Snapshot
 from router.decision import AttemptOutcome, CandidateVerdict, Decision, Hop, HopState, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
-from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, peer, record
+from tests.unit.router.example_meshes import CLASS, build_engine, host, link, list_rows, node_id, peer, record
 
 
 def verdicts(decision: Decision) -> dict[str, CandidateVerdict]:
@@ -214,7 +214,7 @@ def test_a_node_without_direct_delivery_uses_a_peer_that_has_it() -> None:
 
 def test_rows_name_every_class_and_the_view() -> None:
     engine = with_peers(record(2, [link(host("a"))]))
-    (row,) = engine.rows(0.0)
+    (row,) = list_rows(engine, 0.0)
     assert (row.class_id, row.exits, row.decision.view) == (CLASS, ("host:a",), "root")
     assert {candidate.hop for candidate in row.decision.candidates} == {host("a"), peer(2)}
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from router.decision import HopState, OutcomeKind
+from router.decision import HopKind, HopState, OutcomeKind
 from router.links.breaker import Breaker
 from router.links.estimators import Availability, Capacity, Delay, Latency, Reliability
 from router.settings import RouterSettings
@@ -17,7 +17,7 @@ OK, REFUSED, LATER = OutcomeKind.ACCEPTED, OutcomeKind.CONNECT_FAILED, OutcomeKi
 
 
 def build_breaker() -> Breaker:
-    return Breaker(RouterSettings(), random.Random(1))
+    return Breaker(RouterSettings(), random.Random(1), HopKind.PEER)
 
 
 def test_availability_fades_with_the_time_down() -> None:
@@ -162,7 +162,7 @@ def test_pauses_double_up_to_their_bound() -> None:
 
 
 def build_exit() -> Breaker:
-    return Breaker(RouterSettings(), random.Random(1), exit=True, refused_pauses_s=(5, 45))
+    return Breaker(RouterSettings(), random.Random(1), HopKind.SMART_HOST)
 
 
 def test_an_exit_that_refuses_sessions_is_asked_ever_more_rarely() -> None:

@@ -25,7 +25,7 @@ def arcs_of(topology: Topology, wanted: DestinationClass) -> list[Arc]:
 
 
 def arc(origin: str, hop: str, weight: float = 1, capacity_mmps: int = 10_000) -> Arc:
-    return Arc(origin, Hop.parse(hop), weight, capacity_mmps, (CLASS,) if hop.startswith("host") else ())
+    return Arc(origin, Hop.parse(hop), weight, capacity_mmps)
 
 
 CHAIN = [arc("r", "peer:s"), arc("s", "host:a", 2), arc("s", "peer:r"), arc("t", "peer:r")]
@@ -176,9 +176,9 @@ def test_a_link_that_never_works_has_a_finite_weight() -> None:
 
 def test_the_joint_bound_shares_exits_among_relays() -> None:
     arcs = [
-        Arc("a", Hop(HopKind.SMART_HOST, "s"), 1.0, 50_000, ()),
-        Arc("b", Hop(HopKind.SMART_HOST, "s"), 1.0, 50_000, ()),
-        Arc("c", Hop(HopKind.PEER, "b"), 1.0, 10_000, ()),
+        Arc("a", Hop(HopKind.SMART_HOST, "s"), 1.0, 50_000),
+        Arc("b", Hop(HopKind.SMART_HOST, "s"), 1.0, 50_000),
+        Arc("c", Hop(HopKind.PEER, "b"), 1.0, 10_000),
     ]
     assert compute_joint_bound(arcs, ["a", "b"], {"host:s": 70_000}) == 70_000
     assert compute_joint_bound(arcs, ["a", "b"], {}) == 100_000

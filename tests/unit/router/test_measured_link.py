@@ -22,9 +22,7 @@ OK, REFUSED, TIMEOUT = OutcomeKind.ACCEPTED, OutcomeKind.CONNECT_FAILED, Outcome
 
 
 def build(hop: Hop = A, window_max: int = 20) -> MeasuredLink:
-    return build_link(
-        hop, hop.name, cost=0, window_max=window_max, settings=RouterSettings(), rng=random.Random(1), now=0.0
-    )
+    return build_link(hop, hop.name, window_max=window_max, settings=RouterSettings(), rng=random.Random(1), now=0.0)
 
 
 def end(

@@ -244,15 +244,15 @@ def test_what_if_bound_and_paths_keep_to_the_pin() -> None:
     engine = build_engine(1, ("a", "b"))
     engine.pin(CLASS, host("b"), 50.0, 0.0)
     assert engine.explain(RouteQuery(CLASS), 0.0)().paths == ("r1 -> host:b",)
-    (answer,) = engine.what_if(Hypothesis(), 0.0, load_mps=5)()
+    (answer,) = engine.explanations.what_if(Hypothesis(), 0.0, load_mps=5)()
     assert [item.hop for item in answer.now.exits] == [host("b")]
-    (answer,) = engine.what_if(Hypothesis(exits_down=frozenset({host("b")})), 0.0, load_mps=5)()
+    (answer,) = engine.explanations.what_if(Hypothesis(exits_down=frozenset({host("b")})), 0.0, load_mps=5)()
     assert answer.then.stranded == (node_id(1),)
 
 
 def test_a_relay_that_drains_gets_no_load_in_what_if() -> None:
     engine = draining(2)
-    (answer,) = engine.what_if(Hypothesis(relays_down=frozenset({node_id(2)})), 0.0, load_mps=5)()
+    (answer,) = engine.explanations.what_if(Hypothesis(relays_down=frozenset({node_id(2)})), 0.0, load_mps=5)()
     assert (answer.now.delivered_mps, answer.then.offered_mps, answer.then.delivered_mps) == (5, 5, 0)
 
 

@@ -199,7 +199,9 @@ def test_bound_and_what_if_keep_to_the_policy() -> None:
     meet(engine, relay(2, "a", EU), relay(3, "b", US, ("eu",)))
     explanation = engine.explain(RouteQuery(CLASS), 0.0)()
     assert explanation.paths == ("r1 -> host:a",)
-    (answer,) = engine.what_if(Hypothesis(exits_down=frozenset({host("a")})), 0.0, load_mps=10, at=[node_id(1)])()
+    (answer,) = engine.explanations.what_if(
+        Hypothesis(exits_down=frozenset({host("a")})), 0.0, load_mps=10, at=[node_id(1)]
+    )()
     assert {item.hop for item in answer.now.exits} == {host("a")}
     assert answer.then.delivered_mps == 0
     assert answer.then.stranded == (node_id(1),)
@@ -326,8 +328,8 @@ def test_large_mail_goes_where_it_fits_also_through_other_relays() -> None:
         CandidateVerdict.POLICY,
         f"size above {MIB} bytes: it takes at most {MIB}",
     )
-    assert engine.is_too_large(huge)
-    assert not engine.is_too_large(large)
+    assert engine.views.find_class(huge).too_large
+    assert not engine.views.find_class(large).too_large
 
 
 def test_mail_stored_under_a_limit_that_is_no_more_still_finds_its_way() -> None:

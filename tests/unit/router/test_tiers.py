@@ -209,9 +209,9 @@ def test_the_graph_and_the_ranking_prefer_the_cheaper_host():
 )
 def test_a_forecast_follows_shares_and_tiers(load, down, delivered):
     arcs = [
-        Arc("r", A, 1, 10_000, ()),
-        Arc("r", B, 1, 10_000, (), cost=10),
-        Arc("r", C, 1, 10_000, (), cost=BACKUP_COST, share=0.1),
+        Arc("r", A, 1, 10_000),
+        Arc("r", B, 1, 10_000, cost=10),
+        Arc("r", C, 1, 10_000, cost=BACKUP_COST, share=0.1),
     ]
     exits = forecast(arcs, {"r": load}, Hypothesis(exits_down=frozenset(down))).exits
     assert [item.delivered_mps for item in exits] == pytest.approx(delivered)

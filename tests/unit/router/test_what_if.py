@@ -19,7 +19,7 @@ def host(name: str) -> Hop:
 
 
 def arc(origin: str, hop: Hop, mps: float = 0) -> Arc:
-    return Arc(origin, hop, 1.0, round(1000 * mps), ())
+    return Arc(origin, hop, 1.0, round(1000 * mps))
 
 
 def mesh(*relays: str) -> list[Arc]:

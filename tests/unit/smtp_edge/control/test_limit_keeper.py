@@ -14,11 +14,11 @@ from structlog.testing import capture_logs
 from gossip.linkstate import LimitUse
 from router.decision import AttemptOutcome, ExitHop, OutcomeKind, RouteQuery
 from router.limits.limit import parse_limit
+from router.reading import About, Reading, Stage
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.control.limit_keeper import LimitKeeper
 from smtp_edge.core.send.transaction.result import find_recipients_max
 from smtp_edge.reply import Reply
-from router.reading import About, Reading, Stage
 from tests.unit.router.example_meshes import CLASS, host
 from tests.unit.router.limits.test_cluster import hear, send_to, throttle
 from tests.unit.router.test_backups_and_rates import build

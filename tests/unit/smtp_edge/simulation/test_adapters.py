@@ -25,6 +25,7 @@ from smtp_edge.simulation import GossipWorld, SimulatedGossip, WorldClock, run
 from smtp_edge.simulation.machine.loop import NothingDueError
 from smtp_edge.sinks.engine.chain import SinkChain
 from smtp_edge.sinks.engine.reports import Reports
+from tests.unit.router.example_meshes import list_rows
 
 EXIT = Hop(HopKind.SMART_HOST, "s1")
 
@@ -155,7 +156,7 @@ class Relay:
 
     def peer_state(self, other: NodeId) -> HopState | None:
         """The engine's edge to a peer."""
-        rows = self.engine.rows(self.clock.now())
+        rows = list_rows(self.engine, self.clock.now())
         found = [item for row in rows for item in row.decision.candidates if item.hop.name == other]
         return found[0].state if found else None
 

@@ -39,7 +39,7 @@ def mesh() -> Iterator[Mesh]:
 
 def ask(mesh: Mesh, hypothesis: Hypothesis) -> WhatIfAnswer:
     asked = mesh.relays["a"]
-    (answer,) = asked.engine.what_if(hypothesis, asked.now(), load_mps=sum(LOAD.values()))()
+    (answer,) = asked.engine.explanations.what_if(hypothesis, asked.now(), load_mps=sum(LOAD.values()))()
     return answer
 
 
@@ -86,7 +86,7 @@ def test_the_clients_of_a_relay_that_dies_turn_to_the_others(load_mps: float) ->
                 mesh.load(name, load_mps / 6, since=BUSY_S, fallback=list(others), even=True)
         mesh.run(BUSY_S)
         asked, hypothesis = mesh.relays["a"], Hypothesis(relays_down=frozenset({mesh.relays["b"].node_id}))
-        (answer,) = asked.engine.what_if(hypothesis, asked.now(), load_mps=load_mps)()
+        (answer,) = asked.engine.explanations.what_if(hypothesis, asked.now(), load_mps=load_mps)()
         mesh.kill("b")
         mesh.run(END_S - mesh.now)
         assert answer.then.offered_mps == pytest.approx(load_mps)
