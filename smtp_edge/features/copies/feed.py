@@ -227,7 +227,8 @@ class Feed:
         if question.queue == self.record.queue:
             mark = decode_mark(question.mark)
             answer.restored = bool(mark and self._lineage and not descends_from(self._lineage, mark))
-            if question.unreported or (answer.restored and self._owner.surveying):
+            has_former_id = question.owner != self._cluster.node_id
+            if question.unreported or has_former_id or (answer.restored and self._owner.surveying):
                 self._owner.suspect(keeper)
             answer.unsettled = self.asks or (bool(self._owner.keepers) and not self._owner.whole)
         # Old copies are better than none, so they stay until another relay has new ones.

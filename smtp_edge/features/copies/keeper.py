@@ -47,6 +47,7 @@ from smtp_edge.features.copies.states import (
     Verdict,
     Vote,
     find_sure_until,
+    is_away,
     is_dead,
     judge_orphans,
 )
@@ -280,7 +281,8 @@ class Keeper:
     async def _open(self, owner: NodeId, opening: pb.Opening) -> tuple[_Shelf, list[tuple[str, int]]]:
         """Begin a session in which `owner` sends copies, after waiting for any takeover of its mail to finish.
 
-        Returns the open file, and for each message that was taken over its queue id and its number of takeovers.
+        Returns the open file, and for each message that was taken over its queue id and its number of takeovers. A
+        relay with a new key has a new id, and gets the copies of its queue when the former id is away.
         """
         deadline = _now() + AWAY_S
         while is_dead(self._cluster.standing(), owner):  # the new copies would be taken over at once
@@ -293,12 +295,12 @@ class Keeper:
                 kept = shelf.kept
                 if self._shelves.get(opening.queue) is not shelf:  # it was removed meanwhile
                     continue
-                if kept.state.owner not in ("", owner):
+                if kept.state.owner not in ("", owner) and not is_away(self._cluster.standing(), kept.state.owner):
                     raise RefusedError("the queue is another relay's")
                 shelf.openings += 1
                 await shelf.run(kept.end_session)
                 if kept.is_ahead_of(opening) and await shelf.run(kept.count_copies) > 0:
-                    await self._rescue(shelf)
+                    await self._rescue(shelf, owner)
                     continue
                 if kept.state.phase is KeeperState.TAKING:  # the last step may have reached the queue, but not the file
                     step = _count_adoptions(await shelf.run(kept.read))
@@ -341,12 +343,13 @@ class Keeper:
                 return waiting <= set((await connection.find_transfers(question)).newer)
         return False
 
-    async def _rescue(self, shelf: _Shelf) -> None:
+    async def _rescue(self, shelf: _Shelf, owner: NodeId) -> None:
         """Take over the copies of a relay that was restored from a backup, before its older queue overwrites them.
 
-        Raises RefusedError if the takeover has to wait for answers of other relays.
+        Raises RefusedError if the takeover has to wait for answers of other relays. It needs a majority if `owner` is
+        a new id, because the relay with the former one may only be cut off.
         """
-        verdict = await self._judge_orphans(shelf, abandoned=True)
+        verdict = await self._judge_orphans(shelf, abandoned=owner == shelf.kept.state.owner)
         await self._carry_out(shelf, verdict)
         if verdict in _WAITS_FOR:
             raise RefusedError("the keeper has mail that is newer than this queue, and has to take it over first")

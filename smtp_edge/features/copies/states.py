@@ -220,6 +220,11 @@ class Orphans:
     """True if the copies come from a backup of the keeper. Either relay may have sent the mail since."""
 
 
+def is_away(standing: Standing, node: NodeId) -> bool:
+    """Return True if `node` has been unreachable for `AWAY_S`, even if it was shut down in an orderly way."""
+    return node not in standing.heard_at and standing.away_s.get(node, standing.age_s) >= AWAY_S
+
+
 def is_dead(standing: Standing, node: NodeId) -> bool:
     """Return True if `node` has been unreachable for long enough that its mail may be taken over.
 

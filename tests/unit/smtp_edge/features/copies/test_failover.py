@@ -834,6 +834,71 @@ def test_an_order_to_remove_mail_fails_while_a_stopped_keeper_has_no_successor(b
     assert "has not confirmed" in site.remove_all()
 
 
+# -- a queue under another node id -------------------------------------------------------------------------------------
+
+
+def move_disk(site: Site, source: str, target: str) -> None:
+    """Start the relay `target` with the data directory of `source`, as if `source` had got a new key."""
+    site.start_with(target, site.relays[source].disk.back_up())
+
+
+@pytest.mark.parametrize("away_s", [0, 40], ids=["before a takeover", "after a takeover"])
+def test_a_queue_that_returns_under_a_new_node_id_gets_its_keeper_back(build, away_s) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    (renamed,) = site.others("a", keeper)
+    site.send()
+    site.mesh.stop("a")
+    site.mesh.run(2 + away_s)
+    assert bool(site.waiting(keeper)) == bool(away_s)
+    move_disk(site, "a", renamed)
+    assert site.keeper_of(renamed) == keeper
+    site.mesh.run(40)
+    assert site.deliver() == [1]
+
+
+def test_a_clone_of_a_running_relay_cannot_claim_its_copies(build) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    (clone,) = site.others("a", keeper)
+    site.send()
+    move_disk(site, "a", clone)
+    site.mesh.run(40)
+    assert site.relays[clone].node.copies.status().keeper != keeper
+    assert "a" in site.relays[keeper].node.copies.status().owners
+    assert (len(site.relays[keeper].read_copies()), site.waiting(keeper)) == (site.mesh.accepted, [])
+
+
+def test_an_old_clone_of_a_relay_that_is_cut_off_neither_erases_nor_frees_its_copies(build) -> None:
+    site = build("abcd")
+    keeper = site.keeper_of("a")
+    clone, other = site.others("a", keeper)
+    backup = site.relays["a"].disk.back_up()
+    site.send()
+    site.mesh.partition(["a", other], [keeper, clone])
+    site.start_with(clone, backup)
+    site.mesh.run(20)
+    assert (len(site.relays[keeper].read_copies()), site.waiting(keeper)) == (site.mesh.accepted, [])
+
+
+def test_a_late_keeper_with_a_new_id_doubles_nothing_of_an_owner_with_a_new_id(build, monkeypatch) -> None:
+    site = build("abcde")
+    keeper = site.keeper_of("a")
+    owner, late, witness = site.others("a", keeper)
+    site.send()
+    monkeypatch.setattr(Feed, "_choose", lambda _: None)  # newer copies elsewhere would prevent the takeover
+    for name in ("a", keeper, late):
+        site.mesh.stop(name)
+    site.mesh.run(2)
+    for name in ("a", keeper):
+        site.forget(name, at=witness)
+    move_disk(site, "a", owner)
+    site.mesh.run(10)
+    move_disk(site, keeper, late)
+    site.mesh.run(35)
+    assert len(site.waiting(owner) + site.waiting(late)) == site.mesh.accepted
+
+
 # -- the choice of the keeper ------------------------------------------------------------------------------------------
 
 
