@@ -107,7 +107,6 @@ BEFORE_250 = ("connect", "helo", "auth", "mail", "rcpt", "command", "data")
 AFTER_250 = ("expand", "originate", "route", "depart", "deliver")
 REPORTS = ("outcome", "link", "disconnect")
 EVENTS = BEFORE_250 + AFTER_250 + REPORTS
-PRIORITY_DEFAULT = 24575
 PRIORITY_MAX = 32767
 
 

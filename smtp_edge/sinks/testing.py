@@ -325,10 +325,7 @@ async def route(
 
         request = replace(request, graph_of=lambda _request: copy_read_only(graph))
     binding = Binding(type(sink).__name__, sink, timeout_s=limit_s)
-    answer: Route | Unreachable | Avoid | None = await binding.ask(
-        "route", sink.route(request), (Route, Unreachable, Avoid)
-    )
-    return answer
+    return await binding.ask("route", sink.route(request), (Route, Unreachable, Avoid))
 
 
 async def deliver(

@@ -60,7 +60,7 @@ def is_handler(found: type) -> bool:
 
 
 class HandlerSink(Sink):
-    """An adapter that runs an aiosmtpd handler class as a sink. `begin_session` creates the state for one SMTP session.
+    """An adapter that runs an aiosmtpd handler class as a sink. An SMTP session calls its copy from `begin_session`.
 
     `settings` are the keyword arguments of the handler's constructor, apart from `final_delivery`, `decode_data` and
     `from_cli`. Raises TypeError if the constructor does not accept them, and ValueError for an unsupported handler.
@@ -81,6 +81,8 @@ class HandlerSink(Sink):
         elif self._final_delivery:
             raise ValueError("final_delivery needs a handler with handle_DATA")
         self.events = tuple(events)
+        self._tls: str | None = None
+        self._hello_seen = False
 
     def _take_flag(self, name: str) -> bool:
         """Return the boolean setting `name`, which is meant for this adapter. Raises ValueError for another type.
@@ -117,41 +119,12 @@ class HandlerSink(Sink):
                     "sink.hook_ignored", handler=name, hook=hook, reason="the relay answers this command itself"
                 )
 
-    def begin_session(self) -> HandlerSession:
-        """Return a sink for one SMTP session, which calls the handler with a new aiosmtpd `Session` and `Envelope`."""
-        return HandlerSession(copy.copy(self._server), decode=self._decode_data, calls_data=not self._final_delivery)
-
-    async def deliver(self, delivery: Delivery) -> Reply:
-        """Call `handle_DATA` as the final delivery of a stored message."""
-        return await self.begin_session().deliver(delivery)
-
-    # `Binding.handles` looks for overridden methods. A session's events go to its `HandlerSession` instead.
-
-    async def helo(self, client: Client) -> Verdict | None:
-        """Call the handler's `handle_HELO` or `handle_EHLO` with a new, temporary aiosmtpd session."""
-        return await self.begin_session().helo(client)
-
-    async def mail(self, client: Client, envelope: Envelope) -> Verdict | None:
-        """Call the handler's `handle_MAIL` with a new, temporary aiosmtpd session."""
-        return await self.begin_session().mail(client, envelope)
-
-    async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
-        """Call the handler's `handle_RCPT` with a new, temporary aiosmtpd session."""
-        return await self.begin_session().rcpt(client, envelope, recipient)
-
-    async def data(self, message: Message) -> Verdict | None:
-        """Call the handler's `handle_DATA` with a new, temporary aiosmtpd session."""
-        return await self.begin_session().data(message)
-
-
-class HandlerSession(Sink):
-    """The state that aiosmtpd keeps for one connection, and the calls of the handler's hooks with that state."""
-
-    def __init__(self, server: _Server, *, decode: bool, calls_data: bool) -> None:
-        self._server, self._decode, self._calls_data = server, decode, calls_data
-        self._tls: str | None = None
-        self._hello_seen = False
-        self.begin_transaction()
+    def begin_session(self) -> HandlerSink:
+        """Return a copy of the started sink that has the state which aiosmtpd keeps for one connection."""
+        session = copy.copy(self)
+        session._server = copy.copy(self._server)
+        session.begin_transaction()
+        return session
 
     def begin_transaction(self) -> None:
         """Clear the state of the previous mail transaction.
@@ -223,16 +196,17 @@ class HandlerSession(Sink):
         if sender and self._given_sender not in (None, sender):
             message.set_sender("" if sender == NULL_SENDER else sender)
         self._envelope.mail_from = message.envelope.sender or NULL_SENDER  # an earlier sink may have changed it
-        if not (self._calls_data and hasattr(self._server.event_handler, "handle_DATA")):
+        if self._final_delivery or not hasattr(self._handler_class, "handle_DATA"):
             return None
         return _to_verdict(await self._call_data(b"".join([chunk async for chunk in message.content()])))
 
     async def deliver(self, delivery: Delivery) -> Reply:
-        """Call `handle_DATA` for a stored message. The session knows only the client's address and HELO name."""
+        """Call `handle_DATA` for a stored message, in a session that knows only the client's address and HELO name."""
+        session = self.begin_session()
         address, helo, *_ = *delivery.client.split(), "", ""
-        self._update_transaction(Client(address, helo=helo), delivery.envelope)
-        self._envelope.rcpt_tos = [item.address for item in delivery.envelope.recipients]
-        return await self._call_data(await delivery.read()) or _parse_status(_OK)
+        session._update_transaction(Client(address, helo=helo), delivery.envelope)
+        session._envelope.rcpt_tos = [item.address for item in delivery.envelope.recipients]
+        return await session._call_data(await delivery.read()) or _parse_status(_OK)
 
     def _update_session(self, client: Client, *, set_name: bool = True) -> None:
         """Copy what is known about the client into the `Session`. As in aiosmtpd, STARTTLS begins a new one."""
@@ -260,7 +234,7 @@ class HandlerSession(Sink):
 
     async def _call_data(self, content: bytes) -> Reply | None:
         self._envelope.original_content = content
-        self._envelope.content = content.decode("utf-8", "surrogateescape") if self._decode else content
+        self._envelope.content = content.decode("utf-8", "surrogateescape") if self._decode_data else content
         try:
             return await self._call("DATA")
         finally:

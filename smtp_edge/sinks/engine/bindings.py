@@ -67,10 +67,12 @@ def load_bindings(sections: Sequence[SinkSettings]) -> list[Binding]:
 
     Raises SinkError with the name of the sink and what is wrong with it.
     """
-    names = sink_names(sections)
-    bindings = [
-        _load(number, section, name) for number, (section, name) in enumerate(zip(sections, names, strict=True))
-    ]
+    bindings = []
+    for number, (section, name) in enumerate(zip(sections, sink_names(sections), strict=True)):
+        try:
+            bindings.append(_load(section, name))
+        except (SinkError, RuleError) as error:
+            raise SinkError(f"sink[{number}] ({name}): {error}") from None
     _check_signers(bindings)
     check_sole(bindings)
     return bindings
@@ -129,31 +131,26 @@ def _check_signers(bindings: Sequence[Binding]) -> None:
                 )
 
 
-def _load(number: int, section: SinkSettings, name: str) -> Binding:
-    where = f"sink[{number}] ({name})"
+def _load(section: SinkSettings, name: str) -> Binding:
     try:
         sink = _create(find_class(section.use), section.with_)
     except Exception as error:  # a sink's module and its constructor may raise anything
-        raise SinkError(f"{where}: {describe_error(error)}") from None
+        raise SinkError(describe_error(error)) from None
     bare = Binding(name, sink)
     events = [event for event in EVENTS if bare.handles(event)]
     if not events:
-        raise SinkError(f"{where}: it handles no event; there are: {', '.join(EVENTS)}")
-    _check_commands(where, sink, section, answers="command" in events)
-    try:
-        ruled = [event for event in events if not (sink.own_addresses and event in OWN_ADDRESS_EVENTS)]
-        text, doubt = drop_invisible(section.rule)
-        rule = parse_rule(text, events=ruled)
-    except RuleError as error:
-        raise SinkError(f"{where}: {error}") from None
+        raise SinkError(f"it handles no event; there are: {', '.join(EVENTS)}")
+    _check_commands(sink, section, answers="command" in events)
+    ruled = [event for event in events if not (sink.own_addresses and event in OWN_ADDRESS_EVENTS)]
+    text, doubt = drop_invisible(section.rule)
+    rule = parse_rule(text, events=ruled)
     if doubt:
         sink.setting_warnings = (*sink.setting_warnings, f"its rule has {doubt}; type it again")
     if section.on_failure != TEMPFAIL and not set(events) & set(BEFORE_250):
         raise SinkError(
-            f"{where}: on_failure = {section.on_failure!r} is for sinks before the 250; "
-            "when one after it fails, the mail waits"
+            f"on_failure = {section.on_failure!r} is for sinks before the 250; when one after it fails, the mail waits"
         )
-    timeout_s = _parse_duration(where, section.timeout) if section.timeout else None
+    timeout_s = _parse_duration(section.timeout) if section.timeout else None
     return Binding(name, sink, rule, section.priority, timeout_s, section.on_failure)
 
 
@@ -189,16 +186,15 @@ def _convert_text(factory: type[Sink], given: dict[str, Any], parsed: dict[str, 
     return {name: convert_like(defaults.get(name), value) for name, value in (given | numbers).items()}
 
 
-def _check_commands(where: str, sink: Sink, section: SinkSettings, *, answers: bool) -> None:
+def _check_commands(sink: Sink, section: SinkSettings, *, answers: bool) -> None:
     """Raise SinkError unless a sink's verbs are valid and fit its `command` method and its `on_failure`."""
     if answers is not bool(sink.verbs):
         missing = "handles `command` but has no verbs" if answers else "has verbs but does not handle `command`"
-        raise SinkError(f"{where}: it {missing}")
-    fault = find_fault(sink.verbs)
-    if fault:
-        raise SinkError(f"{where}: {fault}")
+        raise SinkError(f"it {missing}")
+    if fault := find_fault(sink.verbs):
+        raise SinkError(fault)
     if answers and section.on_failure != TEMPFAIL:
-        raise SinkError(f"{where}: on_failure = {section.on_failure!r} means nothing for a command: a failure is 451")
+        raise SinkError(f"on_failure = {section.on_failure!r} means nothing for a command: a failure is 451")
 
 
 def find_class(use: str) -> type[Any]:
@@ -218,10 +214,10 @@ def find_class(use: str) -> type[Any]:
     return found
 
 
-def _parse_duration(where: str, text: str) -> float:
+def _parse_duration(text: str) -> float:
     match = _DURATION.fullmatch(text.strip())
     if match is None:
-        raise SinkError(f"{where}: timeout {text!r} is not a duration like 500ms, 20s or 2m")
+        raise SinkError(f"timeout {text!r} is not a duration like 500ms, 20s or 2m")
     return float(match[1]) * _UNIT_S[match[2]]
 
 

@@ -12,7 +12,7 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar
 
 import structlog
 
@@ -44,6 +44,8 @@ from smtp_edge.sinks.loop_watchdog import steps
 
 log = structlog.get_logger()
 
+T = TypeVar("T")
+
 TIMEOUT_BEFORE_250_S, TIMEOUT_AFTER_250_S = 30.0, 300.0
 SERVER_SHARE = 0.95
 """The part of a sink's time limit that one of its servers may use, so that the server is blamed and not the sink."""
@@ -65,7 +67,7 @@ These events are retried, so one bad message could otherwise disable the sink fo
 OWN_ADDRESS_EVENTS = ("rcpt", "expand")
 """The events at which a sink with `own_addresses` is asked about exactly those."""
 COMPLAINT_S = 10.0
-"""Shortest time between two log lines about a sink that blocks the event loop."""
+"""Shortest time between two log lines about a sink that blocks the event loop, as it may for every message."""
 TEMPFAIL, ACCEPT, QUARANTINE = "tempfail", "accept", "quarantine"
 
 
@@ -124,16 +126,6 @@ class CircuitBreaker:
     """Number of failures in a row."""
     probe_at: float = 0.0
     complained_at: float = -COMPLAINT_S
-
-    def may_complain(self, now: float) -> bool:
-        """Return True if a warning that the sink blocks the event loop may be logged now.
-
-        That is at most once in `COMPLAINT_S`, because such a sink would otherwise cause a warning for every message.
-        """
-        if now - self.complained_at < COMPLAINT_S:
-            return False
-        self.complained_at = now
-        return True
 
     def permits(self, now: float) -> bool:
         """Return True if the sink may be called now. A sink that keeps failing may be called only once in `PROBE_S`."""
@@ -198,7 +190,9 @@ class Binding:
         return self.sink.takes_own_mail or bool(self.rule.recipients)
 
     def _on_blocked(self, took_s: float) -> None:
-        if self.breaker.may_complain(asyncio.get_running_loop().time()):
+        now = asyncio.get_running_loop().time()
+        if now - self.breaker.complained_at >= COMPLAINT_S:
+            self.breaker.complained_at = now
             log.warning("sink.held_loop", sink=self.name, took_s=round(took_s, 3))
 
     def limit_s(self, event: str) -> float:
@@ -206,7 +200,7 @@ class Binding:
         default_s = TIMEOUT_BEFORE_250_S if event in BEFORE_250 else TIMEOUT_AFTER_250_S
         return default_s if self.timeout_s is None else self.timeout_s
 
-    async def ask(self, event: str, question: Awaitable[Any], wanted: type | tuple[type, ...]) -> Any:
+    async def ask(self, event: str, question: Awaitable[T], wanted: type | tuple[type, ...]) -> T:
         """Await `question`, a call of the sink's method for `event`, and return the sink's answer.
 
         Raises SinkFailure if the answer is neither None nor of a `wanted` type, if the sink raises an exception, or if
@@ -281,9 +275,9 @@ class SinkChain:
         """The configured sinks that handle the `expand` event, and so may replace recipients."""
         self.departures = self._by_event["depart"]
         """The configured sinks that may change the envelope with which mail leaves the cluster."""
-        self._rank = rank if len(self._by_event["route"]) > 1 else None
-        """The function that ranks next hops for `route` sinks. None if only the built-in router is asked."""
         routers = self._by_event["route"]
+        self._rank = rank if len(routers) > 1 else None
+        """The function that ranks next hops for `route` sinks. None if only the built-in router is asked."""
         alone = len(routers) == 1 and routers[0].rule is ALWAYS
         self.mesh = routers[0].sink if alone and isinstance(routers[0].sink, MeshRouter) else None
         """The built-in router if it is the only `route` sink and applies to all mail, otherwise None."""
@@ -474,14 +468,11 @@ class SinkChain:
             return RoutingBusy(f"sink {binding.name} is busy", retry_in_s=BUSY_RETRY_S)
         self._questions[key] += 1
         try:
-            answer: Route | Unreachable | Avoid | None = await binding.ask(
-                "route", binding.sink.route(delivery), (Route, Unreachable, Avoid)
-            )
+            return await binding.ask("route", binding.sink.route(delivery), (Route, Unreachable, Avoid))
         finally:
             self._questions[key] -= 1
             if not self._questions[key]:
                 del self._questions[key]
-        return answer
 
 
 def _is_failure(error: BaseException) -> bool:

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 
 from smtp_edge.envelope import Client
 from smtp_edge.reply import LOCAL_ERROR, Goodbye, Reply
-from smtp_edge.sinks.api import Become, Command, Disconnect, Verb
+from smtp_edge.sinks.api import Become, Command, Disconnect, Sink, Verb
 from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkError, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
 
@@ -114,11 +114,8 @@ class Commands:
         binding, _ = self._found[command.verb]
         if not binding.breaker.permits(asyncio.get_running_loop().time()):
             return LOCAL_ERROR
-        question = _check(binding.sink.command(command))
         try:
-            answer: Reply | Become | Disconnect | None = await binding.ask(
-                "command", question, (Reply, Become, Disconnect)
-            )
+            answer = await binding.ask("command", _answer(binding.sink, command), (Reply, Become, Disconnect))
         except SinkFailure:
             return LOCAL_ERROR
         if isinstance(answer, Disconnect):
@@ -126,9 +123,9 @@ class Commands:
         return answer
 
 
-async def _check(question: Awaitable[object]) -> object:
-    """Await a sink's answer to a command. Raises ValueError if its reply cannot be sent to a client."""
-    answer = await question
+async def _answer(sink: Sink, command: Command) -> Reply | Become | Disconnect | None:
+    """Return a sink's answer to a command. Raises ValueError if its reply cannot be sent to a client."""
+    answer = await sink.command(command)
     reply = answer.reply if isinstance(answer, Become | Disconnect) else answer
     if isinstance(reply, Reply):
         if reply.code // 100 == 3 or (reply.code == 421 and not isinstance(answer, Disconnect)):

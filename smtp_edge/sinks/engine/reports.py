@@ -7,8 +7,8 @@ notifications are counted and dropped.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import structlog
 
@@ -28,8 +28,7 @@ class Reports:
 
     def __init__(self, chain: Callable[[], SinkChain]) -> None:
         self._chain = chain
-        self._waiting: deque[Report] = deque()
-        self._news = asyncio.Event()
+        self._waiting: asyncio.Queue[Report] = asyncio.Queue(WAITING_MAX)
         self.dropped = 0
         """The number of events that sinks never received because the queue was full."""
 
@@ -39,22 +38,18 @@ class Reports:
 
     def tell(self, report: Report) -> None:
         """Queue a notification for the sinks, or drop it if `WAITING_MAX` are waiting."""
-        if len(self._waiting) >= WAITING_MAX:
+        try:
+            self._waiting.put_nowait(report)
+        except asyncio.QueueFull:
             self.dropped += 1
             if self.dropped % WAITING_MAX == 1:
                 log.warning("sink.reports_dropped", count=self.dropped)
-            return
-        self._waiting.append(report)
-        self._news.set()
 
     async def run(self) -> None:
         """Deliver notifications until cancelled."""
         while True:
-            await self._news.wait()
-            self._news.clear()
-            while self._waiting:
-                report = self._waiting.popleft()
-                await working_on("" if isinstance(report, LinkOutcome) else report.queue_id, self._tell(report))
+            report = await self._waiting.get()
+            await working_on("" if isinstance(report, LinkOutcome) else report.queue_id, self._tell(report))
 
     async def _tell(self, report: Report) -> None:
         chain = self._chain()
@@ -72,7 +67,5 @@ class Reports:
 async def _ask(chain: SinkChain, event: str, facts: MessageFacts, question: Callable[[Sink], Awaitable[None]]) -> None:
     for binding, _ in chain.matching(event, lambda: facts):
         if binding.breaker.permits(asyncio.get_running_loop().time()):
-            try:
+            with suppress(SinkFailure):  # it has been logged
                 await binding.ask(event, question(binding.sink), ())
-            except SinkFailure:
-                continue  # the failure has already been logged

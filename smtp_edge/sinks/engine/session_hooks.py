@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -31,7 +32,7 @@ from smtp_edge.base.storage.spool import MailDataLost, SpoolWriter
 from smtp_edge.envelope import Client, Envelope, Original, ReceivedMessage, Recipient
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Goodbye, Reply
 from smtp_edge.sinks.api import Accept, Discard, Disconnect, Quarantine, Reject, Sink, TempFail, Verdict
-from smtp_edge.sinks.engine.aiosmtpd_handler import HandlerSession, HandlerSink
+from smtp_edge.sinks.engine.aiosmtpd_handler import HandlerSink
 from smtp_edge.sinks.engine.chain import ACCEPT, QUARANTINE, Binding, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field, join_header
@@ -44,6 +45,8 @@ log = structlog.get_logger()
 TOTAL_S = 120.0
 VERDICTS = (Accept, Reject, TempFail, Discard, Quarantine, Disconnect)
 TAKEN = Reply(250, "Ok", "2.0.0")
+
+Question = Callable[[Sink], Awaitable[Verdict | None]]
 
 
 @dataclass(slots=True)
@@ -103,7 +106,7 @@ class SessionHooks:
         self._recipients: dict[str, Fate] = {}
         self._fated = False
         """True once a sink has answered Discard or Quarantine in this session."""
-        self._handler_sessions: dict[str, HandlerSession] = {
+        self._handler_sessions: dict[str, HandlerSink] = {
             binding.name: binding.sink.begin_session()
             for binding in chain.bindings
             if isinstance(binding.sink, HandlerSink) and binding.sink.events != ("deliver",)
@@ -139,10 +142,8 @@ class SessionHooks:
             return
         try:
             for binding, _ in self._chain.matching("disconnect", lambda: MessageFacts(client)):
-                try:
+                with suppress(SinkFailure):  # it has been logged
                     await binding.ask("disconnect", self._find_sink(binding).disconnect(client), ())
-                except SinkFailure:
-                    continue  # the failure has already been logged
         finally:
             self._chain.release()
 
@@ -153,23 +154,21 @@ class SessionHooks:
 
         Raises Goodbye if a sink ends the session.
         """
-        return self._take(
-            self._session, await self._ask("connect", MessageFacts(client), lambda sink: sink.connect(client))
-        )
+        return await self._ask("connect", MessageFacts(client), lambda sink: sink.connect(client), self._session)
 
     async def helo(self, client: Client) -> Reply | None:
         """Call the `helo` sinks after a valid HELO or EHLO, and return the reply that refuses the command, or None.
 
         Raises Goodbye if a sink ends the session.
         """
-        return self._take(self._session, await self._ask("helo", MessageFacts(client), lambda sink: sink.helo(client)))
+        return await self._ask("helo", MessageFacts(client), lambda sink: sink.helo(client), self._session)
 
     async def auth(self, client: Client) -> Reply | None:
         """Call the `auth` sinks after a successful login, and return the reply that refuses the login, or None.
 
         Raises Goodbye if a sink ends the session.
         """
-        return self._take(self._session, await self._ask("auth", MessageFacts(client), lambda sink: sink.auth(client)))
+        return await self._ask("auth", MessageFacts(client), lambda sink: sink.auth(client), self._session)
 
     async def mail(self, client: Client, envelope: Envelope) -> Reply | None:
         """Begin a transaction, call the `mail` sinks, and return the reply that refuses the MAIL command, or None.
@@ -182,38 +181,43 @@ class SessionHooks:
         if self._chain.per_transaction:
             self._copy_sinks()
         facts = MessageFacts(client, envelope.sender)
-        return self._take(self._transaction, await self._ask("mail", facts, lambda sink: sink.mail(client, envelope)))
+        return await self._ask("mail", facts, lambda sink: sink.mail(client, envelope), self._transaction)
 
     async def rcpt(self, client: Client, recipient: Recipient, envelope_of: Callable[[], Envelope]) -> Reply | None:
         """Call the `rcpt` sinks after a valid RCPT, and return the reply that refuses the recipient, or None.
 
         `envelope_of` returns the envelope so far, including this recipient. Raises Goodbye if a sink ends the session.
         """
-        if not self._chain.may_concern("rcpt", (recipient,)):
+        if not self.wants_recipient(recipient):
             return None
         envelope = envelope_of()
         facts, fate = MessageFacts(client, envelope.sender, (recipient,)), Fate()
-        verdict = await self._ask("rcpt", facts, lambda sink: sink.rcpt(client, envelope, recipient))
-        refusal = self._take(fate, verdict)
+        refusal = await self._ask("rcpt", facts, lambda sink: sink.rcpt(client, envelope, recipient), fate)
         if refusal is None and fate.acts:
             self._recipients[recipient.address], self.asked = fate, self._chain.asked | {b"MAIL"}
         return refusal
 
-    async def _ask(
-        self, event: str, facts: MessageFacts, question: Callable[[Sink], Awaitable[object]]
-    ) -> Verdict | None:
-        """Call the sinks of `event` in order, and return the first verdict.
+    async def _ask(self, event: str, facts: MessageFacts, question: Question, fate: Fate) -> Reply | None:
+        """Call the sinks of `event` in order until one has a verdict. Return the reply if that verdict is a refusal.
 
-        If a sink fails, its `on_failure` setting gives the verdict.
+        Discard and Quarantine are recorded in `fate`. If a sink fails, its `on_failure` setting gives the verdict.
         """
         for binding, _ in self._chain.matching(event, lambda: facts):
             try:
                 verdict = await _answer(binding, self._find_sink(binding), event, question)
             except SinkFailure as failure:
                 verdict = _on_failure(binding, event, failure)
-            if verdict is not None:
-                log.info("sink.verdict", sink=binding.name, event_name=event, verdict=type(verdict).__name__)
-                return verdict
+            if verdict is None:
+                continue
+            log.info("sink.verdict", sink=binding.name, event_name=event, verdict=type(verdict).__name__)
+            match verdict:
+                case Disconnect():
+                    raise Goodbye(verdict.reply)
+                case Discard():
+                    fate.discard = self._fated = True
+                case Quarantine():
+                    fate.quarantine, self._fated = verdict.reason, True
+            return verdict.reply if isinstance(verdict, Reject | TempFail) else None
         return None
 
     def _copy_sinks(self) -> None:
@@ -222,22 +226,6 @@ class SessionHooks:
 
     def _find_sink(self, binding: Binding) -> Sink:
         return self._own_sinks.get(binding.name, binding.sink)
-
-    def _take(self, fate: Fate, verdict: Verdict | None) -> Reply | None:
-        if verdict is None:
-            return None
-        match verdict:
-            case Reject() | TempFail():
-                return verdict.reply
-            case Disconnect():
-                raise Goodbye(verdict.reply)
-            case Discard():
-                fate.discard = self._fated = True
-            case Quarantine():
-                fate.quarantine, self._fated = verdict.reason, True
-            case _:
-                pass
-        return None
 
     # -- the message ---------------------------------------------------------------------------------------------------
 
@@ -402,8 +390,6 @@ def _apply(work: Screening, binding: Binding, verdict: Verdict | None, recipient
                 work.held.setdefault(recipient, verdict.reason)
         case Disconnect():
             raise Goodbye(verdict.reply)
-        case _:
-            pass
     return isinstance(verdict, Accept | TempFail)
 
 
@@ -435,16 +421,14 @@ async def _conclude(work: Screening, begin_file: Callable[[], SpoolWriter]) -> R
     )
 
 
-async def _answer(
-    binding: Binding, sink: Sink, event: str, question: Callable[[Sink], Awaitable[object]]
-) -> Verdict | None:
+async def _answer(binding: Binding, sink: Sink, event: str, question: Question) -> Verdict | None:
     """Await `question`, a call of one sink, and return the verdict.
 
     Raises SinkFailure if the sink fails, or is skipped because it has failed too often.
     """
     if not binding.breaker.permits(asyncio.get_running_loop().time()):
         raise SinkFailure(f"sink {binding.name} failed {binding.breaker.failures} times in a row")
-    answer: Verdict | None = await binding.ask(event, question(sink), VERDICTS)
+    answer = await binding.ask(event, question(sink), VERDICTS)
     binding.failure_runs.pop(event, None)
     return answer
 

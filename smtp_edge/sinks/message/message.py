@@ -25,8 +25,9 @@ from typing import TYPE_CHECKING
 from router.addresses import canonical_domain, unquote
 from smtp_edge.base.runtime.content_threads import iterate_in_content_thread
 from smtp_edge.base.smtp.address import parse_mailbox
-from smtp_edge.base.smtp.conversion import CONVERTED_BYTES_MAX, SEVEN_BIT, CannotConvert, FormCheck, convert_body
+from smtp_edge.base.smtp.conversion import CONVERTED_BYTES_MAX, SEVEN_BIT, FormCheck, convert_body
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff, unstuff
+from smtp_edge.base.smtp.header_encoding import CannotConvert
 from smtp_edge.base.storage.spool import SpoolWriter, open_view, read_blocking
 from smtp_edge.envelope import HEADER_KEPT_MAX, Client, Envelope, MailData, Notify, Recipient
 from smtp_edge.sinks.message.fields import Field, Header, join_header, make_field, split_header
@@ -293,7 +294,7 @@ class Message:
             raise ProtectedError(f"an S/MIME key cannot open a message that is {found or 'not encrypted'}")
         entity = await decrypt(self.fields, self.body(), key)
         fields = with_content(self.fields, entity.fields)
-        await self._put(fields, await self._scratch().keep(entity.body()), detect(fields))
+        self._put(fields, await self._scratch().keep(entity.body()), detect(fields))
 
     async def replace_body(
         self,
@@ -345,19 +346,16 @@ class Message:
             new = None if inner == content_of(self.fields) else list(inner)
         written = await scratch.keep(body)
         fields = self.fields if new is None else with_content(self.fields, new)
-        if not found.signed or signed is None:
-            await self._put(fields, written, detect(fields))
-        elif signed is Signed.ANNOTATE:
+        if found.signed and signed is Signed.ANNOTATE:
             marks = ", ".join(sorted(found.signatures))
             note = make_field(MODIFIED, f"{reason}; signed before: {marks}")
-            await self._put((note, *fields), written, found)
-        elif signed is Signed.STRIP:
+            self._put((note, *fields), written, found)
+            return
+        if found.signed and signed is Signed.STRIP:
             fields = drop_signatures(fields)
-            await self._put(fields, written, detect(fields))
-        else:
-            if key is not None and Mark.SMIME in found.signatures:
-                fields, written = await sign(fields, written, key, scratch)
-            await self._put(fields, written, detect(fields))
+        elif key is not None and Mark.SMIME in found.signatures:
+            fields, written = await sign(fields, written, key, scratch)
+        self._put(fields, written, detect(fields))
 
     async def convert_to_seven_bit(self) -> None:
         """Convert the message to the form that every server accepts: ASCII in lines of at most 998 bytes.
@@ -381,7 +379,7 @@ class Message:
                 body = await self.editing.scratch.keep_converted(pieces)
         except CannotConvert:
             return
-        await self._put(fields, body, self.editing.guarded)
+        self._put(fields, body, self.editing.guarded)
 
     async def _is_seven_bit(self) -> bool:
         check = FormCheck(SEVEN_BIT)
@@ -410,7 +408,7 @@ class Message:
             raise RuntimeError("the body can be replaced only at `data`")
         return self.editing.scratch
 
-    async def _put(self, fields: tuple[Field, ...], body: NewBody, guarded: Protection) -> None:
+    def _put(self, fields: tuple[Field, ...], body: NewBody, guarded: Protection) -> None:
         assert self.editing is not None
         self.fields, self.editing = fields, replace(self.editing, body=body, guarded=guarded)
 
@@ -418,7 +416,7 @@ class Message:
 
     async def content(self) -> AsyncIterator[bytes]:
         """Yield the whole message with its edits, in chunks and without stuffed dots."""
-        if self._is_as_it_came:
+        if self.fields is self._content.header.fields and self._find_body()[0] is self._content.data:
             yield b"".join(field.raw for field in self.fields) + self._separator()
         else:
             yield join_header(self.fields)
@@ -439,11 +437,6 @@ class Message:
         """Return the mail data that contains the current body, and the body's offset in it."""
         new = None if self.editing is None else self.editing.body
         return (self._content.data, self._content.body_at) if new is None else (new.data, 0)
-
-    @property
-    def _is_as_it_came(self) -> bool:
-        new = None if self.editing is None else self.editing.body
-        return new is None and self.fields is self._content.header.fields
 
     def _separator(self) -> bytes:
         raw = sum(len(field.raw) for field in self._content.header.fields)

@@ -37,10 +37,6 @@ class NewBody:
     """The body without a header, with its dots stuffed."""
     eight_bit: bool
 
-    def stuffed(self) -> AsyncGenerator[bytes, None]:
-        """Yield the body in chunks, with its dots stuffed. Raises MailDataLost."""
-        return read_stuffed(self.data)
-
     def declare(self, before: BodyType, header: bytes) -> BodyType:
         """Return the BODY type to declare for a message that had the type `before` and now gets this body.
 

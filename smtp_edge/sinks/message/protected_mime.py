@@ -20,11 +20,12 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from smtp_edge.base.smtp.transfer_encoding import encode_base64
 from smtp_edge.envelope import MailData
 from smtp_edge.sinks.message.cms import read_signed_content
 from smtp_edge.sinks.message.fields import Field, join_header, split_header
 from smtp_edge.sinks.message.mime import MediaType, PieceKind, Walker, content_of, find_value, with_content
-from smtp_edge.sinks.message.new_body import NewBody, Scratch, remove, unstuffed
+from smtp_edge.sinks.message.new_body import NewBody, Scratch, read_stuffed, remove, unstuffed
 from smtp_edge.sinks.message.protection import ProtectedError
 
 if TYPE_CHECKING:  # it imports the library for cryptography, which is large
@@ -32,7 +33,6 @@ if TYPE_CHECKING:  # it imports the library for cryptography, which is large
 
 BLOB_BYTES_MAX = 16 * 1024 * 1024
 """The largest S/MIME message that is decrypted or unwrapped. Such a message must be read into memory as a whole."""
-BASE64_LINE = 76
 _NO_PART = "it is signed, but its first part cannot be told from the rest"
 
 
@@ -113,7 +113,7 @@ async def sign(
 
     async def entity() -> AsyncIterator[bytes]:
         yield header
-        async for chunk in unstuffed(body.stuffed()):
+        async for chunk in unstuffed(read_stuffed(body.data)):
             yield chunk
 
     plain = await scratch.keep_raw(entity())
@@ -150,9 +150,7 @@ def _sign(data: MailData, key: SmimeIdentity) -> bytes:
 
 
 def _signature_part(signature: bytes) -> bytes:
-    text = base64.b64encode(signature)
-    lines = b"".join(text[at : at + BASE64_LINE] + b"\r\n" for at in range(0, len(text), BASE64_LINE))
     return (
         b"Content-Type: application/pkcs7-signature; name=smime.p7s\r\nContent-Transfer-Encoding: base64\r\n"
-        b"Content-Disposition: attachment; filename=smime.p7s\r\n\r\n" + lines
+        b"Content-Disposition: attachment; filename=smime.p7s\r\n\r\n" + b"".join(encode_base64([signature]))
     )

@@ -27,7 +27,7 @@ from smtp_edge.features.applications.dkim import DKIM
 from smtp_edge.sinks.api import Message, Reject, Sink, TempFail, Verdict
 from smtp_edge.sinks.engine.chain import ACCEPT, Binding, SinkChain
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
-from smtp_edge.sinks.message.new_body import MEMORY_BYTES_MAX, NewBody
+from smtp_edge.sinks.message.new_body import MEMORY_BYTES_MAX, NewBody, read_stuffed
 from smtp_edge.sinks.message.protection import ProtectedError, Signed
 from smtp_edge.sinks.message.smime import SmimeIdentity
 from smtp_edge.sinks.testing import ask
@@ -525,7 +525,7 @@ async def test_a_body_is_read_as_often_as_one_wants(tmp_path: Path) -> None:
     data = (await spooled(b"x\r\n.y\r\n", tmp_path)), inline(b"x\r\n.y\r\n")
     for one in data:
         body = NewBody(one, eight_bit=False)
-        assert [b"".join([chunk async for chunk in body.stuffed()]) for _ in range(2)] == [b"x\r\n..y\r\n"] * 2
+        assert [b"".join([chunk async for chunk in read_stuffed(body.data)]) for _ in range(2)] == [b"x\r\n..y\r\n"] * 2
 
 
 @pytest.mark.peer("openssl")
