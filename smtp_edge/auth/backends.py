@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import structlog
@@ -33,7 +33,15 @@ def load_authenticator(section: AuthSettings) -> Authenticator:
     arguments: dict[str, Any] = dict(section.with_)
     if section.path is not None:
         arguments["path"] = section.path
-    return _build(factory, arguments)
+    try:
+        return factory(**arguments)
+    except TypeError as error:
+        accepted = ", ".join(inspect.signature(factory).parameters) or "nothing"
+        raise AuthError(f"the settings do not fit: {error}; it takes: {accepted}") from None
+    except AuthError:
+        raise
+    except Exception as error:  # a user's class may raise anything
+        raise AuthError(describe_error(error)) from error
 
 
 async def start_authenticators(sections: Sequence[AuthSettings]) -> dict[str, Authenticator]:
@@ -76,18 +84,6 @@ async def _start(section: AuthSettings) -> Authenticator:
         reason = describe_error(error)
         raise AuthError(f"auth {section.name}: {section.use} does not start: {reason}") from error
     return authenticator
-
-
-def _build(factory: Callable[..., Authenticator], arguments: dict[str, Any]) -> Authenticator:
-    try:
-        return factory(**arguments)
-    except TypeError as error:
-        accepted = ", ".join(inspect.signature(factory).parameters) or "nothing"
-        raise AuthError(f"the settings do not fit: {error}; it takes: {accepted}") from None
-    except AuthError:
-        raise
-    except Exception as error:  # a user's class may raise anything
-        raise AuthError(describe_error(error)) from error
 
 
 def _find(use: str) -> type[Authenticator]:

@@ -74,22 +74,19 @@ class Dovecot(Authenticator):
         number = str(self._asked % 2**31)
         response = base64.b64encode(f"\0{user}\0{password}".encode()).decode()
         words = ["AUTH", number, "PLAIN", f"service={self._service}", "secured", origin]
-        future = self._answers[number] = asyncio.get_running_loop().create_future()
+        self._answers[number] = asyncio.get_running_loop().create_future()
         try:
             writer.write(("\t".join([*words, f"resp={response}"]) + "\n").encode())
-            answer: list[str] = await future
+            return await self._answers[number]
         finally:
             self._answers.pop(number, None)
-        return answer
 
     async def _connect(self) -> asyncio.StreamWriter:
         async with self._connecting:
-            if self._writer is not None and not self._writer.is_closing():
-                return self._writer
-            reader, writer = await self._open()
-            self._writer = writer
-            self._reading = asyncio.create_task(self._read(reader, writer))
-            return writer
+            if self._writer is None or self._writer.is_closing():
+                reader, self._writer = await self._open()
+                self._reading = asyncio.create_task(self._read(reader, self._writer))
+            return self._writer
 
     async def _open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         writer = None

@@ -42,12 +42,6 @@ Check = Callable[[bytes], bool]
 """A function that gets a password and returns True if it matches the hash for which the function was made."""
 
 
-def verify_hash(password: str, hashed: str) -> bool:
-    """Return True if the password matches the hash. Raises ValueError for an unknown or damaged hash."""
-    check = parse_hash(hashed)
-    return "\0" not in password and check(password.encode())
-
-
 def parse_hash(hashed: str) -> Check:
     """Return a function that checks passwords against a hash. Raises ValueError for an unknown or damaged hash."""
     if hashed.startswith("$"):
@@ -123,16 +117,13 @@ def _parse_argon2(value: str) -> Check:
     cost = {name: int(number) for name, number in (item.split("=") for item in costs.split(","))}
     salt_bytes, wanted = (base64.b64decode(text + "=" * (-len(text) % 4), validate=True) for text in (salt, digest))
     try:
-        memory, passes, lanes = cost["m"], cost["t"], cost["p"]
-        Argon2id(salt=salt_bytes, length=len(wanted), iterations=passes, lanes=lanes, memory_cost=memory)
+        create = functools.partial(
+            Argon2id, salt=salt_bytes, length=len(wanted), iterations=cost["t"], lanes=cost["p"], memory_cost=cost["m"]
+        )
+        create()
     except (KeyError, UnsupportedAlgorithm) as error:
         raise ValueError(str(error)) from None
-
-    def check(password: bytes) -> bool:
-        made = Argon2id(salt=salt_bytes, length=len(wanted), iterations=passes, lanes=lanes, memory_cost=memory)
-        return hmac.compare_digest(made.derive(password), wanted)
-
-    return check
+    return lambda password: hmac.compare_digest(create().derive(password), wanted)
 
 
 def _parse_crypt(hashed: str) -> Check:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from smtp_edge.auth.api import Authenticator, AuthError
-from smtp_edge.auth.password_hashes import parse_hash, verify_hash
+from smtp_edge.auth.password_hashes import Check, parse_hash
 from smtp_edge.config.tables import TableError, clean_table, load_table, split_lines
 from smtp_edge.envelope import Client
 
@@ -60,10 +60,8 @@ def hash_password(password: str) -> str:
 
 def verify_password(password: str, hashed: str) -> bool:
     """Return True if the password matches the hash. Blocks for some 50 ms. Raises ValueError for a malformed hash."""
-    if not hashed.startswith(f"{SCHEME}$"):
-        return verify_hash(password, hashed)
-    cost, block, parallel, salt, key = _parse_hash(hashed)
-    return hmac.compare_digest(_derive(password.encode(), salt, cost, block, parallel), key)
+    check = _parse_hash(hashed)
+    return "\0" not in password and check(password.encode())
 
 
 class UsersFile(Authenticator):
@@ -153,7 +151,7 @@ def _parse_users(text: str) -> dict[str, Account]:
         if hashed.startswith(LOCKED):
             continue
         try:
-            (_parse_hash if hashed.startswith(f"{SCHEME}$") else parse_hash)(hashed)
+            _parse_hash(hashed)
         except ValueError as error:
             reason = "" if hashed.startswith(f"{SCHEME}$") else f" ({error})"
             raise line.refuse(f"expected user:hash; make one: smtpmesh hash-password{reason}") from error
@@ -174,11 +172,14 @@ def _derive(password: bytes, salt: bytes, cost: int, block: int, parallel: int) 
     )
 
 
-def _parse_hash(hashed: str) -> tuple[int, int, int, bytes, bytes]:
-    scheme, cost, block, parallel, salt, key = hashed.split("$")
-    if scheme != SCHEME or not 1 <= int(cost) <= COST_LOG2_MAX:
-        raise ValueError("unknown scheme or cost")
-    return int(cost), int(block), int(parallel), base64.b64decode(salt), base64.b64decode(key)
+def _parse_hash(hashed: str) -> Check:
+    if not hashed.startswith(f"{SCHEME}$"):
+        return parse_hash(hashed)
+    _, cost, block, parallel, salt, key = hashed.split("$")
+    if not 1 <= int(cost) <= COST_LOG2_MAX:
+        raise ValueError("unknown cost")
+    parameters, wanted = (base64.b64decode(salt), int(cost), int(block), int(parallel)), base64.b64decode(key)
+    return lambda password: hmac.compare_digest(_derive(password, *parameters), wanted)
 
 
 def _encode(raw: bytes) -> str:

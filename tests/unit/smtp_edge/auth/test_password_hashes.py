@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.auth.api import AuthError
-from smtp_edge.auth.password_hashes import parse_hash, verify_hash
-from smtp_edge.auth.users import UsersFile, hash_password, read_users
+from smtp_edge.auth.password_hashes import parse_hash
+from smtp_edge.auth.users import UsersFile, hash_password, read_users, verify_password
 from smtp_edge.envelope import Client
 from tests.conftest import find_command
 
@@ -30,10 +30,10 @@ def test_hashes_of_doveadm(scheme: str) -> None:
     assert doveadm is not None
     words = [doveadm, "-c", "/dev/null", "pw", "-s", scheme, "-p", "grün"]
     hashed = subprocess.run(words, check=True, capture_output=True, text=True).stdout.strip()
-    assert verify_hash("grün", hashed)
-    assert not verify_hash("grüN", hashed)
-    assert not verify_hash("", hashed)
-    assert not verify_hash("grün\0", hashed)
+    assert verify_password("grün", hashed)
+    assert not verify_password("grüN", hashed)
+    assert not verify_password("", hashed)
+    assert not verify_password("grün\0", hashed)
 
 
 @pytest.mark.peer("openssl")
@@ -41,15 +41,15 @@ def test_hashes_of_doveadm(scheme: str) -> None:
 def test_hashes_of_openssl(kind: str) -> None:
     words = ["openssl", "passwd", kind, "secret"]
     hashed = subprocess.run(words, check=True, capture_output=True, text=True).stdout.strip()
-    assert verify_hash("secret", hashed)
-    assert not verify_hash("Secret", hashed)
+    assert verify_password("secret", hashed)
+    assert not verify_password("Secret", hashed)
 
 
 def test_yescrypt_and_bcrypt() -> None:
-    assert verify_hash("secret", YESCRYPT)
-    assert not verify_hash("secret2", YESCRYPT)
+    assert verify_password("secret", YESCRYPT)
+    assert not verify_password("secret2", YESCRYPT)
     # from the tests of crypt_blowfish
-    assert verify_hash("U*U", "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW")
+    assert verify_password("U*U", "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW")
 
 
 @pytest.mark.slow
