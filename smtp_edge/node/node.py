@@ -705,7 +705,7 @@ class Node:
         """Log in anew after a password or certificate has changed, also at hosts that have refused the previous one."""
         self.outbound.reconnect(self.settings, hostname=self.hostname)
         if self._apis is not None:
-            self._apis.transport.configure(self.settings)
+            self._apis.configure_requests(self.settings)
         self._reroute(self.settings)
 
     def _reroute(self, before: Settings) -> None:

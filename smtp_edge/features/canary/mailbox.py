@@ -10,7 +10,6 @@ import contextlib
 import socket
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 
 from imapclient import IMAPClient
@@ -39,14 +38,6 @@ class MailboxError(Exception):
         self.is_login = is_login
 
 
-@dataclass(frozen=True, slots=True)
-class Found:
-    """A message in the mailbox that looks like a canary."""
-
-    token: Token
-    is_junk: bool
-
-
 class Mailbox:
     """One IMAP session, which stays open between visits because providers count logins. Make one visit at a time."""
 
@@ -56,8 +47,8 @@ class Mailbox:
         self._known: dict[str, dict[int, tuple[Token | None, bool]]] = {}
         """For each folder, the result of `read_token` for the messages that were fetched, by their UIDs."""
 
-    async def visit(self, secret: str, is_old: Callable[[Token], bool]) -> list[Found]:
-        """Return the canaries in the mailbox, and delete those that are old. Raises MailboxError.
+    async def visit(self, secret: str, is_old: Callable[[Token], bool]) -> list[tuple[Token, bool]]:
+        """Return each canary with True if it is in the junk folder, and delete the old ones. Raises MailboxError.
 
         `secret` is the password or the access token.
         """
@@ -71,7 +62,7 @@ class Mailbox:
                 client.socket().shutdown(socket.SHUT_RDWR)
                 client.socket().close()
 
-    def _visit(self, secret: str, is_old: Callable[[Token], bool]) -> list[Found]:
+    def _visit(self, secret: str, is_old: Callable[[Token], bool]) -> list[tuple[Token, bool]]:
         was_open = self._client is not None
         try:
             client = self._client or self._log_in(secret)
@@ -110,7 +101,9 @@ class Mailbox:
                 self._known[name] = {}
         return client
 
-    def _read_folder(self, client: IMAPClient, folder: str, is_old: Callable[[Token], bool]) -> list[Found]:
+    def _read_folder(
+        self, client: IMAPClient, folder: str, is_old: Callable[[Token], bool]
+    ) -> list[tuple[Token, bool]]:
         client.select_folder(folder)
         uids = client.search(["UNDELETED", "SUBJECT", SUBJECT])
         known = self._known[folder] = {uid: self._known[folder][uid] for uid in uids if uid in self._known[folder]}
@@ -123,4 +116,4 @@ class Mailbox:
                 client.uid_expunge(old)
             else:
                 client.expunge()
-        return [Found(token, folder != "INBOX") for token, is_answer in known.values() if token and not is_answer]
+        return [(token, folder != "INBOX") for token, is_answer in known.values() if token and not is_answer]

@@ -82,8 +82,8 @@ class MailboxReader:
             self._show(f"the canaries' mailbox at {settings.canary.imap} cannot be read: {describe_error(error)}")
             return not (isinstance(error, MailboxError) and error.is_login)
         self._show("")
-        for item in found:
-            self._on_found(item.token, item.is_junk)
+        for token, is_junk in found:
+            self._on_found(token, is_junk)
         return True
 
     async def _find_secret(self, settings: Settings) -> str:

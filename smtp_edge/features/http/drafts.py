@@ -24,6 +24,7 @@ from smtp_edge.base.smtp.address_list import find_addresses
 from smtp_edge.base.smtp.header_encoding import CannotConvert, encode_field, encode_words
 from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.base.smtp.transfer_encoding import encode_base64
+from smtp_edge.base.smtp.views import split_pieces
 from smtp_edge.core.receive.data.repair import (
     EMPTY_LINE,
     CannotRepair,
@@ -35,8 +36,6 @@ from smtp_edge.features.http.problems import Problem
 from smtp_edge.sinks.message.fields import Field, join_header, make_field, split_header
 
 ATTACHMENTS_MAX = 1000
-BASE64_BLOCK_BYTES = 1000 * 57
-"""A multiple of the 57 bytes that make one line of base64."""
 BASE64_GROWTH = 1.4
 """Text that grows by more than this factor as quoted-printable is sent in base64, which is then shorter."""
 _RESERVED = re.compile(r"from|to|cc|bcc|subject|mime-version|resent-.*|content-(?!language$).*", re.IGNORECASE)
@@ -309,7 +308,7 @@ def _build_text(subtype: str, text: str) -> Part:
     content = text.encode().replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     encoding, pieces = "quoted-printable", [binascii.b2a_qp(content)]
     if len(pieces[0]) > len(content) * BASE64_GROWTH:
-        encoding, pieces = "base64", _encode_base64(content.replace(b"\n", b"\r\n"))
+        encoding, pieces = "base64", list(encode_base64(split_pieces(content.replace(b"\n", b"\r\n"))))
     return _describe_content(f"text/{subtype}; charset=utf-8", encoding), pieces
 
 
@@ -325,13 +324,7 @@ def _build_attachment(attachment: Attachment) -> Part:
     disposition = _build_field("Content-Disposition", f"attachment; {parameter}")
     if attachment.type.lower().startswith("message/rfc822"):  # RFC 2046 section 5.2.1 forbids base64 for this type
         return [*_describe_content(attachment.type, "7bit" if content.isascii() else "8bit"), disposition], [content]
-    return [*_describe_content(attachment.type, "base64"), disposition], _encode_base64(content)
-
-
-def _encode_base64(content: bytes) -> list[bytes]:
-    """Return lines of base64 in blocks. Encoding everything at once would take several times as much memory."""
-    blocks = (content[at : at + BASE64_BLOCK_BYTES] for at in range(0, len(content), BASE64_BLOCK_BYTES))
-    return list(encode_base64(blocks))
+    return [*_describe_content(attachment.type, "base64"), disposition], list(encode_base64(split_pieces(content)))
 
 
 def _describe_content(media_type: str, encoding: str) -> list[Field]:

@@ -17,6 +17,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from email.utils import format_datetime
 from functools import partial
+from pathlib import Path
 
 import structlog
 
@@ -26,7 +27,7 @@ from smtp_edge.base.smtp.address import can_exist, parse_mailbox
 from smtp_edge.base.smtp.drop_folder import Dropped, LocalEnvelope, NotMail, open_dropped, prepare_folder
 from smtp_edge.base.smtp.line_ends import TextChunks
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.base.storage.spool import MailDataLost
+from smtp_edge.base.storage.spool import MailDataLost, sync_directory
 from smtp_edge.config.sections.listeners import SENDMAIL, ListenerSettings
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
@@ -136,12 +137,8 @@ class Pickup:
 
     def _remove(self, name: str) -> None:
         """Remove a file for good, so that a power failure does not bring back mail that has been sent."""
-        folder = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.unlink(name, dir_fd=folder)
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        os.unlink(os.path.join(self._folder, name))
+        sync_directory(Path(self._folder))
 
     def _remove_if_old(self, name: str) -> float:
         """Remove an entry that is not mail if it is older than `JUNK_S`. Return its age in seconds."""

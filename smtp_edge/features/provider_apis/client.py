@@ -24,7 +24,7 @@ from router.reading import About
 from smtp_edge.base.replies.phrases import remove_echo
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.runtime.content_threads import run_in_content_thread
-from smtp_edge.config.settings import Settings, SmartHostSettings
+from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import TextFileError
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.access_tokens import AccessTokens, TokenFault
@@ -62,7 +62,7 @@ OTHER_RECIPIENTS = Reply(
 )
 
 
-class ApiClient:
+class ApiClient(Transport):
     """Makes the attempts and probes of all exits that are reached by an HTTP API.
 
     `on_limits` is called with the limits that an SES account reports, and with none when they no longer apply.
@@ -75,8 +75,8 @@ class ApiClient:
         files: CredentialFiles,
         on_limits: Callable[[Hop, Sequence[Limit]], None],
     ) -> None:
-        self.transport = Transport(settings, files)
-        self._tokens, self._files, self._on_limits = tokens, files, on_limits
+        super().__init__(settings, files)
+        self._tokens, self._on_limits = tokens, on_limits
         self._aws_keys = AwsKeys(settings.smart_host, files)
         self._large = asyncio.Semaphore(LARGE_COUNT_MAX)
         self._account_due_at: dict[Hop, float] = {}
@@ -84,7 +84,7 @@ class ApiClient:
 
     def configure(self, settings: Settings) -> None:
         """Use new settings, and have the keys and the limits of SES accounts looked up again."""
-        self.transport.configure(settings)
+        self.configure_requests(settings)
         self._aws_keys = AwsKeys(settings.smart_host, self._files)
         remaining = {host.name for host in settings.smart_host if host.protocol == "ses"}
         for hop in self._account_due_at:
@@ -96,37 +96,19 @@ class ApiClient:
         """Return True if the target is a provider's API."""
         return target.settings.is_api
 
-    def forget(self, hop: Hop) -> None:
-        """Abort the requests to an exit that is down, as far as they can safely be retried."""
-        self.transport.forget(hop)
-
-    @property
-    def awaits_verdicts(self) -> bool:
-        """Whether any provider has been sent a complete message and has not yet responded."""
-        return self.transport.awaits_verdicts
-
-    def give_up_verdicts(self, reason: str) -> None:
-        """Abort the requests that wait for their response."""
-        self.transport.give_up_verdicts(reason)
-
-    async def close(self) -> None:
-        """Close all connections."""
-        await self.transport.close()
-
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """Try to deliver a message. Raises MailDataLost."""
-        host = target.settings
         if obstacle := _find_obstacle(job):
             return results.build_unable(obstacle, len(job.envelope.recipients))
-        if host.protocol == "ses" and time.monotonic() >= self._account_due_at.get(target.hop, 0.0):
+        if target.settings.protocol == "ses" and time.monotonic() >= self._account_due_at.get(target.hop, 0.0):
             await self.probe(target)
         async with self._large if job.data.size_bytes > LARGE_BYTES else nullcontext():
-            result = await self._send_message(target, host, job)
+            result = await self._send_message(target, job)
         return replace(result, remote=f"{target.host}:{target.port}", tls="" if target.tls == "none" else "verified")
 
-    async def _send_message(self, target: DeliveryTarget, host: SmartHostSettings, job: DeliveryJob) -> AttemptResult:
+    async def _send_message(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """Apply the header rule, and send a message in as many requests as its recipients need."""
-        addresses = [recipient.address for recipient in job.envelope.recipients]
+        host, addresses = target.settings, [recipient.address for recipient in job.envelope.recipients]
         count, size = len(addresses), target.recipients_max or len(addresses)
         batches = deque(addresses[start : start + size] for start in range(0, count, size))
         message = await _compute(job, partial(Message.split, await read_content(job)))
@@ -143,7 +125,7 @@ class ApiClient:
         while batches:
             batch = batches.popleft()
             content = await _compute(job, partial(message.address_to, batch, visible) if from_header else message.join)
-            result = await self._send_mail(target, host, job, Mail(job.envelope.sender, batch, content))
+            result = await self._send_mail(target, job, Mail(job.envelope.sender, batch, content))
             if len(batch) > 1 and results.may_blame_recipient(result):
                 if not visible:  # the header allows a request for each recipient
                     batches.extendleft([address] for address in reversed(batch))
@@ -156,19 +138,19 @@ class ApiClient:
         return results.combine(done, count, HIDDEN if from_header and visible is None else "")
 
     async def _send_mail(
-        self, target: DeliveryTarget, host: SmartHostSettings, job: DeliveryJob, mail: Mail, refused_token: str = ""
+        self, target: DeliveryTarget, job: DeliveryJob, mail: Mail, refused_token: str = ""
     ) -> AttemptResult:
         """Make the request that sends a message, and repeat it once if the provider refuses the access token."""
-        api = APIS[host.protocol]
+        host, api = target.settings, APIS[target.settings.protocol]
         try:
-            credentials = await self._find_credentials(target, host, refused_token)
+            credentials = await self._find_credentials(target, refused_token)
             request = await _compute(job, partial(api.build_request, host, mail, credentials, datetime.now(UTC)))
-            response, took_s = await self.transport.fetch(target, request, job.is_own)
+            response, took_s = await self.fetch(target, request, job.is_own)
         except (TokenFault, NoResponse) as error:
             return _describe_failure(error)
         answer = results.read_answer(api, response, job.data.header)
         if answer.meaning is Meaning.LOGIN_REFUSED and target.oauth is not None and not refused_token:
-            return await self._send_mail(target, host, job, mail, credentials.secret)
+            return await self._send_mail(target, job, mail, credentials.secret)
         description = results.describe(response, answer, credentials)
         own_words = remove_echo(description, job.data.header) if answer.meaning is not Meaning.ACCEPTED else ""
         wait_s, context = results.find_wait_s(response, own_words, datetime.now(UTC)), build_context(target, job)
@@ -184,13 +166,13 @@ class ApiClient:
         try:
             if host.protocol == "ses":
                 self._account_due_at[target.hop] = time.monotonic() + ACCOUNT_S
-                credentials = await self._find_credentials(target, host)
+                credentials = await self._find_credentials(target)
                 request = ses.build_account_request(host, credentials, datetime.now(UTC))
             else:
                 if target.oauth is not None or target.password_file is not None:  # most probes come without a login
-                    await self._find_credentials(target, host)
+                    await self._find_credentials(target)
                 request = Request("HEAD", f"{host.url}/")
-            response, took_s = await self.transport.fetch(target, request)
+            response, took_s = await self.fetch(target, request)
         except (TokenFault, NoResponse) as error:
             return _describe_failure(error)
         if response.status in GATEWAY_FAULTS:
@@ -213,10 +195,9 @@ class ApiClient:
             return AttemptResult(OutcomeKind.LOGIN_REFUSED, reason=results.describe(response, answer, credentials))
         return None
 
-    async def _find_credentials(
-        self, target: DeliveryTarget, host: SmartHostSettings, refused_token: str = ""
-    ) -> Credentials:
+    async def _find_credentials(self, target: DeliveryTarget, refused_token: str = "") -> Credentials:
         """Return the current token or keys of an exit. Raises TokenFault."""
+        host = target.settings
         if target.oauth is not None:
             return Credentials(await self._tokens.get(target.oauth, refused=refused_token))
         try:

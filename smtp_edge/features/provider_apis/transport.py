@@ -71,9 +71,9 @@ class Transport:
         self._files = files
         self._session: aiohttp.ClientSession | None = None
         self._exchanges: set[_Exchange] = set()
-        self.configure(settings)
+        self.configure_requests(settings)
 
-    def configure(self, settings: Settings) -> None:
+    def configure_requests(self, settings: Settings) -> None:
         """Use these timeouts and TLS settings, and the current certificate authorities, for new requests."""
         self._queue, self._outbound = settings.queue, settings.outbound
         self._contexts: dict[tuple[Path | None, str | None], ssl.SSLContext] = {}
