@@ -34,7 +34,8 @@ def stretch(data: bytes) -> bytes:
 
 def one_input(data: bytes) -> None:
     """Check that a message is either refused, or fits the host after one conversion."""
-    from smtp_edge.base.smtp.conversion import SEVEN_BIT, CannotConvert, Capabilities, convert_message
+    from smtp_edge.base.smtp.conversion import SEVEN_BIT, Capabilities, convert_message
+    from smtp_edge.base.smtp.header_encoding import CannotConvert
 
     content = stretch(data) + b"\r\n"
     for server in (SEVEN_BIT, Capabilities(eight_bit=True, line_bytes_max=0)):

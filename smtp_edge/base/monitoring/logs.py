@@ -2,8 +2,8 @@
 
 Warnings and errors of libraries that use the standard `logging` module appear in the same format.
 
-A line that cannot be written, because the disk is full or the reader has gone, is dropped and counted. Logging never
-raises, because an exception could end a task after it has delivered a message and before it has recorded that.
+A line that cannot be written, because the disk is full or the reader has gone, is dropped. Logging never raises,
+because an exception could end a task after it has delivered a message and before it has recorded that.
 
 `info` and `debug` lines are collected for a moment and written together, because formatting and writing many lines
 costs little more than a few. Warnings and errors are written at once, after the lines before them. The events that are
@@ -20,6 +20,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, ClassVar, Literal, TextIO
 
 import msgspec
@@ -40,37 +41,10 @@ Deferred = tuple[Record, float]
 """A log event that is formatted only when it is written, and the time at which it happened."""
 
 
-class Lossy:
-    """Wraps a text stream, and counts failed writes instead of raising an exception."""
-
-    def __init__(self, stream: TextIO) -> None:
-        self._stream = stream
-        self.lost = 0
-        """Lines that could not be written."""
-
-    def write(self, text: str) -> int:
-        """Write the text to the stream. If that fails, increase `lost` instead of raising."""
-        try:
-            return self._stream.write(text)
-        except (OSError, ValueError):  # ValueError: it is closed
-            self.lost += 1
-            return len(text)
-
-    def flush(self) -> None:
-        """Flush the stream. If that fails, increase `lost` instead of raising."""
-        try:
-            self._stream.flush()
-        except (OSError, ValueError):
-            self.lost += 1
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._stream, name)
-
-
 class Outlet:
     """The logger that structlog wraps. It has a method for each level, and writes formatted lines in batches."""
 
-    def __init__(self, stream: Lossy) -> None:
+    def __init__(self, stream: TextIO) -> None:
         self.stream = stream
         self.format: LineFormat = TextFormat("")
         self._lines: list[str | Deferred] = []
@@ -112,8 +86,10 @@ class Outlet:
             lines = self._lines[:]
             del self._lines[: len(lines)]  # other threads append without the lock
             if lines:
-                self.stream.write("\n".join(_compose(lines, self.format)) + "\n")
-                self.stream.flush()
+                text = "\n".join(_compose(lines, self.format)) + "\n"
+                with suppress(OSError, ValueError):  # ValueError: the stream is closed
+                    self.stream.write(text)
+                    self.stream.flush()
 
     debug = info = write_soon
     warning = error = critical = exception = log = msg = write_now
@@ -166,7 +142,7 @@ def _compose(lines: list[str | Deferred], form: LineFormat) -> list[str]:
 
 _STEPS: list[structlog.typing.Processor] = []
 """The processors of structlog. Loggers keep a reference to this list, so changing it affects all of them."""
-_OUTLET = Outlet(Lossy(sys.stderr))
+_OUTLET = Outlet(sys.stderr)
 
 
 def flush_logs() -> None:
@@ -186,7 +162,7 @@ def _choose_format(form: Literal["json", "console"], node: str) -> LineFormat:
 def configure_logs(form: Literal["json", "console"], level: str, node: str) -> None:
     """Configure logging for the process, at the start or later; `node` is on every line."""
     _OUTLET.flush()
-    _OUTLET.stream, _OUTLET.format = Lossy(sys.stderr), _choose_format(form, node)
+    _OUTLET.stream, _OUTLET.format = sys.stderr, _choose_format(form, node)
     _STEPS[:] = [_OUTLET.format]
     for name, method in vars(structlog.make_filtering_bound_logger(LEVELS[level])).items():
         if not name.startswith("__"):

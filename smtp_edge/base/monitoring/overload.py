@@ -88,19 +88,15 @@ class OverloadGauge:
     """
 
     def __init__(self, limits: OverloadLimits) -> None:
-        self._limits = limits
+        self.limits = limits
         self._overload = NO_OVERLOAD
         self._clear_s = CLEAR_FIRST_S
         self._clear_since: float | None = None
         self._ended_at = -math.inf
 
-    def configure(self, limits: OverloadLimits) -> None:
-        """Use these limits from the next measurement on."""
-        self._limits = limits
-
     def read(self, readings: Readings, now: float) -> Overload:
         """Return the node's state after a measurement at `now` (monotonic seconds)."""
-        headroom, reason = find_tightest(self._limits, readings)
+        headroom, reason = find_tightest(self.limits, readings)
         overloaded = self._judge(headroom, now)
         if overloaded and headroom and self._overload.overloaded:
             reason = self._overload.reason  # keep the original reason until the overload ends

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import structlog
@@ -29,7 +30,6 @@ log = structlog.get_logger()
 SAMPLE_S = 0.5
 MEMORY_SHARE = 0.9
 """Share of the memory of the machine or the control group that is allowed if queue.memory_bytes_max is 0."""
-NO_ROOM = NO_SPACE
 _STATM, _MEMINFO = Path("/proc/self/statm"), Path("/proc/meminfo")
 _GROUP_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
 
@@ -55,26 +55,24 @@ class OverloadMonitor:
         now: Callable[[], float],
     ) -> None:
         self._workers = workers
-        self._limits = build_limits(settings, workers)
-        self._gauge = OverloadGauge(self._limits)
+        self._gauge = OverloadGauge(build_limits(settings, workers))
         self._read, self._entries, self._trouble, self._refusing = read, entries, trouble, refusing
         self._on_change, self._now = on_change, now
         self.pressure, self.readings = NO_OVERLOAD, NOTHING_READ
 
     def configure(self, settings: QueueSettings) -> None:
         """Use these settings from the next measurement on."""
-        self._limits = build_limits(settings, self._workers)
-        self._gauge.configure(self._limits)
+        self._gauge.limits = build_limits(settings, self._workers)
 
     def refuse(self, size_bytes: int) -> Reply | None:
         """Return the reply that refuses a message of this size at MAIL, or None if the last measurement found room."""
-        if self.pressure.overloaded or self.readings.free_bytes - size_bytes < self._limits.free_bytes_min:
-            return NO_ROOM
+        if self.pressure.overloaded or self.readings.free_bytes - size_bytes < self._gauge.limits.free_bytes_min:
+            return NO_SPACE
         return None
 
     def is_disk_low(self) -> bool:
         """Return True if the last measurement found so little free disk space that the node slows down its peers."""
-        return self.readings.free_bytes < DISK_EASE * self._limits.free_bytes_min
+        return self.readings.free_bytes < DISK_EASE * self._gauge.limits.free_bytes_min
 
     async def run(self) -> None:
         """Measure disk, queue and memory every `SAMPLE_S` seconds, until cancelled."""
@@ -106,7 +104,7 @@ def read_machine(data_dir: Path) -> tuple[int, int]:
     return found.f_bavail * found.f_frsize, read_memory()
 
 
-def build_limits(settings: QueueSettings, workers: int = 1) -> OverloadLimits:
+def build_limits(settings: QueueSettings, workers: int) -> OverloadLimits:
     """Return the overload limits for one of `workers` processes."""
     memory_bytes_max = settings.memory_bytes_max or int(MEMORY_SHARE * find_memory_limit() / workers)
     return OverloadLimits(settings.free_bytes_min, settings.entries_max, memory_bytes_max)
@@ -124,13 +122,8 @@ def find_memory_limit() -> int:
     """Return the most memory that this process may use in bytes, or 0 if it is unknown."""
     found = []
     for path in _GROUP_LIMITS:
-        try:
+        with suppress(OSError, ValueError):  # no such file, or "max"
             found.append(int(path.read_text()))
-        except (OSError, ValueError):  # no such file, or "max"
-            continue
-    try:
-        line = next(line for line in _MEMINFO.read_text().splitlines() if line.startswith("MemTotal:"))
-        found.append(1024 * int(line.split()[1]))
-    except (OSError, StopIteration, ValueError, IndexError):
-        pass
+    with suppress(OSError, ValueError, IndexError):
+        found.append(1024 * int(_MEMINFO.read_text().partition("MemTotal:")[2].split()[0]))
     return min(found, default=0)

@@ -26,7 +26,6 @@ from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
 from smtp_edge.base.smtp.header_encoding import (
     LINE_BYTES_MAX,
     CannotConvert,
-    convert_address,
     encode_field,
     find_keyword,
     find_parameter,
@@ -40,21 +39,6 @@ from smtp_edge.base.smtp.transfer_encoding import (
     rewrap_base64,
 )
 from smtp_edge.base.smtp.views import PIECE_BYTES, View, split_pieces
-
-__all__ = [
-    "ANY_TEXT",
-    "CONVERTED_BYTES_MAX",
-    "LINE_BYTES_MAX",
-    "SEVEN_BIT",
-    "CannotConvert",
-    "Capabilities",
-    "Conversion",
-    "FormCheck",
-    "convert_address",
-    "convert_body",
-    "convert_message",
-    "convert_stuffed",
-]
 
 CONVERTED_BYTES_MAX = 64 * 1024 * 1024
 """The largest message that callers should convert. `convert_stuffed` needs several times that size in memory."""

@@ -40,6 +40,11 @@ class Database(ABC):
     templates: Sequence[str]
     """The parts of the query that may have placeholders."""
 
+    @classmethod
+    def open_table(cls: Callable[[CfFile], Database], name: TableName) -> LookupTable:
+        """Open the table that a `.cf` file describes. Raises ValueError or OSError."""
+        return DatabaseTable(name, cls)
+
     @abstractmethod
     def connect(self, position: int) -> Any:
         """Open a connection to one of the servers."""

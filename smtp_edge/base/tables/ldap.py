@@ -10,10 +10,9 @@ from urllib.parse import unquote
 
 from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
 from smtp_edge.base.tables.cf_file import CfFile, fill, has_placeholder
-from smtp_edge.base.tables.database import Database, DatabaseTable, import_library
+from smtp_edge.base.tables.database import Database, import_library
 from smtp_edge.base.tables.servers import LAST_TIMEOUT_S, SERVER_TIMEOUT_S
-from smtp_edge.base.tables.table import LookupFailed, LookupTable
-from smtp_edge.config.values.table_names import TableName
+from smtp_edge.base.tables.table import LookupFailed
 
 SUCCESS, NO_SUCH_OBJECT = 0, 32
 _SCOPES = {"sub": "SUBTREE", "one": "LEVEL", "base": "BASE"}
@@ -31,7 +30,7 @@ class _Search(NamedTuple):
     attributes: list[str]
 
 
-class _Directory(Database):
+class Directory(Database):
     def __init__(self, settings: CfFile) -> None:
         self._library = import_library("ldap3", "ldap")
         settings.required("server_host", "localhost")
@@ -140,11 +139,6 @@ class _Directory(Database):
         base, names, scope, condition, *_ = map(unquote, (url[3] or "").split("?") + [""] * 3)
         attributes = [name for name in names.split(",") if self._find_kind(name) is not None] if names else self._kinds
         return _Search(base, _SCOPES[scope.lower() or "base"], condition or _ANY, list(attributes))
-
-
-def open_ldap(name: TableName) -> LookupTable:
-    """Open the table that a `.cf` file describes. Raises ValueError or OSError."""
-    return DatabaseTable(name, _Directory)
 
 
 def _build_url(host: str, port: int, settings: CfFile) -> str:

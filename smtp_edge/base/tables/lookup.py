@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
-from importlib import import_module
+from pkgutil import resolve_name
 
 import structlog
 
@@ -25,16 +25,17 @@ log = structlog.get_logger()
 TIMEOUT_S = 10.0
 """The time limit for one look-up in one table, including the wait for a connection or a thread."""
 _OPENERS = {
-    **dict.fromkeys((*TEXT_TYPES, "inline", "aliases"), "text.open_keys"),
-    "unix": "text.AccountTable",
-    **dict.fromkeys(("static", "fail"), "text.ConstantTable"),
-    "cidr": "cidr.open_cidr",
-    **dict.fromkeys(("regexp", "pcre"), "regexp.RegexpTable"),
-    "tcp": "sockets.TcpTable",
-    "socketmap": "sockets.SocketmapTable",
-    "ldap": "ldap.open_ldap",
-    **dict.fromkeys(("pgsql", "sqlite"), "sql.open_sql"),
-    "mysql": "mysql.open_mysql",
+    **dict.fromkeys((*TEXT_TYPES, "inline", "aliases"), "text:open_keys"),
+    "unix": "text:AccountTable",
+    **dict.fromkeys(("static", "fail"), "text:ConstantTable"),
+    "cidr": "cidr:open_cidr",
+    **dict.fromkeys(("regexp", "pcre"), "regexp:RegexpTable"),
+    "tcp": "sockets:TcpTable",
+    "socketmap": "sockets:SocketmapTable",
+    "ldap": "ldap:Directory.open_table",
+    "pgsql": "sql:Postgresql.open_table",
+    "sqlite": "sql:Sqlite.open_table",
+    "mysql": "mysql:Mysql.open_table",
 }
 """For each type, the module of this package and the function or class in it that opens a `TableName`."""
 
@@ -128,8 +129,7 @@ class _CombinedTable(LookupTable):
 def _open(name: TableName) -> LookupTable:
     if name.type in ("unionmap", "pipemap"):
         return _CombinedTable(name)
-    module, _, opener = _OPENERS[name.type].partition(".")
-    table: LookupTable = getattr(import_module(f"smtp_edge.base.tables.{module}"), opener)(name)
+    table: LookupTable = resolve_name(f"{__package__}.{_OPENERS[name.type]}")(name)
     return table
 
 

@@ -10,10 +10,9 @@ from typing import Any
 
 from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
 from smtp_edge.base.tables.cf_file import CfFile
-from smtp_edge.base.tables.database import DatabaseTable, import_library
+from smtp_edge.base.tables.database import import_library
 from smtp_edge.base.tables.sql import SqlDatabase, parse_host
-from smtp_edge.base.tables.table import LookupFailed, LookupTable
-from smtp_edge.config.values.table_names import TableName
+from smtp_edge.base.tables.table import LookupFailed
 
 OPTION_FILES = ("/etc/my.cnf", "/etc/mysql/my.cnf")
 SOCKETS = ("/run/mysqld/mysqld.sock", "/var/lib/mysql/mysql.sock")
@@ -26,7 +25,7 @@ _OPTIONS = {
 _OPTION = re.compile(r"""([\w-]+)(?:\s*=\s*(?:"(.*)"|'(.*)'|(.*?)))?(?:\s+#.*)?""")
 
 
-class _Mysql(SqlDatabase):
+class Mysql(SqlDatabase):
     def __init__(self, settings: CfFile) -> None:
         super().__init__(settings, "mysql")
         self._library, self._name = import_library("pymysql", "mysql"), settings.required("dbname")
@@ -87,11 +86,6 @@ class _Mysql(SqlDatabase):
         if len(results) > 1 or (self._needs_result and not results):
             raise LookupFailed(f"the query has returned {len(results)} result sets instead of one")
         return [cell.decode() for rows in results for row in rows for cell in row if cell]
-
-
-def open_mysql(name: TableName) -> LookupTable:
-    """Open the table that a `.cf` file describes. Raises ValueError or OSError."""
-    return DatabaseTable(name, _Mysql)
 
 
 def _read_options(settings: CfFile) -> dict[str, str]:

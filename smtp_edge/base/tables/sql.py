@@ -14,11 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from smtp_edge.base.tables.cf_file import CfFile, fill, has_placeholder
-from smtp_edge.base.tables.database import Database, DatabaseTable, import_library
+from smtp_edge.base.tables.database import Database, import_library
 from smtp_edge.base.tables.servers import LAST_TIMEOUT_S
-from smtp_edge.base.tables.table import LookupFailed, LookupTable
+from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.config.values.endpoints import Endpoint
-from smtp_edge.config.values.table_names import TableName
 
 SQLITE_STEPS = 100_000
 """The number of SQLite's instructions between two looks at the clock."""
@@ -47,7 +46,7 @@ class SqlDatabase(Database):
         return [fill(template, key, key) for template in self.templates]
 
 
-class _Sqlite(SqlDatabase):
+class Sqlite(SqlDatabase):
     keeps_connections = False  # an open connection would go on reading a file that has been replaced
 
     def __init__(self, settings: CfFile) -> None:
@@ -66,7 +65,7 @@ class _Sqlite(SqlDatabase):
         return [connection.execute("SELECT CAST(? AS TEXT)", row[:1]).fetchone()[0] or "" for row in rows]
 
 
-class _Postgresql(SqlDatabase):
+class Postgresql(SqlDatabase):
     def __init__(self, settings: CfFile) -> None:
         super().__init__(settings, "pgsql")
         self._library = import_library("psycopg", "postgres")
@@ -110,11 +109,6 @@ class _Postgresql(SqlDatabase):
             if result.error_message:
                 raise LookupFailed(result.error_message.decode(errors="replace").partition("\n")[0])
             cells = [result.get_value(row, column) for row in range(result.ntuples) for column in range(result.nfields)]
-
-
-def open_sql(name: TableName) -> LookupTable:
-    """Open the table that a `.cf` file describes. Raises ValueError or OSError."""
-    return DatabaseTable(name, _Sqlite if name.type == "sqlite" else _Postgresql)
 
 
 def parse_host(host: str, settings: CfFile) -> Endpoint:

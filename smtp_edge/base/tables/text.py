@@ -10,8 +10,6 @@ from __future__ import annotations
 import pwd
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
-from functools import partial
 from typing import Generic, Protocol, TypeVar
 
 from router.addresses import fold_text
@@ -47,12 +45,6 @@ class Content(Protocol):
 C = TypeVar("C", bound=Content)
 
 
-@dataclass(frozen=True, slots=True)
-class _Parsed(Generic[C]):
-    content: C
-    warning: str = ""
-
-
 def parse_skipping(parse: Callable[[str, Skip], C], text: str) -> tuple[C, list[TableError]]:
     """Parse the text of a file, and return its content with an error for each skipped line. Raises TableError.
 
@@ -66,13 +58,9 @@ def parse_skipping(parse: Callable[[str, Skip], C], text: str) -> tuple[C, list[
     return content, skipped
 
 
-def _parse_file(path: str, parse: Callable[[str, Skip], C], text: str) -> _Parsed[C]:
-    """Parse the text of a file, and describe the lines that are skipped. Raises TableError."""
-    content, skipped = parse_skipping(parse, text)
-    if not skipped:
-        return _Parsed(content)
+def _describe_skipped(path: str, skipped: list[TableError]) -> str:
     count = "1 line is" if len(skipped) == 1 else f"{len(skipped)} lines are"
-    return _Parsed(content, f"{path}: {count} skipped: {'; '.join(map(str, skipped[:LINES_NAMED_MAX]))}")
+    return f"{path}: {count} skipped: {'; '.join(map(str, skipped[:LINES_NAMED_MAX]))}" if skipped else ""
 
 
 class TextTable(LookupTable, Generic[C]):
@@ -80,7 +68,13 @@ class TextTable(LookupTable, Generic[C]):
 
     def __init__(self, name: TableName, parse: Callable[[str, Skip], C], *, takes_partial_keys: bool) -> None:
         self.takes_partial_keys = takes_partial_keys
-        self._source: C | Watched[_Parsed[C]]
+        self._source: C | Watched[C]
+        skipped: list[TableError] = []
+
+        def parse_file(text: str) -> C:
+            content, skipped[:] = parse_skipping(parse, text)
+            return content
+
         if name.source.startswith("{"):
             try:
                 self._source = parse("\n".join(map(strip_braces, split_names(strip_braces(name.source)))), skip_nothing)
@@ -88,18 +82,18 @@ class TextTable(LookupTable, Generic[C]):
                 raise TableError(f"{name}: {error}") from None
         else:
             is_exact = name.type in ("regexp", "pcre")
-            self._source = watch_table(self, name.source, partial(_parse_file, name.source, parse), is_exact=is_exact)
-            self._source.find_warning = lambda parsed: parsed.warning
+            self._source = watch_table(self, name.source, parse_file, is_exact=is_exact)
+            self._source.find_warning = lambda _: _describe_skipped(name.source, skipped)
 
     async def current(self) -> C:
         """Return the table's content, after reading the file again if it has changed."""
-        return (await self._source.current()).content if isinstance(self._source, Watched) else self._source
+        return await self._source.current() if isinstance(self._source, Watched) else self._source
 
     async def lookup(self, key: str) -> str | None:
         return (await self.current()).get(key)
 
     def list_values(self) -> list[str]:
-        return (self._source.value.content if isinstance(self._source, Watched) else self._source).list_values()
+        return (self._source.value if isinstance(self._source, Watched) else self._source).list_values()
 
     async def may_have_names(self) -> bool:
         return (await self.current()).has_names

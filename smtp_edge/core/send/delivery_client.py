@@ -33,7 +33,7 @@ from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
 from router.reading import ABOUT_A_LIMIT, About, Reading, blames_address
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.runtime.content_threads import run_in_content_thread
-from smtp_edge.base.smtp.conversion import CannotConvert
+from smtp_edge.base.smtp.header_encoding import CannotConvert
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.send.attempt import (
     AttemptHandle,

@@ -40,8 +40,9 @@ from email.utils import format_datetime
 import structlog
 
 from smtp_edge.base.runtime.content_threads import run_in_content_thread
-from smtp_edge.base.smtp.conversion import SEVEN_BIT, CannotConvert, convert_stuffed
+from smtp_edge.base.smtp.conversion import SEVEN_BIT, convert_stuffed
 from smtp_edge.base.smtp.dot_stuffing import unstuff
+from smtp_edge.base.smtp.header_encoding import CannotConvert
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn.fields import build_message_fields, build_recipient_fields
 from smtp_edge.core.dispatch.dsn.forwarded import conceal_targets, remove_for_clauses

@@ -15,14 +15,8 @@ from dataclasses import replace
 import structlog
 
 from router.decision import HopKind, OutcomeKind
-from smtp_edge.base.smtp.conversion import (
-    ANY_TEXT,
-    CONVERTED_BYTES_MAX,
-    SEVEN_BIT,
-    CannotConvert,
-    convert_address,
-    convert_stuffed,
-)
+from smtp_edge.base.smtp.conversion import ANY_TEXT, CONVERTED_BYTES_MAX, SEVEN_BIT, convert_stuffed
+from smtp_edge.base.smtp.header_encoding import CannotConvert, convert_address
 from smtp_edge.base.storage.spool import read_whole
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.transaction.parameters import NO_BINARY, NO_EIGHT_BIT, NO_UTF8

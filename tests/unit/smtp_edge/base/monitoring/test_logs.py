@@ -22,7 +22,6 @@ from smtp_edge.base.monitoring.logs import (
     BUSY_LINES,
     GATHER_LINES_MAX,
     GATHER_S,
-    Lossy,
     Outlet,
     configure_logs,
     record_writer,
@@ -38,22 +37,23 @@ class FullDisk(io.StringIO):
         raise OSError(errno.ENOSPC, "No space left on device")
 
 
-def test_a_line_that_cannot_be_written_is_lost_and_counted() -> None:
-    stream = Lossy(FullDisk())
-    assert stream.write("a line\n") == 7
-    assert stream.lost == 1
+def test_a_line_that_cannot_be_written_is_dropped() -> None:
+    out = Outlet(FullDisk())
+    out.write_now("a line")
+    out.stream = stream = io.StringIO()
+    out.write_now("the next line")
+    assert stream.getvalue() == "the next line\n"
 
 
 def test_a_closed_stream_is_no_error() -> None:
     closed = io.StringIO()
     closed.close()
-    Lossy(closed).write("a line\n")
-    Lossy(closed).flush()
+    Outlet(closed).write_now("a line")
 
 
 def test_what_can_be_written_is() -> None:
     stream = io.StringIO()
-    Lossy(stream).write("a line\n")
+    Outlet(stream).write_now("a line")
     assert stream.getvalue() == "a line\n"
 
 
@@ -68,7 +68,7 @@ def test_no_control_character_reaches_a_line() -> None:
 
 def outlet() -> tuple[Outlet, io.StringIO]:
     stream = io.StringIO()
-    return Outlet(Lossy(stream)), stream
+    return Outlet(stream), stream
 
 
 def test_without_a_loop_a_line_is_written_at_once() -> None:

@@ -8,8 +8,9 @@ import pytest
 
 from smtp_edge.base.monitoring import overload_monitor as room_module
 from smtp_edge.base.monitoring.overload import Overload
-from smtp_edge.base.monitoring.overload_monitor import NO_ROOM, OverloadMonitor, find_memory_limit, read_memory
+from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor, find_memory_limit, read_memory
 from smtp_edge.config.settings import QueueSettings
+from smtp_edge.reply import NO_SPACE
 
 
 class Surroundings:
@@ -35,7 +36,7 @@ async def test_it_takes_mail_while_there_is_room_for_it(tmp_path: Path) -> None:
     assert room.readings.free_bytes > 0
     assert room.readings.memory_bytes > 10 * 2**20
     assert room.refuse(1000) is None
-    assert room.refuse(2**60) == NO_ROOM
+    assert room.refuse(2**60) == NO_SPACE
 
 
 async def test_a_database_that_is_away_is_reported_and_refuses_nothing(tmp_path: Path) -> None:
@@ -47,7 +48,7 @@ async def test_a_database_that_is_away_is_reported_and_refuses_nothing(tmp_path:
     assert (room.readings.trouble, room.pressure.overloaded, len(around.told)) == ("away", False, 1)
     around.refusing = True
     await room.measure()
-    assert room.refuse(1000) == NO_ROOM
+    assert room.refuse(1000) == NO_SPACE
 
 
 async def test_a_queue_that_is_full_refuses_and_tells_once(tmp_path: Path) -> None:
@@ -56,7 +57,7 @@ async def test_a_queue_that_is_full_refuses_and_tells_once(tmp_path: Path) -> No
     around.entries = 10
     await room.measure()
     await room.measure()
-    assert room.refuse(0) == NO_ROOM
+    assert room.refuse(0) == NO_SPACE
     assert around.told == [Overload(0, True, "10 undelivered messages")]
     around.entries, around.now = 0, 100.0
     await room.measure()
@@ -71,7 +72,7 @@ async def test_a_store_in_trouble_refuses(tmp_path: Path) -> None:
     room = around.build(tmp_path)
     around.trouble = "the queue's disk fails"
     await room.measure()
-    assert room.refuse(0) == NO_ROOM
+    assert room.refuse(0) == NO_SPACE
     assert around.told[0].reason == "the queue's disk fails"
 
 

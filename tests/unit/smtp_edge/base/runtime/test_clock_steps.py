@@ -2,13 +2,32 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import pytest
 
-from smtp_edge.base.runtime.clock_steps import ClockSteps
+from smtp_edge.base.runtime import clock_steps
 
 
-@pytest.mark.parametrize(("clock_s", "step_s"), [(1005.0, 0.0), (1004.0, 0.0), (1035.0, 30.0), (-2595.0, -3600.0)])
-def test_only_a_step_is_reported_and_only_once(clock_s: float, step_s: float) -> None:
-    steps = ClockSteps(1000.0, 50.0)
-    assert steps.read(clock_s, 55.0) == step_s
-    assert steps.read(clock_s + 5, 60.0) == 0.0
+class NoMoreReadings(Exception):
+    pass
+
+
+@pytest.mark.parametrize(("clock_s", "reported"), [(5005, []), (5004, []), (5035, []), (4975, [30]), (1405, [3600])])
+async def test_only_a_step_back_is_reported_and_only_once(
+    monkeypatch: pytest.MonkeyPatch, clock_s: float, reported: list[float]
+) -> None:
+    monkeypatch.setattr(clock_steps, "CHECK_S", 0)
+    readings, steps = [5000, clock_s, clock_s + 5], list[float]()
+
+    def clock() -> datetime:
+        if not readings:
+            raise NoMoreReadings
+        return datetime.fromtimestamp(readings.pop(0), UTC)
+
+    async def on_set_back(step_s: float) -> None:
+        steps.append(step_s)
+
+    with pytest.raises(NoMoreReadings):
+        await clock_steps.watch_clock(iter([50.0, 55.0, 60.0]).__next__, clock, on_set_back)
+    assert steps == reported

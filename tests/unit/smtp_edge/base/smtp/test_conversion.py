@@ -12,14 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.base.smtp.conversion import (
-    LINE_BYTES_MAX,
-    SEVEN_BIT,
-    CannotConvert,
-    Capabilities,
-    convert_address,
-    convert_message,
-)
+from smtp_edge.base.smtp.conversion import SEVEN_BIT, Capabilities, convert_message
+from smtp_edge.base.smtp.header_encoding import LINE_BYTES_MAX, CannotConvert, convert_address
 from tests.e2e.test_corpora import FOLDERS, files_of
 
 

@@ -15,8 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from router.patterns import TEXTS, PatternSet
-from smtp_edge.base.smtp.conversion import PARTS_COUNT_MAX, SEVEN_BIT, CannotConvert, Capabilities, convert_message
-from smtp_edge.base.smtp.header_encoding import encode_field, find_parameter
+from smtp_edge.base.smtp.conversion import PARTS_COUNT_MAX, SEVEN_BIT, Capabilities, convert_message
+from smtp_edge.base.smtp.header_encoding import CannotConvert, encode_field, find_parameter
 from smtp_edge.core.receive.data.repair import add_missing, read_header
 from smtp_edge.features.applications.lists.bounces import is_hard
 
