@@ -75,10 +75,7 @@ NEVER = Version(0, 0)
 
 
 class Key(NamedTuple):
-    """Identifies one record of the gossip database.
-
-    This is a tuple for speed, since every arriving record needs several lookups.
-    """
+    """Identifies one record of the database. It is a tuple for speed: each arriving record needs several lookups."""
 
     origin: NodeId
     kind: int
@@ -103,16 +100,13 @@ class NodeInfo:
     direct_mx: bool = False
     """Whether the node can deliver mail directly to the MX hosts of recipient domains."""
     routes_digest: str = ""
-    """A hash of the node's route configuration, used to warn the operator about nodes that are configured differently.
-    """
+    """A hash of the node's routes, with which operators are warned of nodes that are configured differently."""
     tags: tuple[str, ...] = ()
     """The operator's labels for the node, such as its region, sorted. Route policies can select nodes by them."""
     admin_address: str = ""
     """host:port of the admin service, if it can be reached over the network."""
     sinks_digest: str = ""
-    """A hash of the node's plugin (sink) configuration, used to warn the operator about nodes that are configured
-    differently.
-    """
+    """A hash of the configuration of the node's sinks (plugins), which nodes compare as they do their routes."""
     receives_at: tuple[str, ...] = ()
     """The host names and `ADDRESS:PORT` pairs at which the node accepts mail from outside; port 0 means any port."""
     left: bool = False
@@ -129,9 +123,7 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class RevealedLimits:
-    """The limits of a smart host or MX host that a node has learned from its SMTP replies. 0 means that no limit is
-    known.
-    """
+    """The limits of an exit that a node has learned from its SMTP replies. 0 means that no limit is known."""
 
     rate_milli: int = 0
     """The messages that the host accepts from the advertising node in 1000 s."""
@@ -193,10 +185,7 @@ class LinkState:
     availability_permille: int
     """Share of time that the link accepts a session, 0..1000."""
     reliability_permille: int
-    """The share of attempts that end in a final 2yz reply, 0..1000.
-
-    Only failures that the hop caused count against it.
-    """
+    """The share of attempts that end in a final 2yz reply, 0..1000. Only faults of the hop count against it."""
     capacity_mmps: int
     """Messages that the link accepts, per 1000 s (milli-messages per second)."""
     latency_us: int
@@ -206,9 +195,7 @@ class LinkState:
     cost: int = 0
     """The cost that the operator set for the link. Exits with the same cost form a tier."""
     classes: tuple[str, ...] = ()
-    """The destination classes (routes or domains) whose mail may leave the cluster over this link; empty for a link to
-    a peer.
-    """
+    """The destination classes whose mail may leave the cluster over this link; empty for a link to a peer."""
     tags: tuple[str, ...] = ()
     """The operator's labels for the smart host at the end of the link, sorted."""
     tls: TlsLevel = TlsLevel.NONE
@@ -232,9 +219,7 @@ class LinkState:
 
 @dataclass(frozen=True, slots=True)
 class ClassLoad:
-    """How much mail for one destination class (a route or a domain) is waiting on a node, as advertised to the other
-    nodes.
-    """
+    """How much mail of one destination class (a route or a domain) is waiting on a node."""
 
     class_id: str
     backlog_count: int
@@ -373,8 +358,6 @@ class NodeRecord:
     """The highest version among the records that this node has issued."""
     age_s: float = 0.0
     """Seconds since the newest of the records was received (0 for this node)."""
-    sessions: tuple[NodeId, ...] = ()
-    """The peers with which the node reports having a gossip session."""
     load_age_s: float = 0.0
     """Seconds since the node's last report of its load was received."""
 
@@ -386,12 +369,3 @@ class Snapshot:
     root: str
     """A hash of all records except LOAD records, in 16 hexadecimal digits. Nodes that are in sync have equal hashes."""
     nodes: tuple[NodeRecord, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class SessionStatus:
-    """The state of one gossip session at this node, for display."""
-
-    node_id: NodeId
-    address: str
-    up: bool

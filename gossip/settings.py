@@ -1,7 +1,4 @@
-"""The timeouts, intervals and size limits of the gossip protocol.
-
-Times are in seconds unless the name gives another unit.
-"""
+"""The timeouts, intervals and size limits of the gossip protocol. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -20,22 +17,14 @@ class GossipSettings:
     silence_min_s: float = 3.0
     silence_max_s: float = 10.0
     phi: float = 8.0
-    """The threshold of the phi-accrual failure detector (Hayashibara et al. 2004).
-
-    A higher value lets a peer be silent for longer before it is suspected, within the configured minimum and maximum
-    silence.
-    """
+    """The threshold of the phi-accrual detector (`protocol.silence`). A higher one lets a peer be silent for longer."""
     check_s: float = 1.0
     """Other neighbours of a silent peer have this long to answer whether they hear it."""
     pause_s: float = 2.0
-    """If this node's timer fires this many seconds late, the node assumes that it was suspended, and does not blame its
-    peers for their silence.
-    """
+    """A node whose timer is this late assumes that it was suspended, and does not blame its peers for their silence."""
     pause_grace_s: float = 3.0
     linger_s: float = 1.5
-    """After a gossip connection is reset, the link to the peer stays advertised for this long while the peer is
-    redialled, unless the dial is refused.
-    """
+    """After a reset, a link stays advertised for this long while its peer is redialled, unless the dial is refused."""
 
     hold_first_s: float = 1.0
     hold_max_s: float = 30.0
@@ -50,10 +39,7 @@ class GossipSettings:
     """Small changes in a link's measurements are advertised only after this delay."""
     load_s: float = 0.25
     load_per_s: float = 40.0
-    """How many reports of load the whole cluster may issue in a second.
-
-    With more members, each one reports less often.
-    """
+    """How many reports of load the whole cluster may issue in a second. With more members, each reports less often."""
     refresh_s: float = 900.0
     refresh_per_s: float = 0.33
     """How many nodes a second, in the whole cluster, should issue their records again to keep them from expiring.
@@ -87,8 +73,5 @@ class GossipSettings:
     silent_node_s: float = 30.0
     """A random unreachable member is dialled this often, so that the two sides of a network partition meet again."""
     dial_anyway_s: float = 2.0
-    """Of two neighbours, the one with the smaller id opens the session.
-
-    The other one waits this long before it dials too.
-    """
+    """Of two neighbours, the one with the smaller id opens the session. The other waits this long before it dials."""
     dial_timeout_s: float = 5.0

@@ -151,11 +151,7 @@ class GossipStats:
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """This node's view of which members are in contact with it and which are absent, for decisions that need a
-    majority.
-
-    Times are monotonic seconds.
-    """
+    """Which members hear this node and which are away, for decisions that need a majority. Times are monotonic."""
 
     members: int = 1
     """The size of the cluster with this node, without members that were shut down cleanly or forgotten."""

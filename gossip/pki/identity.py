@@ -61,10 +61,7 @@ class IdentityError(Exception):
 
 
 class UnknownAuthorityError(IdentityError):
-    """A certificate was signed by an authority that this node does not trust.
-
-    A peer that merely forwarded the certificate is not at fault.
-    """
+    """This node does not trust a certificate's authority. A peer that merely forwarded it is not at fault."""
 
 
 class RevokedError(IdentityError):
@@ -214,9 +211,7 @@ class Authority:
         self._certificate, self._key = certificate, key
         self.cluster = common_name(certificate)
         self.trust = trust or TrustBundle(self.certificate_pem)
-        """The trusted certificates for the nodes' ca.crt: this authority's, and a second one while an authority is
-        being replaced.
-        """
+        """The certificates for the nodes' ca.crt: this authority's, and a second one while one is being replaced."""
 
     @classmethod
     def create(cls, cluster: str, *, at: datetime) -> Authority:
@@ -256,10 +251,7 @@ class Authority:
         return key_pem_of(self._key)
 
     def save(self, certificate: Path, key: Path) -> None:
-        """Write the trust bundle and the key, which only its owner may read.
-
-        Raises FileExistsError if either file exists.
-        """
+        """Write the trust bundle and the key, which only its owner may read. Raises FileExistsError."""
         write_new(key, self.key_pem, mode=0o600)
         write_new(certificate, self.trust.pem, mode=0o644)
 

@@ -1,6 +1,4 @@
-"""Reads and writes the `*.revoked` files that `smtpmesh revoke` creates, each of which holds one signed revocation of a
-node.
-"""
+"""Reads and writes the `*.revoked` files of `smtpmesh revoke`, each of which holds one signed revocation."""
 
 from __future__ import annotations
 

@@ -13,6 +13,7 @@ of it comes back.
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import dataclass
 from typing import Protocol
@@ -32,26 +33,19 @@ from gossip.linkstate import (
     Version,
 )
 from gossip.pki.identity import IdentityError
-from gossip.wire.codec import LIFETIME_MAX_S
+from gossip.wire.codec import BUCKETS, LIFETIME_MAX_S
 from gossip.wire.frames import Aged, Record
 from gossip.wire.frames import Held as HeldLine
 
 RECORDS_MAX = 60_000
 ORIGIN_RECORDS_MAX = 1000
 """The most records that are stored for one issuing node, so that a single member cannot fill the database."""
-BUCKETS = 256
 SUM_MASK = 2**64 - 1
 MARK_MASK = 2**32 - 1
 TOMBSTONE_S = float(LIFETIME_MAX_S)
-"""How long the version of an expired record is remembered, so that no older version is accepted again.
-
-This is the longest lifetime that any such version can have.
-"""
+"""The version of an expired record is remembered for the longest lifetime that an older version can have."""
 TOMBSTONES_MAX = 100_000
-"""Most expired records whose versions are remembered.
-
-The oldest are forgotten first. This bounds the memory that a member can use up by issuing ever new records.
-"""
+"""Most expired records that are remembered, so that no member can use up the memory. The oldest are dropped first."""
 
 
 class RecordVerifier(Protocol):
@@ -121,7 +115,7 @@ class LinkStateDatabase:
         self._held: MutableMapping[Key, StoredRecord] = held if held is not None else {}
         self._tombstones: dict[Key, Tombstone] = {}
         self._members: MutableMapping[NodeId, RecordVerifier] = members if members is not None else {}
-        self._counts: dict[NodeId, int] = {}
+        self._counts = Counter[NodeId]()
         self._revoked: set[NodeId] = set()
         self._sums = list(sums)
         self._root = sum(self._sums) & SUM_MASK
@@ -146,7 +140,7 @@ class LinkStateDatabase:
             return RecordVerdict.REFUSED, "it is of another cluster"
         if held is None and len(self._held) >= RECORDS_MAX:
             return RecordVerdict.REFUSED, "the database is full"
-        if held is None and self._counts.get(record.key.origin, 0) >= ORIGIN_RECORDS_MAX:
+        if held is None and self._counts[record.key.origin] >= ORIGIN_RECORDS_MAX:
             return RecordVerdict.REFUSED, "its origin has too many records"
         verdict, reason = self._verify(record)
         if verdict is not RecordVerdict.STORED:
@@ -155,11 +149,7 @@ class LinkStateDatabase:
         if conflict and held is not None and held.record.mark > record.mark:
             return RecordVerdict.CONFLICT, "same version, other content; the one held stays"
         self._store(record, now, max(0.0, age_s))
-        return (
-            (RecordVerdict.CONFLICT, "same version, other content; replaced")
-            if conflict
-            else (RecordVerdict.STORED, "")
-        )
+        return (RecordVerdict.CONFLICT, "same version, other content; replaced") if conflict else (verdict, "")
 
     def expire(self, now: float, local: NodeId) -> list[Key]:
         """Remove the expired records, except those issued by the node `local`, and return their keys."""
@@ -177,10 +167,7 @@ class LinkStateDatabase:
         return gone
 
     def revoke(self, origin: NodeId, now: float) -> list[Key]:
-        """Remove all records that the revoked node `origin` has issued, and refuse further ones.
-
-        Return the removed keys.
-        """
+        """Remove all records of a revoked node, refuse further ones, and return the removed keys."""
         self._revoked.add(origin)
         gone = [key for key in self._held if key.origin == origin]
         for key in gone:
@@ -199,9 +186,7 @@ class LinkStateDatabase:
         return held.age_s + max(0.0, now - held.received) if held is not None else 0.0
 
     def is_expired(self, key: Key, version: Version) -> bool:
-        """Return True if the record `key` has already expired here in this or a newer version, or if its issuer was
-        revoked.
-        """
+        """Return True if a record has expired here in this or a newer version, or if its origin was revoked."""
         if key.origin in self._revoked:
             return True
         tombstone = self._tombstones.get(key)
@@ -264,17 +249,11 @@ class LinkStateDatabase:
         return self._root
 
     def sums(self) -> tuple[int, ...]:
-        """Return a 64-bit checksum for each of the 256 buckets into which records are divided by their node id.
-
-        Peers compare these to find where their databases differ. LOAD records are left out.
-        """
+        """Return a checksum like `root` for each bucket. Peers compare these to find where their databases differ."""
         return tuple(self._sums)
 
     def lines(self, buckets: frozenset[int]) -> list[HeldLine]:
-        """Return the key, the version and a 32-bit hash of each record in the given buckets, except LOAD records.
-
-        A bucket holds the records of all nodes whose ids begin with the same byte.
-        """
+        """Return the key, the version and a 32-bit hash of each record in the given buckets, except LOAD records."""
         wanted = {f"{bucket:02x}" for bucket in buckets}
         keys = [key for key in self._held if key.origin[:2] in wanted and key.kind != Kind.LOAD]
         found = ((key, self._held[key].record) for key in sorted(keys, key=order))
@@ -336,7 +315,7 @@ class LinkStateDatabase:
         self._expire_from = min(self._expire_from, expires)
         self._tombstones.pop(key, None)
         if old is None:
-            self._counts[key.origin] = self._counts.get(key.origin, 0) + 1
+            self._counts[key.origin] += 1
         self._count(key, record.mark - (old.record.mark if old is not None else 0))
 
     def _remove(self, key: Key, now: float) -> None:
@@ -362,10 +341,7 @@ def order(key: Key) -> tuple[int, NodeId, int]:
 
 
 def bucket_of(key: Key) -> int:
-    """Return the bucket, from 0 to 255, into which a record falls when two databases are compared.
-
-    It is the first byte of the issuing node's id.
-    """
+    """Return the part of the database in which a record is compared. It is the first byte of its origin's id."""
     return int(key.origin[:2], 16)
 
 
@@ -374,24 +350,19 @@ def _node_record(origin: NodeId, held: list[StoredRecord], now: float) -> NodeRe
     links: tuple[LinkState, ...] = ()
     load = Load()
     load_age_s = 0.0
-    sessions: tuple[NodeId, ...] = ()
     epoch = max(item.record.version.epoch for item in held)
     for item in held:
         match item.record.payload:
             case NodeInfo() as found:
                 info = found
-            case Links(links=found_links):
-                links = (
-                    links + found_links if links else found_links
-                )  # the payload's own tuple, so that readers can compare it by identity
+            case Links(links=more):  # a single payload keeps its tuple, so that readers can compare it by identity
+                links = links + more if links else more
             case Load() as found_load if item.record.version.epoch == epoch:  # not one from before a restart
                 load, load_age_s = found_load, now - item.received
-            case Sessions(peers=peers):
-                sessions = peers
             case _:
                 pass
     if info is None:
         return None
     age_s = now - max(item.received for item in held)
     newest = max(item.record.version for item in held)
-    return NodeRecord(origin, info, links, load, newest, age_s, sessions, load_age_s)
+    return NodeRecord(origin, info, links, load, newest, age_s, load_age_s)

@@ -63,9 +63,7 @@ class Contacts:
                 del self.by_node[node]
 
     def try_once(self, node: NodeId, now: float) -> None:
-        """Schedule a single connection attempt to a member that is not a gossip neighbour, to find out whether it is
-        reachable again.
-        """
+        """Schedule a single dial of a member that is not a neighbour, to find out whether it is reachable again."""
         self.by_node.setdefault(node, Contact(now, self._settings.redial_first_s, failures=STEP_OVER_AT))
 
     def record_session(self, node: NodeId) -> bool:

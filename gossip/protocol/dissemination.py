@@ -10,13 +10,14 @@ every peer at once. This module does no I/O.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from gossip.linkstate import Key, NodeId, Urgency
+from gossip.linkstate import Key, NodeId
+from gossip.protocol.database import LinkStateDatabase
 from gossip.protocol.session import GossipSession
 from gossip.settings import GossipSettings
-from gossip.wire.frames import Announce, Frame, Graft, Record
+from gossip.wire.frames import Frame, Graft, Record
 
 RECENT_MAX = 8192
 MISSING_MAX = 4096
@@ -37,24 +38,23 @@ class Missing:
 
 
 class Dissemination:
-    """Decides which peers get a new record in full and which get only its id.
+    """Queues new records or their ids for the peers, and requests announced records that have not arrived."""
 
-    It also requests the records whose ids were announced but which did not arrive.
-    """
-
-    def __init__(self, settings: GossipSettings) -> None:
-        self._settings = settings
+    def __init__(
+        self, settings: GossipSettings, database: LinkStateDatabase, sessions: Mapping[NodeId, GossipSession]
+    ) -> None:
+        self._settings, self._database, self._sessions = settings, database, sessions
         self._recent: OrderedDict[int, Key] = OrderedDict()
         self._missing: dict[int, Missing] = {}
 
-    def queue(self, record: Record, sessions: Mapping[NodeId, GossipSession], *, tree: bool) -> list[NodeId]:
+    def queue(self, record: Record, *, on_tree: bool) -> list[NodeId]:
         """Queue a new record, or its announcement, for each peer that lacks it. Return these peers."""
         self._remember(record)
         touched: list[NodeId] = []
-        for peer, session in sessions.items():
+        for peer, session in self._sessions.items():
             if peer == record.key.origin or session.has(record.key, record.mark):
                 continue
-            if session.eager or record.urgency <= Urgency.DEGRADE or not (tree or record.urgency is Urgency.REFRESH):
+            if session.eager or not on_tree:
                 session.queue(record)
             else:
                 session.announcing[id_of(record)] = None
@@ -77,18 +77,20 @@ class Dissemination:
             if missing is not None and peer not in missing.peers:
                 missing.peers.append(peer)
 
-    def on_graft(self, ids: tuple[int, ...], get: Callable[[Key], Record | None]) -> list[Record]:
-        """Return the records that a peer has requested by their announced ids, as far as they are still stored."""
-        found = (get(self._recent[item]) for item in ids if item in self._recent)
-        return [record for record in found if record is not None]
+    def on_graft(self, session: GossipSession, ids: tuple[int, ...]) -> None:
+        """Queue the announced records that a peer requests, and send it whole records from now on."""
+        session.eager = True
+        for item in ids:
+            if item in self._recent and (record := self._database.get(self._recent[item])) is not None:
+                session.queue(record)
 
-    def grafts(self, now: float, sessions: Mapping[NodeId, GossipSession]) -> list[tuple[NodeId, Frame]]:
+    def grafts(self, now: float) -> list[tuple[NodeId, Frame]]:
         """Return requests for announced records that have not arrived. Each goes to the next peer that announced it."""
         wanted: dict[NodeId, list[int]] = {}
         for item, missing in list(self._missing.items()):
             if missing.due > now:
                 continue
-            peers = [peer for peer in missing.peers if peer in sessions]
+            peers = [peer for peer in missing.peers if peer in self._sessions]
             if not peers:
                 del self._missing[item]  # the next comparison of the databases fetches the record
                 continue
@@ -96,7 +98,7 @@ class Dissemination:
             missing.peers = peers[1:]
             missing.due = now + self._settings.graft_s
         for peer in wanted:
-            sessions[peer].eager = True
+            self._sessions[peer].eager = True
         return [(peer, Graft(tuple(ids))) for peer, ids in wanted.items()]
 
     def next_due(self) -> float:
@@ -108,7 +110,3 @@ class Dissemination:
         self._missing.pop(id_of(record), None)
         if len(self._recent) > RECENT_MAX:
             self._recent.popitem(last=False)
-
-
-def announce(ids: list[int]) -> Announce:
-    return Announce(tuple(ids))

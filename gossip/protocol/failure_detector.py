@@ -30,9 +30,7 @@ FRESH_S = 2.5
 
 @dataclass(slots=True)
 class Suspicion:
-    """Tracks the inquiry about one silent peer, in which its other neighbours are asked whether they still hear from
-    it.
-    """
+    """Tracks the inquiry whether a silent peer's other neighbours still hear it."""
 
     number: int
     until: float
@@ -92,7 +90,7 @@ class FailureDetector:
         self.timeout_factor.record_lag(gap_s, now)
         self._suspicions.clear()
         for session in self._sessions.values():
-            session.silence.excuse(now)
+            session.silence.touch(now)
             session.heard_back_at = now
         self._look_at = self.grace_until
         return gap_s
@@ -182,10 +180,7 @@ class FailureDetector:
         return suspicion
 
     def on_check(self, peer: NodeId, session: GossipSession, check: Check, effects: Effects, now: float) -> None:
-        """Handle a peer's question whether a certain node is still heard.
-
-        The question is answered if it is addressed to this node, and otherwise forwarded along the path that it names.
-        """
+        """Answer a peer's question whether a node is still heard, or forward it along the path that it names."""
         if not self._is_on_path(peer, session, check, now) or self._pass_on(check, effects):
             return
         target = self._sessions.get(check.target)

@@ -16,6 +16,7 @@ shell is to do (`effects`); nothing here reads a clock, a socket or a random sou
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Callable, Sequence
 
 from gossip.linkstate import Forgotten, Kind, NodeId, NodeInfo, Payload, Snapshot, WaitingMail
@@ -60,10 +61,7 @@ EXPIRE_S = 5.0
 
 
 class Machine:
-    """Runs the gossip protocol for one node, without doing any I/O.
-
-    Its event handlers return the actions that the caller must perform.
-    """
+    """Runs the gossip protocol for one node. Its event handlers return the actions that the caller must perform."""
 
     def __init__(
         self,
@@ -86,13 +84,14 @@ class Machine:
         self._node_id, self._settings = node_id, settings
         self.database = database if database is not None else LinkStateDatabase(cluster, member_of)
         by_peer: dict[NodeId, GossipSession] = {}
-        self._origination = Origination(node_id, cluster, certificate, sign, self.database, settings, epoch, rng)
+        members = self._members = Membership(node_id, self.database, zones, rings_of)
+        self._origination = Origination(
+            node_id, cluster, certificate, sign, self.database, members, settings, epoch, rng
+        )
         self._detector = FailureDetector(node_id, settings, by_peer, self.database.sessions, now)
         self._repair = DatabaseRepair(node_id, self.database, by_peer)
         self._excluded = ExcludedMembers(settings, check_revocation)
         self._contacts = Contacts(node_id, settings, rng)
-        members = Membership(node_id, self.database, zones, rings_of)
-        self._origination.members = max(1, len(members))
         self.roster = Roster(self.database)
         self.notices = NoticeBoard(self.database, self.roster)
         """The notices of all nodes about removed members and duplicated keys. Callers must only read them."""
@@ -127,17 +126,15 @@ class Machine:
         )
         self._paused_s = 0.0
         """The length of a pause of this node that has not been reported yet."""
-        self.event_counts: dict[str, int] = {}
+        self._event_counts = Counter[str]()
 
     def resume(self, payloads: dict[Kind, Payload], sessions: Sequence[NodeId], rings: Rings, now: float) -> None:
-        """Initialise the machine with stored records and open sessions, so that a simulator can skip the formation of
-        the cluster.
-        """
+        """Begin with stored records and open sessions, so that a simulator can skip the formation of the cluster."""
         self._origination.resume({kind: (payload,) for kind, payload in payloads.items()}, now)
         self._sessions.resume(sessions, now)
-        self._neighbourhood.members.adopt(rings)
+        self._members.adopt(rings)
         self._neighbourhood.reach_stale, self._repair.synced = False, True
-        self._neighbourhood.reached = frozenset(self._neighbourhood.members)
+        self._neighbourhood.reached = frozenset(self._members)
         self._neighbourhood.choose(now)
         self._detector.plan(now)
 
@@ -145,7 +142,7 @@ class Machine:
         """Load a record that was saved before a restart, so that peers are known before any of them answers."""
         self.database.offer(record, now, age_s)
         if self.database.get(record.key) is record and isinstance(record.payload, NodeInfo):
-            self._records.record_member(record.key.origin, record.payload.zone)
+            self._members.record(record.key.origin, record.payload.zone)
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
@@ -212,7 +209,7 @@ class Machine:
         return GossipStats(
             records=dict(self._records.counts),
             originated=dict(self._origination.issued),
-            events=dict(self.event_counts),
+            events=dict(self._event_counts),
             sessions=len(self._sessions.by_peer),
             sessions_wanted=sum(not self.is_departed(node) for node in self._neighbourhood.neighbours),
             members=len(nodes),
@@ -238,7 +235,7 @@ class Machine:
             payloads = self._links.update(payloads, now)
         effects.complaints = self._origination.publish(kind, payloads, now)
         if kind is Kind.NODE and payloads and isinstance(payloads[0], NodeInfo):
-            self._records.record_member(self._node_id, payloads[0].zone)
+            self._members.record(self._node_id, payloads[0].zone)
         self._records.issue_due(effects, now, wall)
         return self._finish(effects, now, wall)
 
@@ -316,7 +313,7 @@ class Machine:
         """Delete a revoked member's records and end its session. New sessions are refused by the transport."""
         if self.database.revoke(node, now):
             effects.changed = True
-        self._records.remove_member(node)
+        self._members.remove(node)
         self.notices.read()
         self._contacts.by_node.pop(node, None)
         self._neighbourhood.reach_stale = True
@@ -354,10 +351,7 @@ class Machine:
         return self._finish(effects, now, wall)
 
     def on_dial_failed(self, peer: NodeId, now: float, wall: int, *, refused: bool) -> Effects:
-        """Handle the failure of a dial from `Effects.dials`.
-
-        `refused` means that the host answered, but nothing listens on the port.
-        """
+        """Handle the failure of a dial. `refused` means that the host answered, but nothing listens on the port."""
         self._notice_pause(now)
         effects = Effects()
         before = self._contacts.stepped_over(peer)
@@ -370,10 +364,7 @@ class Machine:
         return self._finish(effects, now, wall)
 
     def on_blocked(self, peer: NodeId, now: float, wall: int, *, blocked: bool) -> Effects:
-        """Stop or resume sending to a peer that reads too slowly.
-
-        Meanwhile the newest version of each record is queued.
-        """
+        """Stop or resume sending to a peer that reads too slowly. The newest version of each record stays queued."""
         session = self._sessions.by_peer.get(peer)
         if session is not None:
             session.blocked = blocked
@@ -397,9 +388,10 @@ class Machine:
                 self._records.on_items(peer, session, frame.items, frame.faults, effects, now, wall)
             case Announce():
                 session.silence.touch(now)
-                self._records.on_announce(peer, frame, now)
+                self._records.dissemination.on_announce(peer, frame.ids, now)
             case Graft():
-                self._records.on_graft(peer, session, frame)
+                self._records.dissemination.on_graft(session, frame.ids)
+                self._records.to_flush[peer] = None
             case Prune():
                 session.eager = False
             case Buckets():
@@ -429,10 +421,7 @@ class Machine:
     # -- in: time ------------------------------------------------------------------------------------------------------
 
     def on_timer(self, now: float, wall: int) -> Effects:
-        """Perform the periodic work that is due, such as heartbeats and redials.
-
-        Call this at the time that `next_timer` returns.
-        """
+        """Perform the periodic work, such as heartbeats and redials, at the time that `next_timer` returns."""
         self._notice_pause(now)
         effects = Effects()
         late_s = self._detector.record_timer(now)
@@ -445,7 +434,7 @@ class Machine:
         if self._detector.is_due(now):
             self._sessions.drop_silent(effects, now)
         self._sessions.expire_lingering(effects, now)
-        self._records.request_missing(effects, now)
+        effects.frames += self._records.dissemination.grafts(now)
         if now >= self._expire_at:
             self._expire_at = now + EXPIRE_S
             self._records.expire(effects, now)
@@ -466,7 +455,7 @@ class Machine:
             self._expire_at,
             self._origination.next_due(),
             self._contacts.next_due(),
-            self._records.next_due(),
+            self._records.dissemination.next_due(),
         )
         for session in self._sessions.by_peer.values():
             if session.waiting or session.urgent or session.announcing:
@@ -493,7 +482,7 @@ class Machine:
         if self._neighbourhood.reach_stale and now >= self._neighbourhood.reach_at and self._settings.track_reach:
             self._neighbourhood.compute_reached(effects, now)
             self._records.update_removals(effects, now, wall)
-        if self._neighbourhood.neighbours_stale or self._neighbourhood.members.stale:
+        if self._neighbourhood.neighbours_stale or self._members.stale:
             self._neighbourhood.choose(now)
             self._sessions.advertise(now)
             self._records.issue_due(effects, now, wall)
@@ -505,5 +494,5 @@ class Machine:
                 self._contacts.record_failure(peer, now, refused=False, grace_until=self._detector.grace_until)
         self._records.flush_due(effects, now)
         for event in effects.events:
-            self.event_counts[event.kind.value] = self.event_counts.get(event.kind.value, 0) + 1
+            self._event_counts[event.kind.value] += 1
         return effects

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from gossip.linkstate import NodeId, SessionStatus
+from gossip.linkstate import NodeId
 from gossip.protocol.machine import Machine
 from gossip.status import MemberState, MemberStatus, Standing
 
@@ -44,19 +44,16 @@ class MemberView:
         """The state of each member, and the time at which the member entered that state."""
         self._certificate_names: dict[NodeId, str] = {}
         """The name in the certificate of each peer with an open stream, by node id."""
-        self._lost: set[NodeId] = set()
         self.is_duplicate = False
         """Whether peers refuse this node because another machine uses its key."""
 
     def record_stream(self, peer: NodeId, name: str) -> None:
         """Record that a stream with a peer has opened. `name` is the name in the peer's certificate."""
         self._certificate_names[peer] = name
-        self._lost.discard(peer)
 
     def record_lost(self, peer: NodeId) -> None:
         """Record that the stream with a peer has closed."""
         self._certificate_names.pop(peer, None)
-        self._lost.add(peer)
 
     def record_change(self, node: NodeId, now: float) -> None:
         """Update the recorded state of a node, or delete it if the node is no longer a member."""
@@ -73,16 +70,6 @@ class MemberView:
         """Return the name that a node advertises, otherwise the name in its certificate, otherwise an empty string."""
         info = self._machine.database.info(node)
         return info.name if info is not None else self._certificate_names.get(node, "")
-
-    def sessions(self) -> tuple[SessionStatus, ...]:
-        """Return the session status of every known peer, including those without a session."""
-        peers = {*self._certificate_names, *self._lost, *self.known_peers()}
-        return tuple(map(self._session_status, sorted(peers)))
-
-    def _session_status(self, node: NodeId) -> SessionStatus:
-        info = self._machine.database.info(node)
-        address = info.gossip_address if info is not None else ""
-        return SessionStatus(node, address, self._machine.session(node) is not None)
 
     def standing(self, now: float) -> Standing:
         """Return which members are known to hear this node and which are away, for decisions that need a majority."""

@@ -14,7 +14,8 @@ delayed.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass, field, replace
 
 from gossip.linkstate import (
@@ -80,10 +81,7 @@ class AdvertisementRate:
     returns: Passes = field(default_factory=Passes)
 
     def due(self, urgency: Urgency, *, returned: bool = False) -> float:
-        """Return the earliest monotonic time for a version of this urgency.
-
-        `returned` means that a link has recovered.
-        """
+        """Return the earliest time for a version of this urgency. `returned` means that a link has recovered."""
         held = self.issued_at + self.hold_s
         if returned:
             held = min(held, self.returns.due(self.bypass_s))
@@ -111,20 +109,14 @@ class AdvertisementRate:
 
 
 REISSUES_MAX = 3
-"""The threshold for concluding that another machine uses this node's key.
-
-A node issues all its records again when a peer has a newer version of one. More than this many such rounds within
-`REISSUE_WINDOW_S` are taken as proof.
-"""
+"""More reissues of all records within `REISSUE_WINDOW_S` prove that another machine uses this node's key."""
 REISSUE_WINDOW_S = 60.0
 REISSUE_PAUSE_MAX_S = 60.0
 
 
 @dataclass(slots=True)
 class LocalRecords:
-    """This node's own gossip records of one kind: the content last issued, and newer content that waits for the rate
-    limit.
-    """
+    """This node's records of one kind: the content last issued, and newer content that waits for the rate limit."""
 
     rate: AdvertisementRate
     pending: tuple[Payload, ...] | None = None
@@ -141,10 +133,7 @@ class LocalRecords:
 
 @dataclass(slots=True)
 class Reissues:
-    """Tracks how often this node had to issue all its records again because a peer had newer versions.
-
-    If that keeps happening, another machine uses the same key, and further rounds are delayed.
-    """
+    """Tracks how often this node had to issue all its records again because a peer had newer versions."""
 
     times: list[float] = field(default_factory=list)
     pause_until: float = float("-inf")
@@ -152,10 +141,7 @@ class Reissues:
 
 
 class Origination:
-    """Creates, signs and stores the gossip records that describe this node.
-
-    `wall` arguments are Unix seconds, used for display and for version numbers.
-    """
+    """Creates, signs and stores this node's records. `wall` arguments are Unix seconds, for display and epochs."""
 
     def __init__(
         self,
@@ -164,22 +150,19 @@ class Origination:
         certificate: bytes,
         sign: Callable[[bytes], bytes],
         database: LinkStateDatabase,
+        members: Sized,
         settings: GossipSettings,
         epoch: int,
         rng: random.Random,
     ) -> None:
         self._node_id, self._cluster, self.certificate, self._sign = node_id, cluster, certificate, sign
-        self._database, self._settings, self._rng = database, settings, rng
+        self._database, self._members, self._settings, self._rng = database, members, settings, rng
         self.epoch, self._sequence = epoch, 0
         self._local = {kind: LocalRecords(_rate_of(kind, settings)) for kind in Kind}
         self._reissues = Reissues()
         self._refresh_at = float("inf")
-        """When all of this node's records are next issued again so that they do not expire.
-
-        One time serves for all kinds, so that the records can be sent together.
-        """
-        self.issued: dict[str, int] = {}
-        self.members = 1
+        """When all records are issued again so that they do not expire. They share the time to be sent together."""
+        self.issued = Counter[str]()
 
     def resume(self, issued: dict[Kind, tuple[Payload, ...]], now: float) -> None:
         """Treat these payloads as this node's first records, already issued. Simulators use this to start a cluster."""
@@ -220,9 +203,8 @@ class Origination:
                 local.pending_since = now
             local.pending = wanted
             local.urgency = max(_urgency(local.issued, wanted), Urgency.RECOVER if calm else Urgency.WITHDRAW)
-            local.returned = is_return(_links(local.issued), _links(wanted)) or _is_closed(local.issued) > _is_closed(
-                wanted
-            )
+            has_opened = _is_closed(local.issued) and not _is_closed(wanted)
+            local.returned = has_opened or is_return(_links(local.issued), _links(wanted))
         return [text for _, texts in fitted for text in texts]
 
     def issue_due(self, now: float, wall: int) -> list[Record]:
@@ -262,8 +244,7 @@ class Origination:
         return max(min([*times, self._refresh_at]), self._reissues.pause_until)
 
     def reissue(self, heard: Version, now: float, wall: int) -> tuple[bool, bool]:
-        """Schedule new versions of all of this node's records, because a peer holds one with a higher version than this
-        node has issued (RFC 2328 13.4).
+        """Schedule new versions of all of this node's records if a peer has a higher one (RFC 2328 section 13.4).
 
         Return whether a new epoch began, and whether another machine seems to use this node's key.
         """
@@ -296,7 +277,7 @@ class Origination:
     def _due(self, kind: Kind, local: LocalRecords) -> float:
         if kind is Kind.LOAD:
             settings = self._settings
-            return local.rate.issued_at + max(settings.load_s, self.members / settings.load_per_s)
+            return local.rate.issued_at + max(settings.load_s, len(self._members) / settings.load_per_s)
         due = local.rate.due(local.urgency, returned=local.returned)
         return max(due, local.pending_since + self._settings.trifle_s) if local.urgency is Urgency.REFRESH else due
 
@@ -306,7 +287,7 @@ class Origination:
 
     def _refresh_s(self) -> float:
         settings = self._settings
-        return min(settings.refresh_max_s, max(settings.refresh_s, self.members / settings.refresh_per_s))
+        return min(settings.refresh_max_s, max(settings.refresh_s, len(self._members) / settings.refresh_per_s))
 
     def _issue(
         self, kind: Kind, local: LocalRecords, payloads: tuple[Payload, ...], urgency: Urgency, now: float, wall: int
@@ -342,7 +323,7 @@ class Origination:
                 continue
             assert verdict is RecordVerdict.STORED, reason
             records.append(record)
-        self.issued[kind.name.lower()] = self.issued.get(kind.name.lower(), 0) + len(records)
+        self.issued[kind.name.lower()] += len(records)
         return records
 
 

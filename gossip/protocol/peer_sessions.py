@@ -1,5 +1,4 @@
-"""Manages this node's gossip sessions: exchanges heartbeats (hellos), advertises working sessions and reports lost
-ones.
+"""Manages this node's gossip sessions: exchanges heartbeats (hellos), advertises sessions and reports lost ones.
 
 A session is advertised while it works in both directions, at least one end wants it, and it is not flapping. A session
 that neither end wants is closed. When a session is lost, its peer is dialled again (`gossip.protocol.dialing`). This
@@ -29,17 +28,11 @@ from gossip.wire.frames import Hello
 CHECKS_PER_S = 50.0
 """Most frames a second that one peer may send to ask whether a silent node is still heard, or to answer that."""
 CONTINUES_S = 2.5
-"""A session that replaces a broken one is assumed to work in both directions for this long.
-
-After that, a hello from the peer must have confirmed it.
-"""
+"""A session that replaces a broken one is assumed to work in both directions for this long, or until a hello tells."""
 
 
 class PeerSessions:
-    """Opens and closes this node's gossip sessions, and exchanges hellos (heartbeats) on them.
-
-    No other class changes the mapping of sessions, `by_peer`.
-    """
+    """Opens and closes this node's gossip sessions, and exchanges hellos on them. No other class changes `by_peer`."""
 
     def __init__(
         self,
@@ -72,25 +65,22 @@ class PeerSessions:
         return GossipSession(
             Silence(settings, now),
             now,
-            VerifyBudget.full(settings.verify_per_s, settings.verify_burst, now),
-            VerifyBudget.full(CHECKS_PER_S, CHECKS_PER_S, now),
+            VerifyBudget(settings.verify_per_s, settings.verify_burst, now),
+            VerifyBudget(CHECKS_PER_S, CHECKS_PER_S, now),
             continues=continues,
         )
 
     def advertise(self, now: float) -> None:
-        """Schedule an advertisement (a SESSIONS record) that lists the peers with which this node has a working
-        session.
-        """
-        neighbours = self._neighbourhood.neighbours
-        up = [
-            peer
-            for peer, session in self.by_peer.items()
-            if session.two_way() and (peer in neighbours or session.hello is None or session.hello.wanted)
-        ]
+        """Schedule a SESSIONS record that lists the peers with which this node has a working session."""
+        up = [peer for peer, session in self.by_peer.items() if session.two_way() and self._is_wanted(peer, session)]
         shown = self.advertised.update(up, self._contacts.lingering(), now)
         withdrawn = self._origination.advertised_sessions() - shown
         calm = all(peer in self.by_peer for peer in withdrawn)  # no longer needed, but still working
         self._origination.publish(Kind.SESSIONS, [Sessions(tuple(sorted(shown)))], now, calm=calm)
+
+    def _is_wanted(self, peer: NodeId, session: GossipSession) -> bool:
+        """Return True if either end regards the other as its neighbour, or may do so."""
+        return peer in self._neighbourhood.neighbours or session.hello is None or session.hello.wanted
 
     # -- begin and end -------------------------------------------------------------------------------------------------
 
@@ -136,13 +126,7 @@ class PeerSessions:
         for peer, session in list(self.by_peer.items()):
             session.age_known()
             session.continues = session.continues and now - session.since < CONTINUES_S and not session.heard_back
-            wanted = (
-                peer in self._neighbourhood.neighbours
-                or session.fetching
-                or session.hello is None
-                or session.hello.wanted
-            )
-            if wanted:
+            if session.fetching or self._is_wanted(peer, session):
                 session.unwanted_since = None
             elif session.unwanted_since is None:
                 session.unwanted_since = now

@@ -7,7 +7,7 @@ permanently refuses revoked ones. This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from gossip.linkstate import NodeId
 from gossip.settings import GossipSettings
@@ -19,13 +19,11 @@ class VerifyBudget:
 
     rate: float
     burst: float
-    tokens: float
     at: float
+    tokens: float = field(init=False)
 
-    @classmethod
-    def full(cls, rate: float, burst: float, now: float) -> VerifyBudget:
-        """Create a bucket with all its tokens."""
-        return cls(rate, burst, burst, now)
+    def __post_init__(self) -> None:
+        self.tokens = self.burst
 
     def take(self, now: float) -> bool:
         """Take a token. Return False if there is none."""
@@ -35,22 +33,6 @@ class VerifyBudget:
             return False
         self.tokens -= 1.0
         return True
-
-
-@dataclass(slots=True)
-class PeerQuarantine:
-    """Tracks for how long one peer is refused because it sent bad records. The time doubles with each offence."""
-
-    first_s: float
-    max_s: float
-    length_s: float = 0.0
-    until: float = float("-inf")
-
-    def begin(self, now: float) -> float:
-        """Start a quarantine, and return its length in seconds."""
-        self.length_s = min(self.max_s, self.length_s * 2) if self.length_s else self.first_s
-        self.until = now + self.length_s
-        return self.length_s
 
 
 REFUSALS_MAX = 20
@@ -68,27 +50,24 @@ class ExcludedMembers:
 
     def __init__(self, settings: GossipSettings, check_revocation: Callable[[bytes, bytes], NodeId] | None) -> None:
         self._settings, self._check = settings, check_revocation
-        self._quarantine: dict[NodeId, PeerQuarantine] = {}
+        self._quarantine: dict[NodeId, tuple[float, float]] = {}
+        """The length and the end of each peer's last quarantine."""
         self.revocations: dict[NodeId, Revocation] = {}
 
     def is_excluded(self, peer: NodeId, now: float) -> bool:
         """Return True if a peer is in quarantine or revoked."""
-        if peer in self.revocations:
-            return True
-        found = self._quarantine.get(peer)
-        return found is not None and now < found.until
+        return peer in self.revocations or (peer in self._quarantine and now < self._quarantine[peer][1])
 
     def begin_quarantine(self, peer: NodeId, now: float) -> float:
-        """Put a peer in quarantine, and return for how many seconds."""
-        settings = self._settings
-        found = self._quarantine.setdefault(
-            peer, PeerQuarantine(settings.quarantine_first_s, settings.quarantine_max_s)
-        )
-        return found.begin(now)
+        """Put a peer in quarantine, and return for how many seconds. The time doubles with each offence."""
+        settings, (last_s, _) = self._settings, self._quarantine.get(peer, (0.0, 0.0))
+        length_s = min(settings.quarantine_max_s, 2 * last_s) if last_s else settings.quarantine_first_s
+        self._quarantine[peer] = length_s, now + length_s
+        return length_s
 
     def quarantined_count(self, now: float) -> int:
         """Count the peers in quarantine."""
-        return sum(now < item.until for item in self._quarantine.values())
+        return sum(now < until for _, until in self._quarantine.values())
 
     def unknown(self, items: Sequence[Revocation]) -> list[Revocation]:
         """Return the revocations that have not been applied yet."""

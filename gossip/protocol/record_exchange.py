@@ -1,17 +1,15 @@
-"""Verifies, stores and forwards the gossip records that peers send, and sends out this node's own.
-
-This module does no I/O.
-"""
+"""Verifies, stores and forwards the records that peers send, and sends out this node's own. It does no I/O."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 from gossip.linkstate import Forgotten, Kind, NodeId, NodeInfo, Sessions, Urgency, Version
 from gossip.pki.identity import IdentityError
 from gossip.protocol.database import LinkStateDatabase, RecordVerdict
 from gossip.protocol.dialing import Contacts
-from gossip.protocol.dissemination import Dissemination, announce
+from gossip.protocol.dissemination import Dissemination
 from gossip.protocol.effects import Effects, PeerRefusal
 from gossip.protocol.neighbourhood import Neighbourhood
 from gossip.protocol.notices import NoticeBoard
@@ -22,7 +20,7 @@ from gossip.protocol.repair import DatabaseRepair
 from gossip.protocol.session import PUSH_MAX, GossipSession
 from gossip.settings import GossipSettings
 from gossip.status import EventKind
-from gossip.wire.frames import Aged, Announce, Graft, Prune, Push, Record
+from gossip.wire.frames import Aged, Announce, Prune, Push, Record
 
 
 class RecordExchange:
@@ -45,25 +43,11 @@ class RecordExchange:
         self._sessions, self._origination, self._repair = sessions, origination, repair
         self._excluded, self._contacts, self._neighbourhood = excluded, contacts, neighbourhood
         self._notices = notices
-        self._dissemination = Dissemination(settings)
+        self.dissemination = Dissemination(settings, database, sessions.by_peer)
         self.to_flush: dict[NodeId, None] = {}
         """The sessions that may have something to send when the current event has been handled."""
-        self.counts: dict[str, int] = {}
+        self.counts = Counter[str]()
         """How many received records were stored, already known, refused and so on, by the name of that result."""
-
-    # -- members -------------------------------------------------------------------------------------------------------
-
-    def record_member(self, node: NodeId, zone: str) -> bool:
-        """Record a member whose NODE record was stored. Return True if the member is new."""
-        is_new = self._neighbourhood.members.record(node, zone)
-        self._origination.members = len(self._neighbourhood.members)
-        return is_new
-
-    def remove_member(self, node: NodeId) -> bool:
-        """Remove a node whose NODE record is gone. Return True if it was a member."""
-        was_member = self._neighbourhood.members.remove(node)
-        self._origination.members = max(1, len(self._neighbourhood.members))
-        return was_member
 
     # -- this node's records -------------------------------------------------------------------------------------------
 
@@ -128,9 +112,9 @@ class RecordExchange:
         record = item.record
         session.known[record.key] = record.mark
         session.unqueue(record.key)
-        self._dissemination.record_arrival(record)
+        self.dissemination.record_arrival(record)
         if not self._database.is_news(record):
-            self._count("known")
+            self.counts["known"] += 1
             held = self._database.get(record.key)
             if held is not None and held.mark == record.mark and self._is_on_tree(record):
                 self._prune(peer, session, effects, now)
@@ -138,11 +122,11 @@ class RecordExchange:
                 session.known.pop(record.key, None)
             return
         if not session.budget.take(now):
-            self._count("over-budget")  # the next comparison of the databases fetches the record
+            self.counts["over-budget"] += 1  # the next comparison of the databases fetches the record
             return
         old = self._database.get(record.key)
         verdict, reason = self._database.offer(record, now, item.age_s)
-        self._count(verdict.value.replace(" ", "-"))
+        self.counts[verdict.value.replace(" ", "-")] += 1
         match verdict:
             case RecordVerdict.REFUSED:
                 self.refuse(peer, session, record.key.origin, reason, effects, now)
@@ -161,7 +145,7 @@ class RecordExchange:
         self._repair.record_root()
         origin, kind = record.key.origin, record.key.kind
         if kind == Kind.NODE and isinstance(record.payload, NodeInfo):
-            if self.record_member(origin, record.payload.zone):
+            if self._neighbourhood.members.record(origin, record.payload.zone):
                 effects.event(EventKind.NODE_JOINED, origin, record.payload.name, peer)
         elif kind == Kind.NOTICES:
             self._notices.read()
@@ -226,41 +210,18 @@ class RecordExchange:
         expired = self._database.expire(now, self._node_id)
         for key in expired:
             effects.changed = self._neighbourhood.reach_stale = True
-            if key.kind == Kind.NODE and self.remove_member(key.origin):
+            if key.kind == Kind.NODE and self._neighbourhood.members.remove(key.origin):
                 effects.event(EventKind.NODE_EXPIRED, key.origin)
         if any(key.kind == Kind.NOTICES for key in expired):
             self._notices.read()
         if expired:
             self._repair.record_root()
 
-    def _count(self, verdict: str) -> None:
-        self.counts[verdict] = self.counts.get(verdict, 0) + 1
-
     # -- passing on ----------------------------------------------------------------------------------------------------
 
     def pass_on(self, record: Record) -> None:
         """Queue a new record for the peers that lack it."""
-        tree = len(self._neighbourhood.members) > self._settings.tree_above
-        self.to_flush.update(dict.fromkeys(self._dissemination.queue(record, self._sessions.by_peer, tree=tree)))
-
-    def on_announce(self, peer: NodeId, announced: Announce, now: float) -> None:
-        """Handle a peer's announcement of the records that it has."""
-        self._dissemination.on_announce(peer, announced.ids, now)
-
-    def on_graft(self, peer: NodeId, session: GossipSession, wanted: Graft) -> None:
-        """Queue the announced records that a peer requests, and send it whole records from now on."""
-        session.eager = True
-        for record in self._dissemination.on_graft(wanted.ids, self._database.get):
-            session.queue(record)
-        self.to_flush[peer] = None
-
-    def request_missing(self, effects: Effects, now: float) -> None:
-        """Request the records that were announced but have not arrived."""
-        effects.frames += self._dissemination.grafts(now, self._sessions.by_peer)
-
-    def next_due(self) -> float:
-        """Return the monotonic time at which the next announced but missing record must be requested."""
-        return self._dissemination.next_due()
+        self.to_flush.update(dict.fromkeys(self.dissemination.queue(record, on_tree=self._is_on_tree(record))))
 
     def _is_on_tree(self, record: Record) -> bool:
         """Return True if a record is spread along the broadcast tree, not sent in full on every session.
@@ -295,4 +256,4 @@ class RecordExchange:
             group = records[start : start + PUSH_MAX]
             effects.frames.append((peer, Push(tuple(self._database.aged(record, now) for record in group))))
         if ids:
-            effects.frames.append((peer, announce(ids)))
+            effects.frames.append((peer, Announce(tuple(ids))))

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 
 from gossip.linkstate import Key, NodeId
-from gossip.protocol.database import MARK_MASK, LinkStateDatabase
+from gossip.protocol.database import MARK_MASK, LinkStateDatabase, bucket_of
 from gossip.protocol.effects import Effects
 from gossip.protocol.session import GossipSession
 from gossip.status import EventKind
@@ -25,10 +25,7 @@ A single mismatch may only mean that a record was in transit.
 """
 REPAIR_FIRST_S = 2.0
 REPAIR_MAX_S = 30.0
-"""The longest pause between two comparisons of the database with one peer.
-
-The pause doubles up to this value while the databases stay different.
-"""
+"""While the databases stay different, the pause between two comparisons with one peer doubles up to this time."""
 FETCH_TOKENS = 2000
 """While this node downloads a peer's whole database, each chunk allows this many extra signature checks.
 
@@ -37,21 +34,14 @@ The normal limit on the checks that one peer can cause would be too low for a do
 FETCH_TIMEOUT_S = 3.0
 """While this node downloads a peer's whole database, it switches to another peer if a chunk takes longer than this."""
 ROOTS_KEPT = 128
-"""How many recent checksums of this node's database are remembered.
-
-A peer that reports one of them is only a moment behind, and counts as in sync.
-"""
+"""How many recent checksums of the database are remembered. A peer that reports one of them counts as in sync."""
 
 LINES_MAX = 4000
-"""Most records that one `Digest` frame lists when two databases are compared.
-
-The records of one bucket (nodes whose ids begin with the same byte) are never split over frames.
-"""
+"""Most records that one `Digest` frame lists. The records of one bucket are never split over frames."""
 KEYS_MAX = 4000
 CHUNK_BYTES_MAX = 256 * 1024
 FETCH_ABOVE = 64
-"""A node fetches a peer's whole database if that has more records than this, and the node has less than half as many.
-"""
+"""A node fetches a peer's whole database if that has more records than this, and over twice as many as its own."""
 
 
 class DatabaseRepair:
@@ -65,10 +55,7 @@ class DatabaseRepair:
         """Whether this node's database has been equal to a peer's at least once."""
 
     def record_root(self) -> None:
-        """Remember the database's current checksum, to recognise peers that are only a moment behind.
-
-        Call this after the database has changed.
-        """
+        """Remember the database's checksum after a change, to recognise peers that are only a moment behind."""
         root = self._database.root()
         if not self._roots or self._roots[-1] != root:
             self._roots.append(root)
@@ -110,11 +97,9 @@ class DatabaseRepair:
             effects.frames.append((peer, Buckets(self._database.sums())))
 
     def on_buckets(self, peer: NodeId, buckets: Buckets, effects: Effects) -> None:
-        """Compare a peer's checksums of the parts (buckets) of its database with the local ones.
-
-        Reply with a list of the local records in the buckets that differ.
-        """
-        different = differing(self._database.sums(), buckets.sums)
+        """Reply to a peer's checksums with a list of the local records in the buckets that differ."""
+        pairs = enumerate(zip(self._database.sums(), buckets.sums, strict=True))
+        different = [bucket for bucket, (ours, theirs) in pairs if ours != theirs]
         effects.frames += [(peer, digest) for digest in digests(self._database, different)]
 
     def on_digest(self, peer: NodeId, session: GossipSession, digest: Digest, effects: Effects) -> None:
@@ -150,22 +135,14 @@ class DatabaseRepair:
             effects.frames.append((peer, Fetch(chunk.last)))
 
 
-def differing(ours: tuple[int, ...], theirs: tuple[int, ...]) -> list[int]:
-    """Compare two databases' lists of checksums, one for each bucket of records, and return the indexes that differ."""
-    return [bucket for bucket, (one, other) in enumerate(zip(ours, theirs, strict=True)) if one != other]
-
-
 def digests(database: LinkStateDatabase, buckets: Iterable[int]) -> list[Frame]:
-    """Return frames of bounded size that list the keys and versions of the records in the given buckets.
-
-    A bucket holds the records of all nodes whose ids begin with the same byte.
-    """
+    """Return frames of bounded size that list the keys and versions of the records in the given buckets."""
     frames: list[Frame] = []
     lines: list[Held] = []
     chosen: set[int] = set()
     by_bucket: dict[int, list[Held]] = {bucket: [] for bucket in buckets}
     for line in database.lines(frozenset(by_bucket)):
-        by_bucket[int(line.key.origin[:2], 16)].append(line)
+        by_bucket[bucket_of(line.key)].append(line)
     for bucket, found in by_bucket.items():
         if lines and len(lines) + len(found) > LINES_MAX:
             frames.append(Digest(frozenset(chosen), tuple(lines)))

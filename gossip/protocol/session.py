@@ -19,9 +19,7 @@ PUSH_MAX = 64
 FLUSH_MAX = 256
 """Most advertisements in one batch. The rest waits for the next batch."""
 BUSY = 16
-"""After a batch with more records than this, the pause before the next batch is longer, so that more records are sent
-together.
-"""
+"""After a batch with more records than this, the pause is longer, so that more records are sent together."""
 SENT_KEPT = 8
 """How many send times of hellos are kept, for measuring the round trip."""
 
@@ -46,10 +44,7 @@ class GossipSession:
     flushed_at: float = float("-inf")
     busy: bool = False
     known: dict[Key, int] = field(default_factory=dict)
-    """The hashes of the records that were exchanged with the peer since the last hello, by key.
-
-    These records need not be sent to the peer.
-    """
+    """The hashes of the records that were exchanged with the peer since the last hello, which need not be sent."""
     known_before: dict[Key, int] = field(default_factory=dict)
     continues: bool = False
     """Whether the session replaces a working one that has just broken.

@@ -53,11 +53,7 @@ class Silence:
         self.limit_s = self._compute_limit()
 
     def touch(self, now: float) -> None:
-        """Record the arrival of a frame other than a hello."""
-        self.heard_at = max(self.heard_at, now)
-
-    def excuse(self, now: float) -> None:
-        """Restart the peer's timeout, because this node was itself paused and could not receive frames."""
+        """Restart the timeout, because a frame other than a hello has arrived or this node was itself paused."""
         self.heard_at = max(self.heard_at, now)
 
     def _compute_limit(self) -> float:

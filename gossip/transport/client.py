@@ -1,7 +1,4 @@
-"""Opens gossip connections to other nodes over gRPC.
-
-Also defines `PeerStream`, which represents either end of a connection.
-"""
+"""Opens gossip connections to other nodes over gRPC, and defines `PeerStream` for either end of a connection."""
 
 from __future__ import annotations
 
@@ -99,6 +96,12 @@ async def fetch_certificate(identity: Identity, address: str) -> bytes:
         return writer.get_extra_info("ssl_object").getpeercert(binary_form=True) or b""
     finally:
         writer.close()  # not `wait_closed`: uvloop would wait 30 s for the other side
+
+
+def read_certificate(context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
+    """Return the certificate (DER) of the caller of a gRPC method; empty if it has shown none."""
+    pem = next(iter(context.auth_context().get("x509_pem_cert", ())), b"")
+    return ssl.PEM_cert_to_DER_cert(pem.decode("ascii")) if pem else b""
 
 
 def open_channel(

@@ -46,8 +46,7 @@ log = structlog.get_logger()
 
 _HANDSHAKE = re.compile(rb"Handshake failed with error (.*)")
 HANDSHAKE_PERIOD_S = 1.0
-"""Refusals with the same reason are logged once in this time. It is short, because the core does not name the client.
-"""
+"""Refusals with one reason are logged once in this time. It is short, because the core does not name the client."""
 _INFORMATION = re.compile(rb"I\d{4} \d\d:")
 LINE_BYTES_MAX = 64 * 1024
 REASONS = {

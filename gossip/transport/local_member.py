@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 
-from gossip.linkstate import Kind, LinkState, Load, NodeId, NodeInfo, Payload, SessionStatus, Snapshot, WaitingMail
+from gossip.linkstate import Kind, LinkState, Load, NodeId, NodeInfo, Payload, Snapshot, WaitingMail
 from gossip.pki.expiry import CertificateEnd
 from gossip.protocol.effects import Effects
 from gossip.protocol.machine import Machine
@@ -51,10 +51,7 @@ class Gossip:
         self._publish(Kind.NODE, [info])
 
     def publish_links(self, links: Sequence[LinkState]) -> None:
-        """Advertise this node's links to next hops.
-
-        Failures are sent at once, other changes when the rate limit allows.
-        """
+        """Advertise this node's links: failures at once, and other changes when the rate limit allows."""
         payloads, complaints = shard_links(links)
         if complaints:
             self._apply(lambda *_: Effects(complaints=complaints))
@@ -97,9 +94,9 @@ class Gossip:
         """True until the database has been equal to a peer's once. Until then it is too incomplete for routing."""
         return not self._machine.synced and bool(self._view.known_peers())
 
-    def sessions(self) -> tuple[SessionStatus, ...]:
-        """Return the session status of every known peer, including those without a session."""
-        return self._view.sessions()
+    def peers(self) -> list[NodeId]:
+        """Return the members that have a session with this node."""
+        return self._machine.peers()
 
     def members(self) -> tuple[MemberStatus, ...]:
         """Return the status of every member, as this node sees it."""
@@ -123,11 +120,8 @@ class Gossip:
         """Call `change` with the monotonic time and the Unix time, and carry out the effects that it returns."""
         raise NotImplementedError
 
-    async def start(self, *, run_timer: bool = True) -> str:
-        """Start listening and dialling, and return the bound host:port. Raises GossipError if it cannot be bound.
-
-        A caller that supervises its tasks passes `run_timer=False`, and runs `run_timer` itself until `stop`.
-        """
+    async def start(self) -> str:
+        """Start listening, and return the bound host:port. Raises GossipError. Run `run_timer` from then on."""
         raise NotImplementedError
 
     async def run_timer(self) -> None:

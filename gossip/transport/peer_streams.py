@@ -29,7 +29,7 @@ from gossip.protocol.machine import Machine
 from gossip.protocol.member_view import MemberView
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent
-from gossip.transport.client import OUTBOX_BLOCKED, PeerStream, fetch_certificate, open_stream
+from gossip.transport.client import OUTBOX_BLOCKED, PeerStream, fetch_certificate, open_stream, read_certificate
 from gossip.transport.duplicate_identity import INSTANCE_KEY, DuplicateIdentities, read_instance
 from gossip.transport.grpc_log import Repeats
 from gossip.transport.memos import KeptMemos
@@ -79,10 +79,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         self._repeats = Repeats()
         self._tasks: set[asyncio.Task[None]] = set()
         self.stopping = False
-        """Whether the node is shutting down.
-
-        New streams are then refused, and the end of a stream is not reported to the state machine.
-        """
+        """Whether the node is shutting down, so that new streams are refused and lost ones are not reported."""
         self.by_peer: dict[NodeId, PeerStream] = {}
         self._opening: set[NodeId] = set()
         """The peers to which this node is opening a stream that it does not use yet."""
@@ -90,7 +87,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         self.changed = asyncio.Event()
         """Set when a stream begins or ends."""
         self._memo: Memo | None = None
-        """The signed facts that every new peer is asked to store for this node, in case its disk is lost."""
+        """The memo that every new peer is asked to store for this node."""
         self.frames_sent: Counter[str] = Counter()
         self.frames_received: Counter[str] = Counter()
         self.bytes_sent = self.bytes_received = 0
@@ -113,7 +110,7 @@ class PeerStreams(pb_grpc.GossipServicer):
 
     def member_of(self, context: grpc.aio.ServicerContext[Any, Any]) -> Member:
         """Return the member that makes a gRPC call. Raises IdentityError if the caller is not a member."""
-        return self._identity.member(_certificate_of(context), at=datetime.now(UTC))
+        return self._identity.member(read_certificate(context), at=datetime.now(UTC))
 
     # -- accepting -----------------------------------------------------------------------------------------------------
 
@@ -168,8 +165,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         except Exception:
             log.exception("gossip.bug", peer=stream.peer)
             reason = "an internal error of this node"
-        self._lose(stream, stream.closed or reason)
-        stream.close(reason)
+        self._end(stream, stream.closed or reason)
 
     # -- dialling ------------------------------------------------------------------------------------------------------
 
@@ -208,7 +204,7 @@ class PeerStreams(pb_grpc.GossipServicer):
             return None if await self._dial_once(address, node) else Failure.OTHER
         except ConnectionRefusedError:
             return Failure.REFUSED
-        except (OSError, ssl.SSLError, TimeoutError, grpc.RpcError) as error:
+        except (OSError, grpc.RpcError) as error:
             log.debug("gossip.dial_failed", address=address, reason=_describe(error))
         except IdentityError as error:
             if self._repeats.is_new(("address", address, str(error)), time.monotonic()):
@@ -318,8 +314,7 @@ class PeerStreams(pb_grpc.GossipServicer):
             frame = decode_frame(message)
         except WireError as error:
             log.warning("gossip.bad_frame", peer=stream.peer, reason=str(error))
-            self._lose(stream, f"a bad frame: {error}")
-            stream.close("a bad frame")
+            self._end(stream, f"a bad frame: {error}")
             return
         if frame is None:  # of a kind that only newer versions know
             return
@@ -335,6 +330,10 @@ class PeerStreams(pb_grpc.GossipServicer):
 
     def _is_current(self, stream: PeerStream) -> bool:
         return self.by_peer.get(stream.peer) is stream
+
+    def _end(self, stream: PeerStream, reason: str) -> None:
+        self._lose(stream, reason)
+        stream.close(reason)
 
     def _lose(self, stream: PeerStream, reason: str) -> None:
         if not self._is_current(stream):
@@ -359,8 +358,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         at = datetime.now(UTC)
         for stream in [stream for stream in self.by_peer.values() if stream.not_after <= at]:
             log.warning("gossip.peer_expired", peer=stream.peer, not_after=stream.not_after.isoformat())
-            self._lose(stream, "its certificate has expired")
-            stream.close("its certificate has expired")
+            self._end(stream, "its certificate has expired")
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
@@ -377,8 +375,7 @@ class PeerStreams(pb_grpc.GossipServicer):
             return
         message = encode_frame(frame)
         if stream.outbox.full():
-            self._lose(stream, "the peer does not read its frames")
-            stream.close("the peer does not read its frames")
+            self._end(stream, "the peer does not read its frames")
             return
         self.frames_sent[frame_kind(frame)] += 1
         self.bytes_sent += message.ByteSize()
@@ -394,19 +391,9 @@ class PeerStreams(pb_grpc.GossipServicer):
         return task
 
 
-def _certificate_of(context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
-    pem = next(iter(context.auth_context().get("x509_pem_cert", ())), b"")
-    return ssl.PEM_cert_to_DER_cert(pem.decode("ascii")) if pem else b""
-
-
 def _describe(error: BaseException) -> str:
     if isinstance(error, grpc.aio.AioRpcError):
         return f"{error.code().name.lower()}: {error.details()}"
-    if (
-        isinstance(error, OSError)
-        and error.errno is not None
-        and error.errno > 0
-        and not isinstance(error, ssl.SSLError)
-    ):
+    if isinstance(error, OSError) and not isinstance(error, ssl.SSLError) and error.errno and error.errno > 0:
         return os.strerror(error.errno)
     return str(error) or ("no answer in time" if isinstance(error, TimeoutError) else "the connection broke")

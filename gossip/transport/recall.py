@@ -1,12 +1,8 @@
-"""Fetches the summaries of its queue (memos) that this node has stored with other nodes in case its disk is lost.
-
-See `gossip.transport.memos`.
-"""
+"""Fetches the summaries of its queue that this node has left with other nodes (`gossip.transport.memos`)."""
 
 from __future__ import annotations
 
 import asyncio
-import ssl
 from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -22,17 +18,14 @@ from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
 FIRST_S = 3.0
-"""How long a node waits for the first answer when it asks its peers for the facts that it has stored with them."""
+"""How long a node waits for the first answer when it asks its peers for its memos."""
 OTHERS_S = 1.0
-"""After one peer has returned the facts that this node stored with it, the others get this long to answer too.
-
-The wait is short, because their copies are at most seconds newer.
-"""
+"""The others get this long after the first answer. The wait is short, because their memos are at most seconds newer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recalled:
-    """A peer's answer to the request for this node's memo: the facts that it stored there in case its disk is lost."""
+    """A peer's answer to the request for this node's memo."""
 
     keeper: str
     """The name of the answering node."""
@@ -41,11 +34,7 @@ class Recalled:
 
 
 async def recall(identity: Identity, addresses: Iterable[str]) -> list[Recalled]:
-    """Fetch the memos that this node has stored with its peers in case its disk is lost.
-
-    Return the answers that arrive in time from the nodes at `addresses`. Nodes that are down, or run a release without
-    memos, give no answer.
-    """
+    """Return the memos that arrive in time from the nodes at `addresses`. Releases without memos give no answer."""
     return await collect(_ask(identity, address) for address in addresses)
 
 
@@ -76,6 +65,6 @@ async def _ask(identity: Identity, address: str) -> list[Recalled]:
         async with open_channel(identity, keeper.node_id, address) as channel:
             answer: pb.RecallResponse = await pb_grpc.GossipStub(channel).Recall(pb.RecallRequest(), timeout=FIRST_S)
         memos = [decode_memo(memo) for memo in (*answer.earlier, answer.memo)]
-    except (OSError, ssl.SSLError, grpc.RpcError, IdentityError, WireError):
+    except (OSError, grpc.RpcError, IdentityError, WireError):
         return []
     return [Recalled(keeper.name, memo.body if is_written_by(identity, memo, at) else b"") for memo in memos]

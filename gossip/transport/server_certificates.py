@@ -1,6 +1,4 @@
-"""Supplies the gossip gRPC server with its certificate and trusted authorities, and replaces them after a renewal
-without a restart.
-"""
+"""Supplies a gRPC server with its certificate and trusted authorities, and replaces them after a renewal."""
 
 from __future__ import annotations
 

@@ -12,6 +12,7 @@ import random
 import time
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +20,7 @@ import grpc
 import structlog
 
 from gossip.linkstate import NodeId, NodeInfo, Snapshot, WaitingMail
-from gossip.pki.expiry import (
-    CertificateEnd,
-    CertificateKind,
-    find_ending,
-    find_ends,
-)
+from gossip.pki.expiry import CertificateEnd, CertificateKind, find_ending, find_ends
 from gossip.pki.identity import Identity, IdentityError, Member
 from gossip.protocol.effects import Effects
 from gossip.protocol.machine import Machine
@@ -46,17 +42,11 @@ from gossip.wire.payloads import WireError
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
 SHARE_MAX = 0.1
-"""The largest share of the time that may be spent in the callback which reports changes of the gossip database.
-
-Reports are delayed and combined to stay within it.
-"""
+"""The largest share of the time that may be spent on reporting changes of the database."""
 
 
 class ChangeReports:
-    """Calls `report` when the gossip database changes.
-
-    Calls are delayed and combined if they would take more than `SHARE_MAX` of the time.
-    """
+    """Calls `report` when the database changes. Calls are delayed and combined to stay within `SHARE_MAX`."""
 
     def __init__(self, report: Callable[[], None]) -> None:
         self._report = report
@@ -95,7 +85,7 @@ SAVE_AFTER_S = {EventKind.NODE_FORGOTTEN: 0.0, EventKind.NODE_REVOKED: 0.0, Even
 """The events after which the state is saved sooner. Members join in bursts, which one save should cover."""
 WARN_AGAIN = timedelta(days=1)
 ASKED_MAX = 100
-"""Most members that a node asks for the memos that it has stored with its peers in case its disk is lost."""
+"""Most members that a node asks for its memos (`gossip.transport.memos`)."""
 STATE_EVENTS = frozenset(
     {
         EventKind.SESSION_UP,
@@ -145,9 +135,7 @@ class GossipService(Gossip):
         self._on_change, self._on_session, self._on_event = on_change, on_session, on_event
         self._reports = ChangeReports(lambda: self._on_change(self.snapshot()))
         self._server: grpc.aio.Server | None = None
-        self._timer: asyncio.Task[None] | None = None
-        self._save_at = 0.0
-        self._dial_absent_at = 0.0
+        self._save_at = self._dial_absent_at = 0.0
         self._warned_at = datetime.min.replace(tzinfo=UTC)
         self._bound = ""
         self._repeats = Repeats()
@@ -183,7 +171,7 @@ class GossipService(Gossip):
 
     # -- life ----------------------------------------------------------------------------------------------------------
 
-    async def start(self, *, run_timer: bool = True) -> str:
+    async def start(self) -> str:
         credentials = ServerCertificates(self._identity).credentials()
         self._server = grpc.aio.server(options=OPTIONS)
         pb_grpc.add_GossipServicer_to_server(self._streams, self._server)
@@ -196,22 +184,18 @@ class GossipService(Gossip):
         if port == 0:
             raise GossipError(f"cannot listen on {self._settings.listen}: is the port {port_wanted} in use?")
         await self._server.start()
-        self._save(self._encode_state())
+        save_state(self._state_path, encode_state(self._machine, self._memos))
         self._bound = f"{host}:{port}"
-        if run_timer:
-            self._timer = asyncio.create_task(self.run_timer())
         return self._bound
 
     async def stop(self) -> None:
         self._streams.stopping = True
-        if self._timer is not None:
-            self._timer.cancel()
         self._reports.stop()
-        self._act(self._machine.leave(tuple(self._find_waiting()), time.monotonic(), int(time.time())))
+        self._apply(partial(self._machine.leave, tuple(self._find_waiting())))
         await self._streams.leave()
         if self._server is not None:
             await self._server.stop(0)
-        self._save(self._encode_state())
+        save_state(self._state_path, encode_state(self._machine, self._memos))
 
     def certificate_ends(self) -> tuple[CertificateEnd, ...]:
         database = self._machine.database
@@ -219,8 +203,7 @@ class GossipService(Gossip):
         return find_ends(self._identity, [member for member in members if isinstance(member, Member)])
 
     def renewed(self) -> None:
-        now, wall = time.monotonic(), int(time.time())
-        self._act(self._machine.rotate(self._identity.certificate_der, self._identity.sign, now, wall))
+        self._apply(partial(self._machine.rotate, self._identity.certificate_der, self._identity.sign))
 
     # -- the other members ---------------------------------------------------------------------------------------------
 
@@ -279,7 +262,7 @@ class GossipService(Gossip):
         if now >= self._save_at:
             self._save_at = now + SAVE_S
             self._warn_of_ends()
-            await asyncio.to_thread(self._save, self._encode_state())
+            await asyncio.to_thread(save_state, self._state_path, encode_state(self._machine, self._memos))
         due = min(self._machine.next_timer(now), self._seeds.next_due(), self._save_at)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.01, due - time.monotonic())):
@@ -324,12 +307,6 @@ class GossipService(Gossip):
             self._reports.changed()
         if effects.changed or effects.dials or effects.drops:
             self._streams.changed.set()
-
-    def _encode_state(self) -> bytes:
-        return encode_state(self._machine, self._memos)
-
-    def _save(self, content: bytes) -> None:
-        save_state(self._state_path, content)
 
     def _warn_of_ends(self) -> None:
         """Log a warning once a day if the certificate of one of the cluster's authorities expires soon."""

@@ -8,15 +8,7 @@ from collections.abc import Iterable
 
 from google.protobuf.message import DecodeError
 
-from gossip.linkstate import (
-    KIND_MAX,
-    Key,
-    Links,
-    NodeId,
-    Payload,
-    Urgency,
-    Version,
-)
+from gossip.linkstate import KIND_MAX, Key, Links, NodeId, Payload, Urgency, Version
 from gossip.wire.frames import (
     Aged,
     Announce,
@@ -37,7 +29,7 @@ from gossip.wire.frames import (
     Request,
     Revocations,
 )
-from gossip.wire.payloads import EPOCH_MAX, UINT32_MAX, WireError, decode_payload, encode_payload
+from gossip.wire.payloads import EPOCH_MAX, UINT32_MAX, WireError, decode_payload, encode_payload, read_fields
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 
 BODY_BYTES_MAX = 64 * 1024
@@ -159,17 +151,9 @@ def encode_frame(frame: Frame) -> pb.Frame:
             last = encode_key(frame.last) if frame.last is not None else None
             return pb.Frame(chunk=pb.Chunk(advertisements=_encode_items(frame.items), last=last, done=frame.done))
         case Check():
-            return pb.Frame(check=pb.Check(number=frame.number, target=frame.target, path=frame.path))
+            return pb.Frame(check=pb.Check(**read_fields(frame)))
         case Answer():
-            return pb.Frame(
-                answer=pb.Answer(
-                    number=frame.number,
-                    target=frame.target,
-                    path=frame.path,
-                    session=frame.session,
-                    silent_ms=min(UINT32_MAX, frame.silent_ms),
-                )
-            )
+            return pb.Frame(answer=pb.Answer(**read_fields(frame, silent_ms=min(UINT32_MAX, frame.silent_ms))))
         case Revocations():
             items = [pb.Revocation(body=body, signature=signature) for body, signature in frame.items]
             return pb.Frame(revocations=pb.Revocations(items=items))

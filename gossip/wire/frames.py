@@ -1,7 +1,4 @@
-"""Data classes for the messages (frames) that gossip peers exchange.
-
-`gossip.wire.codec` encodes them as protocol buffers.
-"""
+"""Data classes for the messages (frames) that gossip peers exchange. `gossip.wire.codec` encodes them."""
 
 from __future__ import annotations
 
@@ -77,19 +74,14 @@ class Announce:
 
 @dataclass(frozen=True, slots=True)
 class Graft:
-    """Requests records that were announced but have not arrived.
-
-    It also asks the receiver to send new records in full from now on, instead of announcing them.
-    """
+    """Requests announced records that have not arrived, and asks for new records in full from now on."""
 
     ids: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Prune:
-    """Asks a peer to send only the ids of new records from now on, because the full records already arrive from another
-    peer.
-    """
+    """Asks a peer to send only the ids of new records, because the full records already arrive from another peer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,10 +128,7 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """One part of a peer's database, sent to a node that downloads all of it.
-
-    The records are sorted by `database.order`.
-    """
+    """One part of a peer's database, sorted by `database.order`, for a node that downloads all of it."""
 
     items: tuple[Aged, ...]
     last: Key | None
@@ -158,10 +147,7 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The reply to the question whether a silent node is still heard (`Check`).
-
-    It is forwarded along `path` to the node that asked.
-    """
+    """The reply to a `Check`, which is forwarded along `path` to the node that asked."""
 
     number: int
     target: NodeId

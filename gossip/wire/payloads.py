@@ -1,12 +1,10 @@
-"""Encodes the contents of gossip records (the classes of `gossip.linkstate`) as protocol buffers, and decodes and
-validates them.
-"""
+"""Encodes the contents of records (`gossip.linkstate`) as protocol buffers, and decodes and validates them."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict
+from typing import Any
 
 from gossip.linkstate import (
     DIGESTS_MAX,
@@ -62,17 +60,24 @@ NODE_ID_BYTES = 16
 UINT32_MAX = 2**32 - 1
 _TAG = re.compile(TAG_PATTERN)
 _HOP = re.compile(r"(?:peer:[0-9a-f]{32}|host:[A-Za-z0-9._-]{1,64}|mx:[^\s,\x00-\x20\x7f]{1,255})")
+UNFIT = (TypeError, ValueError)
+"""The errors for a value that cannot be advertised. Protobuf raises both, and `WireError` is a ValueError."""
 
 
 class WireError(ValueError):
     """A frame or record that cannot be decoded or is out of bounds; the peer is at fault."""
 
 
+def read_fields(value: Any, **changed: object) -> dict[str, Any]:
+    """Return the fields of a dataclass with slots, with some `changed`, as arguments for its protobuf message."""
+    return {name: getattr(value, name) for name in value.__slots__} | changed
+
+
 def encode_payload(body: pb.Body, payload: Payload, certificate: bytes) -> None:
     """Put a payload into a record's body. `certificate` is used only for a NODE record."""
     match payload:
         case NodeInfo():
-            body.node.CopyFrom(pb.NodePayload(certificate=certificate, **asdict(payload)))
+            body.node.CopyFrom(pb.NodePayload(certificate=certificate, **read_fields(payload)))
         case Links():
             body.links.links.extend(_encode_link(link) for link in payload.links)
         case Load():
@@ -86,19 +91,13 @@ def encode_payload(body: pb.Body, payload: Payload, certificate: bytes) -> None:
 
 
 def check_link(link: LinkState) -> LinkState:
-    """Return a link as its receivers will decode it. Raises WireError if they would reject it."""
-    try:
-        return _decode_link(_encode_link(link))
-    except (TypeError, ValueError) as error:
-        raise WireError(str(error)) from error
+    """Return a link as its receivers will decode it. Raises `UNFIT` if they would reject it."""
+    return _decode_link(_encode_link(link))
 
 
 def check_class_load(item: ClassLoad) -> ClassLoad:
-    """Return the load of a class as its receivers will decode it. Raises WireError if they would reject it."""
-    try:
-        return _decode_load(_encode_load(Load(classes=(item,)))).classes[0]
-    except (TypeError, ValueError) as error:
-        raise WireError(str(error)) from error
+    """Return the load of a class as its receivers will decode it. Raises `UNFIT` if they would reject it."""
+    return _decode_load(_encode_load(Load(classes=(item,)))).classes[0]
 
 
 def fit_tags(tags: Iterable[str]) -> tuple[str, ...]:
@@ -112,11 +111,8 @@ def link_bytes(link: LinkState) -> int:
 
 
 def limit_use_bytes(use: LimitUse) -> int:
-    """Return the bytes that the report on a limit takes in a LOAD record. Raises WireError if it is not valid."""
-    try:
-        message = _encode_limit_use(use)
-    except (TypeError, ValueError) as error:
-        raise WireError(str(error)) from error
+    """Return the bytes that the report on a limit takes in a LOAD record. Raises `UNFIT` if it is not valid."""
+    message = _encode_limit_use(use)
     _decode_limit_use(message)
     return message.ByteSize() + 4
 
@@ -169,26 +165,16 @@ def _decode_node(message: pb.NodePayload) -> NodeInfo:
 
 
 def _encode_link(link: LinkState) -> pb.LinkPayload:
-    return pb.LinkPayload(
-        revealed=None if link.revealed == NO_LIMITS else pb.RevealedLimitsPayload(**asdict(link.revealed)),
-        refusals=[pb.ClassRefusalPayload(class_id=it.class_id, about=it.about, reply=it.reply) for it in link.refusals],
-        hop=link.hop,
-        status=int(link.status),
-        availability_permille=link.availability_permille,
-        reliability_permille=link.reliability_permille,
-        capacity_mmps=link.capacity_mmps,
-        latency_us=link.latency_us,
-        distance_percent=round(100 * link.distance),
+    fields = read_fields(
+        link,
         samples=min(UINT32_MAX, link.samples),
         cost=min(UINT32_MAX, link.cost),
-        classes=list(link.classes),
-        tags=link.tags,
-        tls=int(link.tls),
-        size_bytes_max=link.size_bytes_max,
-        sustained_mmps=link.sustained_mmps,
-        share_ppm=link.share_ppm,
-        taken=None if link.taken is None else pb.TakenConnectionsPayload(**asdict(link.taken)),
+        revealed=None if link.revealed == NO_LIMITS else read_fields(link.revealed),
+        refusals=[read_fields(refusal) for refusal in link.refusals],
+        taken=None if link.taken is None else read_fields(link.taken),
     )
+    distance = fields.pop("distance")
+    return pb.LinkPayload(**fields, distance_percent=round(100 * distance))
 
 
 def _decode_revealed(message: pb.RevealedLimitsPayload) -> RevealedLimits:
@@ -253,31 +239,13 @@ def _decode_notices(message: pb.NoticesPayload) -> Notices:
 
 
 def _encode_load(load: Load) -> pb.LoadPayload:
-    return pb.LoadPayload(
-        accept_capacity_mmps=load.accept_capacity_mmps,
-        headroom_permille=load.headroom_permille,
-        classes=[
-            pb.ClassLoadPayload(
-                class_id=item.class_id,
-                backlog_count=item.backlog_count,
-                oldest_s=min(UINT32_MAX, item.oldest_s),
-                ingress_mmps=item.ingress_mmps,
-                exit_mmps=item.exit_mmps,
-                onward_mmps=item.onward_mmps,
-                waiting_count=item.waiting_count,
-                line_ms=min(UINT32_MAX, item.line_ms),
-            )
-            for item in load.classes
-        ],
-        waiting=[
-            pb.WaitingMailPayload(class_id=item.class_id, count=item.count, oldest_at=item.oldest_at)
-            for item in load.waiting
-        ],
-        limits=map(_encode_limit_use, load.limits),
-        beat=load.beat & UINT32_MAX,
-        full=load.full,
-        canaries=load.canaries,
-    )
+    classes = [
+        read_fields(item, oldest_s=min(UINT32_MAX, item.oldest_s), line_ms=min(UINT32_MAX, item.line_ms))
+        for item in load.classes
+    ]
+    waiting, limits = [read_fields(item) for item in load.waiting], map(_encode_limit_use, load.limits)
+    fields = read_fields(load, classes=classes, waiting=waiting, limits=limits, beat=load.beat & UINT32_MAX)
+    return pb.LoadPayload(**fields)
 
 
 def _decode_load(message: pb.LoadPayload) -> Load:
@@ -309,17 +277,7 @@ def _encode_limit_use(use: LimitUse) -> pb.LimitUsePayload:
         )
         for row in use.counts
     ]
-    return pb.LimitUsePayload(
-        key=use.key,
-        demand=use.demand,
-        part=use.part,
-        pending=use.pending,
-        counts=counts,
-        rate_micro=use.rate_micro,
-        paused=use.paused,
-        refused_after=use.refused_after,
-        accepted_most=use.accepted_most,
-    )
+    return pb.LimitUsePayload(**read_fields(use, counts=counts))
 
 
 def _decode_limit_use(message: pb.LimitUsePayload) -> LimitUse:

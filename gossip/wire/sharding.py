@@ -29,7 +29,7 @@ from gossip.wire.payloads import (
     FULL_MAX,
     LIMITS_MAX,
     TEXT_MAX,
-    WireError,
+    UNFIT,
     check_class_load,
     check_link,
     fit_tags,
@@ -38,8 +38,7 @@ from gossip.wire.payloads import (
 )
 
 PAYLOAD_BYTES_MAX = 48 * 1024
-"""Largest payload of one record. The rest of `codec.BODY_BYTES_MAX` is for the key, the certificate and future fields.
-"""
+"""Largest payload of one record. The rest of `codec.BODY_BYTES_MAX` is for the key, certificate and future fields."""
 LINKS_IN_SHARD_MAX = 128
 CANARIES_BYTES_MAX = 32 * 1024
 WAITING_MAX = 16
@@ -61,8 +60,7 @@ def fit(payload: Payload) -> tuple[Payload, list[str]]:
 
 
 def shard_links(links: Sequence[LinkState]) -> tuple[list[Payload], list[str]]:
-    """Divide links into LINKS payloads of bounded size, and return these with log messages about links that were left
-    out.
+    """Divide links into LINKS payloads of bounded size, and return these with log messages about omitted links.
 
     There is always at least one payload, because having no links must be advertised too.
     """
@@ -105,7 +103,7 @@ def _fit_links(links: Sequence[LinkState]) -> tuple[list[LinkState], list[str]]:
             complaints.append(f"link {link.hop[:TEXT_MAX]!r}: only {len(short.classes)} of its classes are advertised")
         try:
             fitting.append(check_link(short))
-        except WireError as error:
+        except UNFIT as error:
             complaints.append(f"link {link.hop[:TEXT_MAX]!r} is not advertised: {error}")
     return fitting, complaints
 
@@ -136,7 +134,7 @@ def _fit_load(load: Load) -> tuple[Load, list[str]]:
             break
         try:
             classes.append(check_class_load(item))
-        except WireError as error:
+        except UNFIT as error:
             complaints.append(f"load of class {item.class_id[:TEXT_MAX]!r} is not advertised: {error}")
     limits = _fit_limits(load.limits, left_bytes)
     if len(limits) < len(load.limits):
@@ -149,7 +147,7 @@ def _fit_limits(limits: Sequence[LimitUse], left_bytes: int) -> tuple[LimitUse, 
     """Return the valid reports on limits that fit into `left_bytes`."""
     fitting = []
     for use in limits[:LIMITS_MAX]:
-        with contextlib.suppress(WireError):
+        with contextlib.suppress(*UNFIT):
             if (size_bytes := limit_use_bytes(use)) <= left_bytes:
                 fitting.append(use)
                 left_bytes -= size_bytes

@@ -505,7 +505,7 @@ class Node:
         await blame_async("sink", self.sinks.start(self._build_services))
         await self.outbound.start()
         addresses["mesh"] = await blame_async("mesh.listen", self.inbound.start_mesh())
-        addresses["gossip"] = await blame_async("gossip.listen", self.gossip.start(run_timer=False))
+        addresses["gossip"] = await blame_async("gossip.listen", self.gossip.start())
         self._gossip_timer.start("gossip", self.gossip.run_timer)
         revocations = blame(
             "cluster.revocations", lambda: load_revocations(settings.cluster.revocations_folder, self.identity)

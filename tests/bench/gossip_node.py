@@ -44,6 +44,7 @@ from gossip.pki.identity import Identity
 from gossip.settings import GossipSettings
 from gossip.status import MemberState
 from gossip.transport.service import GossipService
+from tests.unit.gossip.timed_service import TimedService
 
 POLL_S = 0.05
 """Verdicts that come from a timer are seen this much late; those that come with a frame or a session at once."""
@@ -60,7 +61,7 @@ def lost_nodes(service: GossipService) -> set[NodeId]:
 
 def known_nodes(service: GossipService) -> set[NodeId]:
     """All others that this node has heard of."""
-    return {session.node_id for session in service.sessions()}
+    return {member.node_id for member in service.members() if member.state is not MemberState.SELF}
 
 
 class Node:
@@ -75,7 +76,7 @@ class Node:
         self.changed = asyncio.Event()
         self.numbers = itertools.count(1)
         self.every_s = 0.0
-        self.service = GossipService(
+        self.service = TimedService(
             self.identity,
             GossipSettings(listen=listen, join=seeds),
             state_path=folder / "gossip.state",
@@ -134,7 +135,7 @@ class Node:
             "status",
             root=snapshot.root,
             names=[record.info.name for record in snapshot.nodes],
-            sessions=[session.node_id for session in self.service.sessions() if session.up],
+            sessions=sorted(self.service.peers()),
             lost=sorted(lost_nodes(self.service)),
             found=sorted(self.found),
             bytes_sent=bytes_sent(),

@@ -18,8 +18,7 @@ log = structlog.get_logger()
 @reads
 async def list_nodes(node: Node, request: pb.ListNodesRequest) -> pb.ListNodesResponse:
     """List the members of the cluster."""
-    snapshot = node.gossip.snapshot()
-    sessions = {session.node_id: session for session in node.gossip.sessions()}
+    snapshot, peers = node.gossip.snapshot(), node.gossip.peers()
     members = {member.node_id: member for member in node.gossip.members()}
     names = {str(record.node_id): record.info.name for record in snapshot.nodes}
     at = node.context.clock()
@@ -28,7 +27,7 @@ async def list_nodes(node: Node, request: pb.ListNodesRequest) -> pb.ListNodesRe
         convert.convert_node(
             record,
             members[record.node_id],
-            session=sessions.get(record.node_id),
+            session=record.node_id in peers,
             routes_digest=node.table.digest(),
             sinks_digest=digest_of(node.settings.sink),
             names=names,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
-from gossip.linkstate import LinkState, LinkStatus, Load, NodeRecord, SessionStatus
+from gossip.linkstate import LinkState, LinkStatus, Load, NodeRecord
 from gossip.pki.expiry import CertificateEnd, find_ending
 from gossip.status import GossipStats, MemberState, MemberStatus
 from router.decision import PEER, Candidate, Explanation, RouteRow
@@ -128,7 +128,7 @@ def convert_node(
     node: NodeRecord,
     member: MemberStatus,
     *,
-    session: SessionStatus | None,
+    session: bool,
     routes_digest: str,
     sinks_digest: str,
     names: Mapping[str, str],
@@ -151,7 +151,7 @@ def convert_node(
         mesh_address=info.mesh_address,
         software=info.software,
         self=own,
-        session=session is not None and session.up,
+        session=session,
         age_s=0.0 if own else node.age_s,
         version=f"{node.version.epoch}.{node.version.sequence}",
         draining=info.draining,

@@ -10,12 +10,12 @@ The permission depends on the address at which a call arrives:
 
 from __future__ import annotations
 
-import ssl
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
 from gossip.pki.identity import IdentityError, Member
+from gossip.transport.client import read_certificate
 from smtp_edge.admin.calls.handler import ABORTED, PERMISSION_DENIED
 from smtp_edge.admin.client.connection import READER_HEADER, USER_HEADER, CallError
 from smtp_edge.config.values.endpoints import UNIX, needs_certificates
@@ -104,10 +104,8 @@ Roles = ListenerRoles | PeerRoles
 
 def demand_member(node: Node, context: Context) -> Member:
     """Return the member that makes a call. Raises NotAllowedError if its certificate is foreign, expired or revoked."""
-    pem = next(iter(context.auth_context().get("x509_pem_cert", ())), b"")
     try:
-        der = ssl.PEM_cert_to_DER_cert(pem.decode("ascii")) if pem else b""
-        return node.identity.member(der, at=node.context.clock())
+        return node.identity.member(read_certificate(context), at=node.context.clock())
     except (IdentityError, ValueError) as error:
         raise NotAllowedError(f"not a member of this cluster: {error}") from error
 

@@ -19,6 +19,7 @@ from gossip.transport import peer_streams
 from gossip.transport.client import open_stream
 from gossip.transport.server_certificates import ServerCertificates
 from gossip.transport.service import GossipError, GossipService
+from tests.unit.gossip.timed_service import TimedService
 
 
 class Node:
@@ -35,7 +36,7 @@ class Node:
         self.address = ""
 
     def build(self) -> GossipService:
-        return GossipService(
+        return TimedService(
             self.identity,
             self.settings,
             state_path=self.state,
@@ -52,7 +53,7 @@ class Node:
         return {node.info.name for node in self.service.snapshot().nodes}
 
     def members_up(self) -> int:
-        return sum(session.up for session in self.service.sessions())
+        return len(self.service.peers())
 
 
 @pytest.fixture

@@ -33,7 +33,7 @@ def test_no_session_is_waited_for_longer_than_the_upper_bound() -> None:
 
 def test_an_own_pause_is_no_silence_of_others() -> None:
     silence = heard(*[1.0] * 10)
-    silence.excuse(100.0)
+    silence.touch(100.0)
     assert 102.9 - silence.heard_at <= silence.limit_s
     assert 103.1 - silence.heard_at > silence.limit_s
 

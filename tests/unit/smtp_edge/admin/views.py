@@ -24,7 +24,6 @@ from gossip.linkstate import (
     NodeId,
     NodeInfo,
     NodeRecord,
-    SessionStatus,
     Snapshot,
     Version,
 )
@@ -180,11 +179,8 @@ class FakeView(NodeWithFakes):
     def name_of(self, node_id: NodeId) -> str:
         return next((node.info.name for node in self.snapshot().nodes if node.node_id == node_id), "")
 
-    def sessions(self) -> tuple[SessionStatus, ...]:
-        return (
-            SessionStatus(PEER, self.peer_address, True),
-            SessionStatus(OTHER, self.peer_address, False),
-        )
+    def peers(self) -> list[NodeId]:
+        return [PEER]
 
     def standing(self) -> Standing:
         return Standing()

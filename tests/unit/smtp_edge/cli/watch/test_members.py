@@ -14,7 +14,7 @@ from gossip.linkstate import NodeId, NodeInfo
 from gossip.pki.identity import Authority, Identity
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
-from gossip.transport.service import GossipService
+from tests.unit.gossip.timed_service import TimedService
 
 WAIT_S = 20.0
 
@@ -29,7 +29,7 @@ class Member:
         self.events: list[GossipEvent] = []
         self.names: dict[NodeId, str] = {}
         """As they were known at a node's first event."""
-        self.service = GossipService(
+        self.service = TimedService(
             self.identity,
             GossipSettings(listen="127.0.0.1:0", join=join),
             state_path=folder / name,
