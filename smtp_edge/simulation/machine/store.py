@@ -85,7 +85,7 @@ class SteppedCopyingWriter(SteppedWriter, CopyingWriter):
 
 
 class _NoReserve(DiskReserve):
-    def hold(self) -> None:
+    def acquire(self) -> None:
         """Do nothing: a simulated disk is full only when a test says so."""
 
 
