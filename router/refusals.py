@@ -222,7 +222,6 @@ class Run:
     """When a reply to this sender first blamed the whole exit, if none of its mail has been accepted since."""
 
     def add(self, refusal: Refusal, now: float) -> None:
-        """Add a refusal to the run."""
         if not self.refused and self.cause is None:
             self.since = now
         self.seen_at = now

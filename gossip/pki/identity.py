@@ -242,12 +242,10 @@ class Authority:
 
     @property
     def certificate_pem(self) -> bytes:
-        """The authority's own certificate."""
         return self._certificate.public_bytes(serialization.Encoding.PEM)
 
     @property
     def key_pem(self) -> bytes:
-        """The authority's private key."""
         return key_pem_of(self._key)
 
     def save(self, certificate: Path, key: Path) -> None:

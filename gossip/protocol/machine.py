@@ -153,7 +153,6 @@ class Machine:
 
     @property
     def revocations(self) -> dict[NodeId, Revocation]:
-        """The revocations of all revoked members."""
         return self._excluded.revocations
 
     @property

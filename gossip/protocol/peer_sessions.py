@@ -146,7 +146,6 @@ class PeerSessions:
         effects.frames.append((peer, hello))
 
     def on_hello(self, peer: NodeId, session: GossipSession, hello: Hello, effects: Effects, now: float) -> None:
-        """Handle a hello from a peer."""
         first, now_two_way = session.hello is None, session.hear_hello(hello, now)
         if first:
             self._send_hello(peer, effects, now)

@@ -66,7 +66,6 @@ class ExcludedMembers:
         return length_s
 
     def quarantined_count(self, now: float) -> int:
-        """Count the peers in quarantine."""
         return sum(now < until for _, until in self._quarantine.values())
 
     def unknown(self, items: Sequence[Revocation]) -> list[Revocation]:

@@ -206,7 +206,6 @@ class RecordExchange:
         self._contacts.by_node.pop(peer, None)
 
     def expire(self, effects: Effects, now: float) -> None:
-        """Remove the expired records."""
         expired = self._database.expire(now, self._node_id)
         for key in expired:
             effects.changed = self._neighbourhood.reach_stale = True

@@ -117,7 +117,6 @@ class GossipSession:
         (self.urgent if record.urgency <= Urgency.DEGRADE else self.waiting)[record.key] = record
 
     def unqueue(self, key: Key) -> None:
-        """Remove a record from the queue."""
         self.urgent.pop(key, None)
         self.waiting.pop(key, None)
 

@@ -123,7 +123,6 @@ def decode_key(message: pb.RecordKey) -> Key:
 
 
 def encode_frame(frame: Frame) -> pb.Frame:
-    """Convert a frame to its protobuf message."""
     match frame:
         case Hello():
             return pb.Frame(hello=_encode_hello(frame))

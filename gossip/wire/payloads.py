@@ -69,8 +69,8 @@ class WireError(ValueError):
 
 
 def read_fields(value: Any, **changed: object) -> dict[str, Any]:
-    """Return the fields of a dataclass with slots, with some `changed`, as arguments for its protobuf message."""
-    return {name: getattr(value, name) for name in value.__slots__} | changed
+    """Return the fields of a dataclass, with some `changed`, as arguments for its protobuf message."""
+    return {name: getattr(value, name) for name in value.__dataclass_fields__} | changed
 
 
 def encode_payload(body: pb.Body, payload: Payload, certificate: bytes) -> None:

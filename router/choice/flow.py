@@ -32,7 +32,6 @@ class Rate:
         self.mps, self.at = faded_mps + count / self.tau_s, now
 
     def read(self, now: float) -> float:
-        """Return the rate."""
         mps = self.mps * math.exp((self.at - now) / self.tau_s)
         return mps if mps > IDLE_MPS else 0.0
 

@@ -243,5 +243,4 @@ class LearnedConnections:
             self.most, self._pause.until = self.most + self._step, now + self._test_s
 
     def forget(self) -> None:
-        """Drop the limit."""
         self.most, self._step, self._pause.length_s = 0, 0, GROW_FIRST_S

@@ -190,7 +190,6 @@ class Adjacency:
         return link
 
     def remove(self, hop: Hop) -> None:
-        """Remove the link to a hop."""
         answered_at = self._links.pop(hop.id).breaker.succeeded_at
         for table in (self.standing, self.domains, self._shown, self._reported):
             table.pop(hop.id, None)

@@ -80,7 +80,6 @@ def format_json(graph: MeshGraph) -> str:
 
 
 def format_graphml(graph: MeshGraph) -> str:
-    """Return the graph as GraphML."""
     plain: MeshGraph = nx.DiGraph(**_flatten(graph.graph))
     plain.add_nodes_from((_printable(node), _flatten(attributes)) for node, attributes in graph.nodes.items())
     plain.add_edges_from(

@@ -1,3 +1,1 @@
-"""Operator commands that change a running node (drains, pinned routes, queue commands), and recovery after crashes and
-restores.
-"""
+"""Operators' commands that change a running node, its findings, and recovery after crashes and restores."""

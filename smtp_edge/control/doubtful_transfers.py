@@ -31,10 +31,7 @@ ROUND_PAUSE_S = 0.2
 
 
 class DoubtfulTransfers:
-    """Finds out in the background whether messages had reached a relay that died before it replied.
-
-    Those that had are not sent again.
-    """
+    """Finds out in the background which messages had reached a relay that died before it replied, and ends them."""
 
     def __init__(self, store: DatabaseStore, dispatcher: Dispatcher, clock: Callable[[], datetime]) -> None:
         self._store, self._dispatcher, self._clock = store, dispatcher, clock
@@ -56,7 +53,6 @@ class DoubtfulTransfers:
             log.error("queue.doubts_left", relay=relay, reason=str(error))
 
     async def stop(self) -> None:
-        """Cancel all tasks and wait for them."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -96,10 +92,7 @@ class DoubtfulTransfers:
         return found, changed
 
     async def _end(self, arrived: list[tuple[Claim, str]]) -> int:
-        """Mark deliveries as relayed, and return how many.
-
-        They are taken from the dispatcher first, so that no new attempt begins.
-        """
+        """Mark deliveries as relayed, and return how many. They leave the dispatcher first, so no attempt begins."""
         if not arrived:
             return 0
         keys = {claim.key for claim, _ in arrived}

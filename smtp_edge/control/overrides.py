@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -141,11 +142,9 @@ class Overrides:
                 await self._end_pin(class_id)
             ends = [(pin.until_at - self._clock()).total_seconds() for pin in self.orders.pins.values()]
             self._news.clear()
-            try:
+            with suppress(TimeoutError):
                 async with asyncio.timeout(max(0.01, min([CHECK_MAX_S, *ends]))):
                     await self._news.wait()
-            except TimeoutError:
-                pass
 
     async def _end_pin(self, class_id: str) -> None:
         async with self._one:
@@ -187,8 +186,7 @@ class Overrides:
         return await self._set_host(name, None, by)
 
     async def pin(self, class_id: str, hop: Hop, for_s: float, by: str) -> PinOrder:
-        """Send all mail of a destination class through the next hop `hop` for `for_s` seconds, replacing any earlier
-        pin.
+        """Send all mail of a class through one next hop for `for_s` seconds, in place of any earlier pin.
 
         Raises OrderError if the class, hop or time is not valid, and OrdersError if saving fails.
         """
@@ -225,9 +223,8 @@ class Overrides:
                 return False
             await self._keep(self.orders.with_drain(order), until_restart=until_restart)
             await self._on_drain(self.draining)
-            self._note(
-                *(("drain", "this node is being drained") if order else ("undrain", "this node accepts mail again")), by
-            )
+            words = "is being drained" if order is not None else "accepts mail again"
+            self._note("drain" if order is not None else "undrain", f"this node {words}", by)
             return True
 
     async def _set_host(self, name: str, order: OverrideOrder | None, by: str) -> bool:

@@ -11,7 +11,7 @@ many deliveries is carried out page by page: the caller continues where the last
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
 
@@ -19,7 +19,7 @@ import structlog
 
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EVENTS_CLASS, OWN_CLASSES
-from smtp_edge.control.queue_transitions import APPLIES_TO, OrderAction, QueueTransition, applies, decide, plan_release
+from smtp_edge.control.queue_transitions import APPLIES_TO, OrderAction, QueueOrder, applies, decide, plan_release
 from smtp_edge.core.dispatch.class_queues import WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
@@ -28,7 +28,7 @@ from smtp_edge.core.queue.classify import choose_policy
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, OperatorDecision
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.rows import HELD
-from smtp_edge.core.queue.wait import BY_OPERATOR, Hold
+from smtp_edge.core.queue.wait import BY_OPERATOR
 
 log = structlog.get_logger()
 
@@ -36,10 +36,7 @@ PAGE = 500
 """Most deliveries that are changed in one call."""
 ROUNDS_MAX = 3
 ROUND_PAUSE_S = 0.05
-"""The pause before a command is tried again on the deliveries that it could not change.
-
-A delivery that was just claimed takes a moment to reach the dispatcher, from which it can be taken.
-"""
+"""The pause before a further round. A delivery that was just claimed takes a moment to reach the dispatcher."""
 DAMAGED_ACTIONS = {OrderAction.RETRY, OrderAction.RELEASE, OrderAction.REMOVE}
 """The commands that can be applied to unreadable deliveries, which must be selected by queue id."""
 STOPPING_ACTIONS = {OrderAction.HOLD, OrderAction.BOUNCE, OrderAction.REMOVE}
@@ -77,32 +74,6 @@ class QueueOrderResult:
     """The number of deliveries that a dry run with `count_only` would change, and has not listed in `changed`."""
     after: SearchPosition | None = None
     """The position in the queue from which the next call should continue."""
-
-
-@dataclass(frozen=True, slots=True)
-class QueueOrder:
-    """An operator's queue command: the action, and the deliveries to which it applies."""
-
-    action: OrderAction
-    selection: Selection
-    by: str
-    reason: str = ""
-    class_id: str = ""
-    """The destination class to which the deliveries are moved, if the action is a move to another class."""
-    hop: str = ""
-    """The hop id of the peer, for a move to a peer."""
-    all: bool = False
-    """Whether the operator has confirmed that the command applies to the whole queue.
-
-    This is required if nothing is selected.
-    """
-    dry_run: bool = False
-    count_only: bool = False
-    """Whether a dry run may leave out the keys of the deliveries, so that it need not read a large queue."""
-    keeps_route: Callable[[Claim], bool] = lambda _claim: True
-    """Returns False for a delivery that the target of a move would route differently. Such a delivery stays here."""
-    hold: Hold | None = None
-    """The hold of the stop or limit that gives the order. None if an operator does."""
 
 
 class QueueCommands:
@@ -218,16 +189,14 @@ class QueueCommands:
     async def _change_once(self, order: QueueOrder, claims: Sequence[Claim]) -> list[Key]:
         """Try the order once, and return the keys of the deliveries that were changed."""
         found = self._context.configuration.classifier.table.find_class(order.class_id) if order.class_id else None
-        transition = QueueTransition(
-            order.action, order.by, self._clock(), order.reason, order.class_id, choose_policy(found), order.hold
-        )
+        at, policy = self._clock(), choose_policy(found)
         taken, reporting = self._take_out(claims), self._context.configuration.reporting
         try:
             decided = [
                 (claim, decision)
                 for claim in claims
                 if (claim.delivery.state is not DeliveryState.CLAIMED or claim.key in taken)
-                and (decision := decide(transition, claim, reporting, self._hooks)) is not None
+                and (decision := decide(order, claim, at, reporting, self._hooks, policy)) is not None
             ]
             outcomes = (
                 await self._store.change([await self._finish(decision) for _, decision in decided]) if decided else []
@@ -238,7 +207,7 @@ class QueueCommands:
         changed = [claim.key for (claim, _), applied in zip(decided, outcomes, strict=True) if applied]
         for (claim, decision), applied in zip(decided, outcomes, strict=True):
             if applied and order.action is OrderAction.BOUNCE:
-                self._store.tally.add_settled(claim, decision.settlement, transition.at)
+                self._store.tally.add_settled(claim, decision.settlement, at)
         if order.action in (OrderAction.BOUNCE, OrderAction.REMOVE):
             self._dispatcher.forget_doubts([taken[key] for key in changed if key in taken])
         self._dispatcher.take_back([waiting for key, waiting in taken.items() if key not in set(changed)])
@@ -268,7 +237,7 @@ class QueueCommands:
         ids = order.selection.queue_ids
         if not ids:
             return 0
-        note = QueueTransition(order.action, order.by, self._clock(), order.reason).note
+        note = order.build_note(self._clock())
         if order.action is OrderAction.REMOVE:
             return await self._store.discard_corrupt(ids, note)
         revived = await self._store.retry_corrupt(ids, note)
@@ -299,7 +268,7 @@ class QueueCommands:
         taken = [waiting.claim for waiting in self._take_out(claims).values()]
         idle = [claim for claim in claims if claim.delivery.state is not DeliveryState.CLAIMED]
         taken += await self._store.claim_these([claim.key for claim in idle], self._clock())
-        note = QueueTransition(order.action, order.by, self._clock(), order.reason).note
+        note = order.build_note(self._clock())
         self._dispatcher.hand_over(taken, order.hop, replace(note, hop=order.hop))
         return QueueOrderResult(tuple(claim.key for claim in taken), under_way=len(claims) - len(taken))
 

@@ -15,7 +15,7 @@ operator's. Every order leaves a note in the history with the operator's name. A
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
@@ -23,7 +23,8 @@ from router.policy import ANY_WAY, RoutePolicy
 from smtp_edge.core.dispatch.dsn import Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_parking
 from smtp_edge.core.hooks import Hooks
-from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, OperatorDecision, Settlement, plan_state
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, OperatorDecision, plan_state
+from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder, Wait
 
 RETURNED = "returned by the administrator of this relay"
@@ -64,32 +65,38 @@ APPLIES_TO = {
 
 
 @dataclass(frozen=True, slots=True)
-class QueueTransition:
-    """An operator's action on a queued delivery, with its time, its reason and, for a move, its target."""
+class QueueOrder:
+    """An operator's queue command: the action, and the deliveries to which it applies."""
 
     action: OrderAction
+    selection: Selection
     by: str
-    at: datetime
     reason: str = ""
     """The operator's reason. For a bounce, it is shown to the sender."""
     class_id: str = ""
-    """The class to move the delivery to."""
-    policy: RoutePolicy = ANY_WAY
-    """The policy of that class."""
+    """The destination class to which the deliveries are moved, if the action is a move to another class."""
+    hop: str = ""
+    """The hop id of the peer, for a move to a peer."""
+    all: bool = False
+    """Whether the operator has confirmed that the command applies to the whole queue, if nothing is selected."""
+    dry_run: bool = False
+    count_only: bool = False
+    """Whether a dry run may leave out the keys of the deliveries, so that it need not read a large queue."""
+    keeps_route: Callable[[Claim], bool] = lambda _claim: True
+    """Returns False for a delivery that the target of a move would route differently. Such a delivery stays here."""
     hold: Hold | None = None
-    """The hold of the stop or limit that places or releases it. None if an operator does."""
+    """The hold of the stop or limit that gives the order. None if an operator does."""
 
-    @property
-    def note(self) -> HistoryNote:
-        """The text that records this action in the message's history."""
+    def build_note(self, at: datetime) -> HistoryNote:
+        """Build the line that records this order in a message's history."""
         detail = f"by {self.by}{f': {self.reason}' if self.reason else ''}"
         if self.class_id:
             detail = f"to {self.class_id} {detail}"
-        return HistoryNote(self.at, NOTES[self.action.value], detail=detail)
+        return HistoryNote(at, NOTES[self.action.value], detail=detail)
 
 
 def applies(action: OrderAction, state: DeliveryState, holds: Sequence[Hold], own: Hold | None = None) -> bool:
-    """Return True if an action fits a delivery with this state and these holds. `own` is as `QueueTransition.hold`."""
+    """Return True if an action fits a delivery with this state and these holds. `own` is as `QueueOrder.hold`."""
     return state in APPLIES_TO[action] and not (action is OrderAction.HOLD and (own or BY_OPERATOR) in holds)
 
 
@@ -105,48 +112,34 @@ def plan_release(claim: Claim, own: Hold | None, hooks: Hooks) -> Wait | None:
     return wait.release(own).hold(stops) if own is not None and own in wait.holds else None
 
 
-def decide(transition: QueueTransition, claim: Claim, reporting: Reporting, hooks: Hooks) -> OperatorDecision | None:
-    """Return the new state of a delivery, or None if the order does not apply to it."""
-    before = claim.delivery.state
-    if not applies(transition.action, before, claim.delivery.wait.holds, transition.hold):
+def decide(
+    order: QueueOrder, claim: Claim, at: datetime, reporting: Reporting, hooks: Hooks, policy: RoutePolicy = ANY_WAY
+) -> OperatorDecision | None:
+    """Return the new state of a delivery, or None if the order does not apply. `policy` is that of a move's class."""
+    before, wait, note = claim.delivery.state, claim.delivery.wait, order.build_note(at)
+    if not applies(order.action, before, wait.holds, order.hold):
         return None
-    settlement = _settle(transition, claim, reporting, hooks)
-    if settlement is None:
-        return None
-    if hooks.settling and (settlement.state.final or transition.action is OrderAction.HOLD):
-        explained = replace(settlement, reply=f"{transition.note.event} {transition.note.detail}")
-        settlement = replace(settlement, reports=hooks.complete(claim, explained, transition.at).reports)
-    return OperatorDecision(before, settlement)
-
-
-def _settle(transition: QueueTransition, claim: Claim, reporting: Reporting, hooks: Hooks) -> Settlement | None:
-    note, wait = transition.note, claim.delivery.wait
-    match transition.action:
+    match order.action:
         case OrderAction.HOLD:
-            return plan_state(claim, DeliveryState.HELD, note, wait.hold([transition.hold or BY_OPERATOR]))
+            settlement = plan_state(claim, DeliveryState.HELD, note, wait.hold([order.hold or BY_OPERATOR]))
         case OrderAction.RELEASE:
-            released = plan_release(claim, transition.hold, hooks)
-            return plan_state(claim, DeliveryState.QUEUED, note, released) if released is not None else None
+            if (released := plan_release(claim, order.hold, hooks)) is None:
+                return None
+            settlement = plan_state(claim, DeliveryState.QUEUED, note, released)
         case OrderAction.RETRY:
-            return replace(plan_state(claim, DeliveryState.DEFERRED, note), next_attempt_at=transition.at)
-        case OrderAction.BOUNCE:
-            return _bounce(transition, claim, reporting)
+            settlement = replace(plan_state(claim, DeliveryState.DEFERRED, note), next_attempt_at=at)
+        case OrderAction.BOUNCE:  # as if a next hop had refused it permanently
+            reason = order.reason or RETURNED
+            settlement = plan_parking(
+                claim, reason, for_good=RETURNED_STATUS, notes=(note,), next_attempt_at=at, reporting=reporting, at=at
+            )
         case OrderAction.REMOVE:
-            return plan_state(claim, DeliveryState.FAILED, note)
+            settlement = plan_state(claim, DeliveryState.FAILED, note)
         case OrderAction.MOVE:
-            moved = plan_state(claim, DeliveryState.DEFERRED, note, replace(wait, chosen_class=transition.class_id))
-            due_at = None if wait.holds else transition.at
-            return replace(moved, next_attempt_at=due_at, class_id=transition.class_id, policy=transition.policy)
-
-
-def _bounce(transition: QueueTransition, claim: Claim, reporting: Reporting) -> Settlement:
-    """Bounce the delivery as if a next hop had refused it permanently."""
-    return plan_parking(
-        claim,
-        transition.reason or RETURNED,
-        for_good=RETURNED_STATUS,
-        notes=(transition.note,),
-        next_attempt_at=transition.at,
-        reporting=reporting,
-        at=transition.at,
-    )
+            moved = plan_state(claim, DeliveryState.DEFERRED, note, replace(wait, chosen_class=order.class_id))
+            due_at = None if wait.holds else at
+            settlement = replace(moved, next_attempt_at=due_at, class_id=order.class_id, policy=policy)
+    if hooks.settling and (settlement.state.final or order.action is OrderAction.HOLD):
+        explained = replace(settlement, reply=f"{note.event} {note.detail}")
+        settlement = replace(settlement, reports=hooks.complete(claim, explained, at).reports)
+    return OperatorDecision(before, settlement)

@@ -21,9 +21,7 @@ log = structlog.get_logger()
 CHECK_S = 2.0
 """The shortest pause, in seconds, between two searches of the queue for stuck mail."""
 PAUSE_FACTOR = 100
-"""The pause between searches for stuck mail is this many times as long as the last search, so a large queue is read
-rarely.
-"""
+"""The pause between searches is this many times as long as the last search, so a large queue is read rarely."""
 PAUSE_MAX_S = 60.0
 PAUSE_PER_DELIVERY_S = 0.01
 """The pause is at most this long for each delivery. A slow search of a small queue only shows a busy machine."""
@@ -46,10 +44,7 @@ ON_PURPOSE = (Holder.OPERATOR, Holder.SINK)
 
 
 async def watch_stuck_mail(context: Context) -> None:
-    """Search the queue for stuck mail from time to time, and report each cause in `smtpmesh health`.
-
-    Runs until cancelled.
-    """
+    """Search the queue for stuck mail from time to time, and report each cause in `health`, until cancelled."""
     shown = False
     while True:
         summary = await context.store.summary()

@@ -124,14 +124,13 @@ class Supervisor:
         self,
         workers: Sequence[Worker],
         command: Callable[[Worker], Sequence[str]],
-        clock: Callable[[], float] = time.monotonic,
         *,
         silence_max_s: float = SILENCE_MAX_S,
     ) -> None:
         self._workers = [WorkerProcess(worker) for worker in workers]
-        self._command, self._clock = command, clock
+        self._command = command
         self._silence_max_s, self._pause_s = silence_max_s, silence_max_s / 6
-        self._looked_at = clock()
+        self._looked_at = time.monotonic()
         self._ready = False
 
     def run(self, signals: Signals) -> int:
@@ -156,7 +155,7 @@ class Supervisor:
 
     def _sleep_s(self) -> float:
         due = [item.due_at for item in self._workers if item.due_at is not None]
-        return min(self._pause_s, max(0.0, min(due) - self._clock())) if due else self._pause_s
+        return min(self._pause_s, max(0.0, min(due) - time.monotonic())) if due else self._pause_s
 
     def _note_reports(self, reports: ChildReports) -> None:
         processes = {item.process.pid: item for item in self._workers if item.process is not None}
@@ -164,11 +163,11 @@ class Supervisor:
             item = processes.get(process)
             # A worker that reports only its status is still starting.
             if item is not None and not all(line.startswith("STATUS=") for line in lines):
-                item.heard_at = self._clock()
+                item.heard_at = time.monotonic()
                 item.ready |= "READY=1" in lines
 
     def _kill_silent(self) -> None:
-        now, looked_at = self._clock(), self._looked_at
+        now, looked_at = time.monotonic(), self._looked_at
         self._looked_at = now
         for item in self._workers:
             if item.process is None or item.heard_at is None:
@@ -191,7 +190,7 @@ class Supervisor:
     def _start_due(self, reports: ChildReports) -> None:
         environment = os.environ | {SOCKET: reports.address, WATCHDOG: f"{self._silence_max_s * 1e6:.0f}"}
         for item in self._workers:
-            now = self._clock()
+            now = time.monotonic()
             if item.due_at is None or item.due_at > now:
                 continue
             item.due_at, item.started_at = None, now
@@ -213,17 +212,16 @@ class Supervisor:
                 continue
             words = {"worker": item.worker.number, "pid": process.pid, **_describe(code)}
             refused |= item.is_refused(code) and not item.worker.retiring
-            again = item.note_end(code, self._clock())
+            again = item.note_end(code, time.monotonic())
             if item.worker.retiring and code == EXIT_DONE:
                 log.info("worker.retired", **words)
             elif again and not refused:
-                log.error("worker.died", starts_in_s=round((item.due_at or 0.0) - self._clock(), 1), **words)
+                log.error("worker.died", starts_in_s=round((item.due_at or 0.0) - time.monotonic(), 1), **words)
             else:
                 log.error("worker.refused", **words)
         return refused
 
     def _signal_all(self, number: signal.Signals) -> None:
-        """Send a signal to all running workers."""
         for item in self._workers:
             if item.process is not None and item.process.poll() is None:
                 item.process.send_signal(number)
@@ -232,10 +230,10 @@ class Supervisor:
         """Stop all workers, killing those that take too long, and return `code` as the supervisor's exit code."""
         notify("STOPPING=1")
         self._signal_all(signal.SIGTERM)
-        deadline = self._clock() + STOP_MAX_S
+        deadline = time.monotonic() + STOP_MAX_S
         for process in [item.process for item in self._workers if item.process is not None]:
             try:
-                process.wait(max(0.0, deadline - self._clock()))
+                process.wait(max(0.0, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
                 log.error("worker.killed", pid=process.pid, reason=f"it did not stop within {STOP_MAX_S:.0f} s")
                 process.kill()
@@ -273,10 +271,7 @@ class Signals:
         self._writing.close()
 
     def wait(self, timeout_s: float, reports: ChildReports | None = None) -> list[int]:
-        """Return the numbers of the signals that arrived.
-
-        The list is empty after a timeout or when a report arrives.
-        """
+        """Return the numbers of the signals that arrived; none after a timeout or when a report arrives."""
         sources: list[socket.socket | ChildReports] = [self._reading] if reports is None else [self._reading, reports]
         ready, _, _ = select.select(sources, [], [], timeout_s)
         return list(self._reading.recv(4096)) if self._reading in ready else []

@@ -8,6 +8,7 @@ listeners ─> acceptor ─> store <─> dispatcher ─> client
                                      gossip        the admin service and metrics read all parts
 
 node          builds and connects the parts, and starts, reloads and stops them in a safe order
+parts         lets the modules below reach the parts of their node
 world         supplies the clock, dice, disk and network
 takeovers     updates the parts when mail changes its owner
 services      implements the calls that sinks (plugins) can make to their node

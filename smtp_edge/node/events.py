@@ -10,9 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
-from types import TracebackType
 
 from gossip.linkstate import NodeId
 from gossip.status import EventKind, GossipEvent
@@ -39,15 +38,8 @@ class NamedEvent:
     event: GossipEvent
     node_name: str
     peer_name: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class SubscribedEvent:
-    """An event as one subscriber receives it, with the number of earlier events that the subscriber missed."""
-
-    named: NamedEvent
-    lost: int
-    """Events before this one that the subscriber missed because it was too slow."""
+    lost: int = 0
+    """How many events before this one its subscriber has missed because it was too slow."""
 
 
 class Subscription:
@@ -57,8 +49,8 @@ class Subscription:
     feed is closed.
     """
 
-    def __init__(self, feed: EventFeed, kinds: Collection[EventKind]) -> None:
-        self._feed, self._kinds = feed, frozenset(kinds)
+    def __init__(self, subscriptions: list[Subscription], kinds: Collection[EventKind]) -> None:
+        self._subscriptions, self._kinds = subscriptions, frozenset(kinds)
         self._backlog: deque[NamedEvent] = deque()
         self._lost = 0
         self._news = asyncio.Event()
@@ -86,16 +78,14 @@ class Subscription:
     def __enter__(self) -> Subscription:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._feed.remove(self)
+    def __exit__(self, *_: object) -> None:
+        self._subscriptions.remove(self)
 
-    async def __aiter__(self) -> AsyncIterator[SubscribedEvent]:
+    async def __aiter__(self) -> AsyncIterator[NamedEvent]:
         while True:
             while self._backlog:
                 lost, self._lost = self._lost, 0
-                yield SubscribedEvent(self._backlog.popleft(), lost)
+                yield replace(self._backlog.popleft(), lost=lost)
             if self._ended:
                 return
             self._news.clear()
@@ -131,7 +121,7 @@ class EventFeed:
         """
         if len(self._subscriptions) >= SUBSCRIBERS_MAX:
             raise FeedError(f"{SUBSCRIBERS_MAX} monitors are running already; end one of them")
-        subscription = Subscription(self, kinds)
+        subscription = Subscription(self._subscriptions, kinds)
         wanted = [named for named in self._recent if subscription.wants(named.event)]
         for named in wanted[max(0, len(wanted) - recent_count) :]:
             subscription.offer(named)
@@ -140,15 +130,8 @@ class EventFeed:
             subscription.end()
         return subscription
 
-    def remove(self, subscription: Subscription) -> None:
-        """End a subscription."""
-        self._subscriptions.remove(subscription)
-
     def close(self) -> None:
-        """End all subscriptions when the node stops.
-
-        Subscribers can still read the events that are already buffered.
-        """
+        """End all subscriptions when the node stops. Subscribers can still read the events that are buffered."""
         self._closed = True
         for subscription in self._subscriptions:
             subscription.end()

@@ -6,38 +6,26 @@ import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
-from typing import Protocol
 
 from gossip.linkstate import LinkStatus, NodeId, NodeRecord
-from gossip.pki.expiry import CertificateEnd, CertificateKind, find_ending
+from gossip.pki.expiry import CertificateKind, find_ending
 from gossip.status import MemberState, MemberStatus
-from gossip.transport.local_member import Gossip
 from router.decision import MX, PEER, Hop, HopKind, HopState
-from router.engine import RoutingEngine
 from router.links.measured_link import MeasuredLink
-from router.policy import DIRECT_PREFIX, DestinationClass, RouteTable
+from router.policy import DIRECT_PREFIX, DestinationClass
 from router.reading import About
 from router.refusals import Refusal
 from smtp_edge.base.monitoring.findings import Cause
-from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
-from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.descriptors import count_open, find_client_limit
 from smtp_edge.config.own_classes import EVENTS_CLASS, NOT_IMPORTED
-from smtp_edge.config.settings import Settings
 from smtp_edge.control.differences import SINKS
 from smtp_edge.control.facts import Certificate, Exit, Facts, Member, Route
 from smtp_edge.control.failing_sinks import find_failing_sinks
 from smtp_edge.control.judge import AWAY
-from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.refusal_watch import SHOWN_S, advise, find_problems
 from smtp_edge.core.queue.entry import ClassBacklog
-from smtp_edge.core.queue.sql.store import DatabaseStore
-from smtp_edge.features.canary.canaries import Canaries
-from smtp_edge.features.copies.second_copies import SecondCopies
+from smtp_edge.node.parts import Parts
 from smtp_edge.node.takeovers import find_by_queue
-from smtp_edge.node.world import World
-from smtp_edge.setup.reload import Reloader
-from smtp_edge.sinks.engine.chain import SinkChain
 
 WAITING_MAX = 100
 """Of the classes with waiting mail, only this many with the oldest mail and as many with the newest are examined."""
@@ -55,30 +43,7 @@ A node that was frozen needs about ten seconds to notice those that died meanwhi
 MAIL_CERTIFICATES = (CertificateKind.LISTENER, CertificateKind.SMART_HOST)
 
 
-class Parts(Protocol):
-    """The parts of a `Node` that have the facts."""
-
-    settings: Settings
-    world: World
-    table: RouteTable
-    store: DatabaseStore
-    engine: RoutingEngine
-    gossip: Gossip
-    problems: Problems
-    overload: OverloadMonitor
-    overrides: Overrides
-    copies: SecondCopies
-    canaries: Canaries
-    reloader: Reloader
-    sinks: SinkChain
-
-    def find_heirs(self) -> Mapping[str, Mapping[str, int]]: ...
-
-    def list_certificate_ends(self) -> Sequence[CertificateEnd]: ...
-
-
 def read_facts(node: Parts) -> Facts:
-    """Return the present facts about a node."""
     now, at, totals = node.world.now(), node.world.clock(), node.store.totals()
     orders, copies, pressure = node.overrides.orders, node.copies.status(), node.overload.pressure
     records = {record.node_id: record for record in node.gossip.snapshot().nodes}

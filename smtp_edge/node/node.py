@@ -430,17 +430,7 @@ class Node:
 
     def _build_services(self, name: str) -> Services:
         """Build the services that the node offers to the sink with this name."""
-        return Services(
-            name,
-            self.identity.node_id,
-            lambda: self.settings,
-            lambda: self.configuration.reader,
-            lambda: self.hostname,
-            self.settings.node.data_dir / "sinks",
-            lambda: self.acceptor,
-            lambda: self.queue_commands,
-            lambda: self.senders,
-        )
+        return Services(name, self.identity.node_id, self)
 
     def _watch_identity(self, settings: Settings) -> Watched[Identity]:
         """Read the node's certificate, key and authorities, and use them whenever they change. Raises IdentityError."""

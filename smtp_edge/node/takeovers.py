@@ -4,48 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from gossip.linkstate import NodeId
 from gossip.status import EventKind, GossipEvent
-from gossip.transport.local_member import Gossip
-from router.policy import PolicyRefusal, RouteTable
+from router.policy import PolicyRefusal
 from smtp_edge.base.monitoring.findings import Cause
-from smtp_edge.config.settings import Settings
-from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
-from smtp_edge.control.overrides import Overrides
-from smtp_edge.control.queue_commands import PAGE, QueueCommands, QueueOrder
-from smtp_edge.control.queue_transitions import OrderAction
-from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.control.queue_commands import PAGE
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.classify import choose_policy
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.ownership import FindReceived, OwnershipObserver
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.wait_rows import decode_policy
 from smtp_edge.core.queue.wait import Hold, Holder
-from smtp_edge.node.events import EventFeed
+from smtp_edge.node.parts import Parts
 
 LOST = frozenset({EventKind.SESSION_DOWN, EventKind.NODE_UNREACHABLE})
 """The gossip events that suggest that another relay may have died."""
 T = TypeVar("T")
 FAILURE_SHOWN_S = 25.0
 """How long `health` shows a failed takeover. It is over twice the retry interval, so a lasting failure stays."""
-
-
-class Parts(Protocol):
-    """The parts of a node that a takeover concerns. They are built after the store, which needs its observer first."""
-
-    addresses: dict[str, str]
-    context: Context
-    dispatcher: Dispatcher
-    doubts: DoubtfulTransfers
-    events: EventFeed
-    gossip: Gossip
-    overrides: Overrides
-    queue_commands: QueueCommands
-    settings: Settings
-    table: RouteTable
 
 
 class Takeovers(OwnershipObserver):

@@ -58,8 +58,7 @@ from smtp_edge.config.settings import (
 )
 from smtp_edge.config.values.section import SectionError, parse_section
 from smtp_edge.control.overrides import Overrides
-from smtp_edge.control.queue_commands import QueueOrder
-from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.send.attempt import DeliveryJob

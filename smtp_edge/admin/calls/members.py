@@ -20,8 +20,7 @@ async def list_nodes(node: Node, request: pb.ListNodesRequest) -> pb.ListNodesRe
     """List the members of the cluster."""
     snapshot, peers = node.gossip.snapshot(), node.gossip.peers()
     members = {member.node_id: member for member in node.gossip.members()}
-    names = {str(record.node_id): record.info.name for record in snapshot.nodes}
-    at = node.context.clock()
+    names, at = node_names(node), node.context.clock()
     queue = None if request.brief else convert.convert_backlogs((await node.store.summary()).classes, at)
     nodes = [
         convert.convert_node(
@@ -55,8 +54,7 @@ async def list_links(node: Node, _request: pb.ListLinksRequest) -> pb.ListLinksR
     """
     snapshot, own_id = node.gossip.snapshot(), node.identity.node_id
     domains = {it.hop: it for it in node.engine.links(node.context.now(), any_domain=True) if it.hop.startswith("mx:")}
-    names = {str(record.node_id): record.info.name for record in snapshot.nodes}
-    departed = {hop.id for hop in node.engine.departed}
+    names, departed = node_names(node), {hop.id for hop in node.engine.departed}
     links = [
         convert.convert_link(record, link, names)
         for record in sorted(snapshot.nodes, key=lambda record: record.info.name)

@@ -27,8 +27,7 @@ from smtp_edge.admin.wording import reword_hold
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EXPANSION, REFUSED
 from smtp_edge.control.moves import keeps_route
-from smtp_edge.control.queue_commands import QueueOrder
-from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.dispatch.blocked import NOT_SURE
 from smtp_edge.core.dispatch.class_queues import QueuePosition
 from smtp_edge.core.queue.age_histogram import BOUNDS_S, AgeHistogramRow, ShapeBy
@@ -45,8 +44,7 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 LISTED_DEFAULT, LISTED_MAX = 100, 10_000
 DAMAGED_MAX = 20
 PAGE_BYTES = 2 * 1024 * 1024
-"""The size after which no more deliveries are added to a response, because gRPC clients refuse responses above 4 MiB.
-"""
+"""No more deliveries are added to a response of this size, because gRPC clients refuse responses above 4 MiB."""
 PAGE_ROWS = 200
 SHAPE_DEFAULT, SHAPE_MAX = 50, 10_000
 OPEN_TO_MOVES = frozenset(
@@ -132,13 +130,7 @@ async def change_queue(node: Node, request: pb.ChangeQueueRequest, by: str) -> p
     (action,) = read_words([request.action], OrderAction, "order")
     selection = read_selection(request.selection, node.context.clock())
     order = QueueOrder(
-        action,
-        selection,
-        by,
-        request.reason,
-        all=request.all,
-        dry_run=request.dry_run,
-        count_only=request.count_only,
+        action, selection, by, request.reason, all=request.all, dry_run=request.dry_run, count_only=request.count_only
     )
     if action is OrderAction.MOVE:
         order = _find_target(node, order, request)
@@ -147,11 +139,8 @@ async def change_queue(node: Node, request: pb.ChangeQueueRequest, by: str) -> p
         done = await node.queue_commands.carry_out(order, after)
     except StoreError as error:
         raise CallError(f"{error}; nothing was changed, try again", ABORTED) from error
-    if (
-        after == FIRST
-        and selection.queue_ids
-        and not (done.changed or done.under_way or done.unfit or done.other_route or done.damaged)
-    ):
+    has_found = done.changed or done.under_way or done.unfit or done.other_route or done.damaged
+    if after == FIRST and selection.queue_ids and not has_found:
         raise CallError(f"there is no undelivered message {selection.queue_ids[0]!r}", NOT_FOUND)
     return pb.ChangeQueueResponse(
         node_name=node.settings.node.name,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 from gossip.status import EventKind
 from smtp_edge import __version__
@@ -44,7 +44,7 @@ async def get_status(node: Node, request: pb.GetStatusRequest) -> pb.GetStatusRe
             for (class_id, hop, outcome), count in counters.attempts.items()
         ],
         ending=convert.convert_ending(node.list_certificate_ends(), node.context.clock()),
-        copies=convert.convert_copies(node.copies.status()),
+        copies=pb.SecondCopies(**asdict(node.copies.status())),
         smart_hosts={
             host.name: str(Endpoint(host.host.lower(), host.port)) if host.host else ""
             for host in node.settings.smart_host

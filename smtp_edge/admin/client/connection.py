@@ -88,7 +88,6 @@ class AdminClient:
         self.close()
 
     def close(self) -> None:
-        """Close the connection."""
         self._channel.close()
         self._target.close()
 

@@ -6,7 +6,7 @@ function. A node that gives no answer is a finding too. Only `ask_node` does I/O
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from smtp_edge.admin.client.cluster import NodeClient
 
 DOMAINS_MAX = 50
+WORST: dict[str, Callable[[Iterable[float]], float]] = {"oldest": max, "headroom": min, "members": max}
 EXIT_STATES = {
     "down": HopState.DOWN,
     "half-open": HopState.DOWN,
@@ -154,19 +155,9 @@ def show_finding(finding: Finding) -> dict[str, Any]:
 
 
 def measure_all(workers: list[dict[str, Any]]) -> dict[str, float]:
-    """Combine the performance data of all workers.
-
-    Counts are added up. `oldest` and `members` are the largest value of any worker, and `headroom` the smallest.
-    """
+    """Combine the performance data of all workers. Figures are added up, except those in `WORST`."""
     measured = [measure(answers) for answers in workers]
-    joined = dict(measured[0]) if measured else {}
-    for more in measured[1:]:
-        for name, value in more.items():
-            joined[name] = WORST[name](joined[name], value) if name in WORST else joined[name] + value
-    return joined
-
-
-WORST: dict[str, Callable[[float, float], float]] = {"oldest": max, "headroom": min, "members": max}
+    return {name: WORST.get(name, sum)(one[name] for one in measured) for name in measured[0]} if measured else {}
 
 
 def measure(answers: dict[str, Any]) -> dict[str, float]:

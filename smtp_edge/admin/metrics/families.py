@@ -118,22 +118,10 @@ def _build_overload(pressure: Overload, readings: Readings) -> Iterator[Metric]:
 def _build_relay(counters: Counters) -> Iterator[Metric]:
     for name, text, value in (
         ("smtpmesh_messages_accepted", "Messages accepted: answered 250 after the final dot.", counters.accepted),
-        (
-            "smtpmesh_messages_passed",
-            "Messages relayed while their client waited, and never stored.",
-            counters.passed,
-        ),
+        ("smtpmesh_messages_passed", "Messages relayed while their client waited, and never stored.", counters.passed),
         ("smtpmesh_deliveries_relayed", "Deliveries that a next hop accepted.", counters.relayed),
-        (
-            "smtpmesh_deliveries_deferred",
-            "Times that a delivery was deferred to a later attempt.",
-            counters.deferred,
-        ),
-        (
-            "smtpmesh_deliveries_failed",
-            "Deliveries that were refused permanently, or expired.",
-            counters.failed,
-        ),
+        ("smtpmesh_deliveries_deferred", "Times that a delivery was deferred to a later attempt.", counters.deferred),
+        ("smtpmesh_deliveries_failed", "Deliveries that were refused permanently, or expired.", counters.failed),
         (
             "smtpmesh_transfers_repeated",
             "Transfers from other nodes that were repeated, recognised and not stored twice.",
@@ -227,11 +215,7 @@ def _build_hops(sample: MetricsSample) -> Iterator[Metric]:
         ("inflight_transactions", f"Transactions under way{rest} the sum", "inflight"),
         ("window_transactions", f"Limit of simultaneous transactions{rest} the sum", "window"),
         ("quota_used_ratio", "Share that the cluster has used of the fullest quota; absent without one", "quota_used"),
-        (
-            "learned_messages_per_second",
-            "Rate that this node has learned; absent without one",
-            "learned_mps",
-        ),
+        ("learned_messages_per_second", "Rate that this node has learned; absent without one", "learned_mps"),
     ):
         family = GaugeMetricFamily(f"smtpmesh_next_hop_{name}", f"{text}.", labels=["next_hop", "name"])
         for hop in sample.hops:

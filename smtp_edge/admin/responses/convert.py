@@ -1,7 +1,4 @@
-"""Converts a node's routes, members, queue entries and status into the protobuf messages of the admin API.
-
-This module does no I/O.
-"""
+"""Converts a node's routes, members, queue entries and status into the messages of the admin API. It does no I/O."""
 
 from __future__ import annotations
 
@@ -11,6 +8,7 @@ from datetime import datetime
 from gossip.linkstate import LinkState, LinkStatus, Load, NodeRecord
 from gossip.pki.expiry import CertificateEnd, find_ending
 from gossip.status import GossipStats, MemberState, MemberStatus
+from gossip.wire.payloads import read_fields
 from router.decision import PEER, Candidate, Explanation, RouteRow
 from router.links.cluster_limits import describe_limits
 from router.links.measured_link import MeasuredLink
@@ -21,53 +19,20 @@ from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
 from smtp_edge.base.runtime.descriptors import count_open, find_client_limit
 from smtp_edge.control.overrides_file import OverrideOrder, PinOrder, StoredOverrides
 from smtp_edge.core.dispatch.class_queues import QueuePosition
-from smtp_edge.core.queue.entry import (
-    Claim,
-    ClassBacklog,
-    HistoryNote,
-    MessageHistory,
-    QueuedDelivery,
-    QueueSummary,
-)
+from smtp_edge.core.queue.entry import Claim, ClassBacklog, MessageHistory, QueuedDelivery, QueueSummary
 from smtp_edge.core.queue.selection import Damaged
-from smtp_edge.features.copies.status import CopiesStatus
-from smtp_edge.node.events import SubscribedEvent
+from smtp_edge.node.events import NamedEvent
 from smtp_edge.node.takeovers import find_by_queue
 from smtp_edge.setup.reload import ActiveConfiguration
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
-STATES = {0: "unknown", 1: "up", 2: "suspect", 3: "half-open", 4: "down", 5: "draining"}
-
 
 def convert_candidate(candidate: Candidate) -> pb.NextHop:
-    """Convert the router's assessment of one possible next hop, including its score, to a protobuf message."""
-    return pb.NextHop(
-        hop=candidate.hop.id,
-        label=candidate.label,
-        verdict=candidate.verdict.value,
-        reason=candidate.reason,
-        share=candidate.share,
-        gain=candidate.room,
-        backlog_here=candidate.backlog_here,
-        backlog_there=candidate.backlog_there,
-        backlog_source="gossip" if candidate.hop.kind is PEER else "exit",
-        availability=candidate.availability,
-        reliability=candidate.reliability,
-        capacity_mps=candidate.capacity_mps,
-        capacity_proven=candidate.capacity_proven,
-        window=candidate.window,
-        inflight=candidate.inflight,
-        state=candidate.state.value,
-        cost=candidate.cost,
-        tier=candidate.tier,
-        share_min=candidate.share_min,
-        site=candidate.site,
-        backlog_age_s=candidate.backlog_age_s,
-        rank_here=candidate.rank_here,
-        rank_there=candidate.rank_there,
-        latency_s=candidate.latency_s,
-        plan_share=candidate.flow_share,
-    )
+    """Convert the router's assessment of one possible next hop."""
+    fields = read_fields(candidate, hop=candidate.hop.id)
+    del fields["usable"], fields["tags"]
+    fields["gain"], fields["plan_share"] = fields.pop("room"), fields.pop("flow_share")
+    return pb.NextHop(**fields, backlog_source="gossip" if candidate.hop.kind is PEER else "exit")
 
 
 def convert_limits(links: Iterable[MeasuredLink]) -> Iterator[pb.ExitLimit]:
@@ -83,7 +48,6 @@ def convert_limits(links: Iterable[MeasuredLink]) -> Iterator[pb.ExitLimit]:
 
 
 def convert_row(row: RouteRow) -> pb.RouteEntry:
-    """Convert the routing table's row for one destination class to a protobuf message."""
     pin = row.decision.pin
     return pb.RouteEntry(
         class_id=row.class_id,
@@ -197,11 +161,6 @@ def convert_lost(member: MemberStatus, at: datetime) -> pb.Node:
     )
 
 
-def convert_copies(copies: CopiesStatus) -> pb.SecondCopies:
-    """Convert the replication status: which relay has copies of this node's mail, and whose copies are here."""
-    return pb.SecondCopies(wanted=copies.wanted, keeper=copies.keeper, asks=copies.asks, owners=copies.owners)
-
-
 def convert_taken_over(node: str, heirs: Mapping[str, Mapping[str, int]]) -> Iterator[pb.Takeover]:
     """Yield, for each dead relay, the number of its messages that the node named `node` has taken over.
 
@@ -235,17 +194,9 @@ def convert_waiting(member: MemberStatus, at: datetime) -> list[pb.ClassBacklog]
 
 
 def convert_finding(finding: Finding) -> pb.Finding:
-    return pb.Finding(
-        cause=finding.cause,
-        subject=finding.subject,
-        level=finding.level.word,
-        text=finding.text,
-        advice=finding.advice,
-        routes=finding.routes,
-        waiting=finding.waiting,
-        since=convert_time(finding.since),
-        entry=finding.entry,
-    )
+    fields = read_fields(finding, level=finding.level.word, since=convert_time(finding.since))
+    del fields["nodes"]
+    return pb.Finding(**fields, entry=finding.entry)
 
 
 def convert_ending(ends: Iterable[CertificateEnd], at: datetime) -> list[pb.EndingCertificate]:
@@ -269,13 +220,14 @@ def _convert_load(load: Load, queue: Sequence[pb.ClassBacklog] | None) -> list[p
 
 
 def convert_link(node: NodeRecord, link: LinkState, names: Mapping[str, str]) -> pb.Link:
-    """Convert the advertised measurements of a link from `node` to one of its next hops to a protobuf message."""
     return pb.Link(
         origin=node.node_id,
         origin_name=node.info.name,
         hop=link.hop,
         hop_label=names.get(link.hop.partition(":")[2], link.hop.partition(":")[2]),
-        state="refusing" if link.refusals and link.status is LinkStatus.UP else STATES[int(link.status)],
+        state="refusing"
+        if link.refusals and link.status is LinkStatus.UP
+        else link.status.name.lower().replace("_", "-"),
         availability=link.availability_permille / 1000,
         reliability=link.reliability_permille / 1000,
         capacity_mps=link.capacity_mmps / 1000,
@@ -293,45 +245,23 @@ def convert_link(node: NodeRecord, link: LinkState, names: Mapping[str, str]) ->
 
 
 def convert_stats(stats: GossipStats) -> pb.GetGossipStatsResponse:
-    return pb.GetGossipStatsResponse(
-        frames_sent=stats.frames_sent,
-        frames_received=stats.frames_received,
-        bytes_sent=stats.bytes_sent,
-        bytes_received=stats.bytes_received,
-        records=stats.records,
-        originated=stats.originated,
-        events=stats.events,
-        sessions=stats.sessions,
-        sessions_wanted=stats.sessions_wanted,
-        members=stats.members,
-        unreachable=stats.unreachable,
-        database_records=stats.database_records,
-        stones=stats.tombstones,
-        outbox_records=stats.outbox_records,
-        eager_sessions=stats.eager_sessions,
-        own_lag_s=stats.local_lag_s,
-        patience=stats.timeout_factor,
-        damped=stats.damped,
-        quarantined=stats.quarantined,
-        epoch=stats.epoch,
-        root=stats.root,
-    )
+    renamed = {"tombstones": "stones", "local_lag_s": "own_lag_s", "timeout_factor": "patience"}
+    return pb.GetGossipStatsResponse(**{renamed.get(name, name): value for name, value in read_fields(stats).items()})
 
 
-def convert_event(item: SubscribedEvent) -> pb.WatchEventsResponse:
-    named, event = item.named, item.named.event
+def convert_event(named: NamedEvent) -> pb.WatchEventsResponse:
+    event = named.event
     return pb.WatchEventsResponse(
         at=convert_time(named.at),
         kind=event.kind.value,
         node=pb.NodeName(node_id=event.node_id, name=named.node_name),
         text=event.text,
         peer=pb.NodeName(node_id=event.peer, name=named.peer_name) if event.peer is not None else None,
-        lost=item.lost,
+        lost=named.lost,
     )
 
 
 def convert_backlogs(classes: Iterable[ClassBacklog], at: datetime) -> list[pb.ClassBacklog]:
-    """Convert the totals of each destination class in this node's queue to protobuf messages."""
     return [
         pb.ClassBacklog(
             class_id=item.class_id,
@@ -344,17 +274,7 @@ def convert_backlogs(classes: Iterable[ClassBacklog], at: datetime) -> list[pb.C
 
 
 def convert_summary(summary: QueueSummary, at: datetime) -> pb.GetQueueResponse:
-    """Convert the totals of the whole queue to a protobuf message."""
-    return pb.GetQueueResponse(
-        classes=convert_backlogs(summary.classes, at),
-        held=summary.held,
-        relayed=summary.relayed,
-        failed=summary.failed,
-        expired=summary.expired,
-        moved=summary.moved,
-        corrupt=summary.corrupt,
-        bytes_stored=summary.bytes_stored,
-    )
+    return pb.GetQueueResponse(**read_fields(summary, classes=convert_backlogs(summary.classes, at)))
 
 
 def convert_delivery(claim: Claim, position: QueuePosition | None, recipients_max: int = 0) -> pb.QueuedDelivery:
@@ -395,20 +315,12 @@ def name_departure(delivery: QueuedDelivery) -> str:
 
 
 def convert_damaged(item: Damaged) -> pb.DamagedDelivery:
-    """Convert the record of a queued delivery whose stored data is damaged to a protobuf message."""
-    return pb.DamagedDelivery(
-        queue_id=item.queue_id,
-        copy=item.copy,
-        class_id=item.class_id,
-        received_at=convert_time(item.received_at),
-        reason=item.reason,
-    )
+    return pb.DamagedDelivery(**read_fields(item, received_at=convert_time(item.received_at)))
 
 
 def convert_history(
     history: MessageHistory, find_position: Callable[[QueuedDelivery], QueuePosition | None]
 ) -> pb.GetMessageResponse:
-    """Convert a queued message, with its deliveries and the events in its history, to a protobuf message."""
     entry = history.entry
     return pb.GetMessageResponse(
         queue_id=entry.queue_id,
@@ -419,18 +331,11 @@ def convert_history(
         size_bytes=entry.data.size_bytes,
         client=entry.client,
         deliveries=[convert_delivery(Claim(entry, it, 0), find_position(it)) for it in history.deliveries],
-        history=[_convert_note(note) for note in history.notes],
-    )
-
-
-def _convert_note(note: HistoryNote) -> pb.HistoryNote:
-    return pb.HistoryNote(
-        at=convert_time(note.at), event=note.event, hop=note.hop, reply=note.reply, detail=note.detail
+        history=[pb.HistoryNote(**read_fields(note, at=convert_time(note.at))) for note in history.notes],
     )
 
 
 def convert_order(order: OverrideOrder | None) -> pb.Order | None:
-    """Convert the record of which operator ordered a drain or a pin, and when."""
     return pb.Order(at=convert_time(order.at), by=order.by) if order is not None else None
 
 
@@ -439,7 +344,6 @@ def convert_pin(class_id: str, pin: PinOrder) -> pb.PinnedClass:
 
 
 def convert_orders(orders: StoredOverrides) -> pb.Orders:
-    """Convert the operator's orders that are in effect: drains, and pins of a class to one next hop."""
     return pb.Orders(
         drain=convert_order(orders.drain),
         hosts=[pb.HostDrain(host=name, order=convert_order(order)) for name, order in sorted(orders.hosts.items())],
@@ -448,14 +352,12 @@ def convert_orders(orders: StoredOverrides) -> pb.Orders:
 
 
 def convert_configuration(configured: ActiveConfiguration) -> pb.Configuration:
-    """Build the protobuf message that says when the settings were loaded, and what the last reload could not apply."""
     return pb.Configuration(
         since=convert_time(configured.at), needs_restart=configured.restart, mistakes=configured.mistakes
     )
 
 
 def convert_overload(monitor: OverloadMonitor) -> pb.Room:
-    """Convert the measurements that say how much more mail the node can accept."""
     return pb.Room(
         headroom_permille=monitor.pressure.headroom_permille,
         overloaded=monitor.pressure.overloaded,

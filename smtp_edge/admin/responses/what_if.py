@@ -1,7 +1,4 @@
-"""Converts the request of `smtpmesh what-if` into the router's terms, and the router's forecast into the response.
-
-This module does no I/O.
-"""
+"""Converts the request of `smtpmesh what-if` for the router, and the router's forecast into the response."""
 
 from __future__ import annotations
 
@@ -9,6 +6,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from gossip.linkstate import Snapshot
+from gossip.wire.payloads import read_fields
 from router.decision import Hop, HopKind
 from router.explain.whatif import Forecast, Hypothesis, WhatIfAnswer
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -102,12 +100,7 @@ def _convert(forecast: Forecast, names: Mapping[str, str]) -> pb.Forecast:
         delivered_mps=forecast.delivered_mps,
         bound_mps=forecast.bound_mps,
         exits=[
-            pb.ExitForecast(
-                hop=item.hop.id,
-                delivered_mps=item.delivered_mps,
-                capacity_mps=item.capacity_mps,
-                share=forecast.share(item.hop),
-            )
+            pb.ExitForecast(**read_fields(item, hop=item.hop.id), share=forecast.share(item.hop))
             for item in forecast.exits
         ],
         transfers=[pb.TransferForecast(sender=name(u), receiver=name(v), mps=mps) for u, v, mps in forecast.transfers],

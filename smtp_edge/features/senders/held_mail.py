@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Collection, Sequence
 from dataclasses import dataclass, field
 
 from smtp_edge.config.values.sender_names import SenderNames
-from smtp_edge.control.queue_commands import PAGE, QueueCommands, QueueOrder
-from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.control.queue_commands import PAGE, QueueCommands
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, QueueEntry
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.store import DatabaseStore

@@ -15,8 +15,8 @@ from functools import partial
 from router.decision import Hop, HopKind
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
-from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.control.queue_commands import QueueOrderError
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.node.node import Node
 from smtp_edge.simulation import HostReply, Mesh

@@ -9,8 +9,8 @@ import pytest
 
 from smtp_edge.control import crashing_mail
 from smtp_edge.control.crashing_mail import REASON, CrashingMail
-from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
-from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.selection import Selection

@@ -12,8 +12,8 @@ import pytest
 from router.policy import RoutePolicy, RouteRule, RouteTable
 from router.waiting import NO_PATH, WaitReason
 from smtp_edge.config.values.sender_names import SenderNames
-from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
-from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.control.restored_queue import decide
 from smtp_edge.core.dispatch.class_queues import WaitingDelivery
 from smtp_edge.core.dispatch.settle.faults import plan_fault

@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 from router.decision import OutcomeKind
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EVENTS_CLASS
-from smtp_edge.control.queue_commands import QueueCommands, QueueOrder, QueueOrderError, QueueOrderResult
-from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.control.queue_commands import QueueCommands, QueueOrderError, QueueOrderResult
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.entry import Claim, DeliveryState, OperatorDecision
 from smtp_edge.core.queue.selection import FIRST, Selection
 from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder

@@ -8,11 +8,12 @@ from datetime import timedelta
 import pytest
 
 from router.waiting import WaitReason
-from smtp_edge.control.queue_transitions import OrderAction, QueueTransition, decide
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder, decide
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Settlement
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.wait import BY_OPERATOR, Wait
 from smtp_edge.envelope import Notify
 from tests.unit.smtp_edge.core.queue.builders import AT, IDS, build_new
@@ -37,7 +38,7 @@ def build_claim(state: DeliveryState, **fields: object) -> Claim:
 
 
 def rule(action: OrderAction, claim: Claim, **fields: str) -> Settlement | None:
-    decision = decide(QueueTransition(action, "sue", AT, **fields), claim, REPORTING, Hooks())
+    decision = decide(QueueOrder(action, Selection(), "sue", **fields), claim, AT, REPORTING, Hooks())
     if decision is None:
         return None
     assert decision.before is claim.delivery.state

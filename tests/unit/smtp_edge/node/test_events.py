@@ -38,7 +38,7 @@ class Feed(EventFeed):
 
 async def read(subscription: Subscription) -> list[tuple[str, int]]:
     """Text and losses of all that comes until the feed ends."""
-    return [(told.named.event.text, told.lost) async for told in subscription]
+    return [(told.event.text, told.lost) async for told in subscription]
 
 
 async def test_an_event_is_told_to_every_subscriber_with_names_and_date() -> None:
@@ -49,8 +49,8 @@ async def test_an_event_is_told_to_every_subscriber_with_names_and_date() -> Non
         feed.close()
         for subscription in (first, second):
             (told,) = [told async for told in subscription]
-            assert told.named.event is event
-            assert (told.named.at, told.named.node_name, told.named.peer_name) == (AT, "relay-a", "relay-b")
+            assert told.event is event
+            assert (told.at, told.node_name, told.peer_name) == (AT, "relay-a", "relay-b")
             assert told.lost == 0
 
 
@@ -86,7 +86,7 @@ async def test_losses_are_told_once() -> None:
         assert (await anext(stream)).lost == 0
         feed.tell(BACKLOG_MAX + 2, BACKLOG_MAX + 8)  # two places were free
         told = await anext(stream)
-        assert (told.named.event.text, told.lost) == ("9", 5)
+        assert (told.event.text, told.lost) == ("9", 5)
 
 
 async def test_one_slow_subscriber_costs_the_others_nothing() -> None:
@@ -96,7 +96,7 @@ async def test_one_slow_subscriber_costs_the_others_nothing() -> None:
         for number in range(BACKLOG_MAX + 10):
             feed.tell(number, number)
             told = await anext(stream)
-            assert (told.named.event.text, told.lost) == (str(number), 0)
+            assert (told.event.text, told.lost) == (str(number), 0)
 
 
 async def test_only_the_wanted_kinds_are_told_and_the_others_fill_no_backlog() -> None:
@@ -158,7 +158,7 @@ async def test_a_node_that_left_is_named_as_it_was_called() -> None:
     feed.publish(GossipEvent(EventKind.REFUSED, NodeId("f" * 32)))
     feed.close()
     with feed.subscribe((), 2) as subscription:
-        names = [told.named.node_name async for told in subscription]
+        names = [told.node_name async for told in subscription]
     assert names == ["relay-a", ""]
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.control.queue_transitions import OrderAction, QueueTransition, decide
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder, decide
 from smtp_edge.control.restored_queue import KeptMemo
 from smtp_edge.control.restored_queue import decide as decide_restored
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
@@ -175,8 +175,8 @@ def settle(after: DeliveryState) -> Step:
 
 def order(action: OrderAction) -> Step:
     async def step(world: World) -> None:
-        ruling = QueueTransition(action, "sue", AT, class_id="two" if action is OrderAction.MOVE else "")
-        decided = [decide(ruling, item, REPORTING, Hooks()) for item in await world.find()]
+        ruling = QueueOrder(action, Selection(), "sue", class_id="two" if action is OrderAction.MOVE else "")
+        decided = [decide(ruling, item, AT, REPORTING, Hooks()) for item in await world.find()]
         await world.store.change([one for one in decided if one is not None])
 
     return step

@@ -12,8 +12,8 @@ from router.policy import RouteRule, RouteTable
 from smtp_edge.base.smtp.peer_extension import build_parameters, parse_transfer
 from smtp_edge.base.smtp.peer_stream import LENGTH_BYTES, build_frame, parse_frame
 from smtp_edge.control.moves import keeps_route
-from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
-from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.envelope import Transfer
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable

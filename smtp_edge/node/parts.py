@@ -1,0 +1,59 @@
+"""Defines `Parts`, through which the modules that `Node` imports reach its parts without an import circle."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from gossip.pki.expiry import CertificateEnd
+from gossip.transport.local_member import Gossip
+from router.engine import RoutingEngine
+from router.policy import RouteTable
+from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.config.settings import Settings
+from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
+from smtp_edge.control.overrides import Overrides
+from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.features.canary.canaries import Canaries
+from smtp_edge.features.copies.second_copies import SecondCopies
+from smtp_edge.features.senders.control import SenderControl
+from smtp_edge.node.events import EventFeed
+from smtp_edge.node.world import World
+from smtp_edge.setup.reload import Reloader
+from smtp_edge.sinks.engine.chain import SinkChain
+
+
+class Parts(Protocol):
+    """The parts of a `Node`. Read them at each use, because they are built late and a reload replaces some."""
+
+    acceptor: QueueAcceptor
+    addresses: dict[str, str]
+    canaries: Canaries
+    context: Context
+    copies: SecondCopies
+    dispatcher: Dispatcher
+    doubts: DoubtfulTransfers
+    engine: RoutingEngine
+    events: EventFeed
+    gossip: Gossip
+    hostname: str
+    overload: OverloadMonitor
+    overrides: Overrides
+    problems: Problems
+    queue_commands: QueueCommands
+    reloader: Reloader
+    senders: SenderControl
+    settings: Settings
+    sinks: SinkChain
+    store: DatabaseStore
+    table: RouteTable
+    world: World
+
+    def find_heirs(self) -> Mapping[str, Mapping[str, int]]: ...
+
+    def list_certificate_ends(self) -> Sequence[CertificateEnd]: ...
