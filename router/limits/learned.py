@@ -26,6 +26,8 @@ The interval is a quarter of the pause so far, up to `TRIAL_SOON_S`. Beyond that
 """
 LONG_PAUSE_S = 90.0
 """A host that refuses mail for longer has no rate to be learned: its quota is used up, or it is out of order."""
+CROWDED_S = 8.0
+"""While other relays have all connections of a host, a pause counts as at most this long, so tests are 2 s apart."""
 DECREASE = 0.93
 """Each pause multiplies a learned rate by this factor.
 
@@ -72,7 +74,7 @@ class LearnedRate:
         self._refusing_since = self._resumed_at = self._resume_seen_at = self._began_at = -math.inf
         self._only_sender: str | None = None
         """The sender of all messages that were refused in this pause; None if they had several."""
-        self._measuring = self._was_far_below = False
+        self._measuring = self._was_far_below = self._crowded = False
         self._measured_at = self._disturbed_until = -math.inf
         self._taken = self._streak = 0
         """The accepted messages since `_measured_at`, and those of all relays since the last pause."""
@@ -101,8 +103,11 @@ class LearnedRate:
             if self.rate < math.inf:
                 self.next_at = max(self.next_at, now - SLACK_S) + 1 / self.rate
 
-    def refuse(self, began: float, now: float, sender: str, *, long: bool) -> None:
-        """Record a refusal about the rate. `long` says that the reply names a period of an hour or more."""
+    def refuse(self, began: float, now: float, sender: str, *, long: bool, crowded: bool = False) -> None:
+        """Record a refusal about the rate. `long` says that the reply names a period of an hour or more.
+
+        `crowded` says that the host has no connection for this relay, although it has none open.
+        """
         if began < self._resume_seen_at:
             return  # the message was already under way when the last pause ended
         if self.paused_at is None:
@@ -112,7 +117,7 @@ class LearnedRate:
             self._only_sender = None
         if long:
             self._refusing_since = min(self._refusing_since, now - LONG_PAUSE_S)
-        self._refusing_s = now - self._refusing_since
+        self._refusing_s, self._crowded = now - self._refusing_since, crowded
         self.next_at = max(now + self._find_trial_gap(), self._not_before)
 
     def wait(self, seconds: float, now: float) -> None:
@@ -170,7 +175,9 @@ class LearnedRate:
             self.rate = (self.rate + sum(rates)) / (1 + len(rates))
         taking = not all(use.paused for use in others)  # the host takes their mail
         if self.paused_at is not None and taking and now >= self._not_before:
-            self._refusing_since, self._refusing_s = now, 0.0
+            kept_s = CROWDED_S if self._crowded else 0.0
+            self._refusing_since = max(self._refusing_since, now - kept_s)
+            self._refusing_s = min(self._refusing_s, kept_s)
             self.next_at = min(self.next_at, now + max(self._find_trial_gap(), 1 / self.rate))
 
     def advertise(self, key: str) -> LimitUse:

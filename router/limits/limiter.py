@@ -182,7 +182,7 @@ class Limiter:
             self.connections.refuse(self.open_count, began, now)
         elif ending in THROTTLED:  # if no other connection is open, only waiting can help
             self._refused_at = now
-            self.rate.refuse(began, now, sender, long=ending is Ending.QUOTA)
+            self.rate.refuse(began, now, sender, long=ending is Ending.QUOTA, crowded=ending is Ending.CONNECTIONS)
             # A test during a pause is no evidence, because a host may lock out an address that has passed its limit.
             if self.scope is not None and self.rate.paused_at is not None and began <= self.rate.paused_at:
                 self.scope.refuse(began, self.open_count, now)

@@ -115,3 +115,13 @@ def test_a_burst_uses_all_relays_if_the_hidden_rate_is_for_each_address(limit: s
         mesh.host("s", hidden_address_limits=[limit], reply_delay_s=0.25)
         send_burst_to_one_of_three(mesh, count)
         assert mesh.run_until(lambda: mesh.delivered >= 0.95 * count, within_s)
+
+
+def test_a_relay_waits_while_another_has_all_connections_of_a_host() -> None:
+    with Mesh(seed=1, sample_s=0) as mesh:
+        mesh.host("s", hidden_connections_max=1, reply_delay_s=0.5)
+        for relay in "ab":
+            mesh.relay(relay, ["s"])
+            mesh.load(relay, 30, until=1, even=True)
+        assert mesh.run_until(lambda: mesh.delivered == mesh.accepted > 50, 36)
+        assert mesh.throttled("s") < 100
