@@ -65,7 +65,6 @@ class ChildReports:
         return self._socket.fileno()
 
     def close(self) -> None:
-        """Close the socket."""
         self._socket.close()
 
     def read(self) -> Iterator[tuple[int, list[str]]]:

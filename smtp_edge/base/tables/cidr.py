@@ -59,7 +59,6 @@ class CidrRules:
         self._networks = Networks(list(self._first))
 
     def list_values(self) -> list[str]:
-        """Return the values of all rules."""
         return [rule.pattern.value for rule in self._rules if rule.end is None]
 
     def get(self, key: str) -> str | None:

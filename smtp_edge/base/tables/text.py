@@ -126,7 +126,6 @@ class Keys:
         return self._values.get(fold_text(key))
 
     def list_values(self) -> list[str]:
-        """Return the values of all keys."""
         return list(self._values.values())
 
 
