@@ -11,6 +11,7 @@ from typing import Any
 
 from router.policy import MX_VIA
 from smtp_edge.config.checks.configuration import RESERVED_LISTENER_NAMES
+from smtp_edge.config.environment import escape_variables
 from smtp_edge.config.sections.listeners import SENDMAIL
 from smtp_edge.config.toml_text import format_key, format_value
 from smtp_edge.config.values.types import NAME_CHARACTERS_MAX
@@ -135,7 +136,7 @@ def _escape(value: Any) -> Any:
         return {key: _escape(item) for key, item in value.items()}
     if isinstance(value, list):
         return list(map(_escape, value))
-    return re.sub(r"\$\{(?=[A-Za-z_]\w*\})", "$${", value) if isinstance(value, str) else value
+    return escape_variables(value) if isinstance(value, str) else value
 
 
 def _format_table(path: str, values: Mapping[str, Any]) -> Iterator[str]:

@@ -11,11 +11,12 @@ from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
 from smtp_edge.base.tables.match_list import list_parents
+from smtp_edge.base.tables.rules import split_negation
 from smtp_edge.config.values.table_names import is_table_name
 from smtp_edge.config.values.types import parse_domain
 from smtp_edge.tools.postfix_import.draft import Draft
 from smtp_edge.tools.postfix_import.reading.parameters import Parameters
-from smtp_edge.tools.postfix_import.reading.tables import Table, TableFinder, Unusable, split_negation
+from smtp_edge.tools.postfix_import.reading.tables import Table, TableFinder, Unusable
 
 LOOPBACK = ("127.0.0.0/8", "::1/128")
 _LOCALHOST = ("127.0.0.1", "::1")

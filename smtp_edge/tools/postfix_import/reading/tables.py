@@ -14,7 +14,9 @@ from pathlib import PurePath
 from smtp_edge.base.tables.cidr import CidrRules
 from smtp_edge.base.tables.match_list import COMMENT
 from smtp_edge.base.tables.regexp import RegexpRules
+from smtp_edge.base.tables.rules import split_negation
 from smtp_edge.base.tables.text import C, Keys, parse_skipping
+from smtp_edge.config.named_files import DATABASE_TYPES
 from smtp_edge.config.tables import Skip, TableError, skip_nothing
 from smtp_edge.config.values.table_names import (
     NESTING_MAX,
@@ -29,7 +31,6 @@ from smtp_edge.tools.postfix_import.reading.parameters import Parameters
 from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, join_lines, parse_table, split_list
 
 PATTERN_TYPES = ("regexp", "pcre", "cidr")
-DATABASE_TYPES = ("ldap", "pgsql", "mysql", "sqlite")
 FAILING = "fail:not-imported"
 """The stand-in for a table that cannot be used. Every lookup in it fails, which defers the mail."""
 _REGEXP_RULE = re.compile(r"((?:!*\s*([^\w\s])(?:\\.|(?!\2)[^\\])*\2[A-Za-z]*){1,2})\s+(.*)", re.DOTALL)
@@ -199,12 +200,6 @@ class TableFinder:
             pattern, value = (rule[1], rule[3]) if rule else (*line.split(maxsplit=1), "")[:2]
             entries[f"{pattern} {number}" if pattern in entries else pattern] = value
         return Table(f"{name.type}:{source}", name.type, entries, rules.get)
-
-
-def split_negation(word: str) -> tuple[bool, str]:
-    """Return whether an item of a list is an exception, and the item without its `!`."""
-    item = word.lstrip("!")
-    return (len(word) - len(item)) % 2 == 1, item
 
 
 def _build_plain(name: str, kind: str, entries: Mapping[str, str]) -> Table:

@@ -34,10 +34,7 @@ class OwnDomains:
     @property
     def accepted(self) -> list[str]:
         """The domains of all classes, as `relay_domains` takes them."""
-        items: list[str] = []
-        for domains in (self.local, self.alias, self.mailbox, self.relay):
-            items += domains.items
-        return list(dict.fromkeys(items))
+        return list(dict.fromkeys([*self.local.items, *self.alias.items, *self.mailbox.items, *self.relay.items]))
 
     @property
     def named(self) -> list[str]:

@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from smtp_edge.config.environment import expand_environment
 from smtp_edge.tools.postfix_import.reading.defaults import DEFAULTS, STANDARD_SERVICES
 from smtp_edge.tools.postfix_import.reading.machine import Machine, read_copies
 from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, parse_main, parse_master
@@ -719,3 +720,10 @@ def test_any_values_give_toml_that_lists_them_or_our_error(values: dict[str, str
         draft, report = translate(machine, Path("/nonexistent"))
         assert tomllib.loads(draft.format([report.format()]))["route"]
         assert all(name in report for name in values)
+
+
+@pytest.mark.parametrize("text", ["${HOME}", "${HOME:-ann}", "a$${HOME}"])
+def test_the_node_takes_no_imported_value_for_an_environment_variable(run: Import, text: str) -> None:
+    imported = run(f"header_checks = static:{{WARN {text.replace('$', '$$')}}}\n")
+    assert expand_environment(imported.toml, {"HOME": "/root"}) == []
+    assert imported.sink("header_checks")["with"]["tables"] == [f"static:{{WARN {text}}}"]
