@@ -200,7 +200,6 @@ class Story:
         waiting = [self._calls.waiting(relay) for relay in cluster.relays]
         watch, killed_at, hop = self._watched
         host_names = {host.plan.hop: name for name, host in cluster.hosts.items()}
-        kill_host_at = next(kill.at for kill in cluster.kills if kill.name == VICTIM_HOST)
         return build_ledger(
             self._submitter.submissions(),
             cluster.arrivals(),
@@ -209,7 +208,7 @@ class Story:
             doubts=find_doubts(attempts, host_names),
             reroutes=[measure_reroute(VICTIM_HOST, hop, killed_at, watch.seen_at, attempts)],
             rates={name: host.plan.rate_mps for name, host in cluster.hosts.items()},
-            window=(self._began_at + WARM_UP_S, kill_host_at),
+            window=(self._began_at + WARM_UP_S, killed_at),
             waiting=None if None in waiting else sum(count or 0 for count in waiting),
         )
 

@@ -31,13 +31,8 @@ class ServiceRate:
         self._spread, self._rng = spread, rng or random.Random()
         self._free_at = [0.0] * workers
 
-    def take(self, asked_at: float) -> float | None:
-        """Occupy a simulated worker with a message that has waited since `asked_at`.
-
-        Return the time at which the message will be finished, or None if all workers are busy.
-        """
-        if not self._free_at:
-            return None
+    def take(self, asked_at: float) -> float:
+        """Occupy a free simulated worker with a message that has waited since `asked_at`, and return when it ends."""
         factor = self._rng.lognormvariate(-(self._spread**2) / 2, self._spread)  # its mean is 1
         return max(heapq.heappop(self._free_at), asked_at) + self._turn_s * factor
 

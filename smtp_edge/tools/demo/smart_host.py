@@ -25,7 +25,7 @@ import smtplib
 import sys
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -33,64 +33,25 @@ from smtp_edge.tools.demo.service_rate import ServiceRate
 
 ID_HEADER = "X-Demo-Id"
 SIZE_BYTES_MAX = 64 * 1024 * 1024
-LINE_BYTES_MAX = 4096
 RECIPIENTS_MAX = 1000
 SESSIONS_MAX = 500
 IDLE_S = 300.0
 GREYLIST_S = 5.0
-CHUNK_BYTES = 256 * 1024
-KEYWORDS = ("PIPELINING", f"SIZE {SIZE_BYTES_MAX}", "8BITMIME", "SMTPUTF8", "ENHANCEDSTATUSCODES")
-ENDING = b"\r\n.\r\n"
+EHLO_REPLY = (
+    f"250-smart-host.test\r\n250-PIPELINING\r\n250-SIZE {SIZE_BYTES_MAX}\r\n"
+    "250-8BITMIME\r\n250-SMTPUTF8\r\n250 ENHANCEDSTATUSCODES"
+)
 _PATH = re.compile(r"<([^<>]*)>")
 
 
-class Hangup(Exception):
-    """Raised when the SMTP client has closed the connection or sent an overlong line."""
-
-
-class Wire:
-    """Reads command lines and mail data from a stream, however the client split or pipelined its writes."""
-
-    def __init__(self, reader: asyncio.StreamReader) -> None:
-        self._reader = reader
-        self._buffer = bytearray()
-
-    @property
-    def empty(self) -> bool:
-        """True if no complete command is buffered, so that pending replies should be flushed."""
-        return b"\n" not in self._buffer
-
-    async def line(self) -> bytes:
-        """Read the next line, without its line end. Raises Hangup at the end of the stream or for an overlong line."""
-        while (end := self._buffer.find(b"\n")) < 0:
-            if len(self._buffer) > LINE_BYTES_MAX:
-                raise Hangup("line too long")
-            await self._fill()
-        line = bytes(self._buffer[:end]).rstrip(b"\r")
-        del self._buffer[: end + 1]
-        return line
-
-    async def data(self) -> bytes | None:
-        """Read mail data up to the final dot and undo the dot-stuffing. Return None if it exceeds `SIZE_BYTES_MAX`."""
-        text, seen, too_large = bytearray(b"\r\n"), 0, False
-        while True:
-            text += self._buffer
-            self._buffer.clear()
-            end = text.find(ENDING, max(0, seen - len(ENDING)))
-            if end >= 0:
-                break
-            if len(text) > SIZE_BYTES_MAX:
-                too_large, text = True, text[-len(ENDING) :]
-            seen = len(text)
-            await self._fill()
-        self._buffer += text[end + len(ENDING) :]
-        return None if too_large else bytes(text[: end + 2]).replace(b"\r\n..", b"\r\n.")[2:]
-
-    async def _fill(self) -> None:
-        chunk = await asyncio.wait_for(self._reader.read(CHUNK_BYTES), IDLE_S)
-        if not chunk:
-            raise Hangup("closed")
-        self._buffer += chunk
+async def read_data(reader: asyncio.StreamReader) -> bytes:
+    """Read mail data up to the final dot, and undo the dot-stuffing. Raises EOFError or LimitOverrunError."""
+    text = bytearray(b"\r\n")
+    while not text.endswith(b"\r\n.\r\n"):
+        text += await reader.readuntil(b".\r\n")
+        if len(text) > SIZE_BYTES_MAX:
+            raise asyncio.LimitOverrunError("the message is too large", 0)
+    return bytes(text[:-3]).replace(b"\r\n..", b"\r\n.")[2:]
 
 
 @dataclass(slots=True)
@@ -104,71 +65,45 @@ class Transaction:
 class SmartHost:
     """The state that all sessions of the smart host share: the throttle, the greylist and the ledger file."""
 
-    def __init__(
-        self,
-        ledger: Path,
-        *,
-        rate_mps: float,
-        workers: int,
-        spread: float = 0.0,
-        per_second_max: int = 0,
-        refuse: Sequence[str] = (),
-        greylist: Sequence[str] = (),
-        greylist_s: float = GREYLIST_S,
-        mx_ports: Sequence[int] = (),
-    ) -> None:
-        self.mx_ports, self.swallows = mx_ports, False
-        self._file = os.open(ledger, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        self._pace = ServiceRate(rate_mps, workers, spread) if rate_mps > 0 else None
-        self._admitted_at: deque[float] = deque(maxlen=per_second_max)
-        self._queue: deque[tuple[float, asyncio.Future[float]]] = deque()
-        self._refuse, self._greylist = frozenset(refuse), frozenset(greylist)
-        self._greylist_s = greylist_s
+    def __init__(self, options: argparse.Namespace) -> None:
+        """`options` is the result of `parse_arguments`."""
+        self.options, self.swallows = options, False
+        self._file = os.open(options.ledger, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+        self._pace = ServiceRate(options.rate, options.workers, options.spread) if options.rate > 0 else None
+        self._workers = asyncio.Semaphore(options.workers)
+        self._admitted_at: deque[float] = deque(maxlen=options.per_second_max)
         self._first_seen: dict[tuple[str, str], float] = {}
         self._session_count = 0
 
-    # -- the pace ------------------------------------------------------------------------------------------------------
+    async def listen(self) -> asyncio.Server:
+        """Start to accept connections."""
+        address, port = self.options.address, self.options.port
+        return await asyncio.start_server(self._serve, address, port, backlog=SESSIONS_MAX, limit=SIZE_BYTES_MAX)
 
-    async def begin_turn(self) -> float:
-        """Wait until the throttle admits another message, and return the monotonic time at which to reply to it.
-
-        Clients are admitted in order of arrival. Pass the result to `end_turn` afterwards.
-        """
+    @contextlib.asynccontextmanager
+    async def take_turn(self) -> AsyncIterator[float]:
+        """Wait until the throttle admits another message, and yield the monotonic time at which to reply to it."""
         if self._pace is None:
-            return 0.0
-        now = time.monotonic()
-        if not self._queue and (ends_at := self._pace.take(now)) is not None:
-            return ends_at
-        mine: asyncio.Future[float] = asyncio.get_running_loop().create_future()
-        self._queue.append((now, mine))
-        try:
-            return await mine
-        except asyncio.CancelledError:
-            if mine.done() and not mine.cancelled():
-                self.end_turn(mine.result())
-            raise
-
-    def end_turn(self, ends_at: float) -> None:
-        """Free the place in the throttle for which `begin_turn` returned `ends_at`, and admit the next client."""
-        if self._pace is None:
+            yield 0.0
             return
-        self._pace.give_back(ends_at, time.monotonic())
-        while self._queue and self._queue[0][1].done():
-            self._queue.popleft()
-        if self._queue and (taken := self._pace.take(self._queue[0][0])) is not None:
-            self._queue.popleft()[1].set_result(taken)
+        asked_at = time.monotonic()
+        async with self._workers:  # in order of arrival
+            ends_at = self._pace.take(asked_at)
+            try:
+                yield ends_at
+            finally:
+                self._pace.give_back(ends_at, time.monotonic())
 
-    # -- sessions ------------------------------------------------------------------------------------------------------
-
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Handle one client connection until it ends."""
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._session_count += 1
         try:
             if self._session_count > SESSIONS_MAX:
                 writer.write(b"421 4.7.0 Too many sessions\r\n")
             else:
                 await SmartHostSession(self, reader, writer).run()
-        except (Hangup, TimeoutError, ConnectionError):
+        except asyncio.LimitOverrunError:
+            writer.write(b"552 5.3.4 Message too large\r\n")
+        except (EOFError, TimeoutError, ConnectionError):
             pass
         finally:
             self._session_count -= 1
@@ -184,20 +119,16 @@ class SmartHost:
         admitted_at.append(now)
         return True
 
-    def refuses(self, recipient: str) -> bool:
-        """Return True if the recipient's local part was listed with --refuse."""
-        return recipient.rpartition("@")[0] in self._refuse
-
     def defers(self, sender: str, recipient: str) -> bool:
-        """Return True if the recipient is greylisted and this sender first tried it less than `greylist_s` ago."""
-        if recipient.rpartition("@")[0] not in self._greylist:
+        """Return True if the recipient is greylisted and this sender first tried it less than `GREYLIST_S` ago."""
+        if recipient.rpartition("@")[0] not in self.options.greylist:
             return False
         now = time.monotonic()
-        return now - self._first_seen.setdefault((sender, recipient), now) < self._greylist_s
+        return now - self._first_seen.setdefault((sender, recipient), now) < GREYLIST_S
 
     def forward(self, transaction: Transaction, data: bytes) -> None:
         """Deliver a message to the first MX host that takes it, unless the host swallows mail. This blocks."""
-        for port in () if self.swallows else self.mx_ports:
+        for port in () if self.swallows else self.options.mx:
             with contextlib.suppress(OSError), smtplib.SMTP("127.0.0.1", port, "smart-host.test", timeout=10) as client:
                 client.sendmail(transaction.sender or "", transaction.recipients, data)
                 return
@@ -238,9 +169,7 @@ class SmartHostSession:
     """One SMTP session (RFC 5321), with PIPELINING, SIZE, 8BITMIME and SMTPUTF8."""
 
     def __init__(self, host: SmartHost, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._host = host
-        self._wire = Wire(reader)
-        self._writer = writer
+        self._host, self._reader, self._writer = host, reader, writer
         self._client = ""
         self._port = int(writer.get_extra_info("peername")[1])
         self._transaction = Transaction()
@@ -249,40 +178,36 @@ class SmartHostSession:
         """Greet the client and answer its commands until QUIT."""
         self._reply("220 smart-host.test ESMTP")
         while True:
-            if self._wire.empty:
-                await self._writer.drain()
-            words = (await self._wire.line()).decode("utf-8", "replace").split(None, 1)
+            await self._writer.drain()
+            async with asyncio.timeout(IDLE_S):
+                words = (await self._reader.readuntil(b"\n")).decode("utf-8", "replace").strip().split(None, 1)
             verb, argument = (words[0].upper() if words else ""), (words[1] if len(words) > 1 else "")
             if verb == "QUIT":
                 self._reply("221 2.0.0 Bye")
-                await self._writer.drain()
                 return
             if verb == "DATA":
                 await self._data()
             else:
-                self._reply(*self._answer(verb, argument))
+                self._reply(self._answer(verb, argument))
 
-    def _answer(self, verb: str, argument: str) -> tuple[str, ...]:
+    def _answer(self, verb: str, argument: str) -> str:
         match verb:
-            case "EHLO":
-                self._client, self._transaction = argument.strip(), Transaction()
-                return ("smart-host.test", *KEYWORDS)
-            case "HELO":
-                self._client, self._transaction = argument.strip(), Transaction()
-                return ("250 smart-host.test",)
+            case "EHLO" | "HELO":
+                self._client, self._transaction = argument, Transaction()
+                return EHLO_REPLY if verb == "EHLO" else "250 smart-host.test"
             case "MAIL":
-                return (self._mail(argument),)
+                return self._mail(argument)
             case "RCPT":
-                return (self._rcpt(argument),)
+                return self._rcpt(argument)
             case "RSET":
                 self._transaction = Transaction()
-                return ("250 2.0.0 Ok",)
+                return "250 2.0.0 Ok"
             case "NOOP":
-                return ("250 2.0.0 Ok",)
+                return "250 2.0.0 Ok"
             case "VRFY":
-                return ("252 2.5.0 Send some mail",)
+                return "252 2.5.0 Send some mail"
             case _:
-                return ("502 5.5.1 Command not implemented",)
+                return "502 5.5.1 Command not implemented"
 
     def _mail(self, argument: str) -> str:
         path = _PATH.search(argument)
@@ -302,7 +227,7 @@ class SmartHostSession:
             return "501 5.5.4 Syntax: RCPT TO:<address>"
         if self._transaction.sender is None:
             return "503 5.5.1 MAIL first"
-        if self._host.refuses(path[1]):
+        if path[1].rpartition("@")[0] in self._host.options.refuse:
             return "550 5.1.1 No such mailbox"
         if self._host.defers(self._transaction.sender, path[1]):
             return "451 4.7.1 Greylisted, come back later"
@@ -316,46 +241,28 @@ class SmartHostSession:
         if not transaction.recipients:
             self._reply("503 5.5.1 RCPT first")
             return
-        ends_at = await self._host.begin_turn()
-        try:
+        async with self._host.take_turn() as ends_at:
             self._reply("354 Go on, end with a dot")
-            await self._writer.drain()
-            data = await self._wire.data()
+            async with asyncio.timeout(IDLE_S):
+                data = await read_data(self._reader)
             await asyncio.sleep(max(0.0, ends_at - time.monotonic()))
             self._transaction = Transaction()
-            if data is None:
-                self._reply("552 5.3.4 Message too large")
-                return
-            if self._host.mx_ports and transaction.recipients[0].startswith("canary@"):
+            if self._host.options.mx and transaction.recipients[0].startswith("canary@"):
                 asyncio.get_running_loop().run_in_executor(None, self._host.forward, transaction, data)
             else:
                 self._host.record(transaction, self._client, self._port, data)
             self._reply("250 2.0.0 Ok, written")
-        finally:
-            self._host.end_turn(ends_at)
 
-    def _reply(self, *lines: str) -> None:
-        """Send one line as it is, or several lines as a multiline 250 reply."""
-        if len(lines) > 1:
-            lines = tuple(f"250{' ' if line is lines[-1] else '-'}{line}" for line in lines)
-        self._writer.write("".join(f"{line}\r\n" for line in lines).encode())
+    def _reply(self, text: str) -> None:
+        self._writer.write(f"{text}\r\n".encode())
 
 
 async def run(arguments: argparse.Namespace) -> None:
     """Listen until SIGTERM or SIGINT."""
-    host = SmartHost(
-        arguments.ledger,
-        rate_mps=arguments.rate,
-        workers=arguments.workers,
-        spread=arguments.spread,
-        per_second_max=arguments.per_second_max,
-        refuse=arguments.refuse,
-        greylist=arguments.greylist,
-        mx_ports=arguments.mx,
-    )
+    host = SmartHost(arguments)
     for number in (signal.SIGUSR1, signal.SIGUSR2):
         asyncio.get_running_loop().add_signal_handler(number, setattr, host, "swallows", number == signal.SIGUSR1)
-    server = await asyncio.start_server(host.serve, arguments.address, arguments.port, backlog=SESSIONS_MAX)
+    server = await host.listen()
     port = server.sockets[0].getsockname()[1]
     if arguments.ready_file:
         partial = arguments.ready_file.with_suffix(".partial")

@@ -19,9 +19,9 @@ def test_varying_reply_times_keep_the_mean() -> None:
     assert (times_s[100], times_s[1900]) == pytest.approx((0.086, 0.38), rel=0.1)
 
 
-def test_no_more_turns_than_workers() -> None:
+def test_workers_take_their_turns_side_by_side() -> None:
     pace = ServiceRate(20, workers=2)
-    assert [pace.take(0.0), pace.take(0.0), pace.take(0.0)] == [pytest.approx(0.1), pytest.approx(0.1), None]
+    assert [pace.take(0.0), pace.take(0.0)] == [pytest.approx(0.1), pytest.approx(0.1)]
 
 
 def test_idleness_saves_nothing_up() -> None:

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.tools.demo.smart_host import SmartHost, Wire
+from smtp_edge.tools.demo import smart_host
+from smtp_edge.tools.demo.smart_host import SmartHost, parse_arguments, read_data
 from smtp_edge.tools.demo.submit import build_message, stuff
 
 DEADLINE_S = 10.0
@@ -51,12 +52,12 @@ class Bench:
 
 
 @pytest.fixture
-async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
+async def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bench]:
     ledger = tmp_path / "ledger"
-    bench = Bench(
-        SmartHost(ledger, rate_mps=0, workers=2, refuse=["nobody"], greylist=["later"], greylist_s=0.05), ledger
-    )
-    server = await asyncio.start_server(bench.host.serve, "127.0.0.1", 0)
+    monkeypatch.setattr(smart_host, "GREYLIST_S", 0.05)
+    options = parse_arguments([f"--ledger={ledger}", "--refuse=nobody", "--greylist=later"])
+    bench = Bench(SmartHost(options), ledger)
+    server = await bench.host.listen()
     bench.port = server.sockets[0].getsockname()[1]
     yield bench
     for client in bench.clients:
@@ -134,20 +135,19 @@ async def test_data_without_recipients_is_out_of_order(bench: Bench) -> None:
 
 @pytest.mark.parametrize("cut", [1, 2, 3, 5, 7, 1000])
 async def test_mail_data_survives_any_cut(cut: int) -> None:
-    data = b".dot first\r\n\r\n..two dots\r\nlast\r\n"
+    data = b".dot first\r\n\r\n..two dots\r\n.\r\nlast.\r\n"
     wire_bytes = stuff(data) + b"NOOP\r\n"
     reader = asyncio.StreamReader()
     for start in range(0, len(wire_bytes), cut):
         reader.feed_data(wire_bytes[start : start + cut])
-    wire = Wire(reader)
-    assert await wire.data() == data
-    assert await wire.line() == b"NOOP"
+    assert await read_data(reader) == data
+    assert await reader.readline() == b"NOOP\r\n"
 
 
 async def test_empty_mail_data() -> None:
     reader = asyncio.StreamReader()
     reader.feed_data(b".\r\n")
-    assert await Wire(reader).data() == b""
+    assert await read_data(reader) == b""
 
 
 async def test_a_greylisted_recipient_is_taken_later(bench: Bench) -> None:
@@ -165,5 +165,30 @@ async def test_a_greylisted_recipient_is_taken_later(bench: Bench) -> None:
 def test_messages_beyond_the_limit_for_a_second_are_not_admitted(
     tmp_path: Path, limit: int, admitted: list[bool]
 ) -> None:
-    host = SmartHost(tmp_path / "ledger", rate_mps=0, workers=1, per_second_max=limit)
+    host = SmartHost(parse_arguments([f"--ledger={tmp_path}/ledger", f"--per-second-max={limit}"]))
     assert [host.admits(now) for now in (0.0, 0.5, 0.9, 1.0, 1.4)] == admitted
+
+
+async def test_a_message_above_the_size_limit_is_refused(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    client = await bench.connect()
+    await begin(client)
+    monkeypatch.setattr(smart_host, "SIZE_BYTES_MAX", 1000)
+    client.writer.write(stuff(build_message("m-4")))
+    assert (await client.reply()).startswith("552")
+    assert bench.records() == []
+
+
+async def test_a_message_waits_while_all_workers_are_busy(tmp_path: Path) -> None:
+    host = SmartHost(parse_arguments([f"--ledger={tmp_path}/ledger", "--rate=20", "--workers=2"]))
+    admitted: list[str] = []
+
+    async def send(name: str) -> None:
+        async with host.take_turn():
+            admitted.append(name)
+
+    async with host.take_turn(), host.take_turn():
+        waiting = asyncio.gather(send("third"), send("fourth"))
+        await asyncio.sleep(0)
+        assert admitted == []
+    await waiting
+    assert admitted == ["third", "fourth"]
