@@ -41,7 +41,6 @@ class AgeHistogramRow:
 
     @property
     def total(self) -> int:
-        """The number of deliveries in this row, summed over all age columns."""
         return sum(self.counts)
 
 

@@ -177,8 +177,7 @@ class Claim:
     entry: QueueEntry
     delivery: QueuedDelivery
     token: int
-    """A number that rises with each claim of the delivery, so that the store can ignore the outcome of an older claim.
-    """
+    """A number that rises with each claim of the delivery, so that the store can ignore an older claim's outcome."""
 
     @property
     def key(self) -> Key:
@@ -282,8 +281,7 @@ def plan_state(claim: Claim, state: DeliveryState, note: HistoryNote, wait: Wait
     delivery = claim.delivery
     wait = wait or delivery.wait
     return Settlement(
-        delivery.queue_id,
-        delivery.copy,
+        *claim.key,
         claim.token,
         DeliveryState.HELD if wait.holds and not state.final else state,
         reply=wait.summary,

@@ -114,15 +114,13 @@ class Selection:
             if at is not None:
                 parts.append(f"{column} {sign} ?")
                 values.append(to_us(at))
+        senders = () if NULL_SENDER in self.senders else self.senders  # no pattern finds the null sender
         for column, patterns in (
             ("d.recipients", [f"%{_from_at(canonical_domain(domain))}%" for domain in self.domains]),
             ("d.recipients", [f"%{_quoted(canonical_address(recipient))}%" for recipient in self.recipients]),
-            (
-                "e.document",
-                [f"%{_quoted(canonical_address(sender))}%" for sender in self.senders if sender != NULL_SENDER],
-            ),
+            ("e.document", [f"%{_quoted(canonical_address(sender))}%" for sender in senders]),
         ):
-            if patterns and not (column == "e.document" and NULL_SENDER in self.senders):
+            if patterns:
                 patterns += _OTHER_SPELLINGS
                 parts.append("(" + " OR ".join(f"{column} LIKE ? ESCAPE '\\'" for _ in patterns) + ")")
                 values += patterns

@@ -21,14 +21,7 @@ from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.config.sections.events import EVENTS_PER_ENTRY, EventSettings, EventType
 from smtp_edge.core.dispatch.dsn import Reporter, is_report
-from smtp_edge.core.queue.entry import (
-    Claim,
-    DeliveryState,
-    NewEntry,
-    QueueEntry,
-    RecipientFate,
-    Settlement,
-)
+from smtp_edge.core.queue.entry import Claim, DeliveryState, NewEntry, QueueEntry, RecipientFate, Settlement
 from smtp_edge.core.queue.event_entries import enclose_events
 from smtp_edge.envelope import Recipient
 

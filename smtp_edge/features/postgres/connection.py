@@ -83,13 +83,6 @@ class PostgresConnection:
         return result
 
     def executemany(self, statement: str, rows: Iterable[Sequence[Any]], /) -> None:
-        """Insert all rows with one statement; other statements run once for each row."""
-        rows = list(rows)
-        into, found, values = statement.partition(" VALUES ")
-        if found and rows:
-            together = f"{into} VALUES {', '.join([values] * len(rows))}"
-            self.execute(together, [value for row in rows for value in row])
-            return
         for row in rows:
             self.execute(statement, row)
 

@@ -61,7 +61,7 @@ class Remainder:
 
     def has(self, claim: Claim) -> bool:
         """Return True if the database knows of a claim."""
-        return self.tokens.get((claim.delivery.queue_id, claim.delivery.copy)) == claim.token
+        return self.tokens.get(claim.key) == claim.token
 
     def has_lost(self, claim: Claim) -> bool:
         """Return True if the database has lost the whole message, so that the claim's attempt is its last chance."""

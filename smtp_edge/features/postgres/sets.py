@@ -6,7 +6,8 @@ spool files of large messages into the database.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +18,8 @@ from smtp_edge.core.queue.sql import history
 from smtp_edge.core.queue.sql.changes import RecordHistory
 from smtp_edge.core.queue.sql.connection import Result
 from smtp_edge.core.queue.sql.group_commit import Job, JobResult
-from smtp_edge.core.queue.sql.insert import (
-    ENTRY_COLUMNS,
-    NOTE_COLUMNS,
-    NewRows,
-)
-from smtp_edge.core.queue.sql.rows import CLAIMED, DELIVERY_NAMES, DELIVERY_TYPES, FINAL_STATES, Row, to_json
+from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, NOTE_COLUMNS, NewRows
+from smtp_edge.core.queue.sql.rows import CLAIMED, DELIVERY_NAMES, DELIVERY_TYPES, IS_OPEN, to_json
 from smtp_edge.core.queue.sql.sets import END_COLUMNS, SET_END, Done, EndSet, add_puts
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.features.postgres.connection import PostgresConnection
@@ -31,7 +28,6 @@ CHUNK_BYTES = 256 * 1024
 """Large mail data is stored in rows of this size, so that neither side needs memory for all of it."""
 TYPES = {"at": int, "size_bytes": int, **DELIVERY_TYPES}
 """The types of columns. Others are text, apart from the times whose names end in `_at`."""
-_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
 
 def _select(columns: str, rows: str) -> str:
@@ -69,7 +65,7 @@ planner if the queue was empty when it was last analysed.
 _FINISH = f"""WITH n AS ({_NOTES}),
  finished AS (UPDATE entry e SET finished_at = %(at)s, spool = NULL
   WHERE queue_id = ANY(ARRAY(SELECT jsonb_array_elements_text(%(ids)s))) AND (finished_at IS NULL
-   AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.queue_id = e.queue_id AND state NOT IN ({_FINAL}) OFFSET 0)) IS TRUE
+   AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.queue_id = e.queue_id AND {IS_OPEN} OFFSET 0)) IS TRUE
   RETURNING queue_id, size_bytes),
  b AS (DELETE FROM body WHERE queue_id = ANY(ARRAY(SELECT queue_id FROM finished)))
  SELECT queue_id, size_bytes, (SELECT spool FROM entry WHERE queue_id = f.queue_id) FROM finished f"""
@@ -79,46 +75,31 @@ It is the bulk form of `settle.finish_if_done`. Its last line sees the entries a
 """
 
 
-class PostgresSets:
-    """Applies a batch of queue changes to PostgreSQL with bulk statements, and copies spool files into the database."""
-
-    def __init__(self, spool: Path) -> None:
-        self._spool = spool
-
-    def apply(self, connection: PostgresConnection, batch: Sequence[Job[Any]]) -> Done:
-        """Apply those changes of a batch that bulk statements can handle, and return the result of each."""
-        rows = NewRows()
-        done, ends = add_puts(connection, batch, rows), EndSet(batch, rows)
-        for job in batch:
-            if isinstance(job.change, RecordHistory):
-                done[job] = JobResult(job, None, _record(connection, job.change))
-        if ends.rows:
-            done |= _settle(connection, ends)
-        if rows.entries:
-            _insert(connection, rows)
-        return done
-
-    def store_files(self, connection: PostgresConnection, totals: Iterable[TotalsChanges]) -> None:
-        """Store the spool files that new entries name, and delete those that are no longer needed."""
-        totals = list(totals)
-        if added := [name for item in totals for name in item.spooled]:
-            _copy_chunks(connection, (row for name in added for row in self._read_chunks(name)))
-        if removed := [name for item in totals for name in item.unlinked]:
-            psycopg.Cursor(connection.raw).execute("DELETE FROM chunk WHERE spool = ANY(%s)", [removed])
-
-    def _read_chunks(self, name: str) -> Iterator[Row]:
-        with (self._spool / name).open("rb") as file:
-            number = 0
-            while chunk := file.read(CHUNK_BYTES):
-                yield name, number, chunk
-                number += 1
+def apply_sets(connection: PostgresConnection, batch: Sequence[Job[Any]]) -> Done:
+    """Apply those changes of a batch that bulk statements can handle, and return the result of each."""
+    rows = NewRows()
+    done, ends = add_puts(connection, batch, rows), EndSet(batch, rows)
+    for job in batch:
+        if isinstance(job.change, RecordHistory):
+            done[job] = JobResult(job, None, _record(connection, job.change))
+    if ends.rows:
+        done |= _settle(connection, ends)
+    if rows.entries:
+        _insert(connection, rows)
+    return done
 
 
-def _copy_chunks(connection: PostgresConnection, rows: Iterable[Row]) -> None:
-    with psycopg.Cursor(connection.raw) as cursor, cursor.copy("COPY chunk FROM STDIN (FORMAT BINARY)") as copy:
-        copy.set_types(("text", "int8", "bytea"))
-        for row in rows:
-            copy.write_row(row)
+def store_files(connection: PostgresConnection, spool: Path, totals: Sequence[TotalsChanges]) -> None:
+    """Store the files in `spool` that new entries name, and delete those that are no longer needed."""
+    if added := [name for item in totals for name in item.spooled]:
+        with psycopg.Cursor(connection.raw) as cursor, cursor.copy("COPY chunk FROM STDIN (FORMAT BINARY)") as copy:
+            copy.set_types(("text", "int8", "bytea"))
+            for name in added:
+                with (spool / name).open("rb") as file:
+                    for number, chunk in enumerate(iter(partial(file.read, CHUNK_BYTES), b"")):
+                        copy.write_row((name, number, chunk))
+    if removed := [name for item in totals for name in item.unlinked]:
+        psycopg.Cursor(connection.raw).execute("DELETE FROM chunk WHERE spool = ANY(%s)", [removed])
 
 
 def _execute(connection: PostgresConnection, statement: str, **values: object) -> Result:

@@ -13,7 +13,6 @@ import contextlib
 import time
 import uuid
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -28,14 +27,13 @@ from smtp_edge.base.storage.spool import INCOMING, create_directories, remove_or
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.config.text_files import TextFileError, read_password
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, KnownRequest, Settlement
-from smtp_edge.core.queue.folder.layout import DATABASE, DirectoryLock
+from smtp_edge.core.queue.folder.layout import DATABASE
 from smtp_edge.core.queue.folder.remote import RemoteQueue, count_local_mail, find_remote
 from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.sql import read as sql_read
+from smtp_edge.core.queue.sql.changes import Call
 from smtp_edge.core.queue.sql.claim import Claimant
 from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.peer_offers import FILE as OFFERS
-from smtp_edge.core.queue.sql.peer_offers import PeerOffers
 from smtp_edge.core.queue.sql.rows import CorruptRow
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import TotalsChanges
@@ -43,9 +41,8 @@ from smtp_edge.features.postgres.connection import Parameters, PostgresConnectio
 from smtp_edge.features.postgres.lease import PostgresLease
 from smtp_edge.features.postgres.servers import Servers
 from smtp_edge.features.postgres.session import Remainder, Sessions
-from smtp_edge.features.postgres.sets import PostgresSets
 from smtp_edge.features.postgres.stamps import Stamps
-from smtp_edge.features.postgres.takeover import HoldStopped, TakeOver, find_owner, find_received, find_request
+from smtp_edge.features.postgres.takeover import TakeOver, find_owner, find_received, find_request, hold_stopped
 from smtp_edge.features.postgres.watch import DatabaseWatch
 from smtp_edge.features.postgres.writer import PostgresWriter
 
@@ -81,12 +78,12 @@ class PostgresStore(DatabaseStore, FileOwner):
         clock: Callable[[], datetime],
         observer: OwnershipObserver | None = None,
     ) -> None:
-        offers = PeerOffers(directory.absolute() / OFFERS)
-        super().__init__(directory, settings, incarnation=incarnation, clock=clock, offers=offers)
+        super().__init__(directory, settings, incarnation=incarnation, clock=clock)
         self._name, self.on_ownership = name, observer or OwnershipObserver()
-        self._lock = DirectoryLock(self._directory)
         self._servers, self._stamps = Servers(self._parameters, name, self._directory), Stamps(self._directory, clock)
-        self._sessions = Sessions(self._servers, self._stamps, offers, name=name, incarnation=incarnation, clock=clock)
+        self._sessions = Sessions(
+            self._servers, self._stamps, self._offers, name=name, incarnation=incarnation, clock=clock
+        )
         self._watch = DatabaseWatch(self._servers, self._stamps, self.on_ownership)
         self._watching: list[asyncio.Task[None]] = []
         self.configure(settings)
@@ -104,7 +101,6 @@ class PostgresStore(DatabaseStore, FileOwner):
         self._left_before = set[str]()
         """The dead relays of whose mail the last takeover has left some because of its policy."""
         self._reader: PostgresConnection | None = None
-        self._reading = ThreadPoolExecutor(1, "queue-reader")
 
     # -- opening and closing -------------------------------------------------------------------------------------------
 
@@ -118,7 +114,7 @@ class PostgresStore(DatabaseStore, FileOwner):
         writer = PostgresWriter(
             first,
             self._sessions,
-            PostgresSets(self._spool),
+            self._spool,
             remove_file=self._remove_file,
             on_committed=self._totals.apply,
             on_abandoned=self._give_back,
@@ -153,10 +149,8 @@ class PostgresStore(DatabaseStore, FileOwner):
             await asyncio.to_thread(self._lease.stop)
             await loop.run_in_executor(self._reading, self._close_reader)  # after any query that still runs
         giving_up.cancel()
-        self._offers.close()
         self._stamps.close()
-        self._lock.release()
-        self._reading.shutdown(wait=False)
+        self._release_folder()
 
     def configure(self, settings: QueueSettings) -> None:
         """Use these settings from now on, and keep the content of their password file up to date."""
@@ -262,7 +256,7 @@ class PostgresStore(DatabaseStore, FileOwner):
         return await self._ask(lambda connection: find_request(connection, key_digest))
 
     async def hold_stopped_relays(self, note: HistoryNote) -> int:
-        return await self._commit(HoldStopped(self._name, note))
+        return await self._commit(Call(hold_stopped, self._name, note))
 
     def _has_failed(self) -> bool:
         """Return True if the writer has ended, so that this process can deliver no stored mail any more."""
@@ -342,7 +336,7 @@ class PostgresStore(DatabaseStore, FileOwner):
         kept, writer.stale = self.on_ownership.keep(is_void), False
         if kept is None:
             return
-        busy = {(claim.delivery.queue_id, claim.delivery.copy) for claim in kept if left.has(claim)}
+        busy = {claim.key for claim in kept if left.has(claim)}
         idle = [Settlement(*key, token, DeliveryState.QUEUED) for key, token in left.tokens.items() if key not in busy]
         if idle:
             self._settle_soon(idle).add_done_callback(lambda _: self.on_ownership.given_back())

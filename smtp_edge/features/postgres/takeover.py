@@ -24,13 +24,7 @@ from smtp_edge.core.queue.sql import requests
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.custody import read_custody
-from smtp_edge.core.queue.sql.insert import (
-    ENTRY_COLUMNS,
-    NOTE_COLUMNS,
-    accept_key,
-    add_note,
-    release_older_keys,
-)
+from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, NOTE_COLUMNS, accept_key, add_note, release_older_keys
 from smtp_edge.core.queue.sql.maintain import forget
 from smtp_edge.core.queue.sql.rows import (
     CLAIMED,
@@ -271,30 +265,23 @@ def _end(connection: Connection, totals: TotalsChanges, key: Key, reason: str, a
 # -- a restored database -----------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class HoldStopped(Change[int]):
-    """Hold the mail of all relays but `name` that are not running. The result is the number of deliveries.
+def hold_stopped(connection: Connection, _totals: TotalsChanges, own_name: str, note: HistoryNote) -> int:
+    """Hold the mail of all other relays that are not running, and return the number of deliveries.
 
     After a restore, the first relay that starts would otherwise take over the mail of the others and send it again.
     """
-
-    name: str
-    note: HistoryNote
-
-    def apply(self, connection: Connection, totals: TotalsChanges) -> int:
-        names = connection.execute(QUEUES).fetchone()[0]
-        return sum(self._hold(connection, name) for name in names if name != self.name)
-
-    def _hold(self, connection: Connection, name: str) -> int:
-        if not connection.execute("SELECT pg_try_advisory_xact_lock(?)", (find_lock_key(name),)).fetchone()[0]:
-            return 0
+    count, try_lock = 0, "SELECT pg_try_advisory_xact_lock(?)"
+    for name in connection.execute(QUEUES).fetchone()[0]:
+        if name == own_name or not connection.execute(try_lock, (find_lock_key(name),)).fetchone()[0]:
+            continue
         schema = quote(name)
         # If the relay has only lost its connection, this makes it read its queue again when it comes back.
-        connection.execute(f"UPDATE {schema}.writer SET ended_by = ? WHERE ended_by = ''", (self.name,))
-        return connection.execute(
+        connection.execute(f"UPDATE {schema}.writer SET ended_by = ? WHERE ended_by = ''", (own_name,))
+        count += connection.execute(
             f"""WITH held AS (UPDATE {schema}.delivery SET state = '{HELD}', token = token + 1, claimed_by = '',
                 due_at = NULL, {ADD_RESTORE_HOLD}
                 WHERE state IN ('{QUEUED}', '{CLAIMED}', '{DEFERRED}', '{HELD}') RETURNING queue_id)
             INSERT INTO {schema}.note ({NOTE_COLUMNS}) SELECT queue_id, ?, ?, '', '', ? FROM held""",
-            (to_us(self.note.at), self.note.event, self.note.detail),
+            (to_us(note.at), note.event, note.detail),
         ).rowcount
+    return count

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 from smtp_edge.core.queue.folder.remote import RemoteQueue
@@ -21,11 +22,9 @@ def count_remote_mail(queue: RemoteQueue) -> int:
     except ImportError:
         return 1
     try:
-        connection = connect(queue.url, Path(queue.password_file) if queue.password_file else None, queue.name)
-        try:
+        password_file = Path(queue.password_file) if queue.password_file else None
+        with closing(connect(queue.url, password_file, queue.name)) as connection:
             return int(connection.execute(COUNT).fetchone()[0])
-        finally:
-            connection.close()
     except psycopg.errors.UndefinedTable:
         return 0
     except (psycopg.Error, OSError):

@@ -23,6 +23,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, TypeVar
 
 import psycopg
@@ -37,7 +38,7 @@ from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.features.postgres.connection import AWAY, PostgresConnection, is_away, translate
 from smtp_edge.features.postgres.servers import IS_SAFE, GivenUp
 from smtp_edge.features.postgres.session import QueueTaken, Remainder, Sessions
-from smtp_edge.features.postgres.sets import PostgresSets
+from smtp_edge.features.postgres.sets import apply_sets, store_files
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -71,7 +72,7 @@ class PostgresWriter(GroupCommitWriter):
         self,
         first: tuple[PostgresConnection, int],
         sessions: Sessions,
-        sets: PostgresSets,
+        spool: Path,
         *,
         remove_file: Callable[[str], None],
         on_committed: Callable[[Sequence[TotalsChanges]], None],
@@ -79,7 +80,7 @@ class PostgresWriter(GroupCommitWriter):
         on_regained: Callable[[Remainder], None],
     ) -> None:
         super().__init__(remove_file, on_committed, on_abandoned)
-        self._sessions, self._sets, self._on_regained = sessions, sets, on_regained
+        self._sessions, self._spool, self._on_regained = sessions, spool, on_regained
         self._connection: PostgresConnection | None = None
         self._stamp = self.pid = 0
         """The stamp that the database has, and the server process of the session."""
@@ -180,9 +181,9 @@ class PostgresWriter(GroupCommitWriter):
 
     def _execute(self, connection: PostgresConnection, batch: Sequence[Job[Any]]) -> list[JobResult]:
         """Make the changes of a batch, without committing them."""
-        done = self._sets.apply(connection, batch)
+        done = apply_sets(connection, batch)
         results = [done.get(job) or job.apply(connection) for job in batch]
-        self._sets.store_files(connection, [item.totals for item in results if item.totals is not None])
+        store_files(connection, self._spool, [item.totals for item in results if item.totals is not None])
         return results
 
     def _finish(self, connection: PostgresConnection) -> None:
@@ -264,9 +265,7 @@ class PostgresWriter(GroupCommitWriter):
         return connection
 
     def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
-        """Collect the server's warnings, except those of a shutdown: a commit that a shutdown interrupts gets no
-        answer.
-        """
+        """Collect the server's warnings, except those of a shutdown, after which a commit gets no answer anyway."""
         if notice.severity_nonlocalized == "WARNING" and notice.sqlstate not in AWAY:
             self._warnings.append(notice.message_primary or "a warning without text")
 

@@ -18,9 +18,10 @@ from smtp_edge.base.storage.spool import SPOOL
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import Claim, DeliveryState
 from smtp_edge.core.queue.folder.layout import LOCK
+from smtp_edge.core.queue.selection import FIRST, SearchPage, Selection
 from smtp_edge.core.queue.sql.peer_offers import FILE as OFFERS
-from smtp_edge.core.queue.sql.read import list_deliveries
 from smtp_edge.core.queue.sql.rows import FINAL_STATES
+from smtp_edge.core.queue.sql.search import find
 from smtp_edge.features.copies.kept_queue import FOLDER, SUFFIX
 from smtp_edge.features.senders import journal
 from smtp_edge.simulation.machine.disk import Disk
@@ -101,7 +102,11 @@ def read_claims(disk: Disk) -> list[Claim]:
     connection = disk.open_queue()
     if connection is None or not _query(connection, "SELECT 1 FROM body LIMIT 1"):
         return []
-    return list_deliveries(connection, UNFINISHED, "", 2**31, disk.folder.joinpath)
+    claims, page = list[Claim](), SearchPage((), FIRST)
+    while page.after is not None:
+        page = find(connection, Selection(), 2**31, page.after, disk.folder.joinpath, with_data=False)
+        claims += page.found
+    return claims
 
 
 def find_unsynced(disk: Disk) -> set[str]:

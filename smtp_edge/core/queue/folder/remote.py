@@ -57,19 +57,15 @@ COUNT_LOCAL = "SELECT (SELECT count(*) FROM entry) - (SELECT count(*) FROM entry
 
 
 def count_local_mail(directory: Path) -> int:
-    """Count the undelivered messages in `queue.db`.
-
-    Returns 1 if it is unreadable, so that it is not taken for empty.
-    """
+    """Count the undelivered messages in `queue.db`. An unreadable file counts as 1, so that it does not seem empty."""
     database = directory / DATABASE
     if find_ready(directory) is not None:
         return 1
     if not database.is_file():
         return 0
     try:
-        with contextlib.closing(
-            sqlite3.connect(f"file:{quote(str(database.absolute()))}?mode=ro", uri=True, timeout=TIMEOUT_S)
-        ) as connection:
+        uri = f"file:{quote(str(database.absolute()))}?mode=ro"
+        with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=TIMEOUT_S)) as connection:
             if not connection.execute("PRAGMA user_version").fetchone()[0]:
                 return 0  # nothing was ever stored
             return int(connection.execute(COUNT_LOCAL).fetchone()[0])

@@ -12,12 +12,7 @@ from datetime import datetime
 from typing import ClassVar, Concatenate, Generic, ParamSpec, TypeVar
 
 from smtp_edge.core.queue.cut_through import CutThroughResult
-from smtp_edge.core.queue.entry import (
-    Claim,
-    NewEntry,
-    Settlement,
-    Stored,
-)
+from smtp_edge.core.queue.entry import Claim, NewEntry, Settlement, Stored
 from smtp_edge.core.queue.sql import history
 from smtp_edge.core.queue.sql import insert as sql_insert
 from smtp_edge.core.queue.sql import settle as sql_settle

@@ -30,6 +30,7 @@ from smtp_edge.core.queue.sql.rows import (
     clean_text,
     decode_entry,
     match_keys,
+    select_among,
     split_rows,
 )
 from smtp_edge.core.queue.sql.totals import TotalsChanges
@@ -125,7 +126,7 @@ def _claim_rows(
                 delivery = decode_delivery(row).but(state=DeliveryState.CLAIMED)
                 entry = entries.decode(row.queue_id)
             except CorruptRow as error:
-                set_aside(connection, totals, row.queue_id, row.copy, str(error))
+                _set_aside(connection, totals, row, str(error))
                 continue
             except OSError as error:
                 _put_off(connection, totals, row, at, error)
@@ -167,14 +168,8 @@ class _Entries:
     def load(self, queue_ids: set[str]) -> None:
         """Read the entries that are not in the cache yet."""
         missing = sorted(queue_ids - self._rows.keys())
-        if missing:
-            rows = self._connection.execute(
-                f"SELECT {ENTRY_COLUMNS}, {BODY_COLUMNS} FROM entry e LEFT JOIN body b USING (queue_id)"
-                f" WHERE e.queue_id IN ({', '.join('?' * len(missing))})",
-                missing,
-            )
-            self._rows |= dict.fromkeys(missing)
-            self._rows |= {row[0]: row for row in rows}
+        query = f"SELECT {ENTRY_COLUMNS}, {BODY_COLUMNS} FROM entry e LEFT JOIN body b USING (queue_id) WHERE queue_id"
+        self._rows |= dict.fromkeys(missing) | {row[0]: row for row in select_among(self._connection, query, missing)}
 
     def decode(self, queue_id: str) -> QueueEntry:
         """Return a loaded entry. Raises CorruptRow."""
@@ -189,17 +184,14 @@ class _Entries:
         return self._decoded[queue_id]
 
 
-def set_aside(connection: Connection, totals: TotalsChanges, queue_id: str, copy: int, reason: str) -> None:
+def _set_aside(connection: Connection, totals: TotalsChanges, row: DeliveryRow, reason: str) -> None:
     """Mark a delivery that cannot be read as corrupt; its rows and files are kept for the operator."""
-    log.error("queue.corrupt", queue_id=queue_id, copy=copy, reason=reason)
-    row = connection.execute(
-        "SELECT class_id, received_at, state FROM delivery WHERE queue_id = ? AND copy = ?", (queue_id, copy)
-    ).fetchone()
+    log.error("queue.corrupt", queue_id=row.queue_id, copy=row.copy, reason=reason)
     connection.execute(
         "UPDATE delivery SET state = ?, last_reply = ?, due_at = NULL WHERE queue_id = ? AND copy = ?",
-        (CORRUPT, clean_text(reason), queue_id, copy),
+        (CORRUPT, clean_text(reason), row.queue_id, row.copy),
     )
-    totals.add(row[0], row[1], row[2], CORRUPT)
+    totals.add(row.class_id, row.received_at, row.state, CORRUPT)
 
 
 def void_claims(connection: Connection, at: datetime, offers: Mapping[Key, str]) -> int:

@@ -13,6 +13,7 @@ wait until the next start.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import queue
 import threading
 from abc import ABC, abstractmethod
@@ -95,7 +96,6 @@ class GroupCommitWriter(ABC):
         return self.fault
 
     def start(self) -> None:
-        """Start the thread."""
         self._thread.start()
 
     async def submit(self, change: Change[T]) -> T:
@@ -177,34 +177,25 @@ class GroupCommitWriter(ABC):
     def _collect(self) -> tuple[list[Job[Any]], bool]:
         """Return the waiting jobs, and False as the second value if the writer has been stopped."""
         batch: list[Job[Any]] = []
-        try:
+        with contextlib.suppress(queue.Empty):
             job = self._waiting.get(timeout=self.wait_s)
-        except queue.Empty:
-            return batch, True
-        while job is not None:
-            if not job.future.cancelled():
-                batch.append(job)
-            if len(batch) >= BATCH_COUNT_MAX:
-                return batch, True
-            try:
+            while job is not None:
+                if not job.future.cancelled():
+                    batch.append(job)
+                if len(batch) >= BATCH_COUNT_MAX:
+                    return batch, True
                 job = self._waiting.get_nowait()
-            except queue.Empty:
-                return batch, True
-        return batch, False
+            return batch, False
+        return batch, True
 
     def _call(self, function: Callable[[], None]) -> None:
-        try:
+        with contextlib.suppress(RuntimeError):  # the loop is closed, and nobody waits
             self._loop.call_soon_threadsafe(function)
-        except RuntimeError:  # the loop is closed, and nobody waits
-            pass
 
     # -- on the loop ---------------------------------------------------------------------------------------------------
 
     def _deliver(self, results: Sequence[JobResult]) -> None:
         self._on_committed([item.totals for item in results if item.totals is not None])
-        self._answer(results)
-
-    def _answer(self, results: Sequence[JobResult]) -> None:
         for item in results:
             future = item.job.future
             if item.error is None and not future.done():

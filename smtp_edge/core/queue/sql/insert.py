@@ -36,6 +36,7 @@ from smtp_edge.core.queue.sql.rows import (
     encode_entry,
     encode_policy,
     encode_recipients,
+    select_among,
     split_rows,
 )
 from smtp_edge.core.queue.sql.totals import TotalsChanges
@@ -94,13 +95,8 @@ def accept_key(accept_token: str, recipients: Sequence[Recipient]) -> str:
 
 def find_transfers(connection: Connection, keys: Sequence[str]) -> dict[str, KnownTransfer]:
     """Return the transfers that this relay has received under these keys (`accept_key`)."""
-    return {
-        key: KnownTransfer(queue_id, read_custody(document).relays)
-        for some in split_rows(keys)
-        for key, queue_id, document in connection.execute(
-            f"SELECT accept_key, queue_id, document FROM entry WHERE accept_key IN ({', '.join('?' * len(some))})", some
-        )
-    }
+    rows = select_among(connection, "SELECT accept_key, queue_id, document FROM entry WHERE accept_key", keys)
+    return {key: KnownTransfer(queue_id, read_custody(document).relays) for key, queue_id, document in rows}
 
 
 def release_keys(connection: Connection, keys: Sequence[str]) -> None:
@@ -159,14 +155,12 @@ class NewRows:
         return claim_fresh(new) if incarnation else ()
 
     def insert(self, connection: Connection) -> None:
-        """Insert all rows."""
         insert_all(connection, INSERT_ENTRY, self.entries)
         insert_all(connection, INSERT_BODY, self.bodies)
         insert_all(connection, INSERT_DELIVERY, self.deliveries)
 
 
 def add_note(connection: Connection, queue_id: str, note: HistoryNote) -> None:
-    """Append a line of history."""
     connection.execute(INSERT_NOTE, build_note_row(queue_id, note))
 
 

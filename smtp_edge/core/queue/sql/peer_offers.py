@@ -31,8 +31,7 @@ class PeerOffers:
     Use it on one event loop. A disk error can cause a duplicate, but no loss.
     """
 
-    def __init__(self, path: Path | None = None) -> None:
-        """Create the list. Without a path, the transfers are kept in memory only."""
+    def __init__(self, path: Path) -> None:
         self._path = path
         self._open: dict[Key, str] = {}
         self._file: int | None = None
@@ -40,8 +39,6 @@ class PeerOffers:
 
     def read(self) -> Mapping[Key, str]:
         """Return the peer of each delivery whose transfer an earlier process left unfinished."""
-        if self._path is None:
-            return dict(self._open)
         try:
             return parse(self._path.read_text(encoding="ascii", errors="replace").splitlines())
         except OSError:
@@ -82,8 +79,6 @@ class PeerOffers:
             self._length += os.write(self._file, line)
 
     def _rewrite(self) -> None:
-        if self._path is None:
-            return
         self.close()
         fresh = self._path.with_suffix(".new")
         text = b"".join(_line(key, hop) for key, hop in self._open.items())

@@ -199,9 +199,8 @@ class _Search:
     def _is_full_of_retries(self, group: GroupKey) -> bool:
         """Return True if retries in memory keep a class from loading mail for which it would otherwise have room."""
         taken, with_retries = self.shares.count(group), self.shares.count(group, deferred=True)
-        return self.shares.count_allowed(with_retries, with_retries) < min(
-            self.limit, self.shares.count_allowed(taken, taken)
-        )
+        allowed = self.shares.count_allowed
+        return allowed(with_retries, with_retries) < min(self.limit, allowed(taken, taken))
 
     def _read_without_way(self, group: GroupKey) -> list[Candidate]:
         """Return due deliveries that were deferred for lack of a next hop, and not by a host's reply."""

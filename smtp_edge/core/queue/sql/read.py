@@ -1,16 +1,11 @@
-"""SQL that reads the queue.
-
-Lists omit rows that cannot be decoded; these are counted and logged when they are claimed.
-"""
+"""SQL that reads the history of a message, and the few other things that need no search."""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Sequence
 from datetime import datetime
 
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, NewEntry, as_sent
+from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, MessageHistory, NewEntry
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.insert import accept_key, find_transfers
 from smtp_edge.core.queue.sql.moved import count_moved
@@ -32,9 +27,7 @@ from smtp_edge.core.queue.sql.wait_rows import decode_delivery
 
 def next_due_at(connection: Connection) -> datetime | None:
     """Return when the next deferred delivery is due, or None if there is none."""
-    row = connection.execute(
-        f"SELECT min(due_at) FROM delivery WHERE state = '{DeliveryState.DEFERRED.value}'"
-    ).fetchone()
+    row = connection.execute(f"SELECT min(due_at) FROM delivery WHERE state = '{DeliveryState.DEFERRED}'").fetchone()
     return None if row[0] is None else from_us(row[0])
 
 
@@ -43,28 +36,6 @@ def find_accepted(connection: Connection, new: NewEntry, accept_token: str) -> s
     key = accept_key(accept_token, new.entry.envelope.recipients)
     known = find_transfers(connection, [key]).get(key)
     return known.queue_id if known is not None and known.covers(new.entry) else ""
-
-
-def list_deliveries(
-    connection: Connection, states: Sequence[DeliveryState], class_id: str, limit: int, find_file: FindFile
-) -> list[Claim]:
-    """Return deliveries with their entries, without mail data, in the order of their ids."""
-    wanted = [state.value for state in states] or [state.value for state in DeliveryState if not state.final]
-    where, values = f"d.state IN ({', '.join('?' * len(wanted))})", [*wanted]
-    if class_id:
-        where, values = where + " AND d.class_id = ?", [*values, class_id]
-    cursor = connection.execute(
-        f"SELECT {ENTRY_COLUMNS}, {DELIVERY_COLUMNS} FROM delivery d JOIN entry e USING (queue_id) WHERE {where}"
-        " ORDER BY d.queue_id, d.copy LIMIT ?",
-        (*values, limit),
-    )
-    found = []
-    for row in cursor:
-        with contextlib.suppress(CorruptRow):
-            entry = decode_entry(row[:ENTRY_WIDTH], None, find_file)
-            delivery = decode_delivery(DeliveryRow(*row[ENTRY_WIDTH:]))
-            found.append(Claim(as_sent(entry, delivery), delivery, 0))
-    return found
 
 
 def history(connection: Connection, name: str, find_file: FindFile) -> MessageHistory | None:

@@ -24,6 +24,7 @@ from router.policy import ANY_WAY, RoutePolicy
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.core.queue.entry import EPOCH_AT, EVENTS_BODY_TYPE, DeliveryState, Key, QueueEntry
+from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Original, Recipient
 
 SCHEMA_VERSION = 2
@@ -38,6 +39,8 @@ QUEUED, CLAIMED, DEFERRED, HELD = (
 RELAYED = DeliveryState.RELAYED.value
 UNCLAIMED = (QUEUED, DEFERRED, HELD)
 FINAL_STATES = tuple(state.value for state in DeliveryState if state.final)
+IS_OPEN = f"state NOT IN {FINAL_STATES}"
+"""An SQL condition for the deliveries that have not ended."""
 BODY_TABLE = """\
 CREATE TABLE body (queue_id TEXT PRIMARY KEY, header_bytes INTEGER NOT NULL, content BLOB NOT NULL);
 """
@@ -152,6 +155,12 @@ def split_rows(rows: Sequence[T]) -> Iterator[Sequence[T]]:
     """Yield slices of `ROWS_TOGETHER` rows. Fewer statements mean fewer thread switches or round trips to a server."""
     for start in range(0, len(rows), ROWS_TOGETHER):
         yield rows[start : start + ROWS_TOGETHER]
+
+
+def select_among(connection: Connection, query: str, values: Sequence[Any]) -> Iterator[Any]:
+    """Yield the rows of `query IN (values)`, however many values there are."""
+    for some in split_rows(values):
+        yield from connection.execute(f"{query} IN ({', '.join('?' * len(some))})", some).fetchall()
 
 
 def match_keys(keys: Sequence[Key]) -> tuple[str, list[Any]]:

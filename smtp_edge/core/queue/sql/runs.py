@@ -16,7 +16,7 @@ from smtp_edge.core.queue.entry import RestoredMail
 from smtp_edge.core.queue.sql.changes import Call, Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.queue_memo import RUNS_MAX, QueueMemo, Run, WaitingList, list_waiting
-from smtp_edge.core.queue.sql.rows import FINAL_STATES, decode_recipients
+from smtp_edge.core.queue.sql.rows import IS_OPEN, decode_recipients
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sql.wait_rows import UNREADABLE, decode_holds
 from smtp_edge.core.queue.wait import Holder
@@ -27,7 +27,6 @@ TABLE = """CREATE TABLE IF NOT EXISTS run (
     position INTEGER PRIMARY KEY, number INTEGER NOT NULL, memos INTEGER NOT NULL,
     ended INTEGER NOT NULL, waiting INTEGER NOT NULL, held INTEGER NOT NULL
 )"""
-_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 _ORDERED = (Holder.OPERATOR, Holder.RESTORE)
 """The holds that a memo lists. The others are in a backup from the start, or are placed again by their cause."""
 
@@ -118,7 +117,7 @@ def _find_restored(connection: Connection) -> RestoredMail | None:
 def _read_waiting(connection: Connection) -> WaitingList:
     rows = connection.execute(  # `body` has a row for each message that is not finished, and nothing else
         "SELECT d.queue_id, d.recipients, d.holds FROM body b CROSS JOIN delivery d ON d.queue_id = b.queue_id"
-        f" WHERE d.state NOT IN ({_FINAL}) ORDER BY b.queue_id"
+        f" WHERE {IS_OPEN} ORDER BY b.queue_id"
     )
     return list_waiting(_decode(iter(rows)))
 

@@ -179,10 +179,7 @@ def find_damaged(connection: Connection, limit: int) -> tuple[Damaged, ...]:
         " ORDER BY queue_id, copy LIMIT ?",
         (limit,),
     )
-    return tuple(
-        Damaged(queue_id, copy, class_id, from_us(received_us), reason)
-        for queue_id, copy, class_id, received_us, reason in rows
-    )
+    return tuple(Damaged(queue_id, copy, class_id, from_us(us), why) for queue_id, copy, class_id, us, why in rows)
 
 
 def add_page(
@@ -199,10 +196,8 @@ def add_page(
     window, (where, values) = _find_window(connection, selection, after), selection.where()
     column = {ShapeBy.CLASS: "d.class_id", ShapeBy.RECIPIENT: "d.recipients", ShapeBy.SENDER: "e.document"}[by]
     join = "JOIN entry e USING (queue_id)" if by is ShapeBy.SENDER else ""
-    source, age_s = (
-        f"delivery d {join} WHERE {window.condition} AND {where}",
-        f"({to_us(at)} - d.received_at) / 1000000",
-    )
+    source = f"delivery d {join} WHERE {window.condition} AND {where}"
+    age_s = f"({to_us(at)} - d.received_at) / 1000000"
     texts, ages = fetch_columns(connection, (column, age_s), source, (*window.values, *values))
     ages_s = list(map(float, ages))
     names = texts if by is ShapeBy.CLASS else _find_plain_domains(by, texts)

@@ -17,8 +17,8 @@ from smtp_edge.core.queue.sql.insert import NewRows, add_note
 from smtp_edge.core.queue.sql.rows import (
     CLAIMED,
     DEFERRED,
-    FINAL_STATES,
     GIVEN_BACK,
+    IS_OPEN,
     QUEUED,
     encode_policy,
     encode_recipients,
@@ -27,8 +27,6 @@ from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sql.wait_rows import SET_WAIT, WAIT_NAMES, encode_outcome
 
 log = structlog.get_logger()
-
-_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
 
 def settle(
@@ -127,7 +125,7 @@ def _end_claim(connection: Connection, settlement: Settlement, at: datetime) -> 
 def finish_if_done(connection: Connection, totals: TotalsChanges, queue_id: str, at: datetime) -> None:
     """Delete the mail data of a message if all its deliveries are final. The retention of its history then begins."""
     open_row = connection.execute(
-        f"SELECT 1 FROM delivery WHERE queue_id = ? AND state NOT IN ({_FINAL}) ORDER BY copy DESC LIMIT 1",
+        f"SELECT 1 FROM delivery WHERE queue_id = ? AND {IS_OPEN} ORDER BY copy DESC LIMIT 1",
         (queue_id,),  # deliveries tend to end in order, so the last is most likely open
     ).fetchone()
     row = connection.execute(

@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -48,8 +49,9 @@ from smtp_edge.core.queue.entry import (
     Stored,
 )
 from smtp_edge.core.queue.fair_share import FairShare
+from smtp_edge.core.queue.folder.layout import DirectoryLock
 from smtp_edge.core.queue.selection import FIRST, Damaged, SearchPage, SearchPosition, SelectedPage, Selection
-from smtp_edge.core.queue.sql import changes, maintain, requests
+from smtp_edge.core.queue.sql import changes, maintain, requests, transfer
 from smtp_edge.core.queue.sql import claim as sql_claim
 from smtp_edge.core.queue.sql import read as sql_read
 from smtp_edge.core.queue.sql import search as sql_search
@@ -58,21 +60,13 @@ from smtp_edge.core.queue.sql.claim import Claimant
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.finder import MailFinder
 from smtp_edge.core.queue.sql.group_commit import GroupCommitWriter
+from smtp_edge.core.queue.sql.peer_offers import FILE as OFFERS
 from smtp_edge.core.queue.sql.peer_offers import PeerOffers
 from smtp_edge.core.queue.sql.pick import SearchMarks
 from smtp_edge.core.queue.sql.rows import UNCLAIMED
 from smtp_edge.core.queue.sql.runs import QueueRuns
 from smtp_edge.core.queue.sql.totals import Totals, TotalsChanges
-from smtp_edge.core.queue.sql.transfer import (
-    AddMessages,
-    GiveUp,
-    Message,
-    decode_data,
-    find_adopted,
-    find_received,
-    find_waiting,
-    read_messages,
-)
+from smtp_edge.core.queue.sql.transfer import AddMessages, GiveUp, Message
 from smtp_edge.core.queue.tally import Tally
 from smtp_edge.core.queue.wait import Hold, Stuck
 from smtp_edge.envelope import MailData
@@ -92,17 +86,13 @@ class DatabaseStore:
     """A queue in an SQL database, with spool files below `directory`. Calls may overlap, on one event loop."""
 
     def __init__(
-        self,
-        directory: Path,
-        settings: QueueSettings,
-        *,
-        incarnation: str,
-        clock: Callable[[], datetime],
-        offers: PeerOffers,
+        self, directory: Path, settings: QueueSettings, *, incarnation: str, clock: Callable[[], datetime]
     ) -> None:
         self._directory = directory.absolute()
         self._spool = self._directory / SPOOL
-        self._settings, self._incarnation, self._clock, self._offers = settings, incarnation, clock, offers
+        self._settings, self._incarnation, self._clock = settings, incarnation, clock
+        self._lock, self._offers = DirectoryLock(self._directory), PeerOffers(self._directory / OFFERS)
+        self._reading = ThreadPoolExecutor(1, "queue-reader")
         self._marks = SearchMarks()
         self._totals = Totals()
         self._puts_pending = 0
@@ -139,7 +129,7 @@ class DatabaseStore:
 
     @abstractmethod
     async def close(self) -> None:
-        """Commit pending changes and close the queue. The next `open` releases the remaining claims."""
+        """Commit pending changes and close the queue, if it is open. The next `open` releases the remaining claims."""
 
     @abstractmethod
     async def _ask(self, query: Callable[[Connection], T]) -> T:
@@ -189,13 +179,15 @@ class DatabaseStore:
             writer.submitted.flush()
             await asyncio.to_thread(writer.stop)
 
-    def _open_writer(self) -> GroupCommitWriter:
-        if self._writer is None:
-            raise StoreError("the queue is not open")
-        return self._writer
+    def _release_folder(self) -> None:
+        self._offers.close()
+        self._lock.release()
+        self._reading.shutdown(wait=False)
 
     def _commit(self, change: changes.Change[T]) -> Coroutine[None, None, T]:
-        return self._open_writer().submit(change)
+        if self._writer is None:
+            raise StoreError("the queue is not open")
+        return self._writer.submit(change)
 
     # -- new mail ------------------------------------------------------------------------------------------------------
 
@@ -391,11 +383,7 @@ class DatabaseStore:
 
     def _give_back(self, claims: Sequence[Claim]) -> None:
         """Release claims whose caller was cancelled before it received them."""
-        settlements = [
-            Settlement(claim.delivery.queue_id, claim.delivery.copy, claim.token, DeliveryState.QUEUED)
-            for claim in claims
-        ]
-        self._settle_soon(settlements)
+        self._settle_soon([Settlement(*claim.key, claim.token, DeliveryState.QUEUED) for claim in claims])
 
     def _settle_soon(self, settlements: Sequence[Settlement]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(self._settle_quietly(settlements))
@@ -445,10 +433,7 @@ class DatabaseStore:
         return {}
 
     async def find_elsewhere(self, name: str) -> str:
-        """Return the relay that has a message in the shared database, or an empty string.
-
-        `name` is a queue id or origin.
-        """
+        """Return the relay that has the queue id or origin `name` in the shared database, or an empty string."""
         return ""
 
     # -- other changes -------------------------------------------------------------------------------------------------
@@ -499,29 +484,29 @@ class DatabaseStore:
 
     async def read_messages(self, after: str, limit: int) -> list[Message]:
         """Read complete undelivered messages after a queue id, in the order of their ids."""
-        return await self._ask(lambda connection: read_messages(connection, after, limit, self._find_file))
+        return await self._ask(lambda connection: transfer.read_messages(connection, after, limit, self._find_file))
 
     async def add_message(self, message: Message, note: HistoryNote) -> bool:
         """Adopt a message of an export file. Return False if this queue has it already."""
-        return bool(await self.adopt([(message, decode_data(message))], note))
+        return bool(await self.adopt([(message, transfer.decode_data(message))], note))
 
     async def find_received(self, transfers: Mapping[str, int]) -> dict[str, str]:
         """Look up which of the given relay-to-relay transfers this relay has accepted, and return their queue ids.
 
         `transfers` is a result of `transfer.list_transfers`.
         """
-        return await self._ask(lambda connection: find_received(connection, transfers))
+        return await self._ask(lambda connection: transfer.find_received(connection, transfers))
 
     async def find_waiting(self, queue_ids: Sequence[str]) -> set[str]:
         """Return those of the given messages that have not ended."""
-        return await self._ask(lambda connection: find_waiting(connection, queue_ids))
+        return await self._ask(lambda connection: transfer.find_waiting(connection, queue_ids))
 
     async def find_adopted(self, adoptions: Mapping[str, int]) -> dict[str, int]:
         """Return those of the given messages that this relay has already taken over, even if they have ended since.
 
         `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
         """
-        return await self._ask(lambda connection: find_adopted(connection, adoptions))
+        return await self._ask(lambda connection: transfer.find_adopted(connection, adoptions))
 
     async def adopt(
         self,
@@ -598,9 +583,8 @@ class DatabaseStore:
 
     async def list(self, *, states: Sequence[DeliveryState] = (), class_id: str = "", limit: int = 100) -> list[Claim]:
         """Return deliveries for display, by default all that are not final. Their mail data has only its size."""
-        return await self._ask(
-            lambda connection: sql_read.list_deliveries(connection, states, class_id, limit, self._find_file)
-        )
+        selection = Selection(states=tuple(states), class_ids=(class_id,) if class_id else ())
+        return [replace(claim, token=0) for claim in (await self.find(selection, limit)).found]
 
     async def find(
         self, selection: Selection, limit: int, *, after: SearchPosition = FIRST, with_data: bool = False
@@ -635,13 +619,11 @@ class DatabaseStore:
 
     async def shape(self, by: ShapeBy, states: Sequence[DeliveryState], at: datetime) -> AgeHistogram:
         """Count deliveries by age and by domain or class, in pages, so that other queries can run in between."""
-        shape, after = AgeHistogram(), FIRST
-        while True:
-            page = partial(sql_search.add_page, shape=shape, by=by, states=states, at=at, after=after)
-            found = await self._ask(page)
-            if found is None:
-                return shape
-            after = found
+        shape = AgeHistogram()
+        after: SearchPosition | None = FIRST
+        while after is not None:
+            after = await self._ask(partial(sql_search.add_page, shape=shape, by=by, states=states, at=at, after=after))
+        return shape
 
     async def _write_history(self) -> None:
         if self._cut is not None:

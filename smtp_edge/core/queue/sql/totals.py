@@ -159,7 +159,7 @@ class Totals:
         """
         if self._early is None:
             return
-        early, self._early = self._early or [], None
+        early, self._early = self._early, None
         self.apply([base, *early])
 
     def apply(self, changes: Iterable[TotalsChanges]) -> None:
@@ -186,18 +186,14 @@ class Totals:
 
     def note_passing(self, class_id: str, count: int) -> None:
         """Count messages that are attempted without being stored, since the router needs to know them."""
-        left = self._moving.get(class_id, 0) + count
-        if left:
+        if left := self._moving.get(class_id, 0) + count:
             self._moving[class_id] = left
         else:
             del self._moving[class_id]
 
     @property
     def queued(self) -> int:
-        """The number of queued deliveries.
-
-        It is 1 until the rows are counted, so that the dispatcher looks for mail.
-        """
+        """The number of queued deliveries, or 1 until the rows are counted, so that the dispatcher looks for mail."""
         return self._states[DeliveryState.QUEUED.value] if self._early is None else 1
 
     def backlogs(self) -> dict[str, int]:

@@ -8,7 +8,7 @@ rule that decides which of two queues may give a message up.
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, TypeAlias
 
@@ -20,13 +20,14 @@ from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.custody import read_custody, set_adoptions
 from smtp_edge.core.queue.sql.insert import (
     ENTRY_COLUMNS,
+    INSERT_NOTE,
     NOTE_COLUMNS,
+    NewRows,
     accept_key,
     add_note,
     build_note_row,
     find_transfers,
     insert_all,
-    insert_into,
     release_older_keys,
 )
 from smtp_edge.core.queue.sql.maintain import forget
@@ -36,12 +37,14 @@ from smtp_edge.core.queue.sql.rows import (
     DELIVERY_DEFAULTS,
     DELIVERY_NAMES,
     FINAL_STATES,
+    IS_OPEN,
     QUEUED,
     CorruptRow,
     FindFile,
     Row,
     decode_recipients,
     encode_body,
+    select_among,
     split_rows,
 )
 from smtp_edge.core.queue.sql.settle import finish_if_done
@@ -50,7 +53,7 @@ from smtp_edge.core.queue.sql.wait_rows import SET_WAIT, encode_ending, upgrade_
 from smtp_edge.envelope import MailData
 
 Message: TypeAlias = "dict[str, Any]"
-_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+_DOCUMENTS = "SELECT queue_id, document FROM entry WHERE queue_id"
 
 
 def read_messages(connection: Connection, after: str, limit: int, find_file: FindFile) -> list[Message]:
@@ -123,8 +126,7 @@ class AddMessages(Change[frozenset[str]]):
         in_use = set(find_transfers(connection, list(documents)))
         transfers = {key: count for message, _ in new for key, count in list_transfers(message).items()}
         elsewhere = {**find_received(connection, transfers), **self.received}
-        entries, bodies, deliveries, notes = list[Row](), list[Row](), list[Row](), list[Row]()
-        over = list[str]()
+        rows, notes, over = NewRows(), list[Row](), list[str]()
         for message, data in new:
             entry = dict(message["entry"])
             queue_id, key = entry["queue_id"], entry["accept_key"]
@@ -132,8 +134,8 @@ class AddMessages(Change[frozenset[str]]):
             in_use.add(key)
             entry["spool"] = data.path.name if data.path is not None else None
             entry["document"] = set_adoptions(entry["document"], count_adoptions(message) + 1)
-            entries.append([entry[name] for name in ENTRY_COLUMNS.split(", ")])
-            bodies.append((queue_id, *encode_body(data)))
+            rows.entries.append([entry[name] for name in ENTRY_COLUMNS.split(", ")])
+            rows.bodies.append((queue_id, *encode_body(data)))
             totals.add_entry(data)
             notes += [[note[name] for name in NOTE_COLUMNS.split(", ")] for note in message["note"]]
             notes.append(build_note_row(queue_id, self.note))
@@ -144,12 +146,10 @@ class AddMessages(Change[frozenset[str]]):
                     text = f"was received before as {there}"
                     notes.append(build_note_row(queue_id, HistoryNote(self.note.at, "relayed", detail=text)))
                     over.append(queue_id)
-                deliveries.append([delivery[name] for name in DELIVERY_NAMES.split(", ")])
+                rows.deliveries.append([delivery[name] for name in DELIVERY_NAMES.split(", ")])
                 totals.add(delivery["class_id"], delivery["received_at"], "", delivery["state"])
-        insert_all(connection, insert_into("entry", ENTRY_COLUMNS), entries)
-        insert_all(connection, "INSERT INTO body VALUES (?, ?, ?)", bodies)
-        insert_all(connection, insert_into("delivery", DELIVERY_NAMES), deliveries)
-        insert_all(connection, insert_into("note", NOTE_COLUMNS), notes)
+        rows.insert(connection)
+        insert_all(connection, INSERT_NOTE, notes)
         stored = [message["entry"]["queue_id"] for message, _ in new]
         upgrade_messages(connection, stored)
         for queue_id in over:
@@ -162,7 +162,7 @@ class AddMessages(Change[frozenset[str]]):
         A waiting entry is kept and updated. A finished entry is deleted if the new message supersedes it.
         """
         ids = [message["entry"]["queue_id"] for message, _ in self.messages]
-        documents = dict(_select(connection, "queue_id, document FROM entry", ids))
+        documents = dict(select_among(connection, _DOCUMENTS, ids))
         waiting = find_waiting(connection, ids)
         new = []
         for queue_id, (message, data) in zip(ids, self.messages, strict=True):
@@ -180,15 +180,9 @@ class AddMessages(Change[frozenset[str]]):
         return new
 
 
-def _select(connection: Connection, columns_from_table: str, queue_ids: Sequence[str]) -> Iterator[Any]:
-    for some in split_rows(queue_ids):
-        marks = ", ".join("?" * len(some))
-        yield from connection.execute(f"SELECT {columns_from_table} WHERE queue_id IN ({marks})", some).fetchall()
-
-
 def find_waiting(connection: Connection, queue_ids: Sequence[str]) -> set[str]:
     """Return those of the given messages that have not ended. In PostgreSQL they may wait at any relay."""
-    return {row[0] for row in _select(connection, "queue_id FROM body", queue_ids)}
+    return {row[0] for row in select_among(connection, "SELECT queue_id FROM body WHERE queue_id", queue_ids)}
 
 
 def _give_back(delivery: Mapping[str, Any]) -> dict[str, Any]:
@@ -238,7 +232,7 @@ def find_adopted(connection: Connection, adoptions: Mapping[str, int]) -> dict[s
 
     `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
     """
-    rows = _select(connection, "queue_id, document FROM entry", list(adoptions))
+    rows = select_among(connection, _DOCUMENTS, list(adoptions))
     return {key: adoptions[key] for key, document in rows if read_custody(document).adoptions >= adoptions[key]}
 
 
@@ -256,14 +250,14 @@ class GiveUp(Change[frozenset[str]]):
     reason: WaitReason = WaitReason.TAKEN_OVER
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> frozenset[str]:
-        rows = _select(connection, "queue_id, document, finished_at FROM entry", list(self.adoptions))
+        query = "SELECT queue_id, document, finished_at FROM entry WHERE queue_id"
         outranked = [
             queue_id
-            for queue_id, document, finished_us in rows
+            for queue_id, document, finished_us in select_among(connection, query, list(self.adoptions))
             if finished_us is None and read_custody(document).adoptions < self.adoptions[queue_id]
         ]
         for queue_id in outranked:
-            condition = f"queue_id = ? AND state NOT IN ({_FINAL})"
+            condition = f"queue_id = ? AND {IS_OPEN}"
             for class_id, received_us, state in connection.execute(
                 f"SELECT class_id, received_at, state FROM delivery WHERE {condition}", (queue_id,)
             ).fetchall():

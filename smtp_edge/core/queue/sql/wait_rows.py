@@ -42,7 +42,7 @@ from smtp_edge.core.queue.sql.rows import (
     clean_text,
     decode_recipients,
     from_us,
-    split_rows,
+    select_among,
     to_json,
 )
 from smtp_edge.core.queue.wait import BY_OPERATOR, NO_WAIT, Hold, Holder, Wait
@@ -161,9 +161,7 @@ def upgrade_queue(connection: Connection) -> None:
 
 def upgrade_messages(connection: Connection, queue_ids: Sequence[str]) -> None:
     """Fill in the columns of messages that have come from another queue, which may be that of an earlier release."""
-    for some in split_rows(queue_ids):
-        query = f"SELECT {DELIVERY_NAMES} FROM delivery WHERE queue_id IN ({', '.join('?' * len(some))})"
-        _upgrade(connection, connection.execute(query, some))
+    _upgrade(connection, select_among(connection, f"SELECT {DELIVERY_NAMES} FROM delivery WHERE queue_id", queue_ids))
 
 
 def _upgrade(connection: Connection, rows: Iterable[Row]) -> None:

@@ -44,10 +44,10 @@ def read_rows(connection: sqlite3.Connection, table: str, columns: str) -> Itera
         piece = pieces.popleft()
         if piece.high - piece.low == 1:
             yield from _read(connection, f"{select} WHERE rowid = ?", (piece.high,))
-        elif not (yield from piece.ascend(connection, select)):
+        elif not (yield from piece.read(connection, select, "ASC")):
             if piece.high == ENDLESS:
                 piece.high = piece.low + BEYOND
-            if not (yield from piece.descend(connection, select)):
+            if not (yield from piece.read(connection, select, "DESC")):
                 pieces += piece.halve()
 
 
@@ -58,21 +58,14 @@ class _Piece:
     low: int
     high: int
 
-    def ascend(self, connection: sqlite3.Connection, select: str) -> Generator[Row, None, bool]:
-        """Yield rows from the low end upwards. Return False if damage stops the reading."""
+    def read(self, connection: sqlite3.Connection, select: str, order: str) -> Generator[Row, None, bool]:
+        """Yield rows from one end, in the `order` ASC or DESC. Return False if damage stops the reading."""
         try:
-            for row in connection.execute(f"{select} WHERE {WITHIN} ORDER BY rowid", (self.low, self.high)):
-                self.low = row[0]
-                yield row
-        except sqlite3.Error:
-            return False
-        return True
-
-    def descend(self, connection: sqlite3.Connection, select: str) -> Generator[Row, None, bool]:
-        """Yield rows from the high end downwards. Return False if damage stops the reading."""
-        try:
-            for row in connection.execute(f"{select} WHERE {WITHIN} ORDER BY rowid DESC", (self.low, self.high)):
-                self.high = row[0] - 1
+            for row in connection.execute(f"{select} WHERE {WITHIN} ORDER BY rowid {order}", (self.low, self.high)):
+                if order == "ASC":
+                    self.low = row[0]
+                else:
+                    self.high = row[0] - 1
                 yield row
         except sqlite3.Error:
             return False

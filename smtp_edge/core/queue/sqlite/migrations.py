@@ -1,28 +1,17 @@
-"""Upgrades the tables of an earlier release: one step for each schema version, all in one transaction.
+"""Creates the tables of sql/rows.py, or completes those of an earlier release, in one transaction.
 
-A released step never changes. The current tables are in sql/rows.py, and a test compares an upgraded old database with
-a new one. A release refuses a database with a higher version than its own. Changes that earlier releases can ignore
-are therefore made without a new version (`ADDITIONS`, `FINDING_TABLES`).
+A release refuses a database with a higher schema version than its own. All changes so far are ones that earlier
+releases can ignore, and were therefore made without a new version (`ADDITIONS`, `FINDING_TABLES`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from sqlite3 import Connection
 
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.sql.finding.tables import FINDING_TABLES
 from smtp_edge.core.queue.sql.rows import ADDITIONS, SCHEMA, SCHEMA_VERSION
 from smtp_edge.core.queue.sql.wait_rows import upgrade_queue
-
-STEPS: Mapping[int, str] = {
-    1: """
-DROP INDEX delivery_queued;
-CREATE INDEX delivery_class_queued ON delivery (class_id, received_at) WHERE state = 'queued';
-CREATE INDEX entry_spool ON entry (spool) WHERE spool IS NOT NULL;
-""",
-}
-"""For each schema version, the statements that upgrade it to the next version."""
 
 
 def migrate(connection: Connection, place: str) -> int:
@@ -35,8 +24,6 @@ def migrate(connection: Connection, place: str) -> int:
         known = f"schema {found}, this one knows {SCHEMA_VERSION}"
         way_out = "run that release, or set another node.data_dir"
         raise StoreError(f"{place} was written by a newer release ({known}): {way_out}")
-    for schema in range(found, SCHEMA_VERSION) if found else ():
-        _run(connection, STEPS[schema])
     if not found:
         _run(connection, SCHEMA)
     for column, statements in ADDITIONS.items():

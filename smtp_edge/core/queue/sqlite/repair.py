@@ -26,6 +26,7 @@ from smtp_edge.base.storage.spool import INCOMING, SPOOL, create_directories, sy
 from smtp_edge.core.queue.folder.layout import DAMAGED, DATABASE, LOCK, PARTS, READY, DirectoryLock, find_ready
 from smtp_edge.core.queue.folder.remote import find_remote
 from smtp_edge.core.queue.folder.wal_check import count_lost_commits
+from smtp_edge.core.queue.sql.read import find_spooled
 from smtp_edge.core.queue.sql.rows import PAGE_BYTES, SCHEMA_VERSION
 from smtp_edge.core.queue.sqlite.salvage import Salvage, SalvageReport
 from smtp_edge.envelope import Recipient
@@ -181,7 +182,7 @@ def _finish(directory: Path, folder: Path, ready: Path) -> int:
 def _find_strays(directory: Path, database: Path) -> list[Path]:
     """Return the spool files that no entry names. A start would remove them, but their entries may have been lost."""
     with contextlib.closing(sqlite3.connect(database)) as connection:
-        named = {row[0] for row in connection.execute("SELECT spool FROM entry WHERE spool IS NOT NULL")}
+        named = find_spooled(connection)
     return sorted(file for file in (directory / SPOOL).iterdir() if file.is_file() and file.name not in named)
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from smtp_edge.core.queue.sql.group_commit import Job
 from smtp_edge.core.queue.sql.insert import INSERT_NOTE, NewRows, insert_all
-from smtp_edge.core.queue.sql.rows import CLAIMED, FINAL_STATES, Row, to_json
+from smtp_edge.core.queue.sql.rows import CLAIMED, IS_OPEN, Row, to_json
 from smtp_edge.core.queue.sql.sets import END_COLUMNS, SET_END, Done, EndSet, add_puts
 
 VERSION_MIN = (3, 38)
@@ -27,7 +27,6 @@ _IS_CURRENT = f"""d.queue_id = s.queue_id AND d.copy = s.copy
  AND d.token = s.token AND d.claimed_by = ? AND +d.state = '{CLAIMED}'"""
 """An SQL condition for a claim that is still current. The unary plus makes SQLite use the primary key."""
 _LISTED = "IN (SELECT value FROM json_each(?))"
-_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
 _FIND_CURRENT = f"""SELECT json_group_array(json_array(d.queue_id, d.copy, d.class_id, d.received_at))
  FROM {_ENDS} CROSS JOIN delivery d WHERE {_IS_CURRENT}"""
@@ -35,7 +34,7 @@ _SETTLE = f"""UPDATE delivery AS d SET {SET_END}
  FROM {_ENDS} WHERE {_IS_CURRENT}"""
 _FIND_FINISHED = f"""SELECT json_group_array(json_array(queue_id, size_bytes, spool)) FROM entry e
  WHERE queue_id {_LISTED} AND finished_at IS NULL AND (SELECT 1 FROM delivery
-  WHERE queue_id = e.queue_id AND state NOT IN ({_FINAL}) ORDER BY copy DESC LIMIT 1) IS NULL"""
+  WHERE queue_id = e.queue_id AND {IS_OPEN} ORDER BY copy DESC LIMIT 1) IS NULL"""
 
 
 def apply_sets(connection: sqlite3.Connection, batch: Sequence[Job[Any]]) -> Done:

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import sqlite3
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from pathlib import Path
 from typing import TypeVar
@@ -30,15 +29,13 @@ from smtp_edge.base.storage.spool import (
     try_disk,
 )
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.core.queue.folder.layout import DATABASE, DirectoryLock, demand_fresh, demand_no_repair, demand_whole_log
+from smtp_edge.core.queue.folder.layout import DATABASE, demand_fresh, demand_no_repair, demand_whole_log
 from smtp_edge.core.queue.folder.remote import FILE as REMOTE
 from smtp_edge.core.queue.folder.remote import RemoteQueue, find_remote, forget_remote
 from smtp_edge.core.queue.sql import claim as sql_claim
 from smtp_edge.core.queue.sql import read as sql_read
 from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.peer_offers import FILE as OFFERS
-from smtp_edge.core.queue.sql.peer_offers import PeerOffers
-from smtp_edge.core.queue.sql.rows import PAGE_BYTES, SCHEMA_VERSION, CorruptRow
+from smtp_edge.core.queue.sql.rows import PAGE_BYTES, CorruptRow
 from smtp_edge.core.queue.sql.runs import QueueRuns
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import TotalsChanges
@@ -70,14 +67,11 @@ class SQLiteStore(DatabaseStore):
         count_remote: Callable[[RemoteQueue], int] = lambda _: 1,
     ) -> None:
         """Create the store. `count_remote` counts the mail in a database that this directory has used before."""
+        super().__init__(directory, settings, incarnation=incarnation, clock=clock)
         self._count_remote = count_remote
-        offers = PeerOffers(directory.absolute() / OFFERS)
-        super().__init__(directory, settings, incarnation=incarnation, clock=clock, offers=offers)
-        self._lock = DirectoryLock(self._directory)
         self._reserve = DiskReserve(self._directory)
         self._checkpoint_lock = CheckpointLock()
         self._reader: sqlite3.Connection | None = None
-        self._reading = ThreadPoolExecutor(1, "queue-reader")
         self.runs = QueueRuns(self._ask, self._commit)
 
     # -- opening and closing -------------------------------------------------------------------------------------------
@@ -117,13 +111,10 @@ class SQLiteStore(DatabaseStore):
         )
 
     async def close(self) -> None:
-        """Commit pending changes and close the queue. A second call does nothing."""
         await self._stop()
         if self._reader is not None:
             await self._read(self._close_reader)
-        self._offers.close()
-        self._lock.release()
-        self._reading.shutdown(wait=False)
+        self._release_folder()
 
     def _open(self) -> tuple[sqlite3.Connection, sqlite3.Connection]:
         """Lock and recover the queue. Return the writer's connection, and one with a snapshot for counting.
@@ -167,14 +158,11 @@ class SQLiteStore(DatabaseStore):
         self._reader = connection = self._connect()
         WriteAheadLog(connection, CheckpointLock()).empty()
         connection.execute("BEGIN IMMEDIATE")
-        schema = migrate(connection, str(self._directory / DATABASE))
-        if not schema:
+        if not migrate(connection, str(self._directory / DATABASE)):
             demand_fresh(self._directory)
         voided = sql_claim.void_claims(connection, self._clock(), self._offers.read())
         connection.execute("COMMIT")
         self._offers.restart()
-        if schema not in (0, SCHEMA_VERSION):
-            log.warning("queue.migrated", schema_before=schema, schema=SCHEMA_VERSION)
         orphans = remove_orphans(self._directory, sql_read.find_spooled(connection))
         sync_directory(self._directory)
         sync_directory(self._directory.parent)

@@ -72,12 +72,8 @@ def list_candidates(connection: Connection, query: Query, span: Span, checked_to
 
     Blocks that end at or before the id `checked_to` are known to lack no entry, so their entries are not counted.
     """
-    blocks = fetch(
-        connection,
-        "first_id, end_id",
-        "search_index WHERE first_id < ? ORDER BY first_id DESC LIMIT ?",
-        (span.end_id, STEP_BLOCKS),
-    )
+    newest = "search_index WHERE first_id < ? ORDER BY first_id DESC LIMIT ?"
+    blocks = fetch(connection, "first_id, end_id", newest, (span.end_id, STEP_BLOCKS))
     reached = max(span.first_id, blocks[0][0]) if len(blocks) == STEP_BLOCKS else span.first_id
     blocks = [block for block in blocks if block[1] > reached]
     if not blocks:

@@ -60,9 +60,8 @@ def scan(connection: Connection, query: Query, span: Span, limit: int) -> tuple[
         rows = [row for row in rows if row[0] in possible]
     if query.attempt is not None:
         test, values = build_attempt_test(query.attempt)
-        tried = {
-            row[0] for row in fetch(connection, "queue_id", f"note n WHERE {IN_SPAN} AND {test}", (*read, *values))
-        }
+        source = f"note n WHERE {IN_SPAN} AND {test}"
+        tried = {row[0] for row in fetch(connection, "queue_id", source, (*read, *values))}
         rows = [row for row in rows if row[0] in tried]
     replies = defaultdict[str, tuple[str, ...]](tuple)
     if query.reads_replies:

@@ -56,11 +56,3 @@ def test_a_disk_that_refuses_costs_the_note_only(tmp_path: Path) -> None:
     offers.withdraw(ONE)
     offers.close()
     offers.close()
-
-
-def test_in_memory_it_outlives_what_a_simulation_calls_a_process() -> None:
-    offers = PeerOffers()
-    offers.note(ONE, PEER)
-    assert offers.read() == {ONE: PEER}
-    offers.restart()
-    assert offers.read() == {}

@@ -14,14 +14,14 @@ from smtp_edge.core.queue.sqlite import migrations
 from tests.unit.smtp_edge.core.queue.builders import AT, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store
 
-OLD = {1: Path(__file__).with_name("schema_1.sql")}
-"""Dumps of queues that earlier releases wrote: a queued, a deferred, a held, a claimed and a finished message."""
+OLD = Path(__file__).with_name("first_release.sql")
+"""A dump in the tables of the first release: a queued, a deferred, a held, a claimed and a finished message."""
 
 
-def make_old(folder: Path, schema: int) -> Path:
+def make_old(folder: Path) -> Path:
     folder.mkdir()
     with sqlite3.connect(folder / "queue.db") as connection:
-        connection.executescript(OLD[schema].read_text("utf-8"))
+        connection.executescript(OLD.read_text("utf-8"))
     connection.close()
     return folder
 
@@ -31,13 +31,8 @@ def tables_of(connection: sqlite3.Connection) -> set[tuple[str, str, str]]:
     return {(kind, name, " ".join(sql.split())) for kind, name, sql in rows}
 
 
-def test_every_schema_has_a_step_and_a_dump() -> None:
-    assert list(migrations.STEPS) == list(OLD) == list(range(1, SCHEMA_VERSION))
-
-
-@pytest.mark.parametrize("schema", OLD)
-async def test_an_old_queue_is_brought_up_to_date_with_all_its_mail(tmp_path: Path, schema: int) -> None:
-    store = build_store(make_old(tmp_path / "queue", schema))
+async def test_an_old_queue_is_brought_up_to_date_with_all_its_mail(tmp_path: Path) -> None:
+    store = build_store(make_old(tmp_path / "queue"))
     await store.open()
     summary = await store.summary()
     assert {item.class_id: (item.count, item.deferred) for item in summary.classes} == {"one": (2, 0), "two": (1, 1)}
@@ -55,8 +50,8 @@ async def test_an_old_queue_is_brought_up_to_date_with_all_its_mail(tmp_path: Pa
 
 
 async def test_a_step_that_fails_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    queue = make_old(tmp_path / "queue", 1)
-    monkeypatch.setattr(migrations, "STEPS", {1: "DROP INDEX delivery_queued; DROP INDEX there_is_none"})
+    queue = make_old(tmp_path / "queue")
+    monkeypatch.setattr(migrations, "ADDITIONS", {"lane": "DROP TABLE body; DROP INDEX there_is_none"})
     with pytest.raises(StoreError, match="there_is_none"):
         await build_store(queue).open()
     monkeypatch.undo()

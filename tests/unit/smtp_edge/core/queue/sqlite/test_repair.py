@@ -327,7 +327,7 @@ async def test_who_may_have_what_was_under_way_is_known_behind_a_repair(queue: P
 
 
 async def test_a_damaged_queue_of_an_earlier_release_comes_out_as_one_of_this(queue: Path) -> None:
-    make_old(queue, 1)
+    make_old(queue)
     report = save(queue, force=True)
     assert (report.clean, report.kept, report.history) == (True, 4, 1)
     assert sorted((await read(queue)).values()) == ["deferred", "held", "queued", "queued", "relayed"]

@@ -36,10 +36,11 @@ INSERT INTO "note" VALUES('0tEnlZ5oSs1p2iCt',1772366400000000,'relayed','host:a'
 CREATE UNIQUE INDEX entry_accept_key ON entry (accept_key) WHERE accept_key IS NOT NULL;
 CREATE INDEX entry_origin ON entry (origin);
 CREATE INDEX entry_finished ON entry (finished_at) WHERE finished_at IS NOT NULL;
-CREATE INDEX delivery_queued ON delivery (queue_id) WHERE state = 'queued';
+CREATE INDEX delivery_class_queued ON delivery (class_id, received_at) WHERE state = 'queued';
+CREATE INDEX entry_spool ON entry (spool) WHERE spool IS NOT NULL;
 CREATE INDEX delivery_due ON delivery (due_at) WHERE state = 'deferred';
 CREATE INDEX delivery_class_due ON delivery (class_id, due_at) WHERE state = 'deferred';
 CREATE INDEX delivery_claimed ON delivery (queue_id) WHERE state = 'claimed';
 CREATE INDEX note_queue_id ON note (queue_id);
 COMMIT;
-PRAGMA user_version = 1;
+PRAGMA user_version = 2;
