@@ -84,7 +84,7 @@ class PostgresStore(DatabaseStore, FileOwner):
         self._sessions = Sessions(
             self._servers, self._stamps, self._offers, name=name, incarnation=incarnation, clock=clock
         )
-        self._watch = DatabaseWatch(self._servers, self._stamps, self.on_ownership)
+        self._watch = DatabaseWatch(self._servers, self._stamps, self.on_ownership, self._directory)
         self._watching: list[asyncio.Task[None]] = []
         self.configure(settings)
         self._lease = PostgresLease(
@@ -180,6 +180,8 @@ class PostgresStore(DatabaseStore, FileOwner):
                 before = find_remote(self._directory)
                 if before is None or before.name != self._name:
                     self._stamps.confirm(0)
+                if before == place:
+                    self._watch.recall_standbys()
                 first = self._wait_for_lock(predecessor, is_new_place=before != place)
                 undo.callback(first[0].close)
                 self._offers.restart()

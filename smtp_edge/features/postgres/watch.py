@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import psycopg
 import structlog
 
+from gossip.durable_file import replace_file
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.ownership import OwnershipObserver
@@ -58,13 +61,19 @@ class State(NamedTuple):
 class DatabaseWatch:
     """Three loops that run while the queue is open. They are apart because a query hangs if the primary does."""
 
-    def __init__(self, servers: Servers, stamps: Stamps, observer: OwnershipObserver) -> None:
-        self._servers, self._stamps, self._observer = servers, stamps, observer
+    def __init__(self, servers: Servers, stamps: Stamps, observer: OwnershipObserver, directory: Path) -> None:
+        self._servers, self._stamps, self._observer, self._path = servers, stamps, observer, directory / "standbys"
         self._best: State | None = None
+        self._has_looked = False
+
+    def recall_standbys(self) -> None:
+        """Expect the standbys that an earlier process has seen. Blocks."""
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            self._best = msgspec.json.decode(self._path.read_bytes(), type=State)
 
     def forget_standbys(self) -> None:
         """Take the present standbys for the intended ones."""
-        self._best = None
+        self._best, self._has_looked = None, False
 
     async def watch_primary(
         self, ask: Callable[[Callable[[Connection], State]], Awaitable[State]], writer: PostgresWriter
@@ -77,16 +86,20 @@ class DatabaseWatch:
                 writer.waits_for = ""
             else:
                 writer.waits_for = state.describe_wait()
-                self._compare(state)
+                await self._compare(state)
             await asyncio.sleep(LOOK_S)
 
-    def _compare(self, state: State) -> None:
-        if self._best is None and not state.synchronous_names:
+    async def _compare(self, state: State) -> None:
+        if not self._has_looked and not state.synchronous_names:
             text = "the database has no synchronous standby: if its machine is lost, so is the mail in the queue"
             log.warning("queue.no_standby", reason=text)
-        best = self._best or state
-        self._best = State(best.synchronous_names or state.synchronous_names, max(best.standbys, state.standbys))
-        self._observer.show(Cause.STANDBY_GONE, "the queue's database", state.describe_decline(self._best))
+        before, self._has_looked = self._best or state, True
+        best = State(before.synchronous_names or state.synchronous_names, max(before.standbys, state.standbys))
+        if best != self._best:
+            self._best = best
+            with contextlib.suppress(OSError):  # then only this process knows of them
+                await asyncio.to_thread(replace_file, self._path, msgspec.json.encode(best), mode=0o644)
+        self._observer.show(Cause.STANDBY_GONE, "the queue's database", state.describe_decline(best))
 
     async def watch_others(self) -> None:
         """Leave a primary that another server has replaced, and keep the finding about lost commits up to date."""

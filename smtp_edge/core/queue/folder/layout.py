@@ -7,7 +7,7 @@
     reserve                 disk space for settlements on a full disk (sqlite/writer.py)
     database                names the PostgreSQL database that has the mail instead (remote.py)
     confirmed, timeline,    what that database must have, and what it has lost (features/postgres)
-      lost-commits
+      lost-commits, standbys
     damaged-TIME/           old files after a repair; never read again (repair.py)
     damaged-TIME.ready      the database built by a repair, until it replaces the old one
 

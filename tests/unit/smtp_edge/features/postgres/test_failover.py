@@ -253,6 +253,25 @@ def test_two_losses_are_shown_as_one_span_for_a_day(tmp_path: Path) -> None:
 
 
 @real
+async def test_a_missing_standby_is_reported_after_a_restart_until_a_reload(relay: Relay) -> None:
+    with postgresql() as primary, postgresql(primary) as standby:
+        url = f"postgresql://mesh@127.0.0.1:{primary.port}/postgres"
+        await until(lambda: bool(primary.query("SELECT pid FROM pg_stat_replication")))
+        await relay.start(primary, url)
+        await until(lambda: Cause.STANDBY_GONE in relay.node.findings)
+        await relay.stop()
+        standby.kill()
+        await until(lambda: not primary.query("SELECT pid FROM pg_stat_replication"))
+        for is_reported in (True, False):
+            store = await relay.start(primary, url)
+            await until(lambda: Cause.STANDBY_GONE in relay.node.findings)
+            assert ("0 of 1 are connected" in relay.node.findings[Cause.STANDBY_GONE]) is is_reported
+            store.configure(store._settings)
+            await until(lambda: not relay.node.findings[Cause.STANDBY_GONE])
+        await relay.stop()
+
+
+@real
 async def test_a_relay_leaves_a_former_primary_and_never_goes_back(relay: Relay, tmp_path: Path) -> None:
     with postgresql() as old, postgresql(old) as new:
         url = f"postgresql://mesh@127.0.0.1:{old.port},127.0.0.1:{new.port}/postgres"
