@@ -203,7 +203,7 @@ class EventWebhook(Webhook):
         self._client, self._connections = client, asyncio.Semaphore(connections_max)
         self._accepted_count = 0
         self._failed: dict[str, int] = {}
-        """For the ids of recent events that got 500, the `_accepted_count` when that first happened."""
+        """For the ids of recent events that got 500 or no answer, the `_accepted_count` when that first happened."""
 
     async def deliver(self, delivery: Delivery) -> Sequence[Reply]:
         """Post the event of each recipient. Raises MailDataLost."""
@@ -223,6 +223,8 @@ class EventWebhook(Webhook):
                 return GONE
             key = event.split(b'"', 4)[3].decode()  # `id` is the first member
             answer = await self._ask(queue_id, key, "application/json", event)
+        if answer is UNANSWERED and self._fails_alone(key):
+            return Reply(451, "the endpoint does not answer this event", "4.2.0")
         if isinstance(answer, Reply):
             return answer
         if answer.status == 410:
@@ -238,7 +240,7 @@ class EventWebhook(Webhook):
         return Reply(451, f"the endpoint answered {answer.status}", "4.2.0" if is_own else "4.3.2")
 
     def _fails_alone(self, key: str) -> bool:
-        """Record that an event got 500. Return True if it did so before, and others have been accepted since."""
+        """Record that an event has failed. Return True if it did so before, and others have been accepted since."""
         first = self._failed[key] = self._failed.pop(key, self._accepted_count)
         if len(self._failed) > FAILED_COUNT_MAX:
             del self._failed[next(iter(self._failed))]

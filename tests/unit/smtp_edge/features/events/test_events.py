@@ -10,6 +10,7 @@ import pytest
 
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime.outside_server import ServerOut
 from smtp_edge.config.sections.events import CLIENT, EventSettings
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueuedDelivery, QueueEntry, RecipientFate, Settlement
 from smtp_edge.core.queue.wait import Wait
@@ -142,6 +143,18 @@ async def test_mail_to_the_address_of_events_is_not_posted() -> None:
     endpoint = SimpleNamespace(status=200, events=[])
     replies = await ModelledWebhook(endpoint, 1).deliver(make_delivery(0, 1, client="192.0.2.1"))
     assert ([reply.code for reply in replies], endpoint.events) == ([550, 550], [])
+
+
+async def test_an_event_that_is_never_answered_is_blamed_once_others_are_accepted() -> None:
+    class Endpoint(ModelledWebhook):
+        async def _post(self, key, content_type, body):
+            if key == "1":
+                raise ServerOut("no answer in time")
+            return WebhookAnswer(204)
+
+    sink = Endpoint(None, 1)
+    statuses = [(await sink.deliver(make_delivery(number)))[0].status for number in (1, 1, 2, 1)]
+    assert statuses == ["4.4.1", "4.4.1", "2.0.0", "4.2.0"]
 
 
 async def test_events_share_the_connections_and_one_that_fails_or_hangs_stops_no_other() -> None:
