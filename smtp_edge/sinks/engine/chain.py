@@ -19,6 +19,7 @@ import structlog
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.outside_server import OutsideServer, find_server
 from smtp_edge.base.runtime.watched_files import Watched
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.tables.table import BadEntry
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.envelope import Client, Recipient
@@ -229,6 +230,9 @@ class Binding:
                     f"sink {self.name} found a loop or another mistake in a table (see the log)"
                 ) from error
             raise SinkOutage(f"sink {self.name} got no answer from a server or table (see the log)") from error
+        except StoreError as error:  # a traceback would suggest a bug in the sink
+            log.error("sink.failed", sink=self.name, event_name=event, reason=str(error))
+            raise SinkFailure(f"sink {self.name} failed (see the log)") from error
         except TimeoutError:
             log.error("sink.timeout", sink=self.name, event_name=event)
             raise SinkTimeout(f"sink {self.name} gave no answer in time") from None

@@ -221,8 +221,10 @@ async def test_a_full_disk_is_not_the_sinks_failure(tmp_path: Path) -> None:
     sink = replaces(b"x" * 2 * MEMORY_BYTES_MAX)
     one = SessionHooks(SinkChain(bound(sink, on_failure=ACCEPT)))
     envelope = Envelope("", (Recipient("ann@a.test"),))
-    result = await one.data(ReceivedMessage(Client("192.0.2.1"), envelope, inline(PLAIN)), begin)
+    with structlog.testing.capture_logs() as lines:
+        result = await one.data(ReceivedMessage(Client("192.0.2.1"), envelope, inline(PLAIN)), begin)
     assert str(result).startswith("452 ")
+    assert {(line.get("reason"), line.get("exc_info")) for line in lines} == {("no space", None)}
 
 
 # -- S/MIME ------------------------------------------------------------------------------------------------------------
