@@ -54,3 +54,9 @@ def _explain_pair(certificate: Path, key: Path | None, error: OSError) -> str:
     if key is None:
         return f"{certificate} does not hold a PEM certificate and its key; name the key's file in `key`"
     return f"{certificate} and {key} are not a PEM certificate and its unencrypted key"
+
+
+def describe_session(tls: ssl.SSLObject | None) -> str:
+    """Return the TLS version and cipher, such as `TLSv1.3 TLS_AES_256_GCM_SHA384`. Empty without TLS."""
+    cipher = tls.cipher() if tls is not None else None
+    return f"{tls.version()} {cipher[0]}" if tls is not None and cipher else ""

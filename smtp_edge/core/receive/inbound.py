@@ -39,7 +39,7 @@ from smtp_edge.core.receive.listeners.listener import (
     SharedListenerOptions,
 )
 from smtp_edge.core.receive.policy.own_refusals import OwnRefusals
-from smtp_edge.core.receive.session.options import Acceptor, OnRefusal, ignore_refusal
+from smtp_edge.core.receive.session.options import Acceptor, OnRefusal
 from smtp_edge.sinks.engine.chain import SinkChain
 
 log = structlog.get_logger()
@@ -77,7 +77,7 @@ class Inbound:
         hostname: str,
         identity: Identity,
         sinks: SinkChain | None = None,
-        on_refusal: OnRefusal = ignore_refusal,
+        on_refusal: OnRefusal = lambda _refused: None,
         protocols: Protocols = MappingProxyType({}),
         problems: Problems | None = None,
     ) -> None:

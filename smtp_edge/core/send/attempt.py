@@ -181,7 +181,6 @@ class AttemptHandle(Protocol):
 
     def cancel(self) -> object:
         """Abandon the attempt without calling its result callback. Do nothing if the attempt has ended."""
-        ...
 
 
 class ExitClient(Protocol):
@@ -192,11 +191,9 @@ class ExitClient(Protocol):
 
     def serves(self, target: DeliveryTarget) -> bool:
         """Return True if this client makes the attempts and probes at a target."""
-        ...
 
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """Try to deliver a message. Raises MailDataLost."""
-        ...
 
     async def probe(self, target: DeliveryTarget) -> AttemptResult: ...
     def forget(self, hop: Hop) -> None: ...

@@ -495,14 +495,10 @@ class DeliveryClient:
             return  # the other transaction still uses the connection
         if self._pipelines.lines:
             self._pipelines.serve_soon()
-        if not (
-            accepted
-            and transaction.job.transfer is not None
-            and self._streams.adopt(
-                transaction.connection, busy=transaction.progress.at_once, timeout_s=self._final_timeout_s
-            )
-        ):
-            self._pool.give_back(transaction.connection)
+        connection, busy = transaction.connection, transaction.progress.at_once
+        may_stream = accepted and transaction.job.transfer is not None
+        if not (may_stream and self._streams.adopt(connection, busy=busy, timeout_s=self._final_timeout_s)):
+            self._pool.give_back(connection)
 
     def _check_timeouts(self) -> None:
         """End the transactions and streams that have timed out, and schedule the next check if any were open."""

@@ -81,7 +81,8 @@ class Outbound:
         self._resolver.close()
         resolver = self._resolver = Resolver(settings.dns, settings.mx, self._rng)
         if self._mta_sts_cache is not None and not _heeds_policies(settings):
-            self._close_in_background(self._mta_sts_cache)
+            self._closing_tasks.add(task := asyncio.create_task(self._mta_sts_cache.close()))
+            task.add_done_callback(self._closing_tasks.discard)
             cache = None
         self._mta_sts_cache = cache
         if cache is not None:
@@ -94,11 +95,6 @@ class Outbound:
         """Send further mail on new connections, because a password, certificate or authority has changed."""
         self.tokens.configure(settings.oauth)
         self.client.configure(settings, self._build_address_finder(settings, hostname), hostname=hostname)
-
-    def _close_in_background(self, cache: MtaStsCache) -> None:
-        task = asyncio.get_running_loop().create_task(cache.close())
-        self._closing_tasks.add(task)
-        task.add_done_callback(self._closing_tasks.discard)
 
     def _build_cache(self, settings: Settings) -> MtaStsCache | None:
         if not _heeds_policies(settings):

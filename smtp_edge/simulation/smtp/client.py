@@ -19,7 +19,7 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.core.send.connection.reply_stream import WITHHELD
 from smtp_edge.core.send.readings import add_readings
-from smtp_edge.core.send.transaction.result import STAGES, find_fault
+from smtp_edge.core.send.transaction.result import STAGES, judge_refusal
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.smtp.mx import ModelledMx
 from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer, finish
@@ -357,5 +357,5 @@ def _read_reply(
         room = parse_room(reply.text)
         return AttemptResult(OutcomeKind.ACCEPTED, replies, reply, "", latency_s, room=room, stage=stage)
     reason = f"{command}: {reply}"
-    fault, after_dot = find_fault(hop.kind, reply, command), command == "final dot"
-    return AttemptResult(fault.kind, replies, reply, reason, latency_s, stage=stage, after_dot=after_dot)
+    kind, after_dot = judge_refusal(hop.kind, reply, command), command == "final dot"
+    return AttemptResult(kind, replies, reply, reason, latency_s, stage=stage, after_dot=after_dot)

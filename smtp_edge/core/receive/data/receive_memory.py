@@ -26,20 +26,12 @@ class ReceiveMemory:
         self.large_bytes = 0
         """How many of the bytes of mail data in memory belong to large messages, which have a limit of their own."""
         self.unread_bytes: dict[int, int] = {}
-        """The size of the unprocessed input in each listener's sessions, by the listener's `id()`.
-
-        Updated periodically.
-        """
-
-    @property
-    def used_bytes(self) -> int:
-        """Bytes of mail data in memory and of unread input."""
-        return self.kept_bytes + sum(self.unread_bytes.values())
+        """The size of the unprocessed input in each listener's sessions, by its `id()`. It is updated periodically."""
 
     @property
     def full(self) -> bool:
         """True if so much memory is in use that no more connections are accepted."""
-        return self.used_bytes >= self.bytes_max
+        return self.kept_bytes + sum(self.unread_bytes.values()) >= self.bytes_max
 
     def take(self, size_bytes: int) -> bool:
         """Reserve memory until `give_back` is called. Return False if there is not enough."""

@@ -35,7 +35,7 @@ from smtp_edge.core.receive.policy.own_refusals import OwnRefusals
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.receive.session.auth import PasswordCheck
 from smtp_edge.core.receive.session.completion import Completion
-from smtp_edge.core.receive.session.options import Acceptor, OnRefusal, SessionOptions, ignore_refusal
+from smtp_edge.core.receive.session.options import Acceptor, OnRefusal, SessionOptions
 from smtp_edge.sinks.engine.chain import SinkChain
 
 AUTH_TIMEOUT_S = 10.0
@@ -78,7 +78,7 @@ class SharedListenerOptions:
     sinks: SinkChain | None = None
     reuse_port: bool = False
     """Whether to set SO_REUSEPORT, so that other worker processes can listen on the same addresses."""
-    on_refusal: OnRefusal = ignore_refusal
+    on_refusal: OnRefusal = lambda _refused: None
     own_refusals: OwnRefusals = field(default_factory=OwnRefusals)
     protocols: Protocols = field(default_factory=dict)
     canary_address: str = ""
@@ -231,11 +231,10 @@ def _load_tls(settings: ListenerSettings) -> ListenerTls:
         return ListenerTls()
     legacy = load_context(settings, legacy=True) if settings.legacy_networks else None
     try:
-        return ListenerTls(
-            context, legacy, read_end(CertificateKind.LISTENER, settings.name, settings.certificate.read_bytes())
-        )
+        end = read_end(CertificateKind.LISTENER, settings.name, settings.certificate.read_bytes())
     except (OSError, ValueError) as error:
         raise ListenerError(f"certificate {settings.certificate}: {error}") from error
+    return ListenerTls(context, legacy, end)
 
 
 def load_context(settings: ListenerSettings, *, legacy: bool = False) -> ssl.SSLContext | None:

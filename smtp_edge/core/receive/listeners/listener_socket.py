@@ -177,23 +177,17 @@ class ListenerSocket:
             self._socket = None
 
     async def close(self) -> None:
-        """Accept the connections in the kernel's backlog, and then close the listening socket.
+        """Accept the connections in the kernel's backlog, which would be reset, and then close the listening socket.
 
         Open sessions continue, and their timeouts are still checked.
         """
         await self.pause()
-        self._take_waiting()
+        with contextlib.suppress(OSError):  # the backlog is empty
+            while self._socket is not None:
+                accepted, address = self._socket.accept()
+                self._admit(accepted, address[0])
         await self.release()
         self._background.start("session timeouts", self._check_sessions)
-
-    def _take_waiting(self) -> None:
-        """Accept what is in the kernel's backlog, which would be reset when the socket is closed."""
-        while self._socket is not None:
-            try:
-                accepted, address = self._socket.accept()
-            except OSError:
-                break
-            self._admit(accepted, address[0])
 
     def drain(self, drained: bool) -> None:
         """Refuse new connections with 421, and end sessions after their transactions. With False, serve again."""
@@ -220,7 +214,6 @@ class ListenerSocket:
 
     @property
     def session_count(self) -> int:
-        """Number of open sessions."""
         return len(self._sessions)
 
     @property
@@ -457,12 +450,8 @@ class ListenerSocket:
         reason = getattr(error, "reason", None) or str(error)
         event = "mesh.peer_refused" if self.settings.name == MESH else "tls.failed"
         write = log.warning if reason else log.debug  # port scanners and load balancers hang up all the time
-        write(
-            event,
-            client=address,
-            listener=self.settings.name,
-            reason=REASONS.get(reason, reason) or "hung up, or too slow",
-        )
+        words = REASONS.get(reason, reason) or "hung up, or too slow"
+        write(event, client=address, listener=self.settings.name, reason=words)
 
     # -- periodic checks -----------------------------------------------------------------------------------------------
 

@@ -53,15 +53,12 @@ class ClientLimits:
     def __init__(self) -> None:
         """Create the counters. Call `configure` before the first connection."""
         self._counts: Counter[str] = Counter()
-        self._open = self._own_open = 0
+        self.open_count = self._own_open = 0
         self._rates: dict[ClientEvent, Rates] = {}
         self._prefixes = (0, 0)
 
     def configure(self, settings: ListenerSettings, limits: LimitsSettings) -> None:
-        """Change the limits.
-
-        Open connections stay counted, and a per-minute count is reset if its limit has changed.
-        """
+        """Change the limits. Open connections stay counted, and a per-minute count is reset if its limit changes."""
         self._settings, self._own_settings = settings, apply_own_defaults(settings)
         self._is_shared = "connections_max" in settings.given
         self._exempt = Networks(limits.exempt_networks)
@@ -79,11 +76,6 @@ class ClientLimits:
             for event, size in sizes.items()
         }
 
-    @property
-    def open_count(self) -> int:
-        """Number of open connections."""
-        return self._open
-
     def find_key(self, address: str) -> str:
         """Return the key under which the connections of an address are counted."""
         return find_client_key(address, *self._prefixes)
@@ -96,7 +88,7 @@ class ClientLimits:
     def find_refusal(self, address: str, *, own: bool = False) -> Reply | None:
         """Return the refusal if another connection would exceed a limit on open connections, else None."""
         key, settings = self.find_key(address), self._own_settings if own else self._settings
-        rivals = self._open if self._is_shared else self._open - self._own_open
+        rivals = self.open_count if self._is_shared else self.open_count - self._own_open
         if self.must_wait(key) if own and not self._is_shared else rivals >= settings.connections_max:
             return LISTENER_FULL
         if self._counts[key] >= settings.connections_per_client_max and not self._exempt.hold(address):
@@ -106,14 +98,14 @@ class ClientLimits:
     def connect(self, address: str, now: float, *, own: bool = False) -> tuple[str, Reply | None]:
         """Count a new connection. Return the key for `disconnect`, and the refusal if a limit is exceeded."""
         key, refusal = self.find_key(address), self.find_refusal(address, own=own)
-        self._open += 1
+        self.open_count += 1
         self._own_open += own
         self._counts[key] += 1
         return key, refusal or self.count(ClientEvent.CONNECTION, address, now)
 
     def disconnect(self, key: str, *, own: bool = False) -> None:
         """Stop counting a connection that has ended."""
-        self._open -= 1
+        self.open_count -= 1
         self._own_open -= own
         self._counts[key] -= 1
         if not self._counts[key]:

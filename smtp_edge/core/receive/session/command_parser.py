@@ -193,7 +193,9 @@ def take_mail_parameters(parameters: dict[str, str | None], *, tls: bool) -> Mai
         raise SyntaxFault("bad parameter value")
     if ret not in ("", "FULL", "HDRS") or len(envid) > ENVID_MAX or (envid and not _XTEXT.fullmatch(envid)):
         raise SyntaxFault("bad parameter value")
-    _check_auth(_take_value(parameters, "AUTH", "<>"))
+    auth = _take_value(parameters, "AUTH", "<>")  # RFC 4954 section 5. It is not used: nobody can verify who set it.
+    if auth != "<>" and not _XTEXT.fullmatch(auth):
+        raise SyntaxFault("bad parameter value")
     return MailParameters(
         int(size),
         BODY_TYPES[body],
@@ -232,12 +234,6 @@ def _take_flag(parameters: dict[str, str | None], keyword: str) -> bool:
     if parameters.pop(keyword) is not None:
         raise SyntaxFault("a parameter takes no value")
     return True
-
-
-def _check_auth(value: str) -> None:
-    """Check the syntax of `AUTH=` (RFC 4954 section 5). The value is not used: this relay cannot verify who set it."""
-    if value != "<>" and not _XTEXT.fullmatch(value):
-        raise SyntaxFault("bad parameter value")
 
 
 def _parse_notify(value: str) -> Notify:

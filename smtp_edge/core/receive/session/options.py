@@ -34,24 +34,20 @@ class Acceptor(Protocol):
 
     def admit(self, size_bytes: int) -> Reply | None:
         """Decide at MAIL whether there is room for a message. Return None if so, else a 452 or 421 reply."""
-        ...
 
     def check_recipient(
         self, client: Client, recipient: Recipient, size_bytes: int = 0, submission: Submission = NO_SENDER
     ) -> Reply | None:
         """Return the refusal if no route takes a recipient, else None. `size_bytes` is what MAIL declared, or 0."""
-        ...
 
     def receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
         """Take a complete message, and call `on_reply` once with the reply, after this call has returned.
 
         A 250 means that the message is on stable storage or has been delivered.
         """
-        ...
 
     def spool(self) -> SpoolWriter:
         """Create a file to which a large message is written while it arrives."""
-        ...
 
 
 class Login(Protocol):
@@ -59,19 +55,9 @@ class Login(Protocol):
 
     async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
         """Check a password. Return the reply (235, 535 or 454), and with 235 the user's name."""
-        ...
-
-
-def allow_any_rate(_event: ClientEvent, _address: str) -> Reply | None:
-    """Return None, which allows the event. This is the rate check of sessions that have no rate limits."""
-    return None
 
 
 OnRefusal = Callable[[RefusedMail], None]
-
-
-def ignore_refusal(_refused: RefusedMail) -> None:
-    """Do nothing. This is for listeners whose refusals are only logged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,9 +94,9 @@ class SessionOptions:
 
     In sessions with other relays of the cluster, they can only add commands.
     """
-    check_rate: Callable[[ClientEvent, str], Reply | None] = allow_any_rate
+    check_rate: Callable[[ClientEvent, str], Reply | None] = lambda _event, _address: None
     """Counts an event of a client, and returns the refusal if there were too many within a minute."""
-    on_refusal: OnRefusal = ignore_refusal
+    on_refusal: OnRefusal = lambda _refused: None
     """Called with each refusal of a client or its mail, so that it can be found and counted."""
     other_session: Callable[..., Any] | None = None
     """Builds a session of another protocol, such as HTTP, from the arguments of `SmtpSession`. None for SMTP."""

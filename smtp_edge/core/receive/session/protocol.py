@@ -130,18 +130,14 @@ class ProtocolState:
         """Returns the extra lines of the EHLO reply, which announce the commands that sinks (plug-ins) add."""
         self._own_client: Client | None = None
         """The client as it was when it was last found to be allowed to relay. While it is unchanged, that holds."""
-        self._extended = False
+        self.extended = False
+        """True if the client greeted with EHLO."""
         self._bad_count = self._idle_count = self._refused_recipients_count = self.messages_count = 0
         self.transaction: InboundTransaction | None = None
         self._completed: dict[str, str] = {}
         """What the listener has appended to the `sender`, and to the latest `recipient`."""
         self.verbs = VERBS
         """The handlers of the commands that can be answered without I/O, by verb. DATA is not among them."""
-
-    @property
-    def extended(self) -> bool:
-        """True if the client greeted with EHLO."""
-        return self._extended
 
     @property
     def takes_odd_names(self) -> bool:
@@ -215,7 +211,6 @@ class ProtocolState:
         return _reply(220, f"{self.options.hostname} ESMTP smtpmesh")
 
     def helo(self, argument: str) -> Reply:
-        """Answer HELO."""
         return self._hello(argument, extended=False) or _reply(250, self.options.hostname)
 
     def ehlo(self, argument: str) -> Reply:
@@ -229,7 +224,7 @@ class ProtocolState:
                 return Reply(501, "a host name is required", "5.5.4")
             name = name.encode("ascii", "replace").decode()[:HELO_MAX] or f"[{self.client.address}]"
         self.count_idle_command()
-        self.transaction, self._extended = None, extended
+        self.transaction, self.extended = None, extended
         self.client = _amend(self.client, name, self.client.protocol)
         if not self.options.access.rules:
             return None
@@ -261,7 +256,7 @@ class ProtocolState:
 
     def begin_tls(self, tls: str) -> None:
         """Record a successful STARTTLS, and forget what the client said before it (RFC 3207 section 4.2)."""
-        self.transaction, self._extended = None, False
+        self.transaction, self.extended = None, False
         self.client = replace(self.client, helo="", user="", tls=tls, forwarded=NOT_FORWARDED)
 
     def set_user(self, user: str) -> None:
@@ -276,7 +271,7 @@ class ProtocolState:
 
     def withdraw_hello(self) -> None:
         """Undo the client's HELO or EHLO, because a sink (plug-in) has refused it."""
-        self.client, self._extended = replace(self.client, helo=""), False
+        self.client, self.extended = replace(self.client, helo=""), False
 
     def withdraw_mail(self) -> None:
         """Undo the client's MAIL command, because a sink (plug-in) has refused it."""
@@ -289,10 +284,7 @@ class ProtocolState:
         return self.transaction.recipients[-1]
 
     def withdraw_recipient(self) -> None:
-        """Undo the last RCPT, because a sink (plug-in) has refused it.
-
-        Raises Goodbye after too many refused recipients.
-        """
+        """Undo the last RCPT, because a sink has refused it. Raises Goodbye after too many refused recipients."""
         if self.transaction is not None:
             self.transaction.recipients.pop()
         self._count_refused_recipient()
@@ -300,7 +292,6 @@ class ProtocolState:
     # -- MAIL and RCPT -------------------------------------------------------------------------------------------------
 
     def mail(self, argument: str) -> Reply:
-        """Answer MAIL FROM."""
         client = self.client
         if not client.helo:
             return HELLO_NEEDED
@@ -348,18 +339,13 @@ class ProtocolState:
             return InboundTransaction(path.address, PLAIN_MAIL, None)
         parameters = self._parameters(path)
         mail = take_mail_parameters(parameters, tls=bool(self.client.tls))
-        transfer = self._parse_transfer(parameters)
+        try:
+            transfer = parse_transfer(parameters) if self.client.peer_id else None
+        except TransferFault as fault:
+            raise SyntaxFault(str(fault)) from fault
         if parameters:
             raise UnknownParameter
         return InboundTransaction(path.address, mail, transfer)
-
-    def _parse_transfer(self, parameters: dict[str, str | None]) -> Transfer | None:
-        if not self.client.peer_id:
-            return None
-        try:
-            return parse_transfer(parameters)
-        except TransferFault as fault:
-            raise SyntaxFault(str(fault)) from fault
 
     def _refuse_mail(self, transaction: InboundTransaction) -> Reply | None:
         options, client = self.options, self.client
@@ -380,7 +366,6 @@ class ProtocolState:
         return options.check_rate(_MESSAGE, client.address) or self._acceptor.admit(transaction.mail.size_bytes)
 
     def rcpt(self, argument: str) -> Reply:
-        """Answer RCPT TO."""
         transaction = self.transaction
         if transaction is None:
             return MAIL_NEEDED
@@ -435,7 +420,7 @@ class ProtocolState:
 
     def _parameters(self, path: PathArgument) -> dict[str, str | None]:
         """Return a copy of a path's parameters. Raises SyntaxFault if there are any without EHLO, or switched off."""
-        if not (self._extended or self.is_device):
+        if not (self.extended or self.is_device):
             raise SyntaxFault("parameters need EHLO")
         if not path.parameters.keys().isdisjoint(self._switched_off):
             raise UnknownParameter
@@ -454,7 +439,6 @@ class ProtocolState:
     # -- other commands ------------------------------------------------------------------------------------------------
 
     def rset(self, argument: str) -> Reply:
-        """Answer RSET."""
         self.count_idle_command()
         self.end_transaction()
         return OK
@@ -466,7 +450,6 @@ class ProtocolState:
             self.client = replace(self.client, forwarded=NOT_FORWARDED)
 
     def noop(self, argument: str) -> Reply:
-        """Answer NOOP."""
         self.count_idle_command()
         return OK
 
@@ -478,7 +461,6 @@ class ProtocolState:
         return Reply(252, "send some mail, I will try my best", "2.5.2")
 
     def help(self, argument: str) -> Reply:
-        """Answer HELP."""
         self.count_idle_command()
         return Reply(214, "see RFC 5321", "2.0.0")
 
@@ -514,7 +496,7 @@ class ProtocolState:
     def described_client(self) -> Client:
         """The client, with `protocol` set to the name for the Received field, such as ESMTPSA (RFC 3848)."""
         client = self.client
-        word = protocol_word(extended=self._extended, tls=bool(client.tls), authenticated=bool(client.user), utf8=False)
+        word = protocol_word(extended=self.extended, tls=bool(client.tls), authenticated=bool(client.user), utf8=False)
         return replace(client, protocol=word)
 
     def replace_client(self, client: Client, *, anew: bool) -> Reply | None:
@@ -527,7 +509,7 @@ class ProtocolState:
         self.client = replace(client, listener=before.listener, tls=before.tls, peer_id=before.peer_id)
         if not anew:
             return None
-        self.transaction, self._extended = None, client.protocol != "SMTP"
+        self.transaction, self.extended = None, client.protocol != "SMTP"
         log.info("session.became", client=before.address, override=client.address, user=client.user)
         refusal = self.options.check_rate(ClientEvent.CONNECTION, client.address)
         if refusal is None:
@@ -562,10 +544,8 @@ class ProtocolState:
     def envelope(self) -> Envelope:
         """The envelope of the transaction so far."""
         assert self.transaction is not None
-        envelope, completed = (
-            self._build_envelope(self.transaction),
-            tuple(filter(self._completed.get, self._completed)),
-        )
+        envelope = self._build_envelope(self.transaction)
+        completed = tuple(subject for subject, suffix in self._completed.items() if suffix)
         return replace(envelope, completed=completed) if completed else envelope
 
     def _build_envelope(self, transaction: InboundTransaction) -> Envelope:
@@ -581,13 +561,10 @@ class ProtocolState:
         )
 
     def build_message(self, transaction: InboundTransaction, data: MailData, took_s: float = 0.0) -> ReceivedMessage:
-        """Combine a transaction and its mail data into a message to queue.
-
-        `took_s` is how long the data took to arrive.
-        """
+        """Combine a transaction and its mail data, which took `took_s` to arrive, into a message to queue."""
         mail, client = transaction.mail, self.client
         word = protocol_word(
-            extended=self._extended, tls=bool(client.tls), authenticated=bool(client.user), utf8=mail.smtputf8
+            extended=self.extended, tls=bool(client.tls), authenticated=bool(client.user), utf8=mail.smtputf8
         )
         if client.protocol != word:
             client = self.client = _amend(client, client.helo, word)

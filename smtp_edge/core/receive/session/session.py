@@ -34,6 +34,7 @@ from aiosmtpd.smtp import SMTP, Envelope, Session
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.chunk_line import chunk_line
 from smtp_edge.base.runtime.end_of_turn import end_of_turn
+from smtp_edge.base.runtime.tls_context import describe_session
 from smtp_edge.base.smtp import peer_stream
 from smtp_edge.base.smtp.address import SyntaxFault
 from smtp_edge.base.smtp.peer_extension import KEYWORD
@@ -99,11 +100,9 @@ class SessionRegistry(Protocol):
 
     def enter(self, session: Any) -> Reply | None:
         """Register a new session. Return the refusal if the listener is full or drained, else None."""
-        ...
 
     def leave(self, session: Any) -> None:
         """Unregister a session that has ended. Further calls do nothing."""
-        ...
 
 
 class SmtpSession(SMTP):
@@ -589,7 +588,6 @@ class SmtpSession(SMTP):
             self._task.cancel()
 
     def _end_for(self, error: Exception) -> None:
-        """End the session because of an exception."""
         if isinstance(error, Goodbye):
             if error.reply.code >= 400 and error.reply != self._build_closing_reply():
                 self._log_refusal(error.reply)
@@ -697,7 +695,7 @@ class SmtpSession(SMTP):
         if transport is None:
             raise ConnectionResetError("the client has left")
         self.transport = self._wire = transport
-        self.state.begin_tls(_describe_tls(transport))
+        self.state.begin_tls(describe_session(transport.get_extra_info("ssl_object")))
         return None
 
     # -- AUTH, by aiosmtpd's mechanisms --------------------------------------------------------------------------------
@@ -757,16 +755,7 @@ def describe_client(transport: asyncio.BaseTransport, options: SessionOptions, p
         address, port = proxied.address, proxied.port
     local = transport.get_extra_info("sockname")
     local_address, local_port = (local[0], local[1]) if isinstance(local, tuple) else ("", 0)
-    tls = _describe_tls(transport)
+    tls = describe_session(transport.get_extra_info("ssl_object"))
     return Client(
         address, port, listener=options.settings.name, tls=tls, local_address=local_address, local_port=local_port
     )
-
-
-def _describe_tls(transport: asyncio.BaseTransport) -> str:
-    """Return the TLS version and cipher of a transport, or an empty string without TLS."""
-    tls = cast("ssl.SSLObject | None", transport.get_extra_info("ssl_object"))
-    if tls is None:
-        return ""
-    cipher = tls.cipher()
-    return f"{tls.version()} {cipher[0] if cipher else ''}".strip()

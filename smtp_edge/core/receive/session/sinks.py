@@ -90,7 +90,7 @@ class SessionSinks:
         found: dict[bytes, Callable[[str], Coroutine[None, None, Reply]]] = {}
         for verb in commands.verbs:
             name = verb.name.encode()
-            otherwise = partial(state.verbs.get(name, _refuse_unknown), state)
+            otherwise = partial(state.verbs.get(name, lambda _state, _argument: UNKNOWN_VERB), state)
             found[name] = partial(self._answer, commands, verb, otherwise)
         state.verbs = {name: answer for name, answer in state.verbs.items() if name not in found}
         return found
@@ -123,7 +123,3 @@ class SessionSinks:
             self.hooks.forget_client()
             await self.connect()
         return refusal or answer.reply
-
-
-def _refuse_unknown(_state: ProtocolState, _argument: str) -> Reply:
-    return UNKNOWN_VERB

@@ -38,19 +38,6 @@ class SlowClientWatch:
     The session must add the size of all data that it receives to `received_count`.
     """
 
-    __slots__ = (
-        "_began",
-        "_data",
-        "_idle_s",
-        "_seen",
-        "_silent_since",
-        "_window_count",
-        "_window_since",
-        "between_transactions",
-        "limits",
-        "received_count",
-    )
-
     def __init__(self, settings: ListenerSettings, limits: LimitsSettings, now: float) -> None:
         self._idle_s, self.limits, self._began = settings.idle_timeout_s, limits, now
         self.received_count = 0

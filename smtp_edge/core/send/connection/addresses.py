@@ -244,7 +244,7 @@ class AddressFinder:
             preferred=preferred,
         )
         floor = self._floor_table.find(domain).raised_to(find_floor(self._routes, domain))
-        wants_policy = self._policies is not None and floor.level is not Level.NONE and not exchangers.literal
+        wants_policy = floor.level is not Level.NONE and not exchangers.literal
         policy = await self._policies.find(domain) if wants_policy and self._policies is not None else None
         left = settings.addresses_max
         hopeless = exchangers.certain
@@ -292,10 +292,10 @@ class AddressFinder:
                     resolved[host] = await self._resolve_exchanger(host, exchangers)
 
     async def _resolve_exchanger(self, host: str, exchangers: Exchangers) -> ResolvedAddresses | Unresolved:
-        if not exchangers.literal and Endpoint(host).address is not None and not self._resolver.permits(host):
-            return Unresolved(host, REFUSED, for_good=True)
         if exchangers.literal:
             return ResolvedAddresses(host, host, (host,))
+        if Endpoint(host).address is not None and not self._resolver.permits(host):
+            return Unresolved(host, REFUSED, for_good=True)
         return await self._resolve(host)
 
     async def _resolve(self, host: str, *, anywhere: bool = False) -> ResolvedAddresses | Unresolved:

@@ -28,6 +28,7 @@ import structlog
 from gossip.pki.identity import Identity
 from router.decision import Hop, HopKind, OutcomeKind
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.runtime.tls_context import describe_session
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import TextFileError
 from smtp_edge.core.send.attempt import DeliveryTarget
@@ -38,7 +39,7 @@ from smtp_edge.core.send.connection.login_gate import LoginGate
 from smtp_edge.core.send.connection.reply_stream import OUT_OF_TURN, ConnectionLost, ReplyStream
 from smtp_edge.core.send.connection.sockets import HEAD_START_S, connect_first
 from smtp_edge.core.send.credential_files import CredentialFiles
-from smtp_edge.core.send.tls.contexts import TlsContexts, TlsRefused, describe_session, judge_session
+from smtp_edge.core.send.tls.contexts import TlsContexts, TlsRefused, judge_session
 from smtp_edge.core.send.tls.policy import CLEAR, Level, TlsDemand
 from smtp_edge.core.send.tls.sessions import TlsEndpoint, TlsSessions, offering
 from smtp_edge.reply import Reply, clean_text
@@ -277,7 +278,10 @@ class Connector:
     async def _find_secret(self, target: DeliveryTarget, refused: str = "") -> str:
         """Return the target's password, or an access token other than `refused`. Raises ConnectFailed."""
         if target.oauth is None:
-            return _find_password(target, self._files)
+            try:
+                return self._files.find_password(target.password_file) if target.password_file else ""
+            except (OSError, TextFileError) as error:
+                raise ConnectFailed(OutcomeKind.CONNECT_FAILED, f"AUTH: {target.password_file}: {error}") from error
         try:
             return await self._tokens.get(target.oauth, refused=refused)
         except TokenFault as error:
@@ -403,7 +407,7 @@ class Connector:
 
     async def _prepare(self, handshake: Handshake, opening: _Opening) -> SmtpConnection:
         """Send EHLO, STARTTLS and AUTH as needed."""
-        target, server, demand = opening.target, opening.server, opening.demand
+        target, demand = opening.target, opening.demand
         stream, checked, lmtp = handshake.stream, "", target.protocol == "lmtp"
         if target.tls == "mesh":
             self._contexts.check_peer(stream.info("ssl_object"), target.hop.name)
@@ -432,7 +436,7 @@ class Connector:
             await self._logins[target.hop].enter(log_in, opening.secret, opening.began)
         if not stream.usable:  # an extra reply would be taken for the answer to MAIL
             raise ConnectionLost(OUT_OF_TURN)
-        connection = _adopt(stream, target, server, demand, extensions, checked)
+        connection = _adopt(stream, opening, extensions, checked)
         if opening.fallback is not None and not connection.tls:
             connection.fallback, connection.pooled = opening.fallback, False
         return connection
@@ -441,12 +445,11 @@ class Connector:
 async def _log_in(handshake: Handshake, target: DeliveryTarget, secret: str) -> None:
     if handshake.stream.info("ssl_object") is None and (target.oauth or not target.settings.password_without_tls):
         raise TlsRefused("the session is in the clear, where no password goes")
+    mechanisms = target.settings.auth_mechanisms
     if target.oauth is None:
-        await handshake.log_in(target.user, secret, target.settings.auth_mechanisms)
+        await handshake.log_in(target.user, secret, mechanisms)
     else:
-        await handshake.log_in_by_token(
-            target.user, secret, (target.host, target.port), target.settings.auth_mechanisms
-        )
+        await handshake.log_in_by_token(target.user, secret, (target.host, target.port), mechanisms)
 
 
 def count_down(counts: Counter[Key], key: Key) -> None:
@@ -461,11 +464,9 @@ def choose_name(name: str, local: object, remote: object) -> str:
 
     A machine without a fully qualified name gives its address literal to servers on the internet.
     """
-    if _is_qualified(name):
+    if _is_qualified(name) or not (isinstance(local, tuple) and isinstance(remote, tuple)):
         return name
-    if not (
-        isinstance(local, tuple) and isinstance(remote, tuple) and ip_address(remote[0].partition("%")[0]).is_global
-    ):
+    if not ip_address(remote[0].partition("%")[0]).is_global:
         return name
     return f"[IPv6:{local[0]}]" if ":" in local[0] else f"[{local[0]}]"
 
@@ -475,31 +476,17 @@ def _is_qualified(name: str) -> bool:
     return "." in name and not name.endswith((".localdomain", ".localhost"))
 
 
-def _find_password(target: DeliveryTarget, files: CredentialFiles) -> str:
-    try:
-        return files.find_password(target.password_file) if target.password_file else ""
-    except (OSError, TextFileError) as error:
-        raise ConnectFailed(OutcomeKind.CONNECT_FAILED, f"AUTH: {target.password_file}: {error}") from error
-
-
-def _adopt(
-    stream: ReplyStream,
-    target: DeliveryTarget,
-    server: ServerAddress,
-    demand: TlsDemand,
-    extensions: dict[str, str],
-    checked: str,
-) -> SmtpConnection:
+def _adopt(stream: ReplyStream, opening: _Opening, extensions: dict[str, str], checked: str) -> SmtpConnection:
+    target, server = opening.target, opening.server
     tls, peer = stream.info("ssl_object"), stream.info("peername")
-    words = [describe_session(tls), checked]
     return SmtpConnection(
         target,
         stream,
         extensions,
         remote=f"{server.host}[{peer[0]}]:{peer[1]}" if isinstance(peer, tuple) else str(target.settings.socket),
-        tls=" ".join(word for word in words if word),
+        tls=f"{describe_session(tls)} {checked}".strip(),
         server=server,
-        demand=demand,
+        demand=opening.demand,
         verified=bool(checked) or target.tls == "mesh",
         limits=read_limits(extensions, target.recipients_max),
         idle_since=time.monotonic(),
@@ -573,11 +560,5 @@ def _reply_of(error: aiosmtplib.SMTPResponseException) -> Reply | None:
 
 def _log_fallback(server: ServerAddress, demand: TlsDemand, reason: str) -> None:
     """Log that a TLS handshake failed, and that the connection is tried again with weaker TLS requirements."""
-    log.info(
-        "tls.fallback",
-        host=server.host,
-        address=server.address,
-        wanted=demand.level.name.lower(),
-        source=demand.source,
-        reason=reason,
-    )
+    wanted, source = demand.level.name.lower(), demand.source
+    log.info("tls.fallback", host=server.host, address=server.address, wanted=wanted, source=source, reason=reason)

@@ -14,12 +14,12 @@ from collections import Counter
 from collections.abc import AsyncIterator
 
 from router.decision import MX, Hop
+from smtp_edge.base.runtime.tls_context import describe_session
 from smtp_edge.config.settings import MxSettings
 from smtp_edge.core.send.attempt import DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.connector import ServerAddress, SmtpConnection, count_down
 from smtp_edge.core.send.connection.limits_extension import NO_LIMITS, read_limits
 from smtp_edge.core.send.connection.reply_stream import ConnectionLost
-from smtp_edge.core.send.tls.contexts import describe_session
 from smtp_edge.core.send.tls.reuse import check_reuse
 
 IDLE_S = 30.0
@@ -32,8 +32,8 @@ QUIT_S = 1.0
 class ConnectionPool:
     """The idle SMTP connections to each next hop. A connection is kept only if no reply is outstanding on it."""
 
-    def __init__(self, idle_s: float = IDLE_S) -> None:
-        self._idle_s = idle_s
+    def __init__(self) -> None:
+        self._idle_s = IDLE_S
         self._idle: dict[str, list[SmtpConnection]] = {}
         """The idle connections by hop id, the most recently used one last."""
         self._idle_mx: dict[SmtpConnection, None] = {}
@@ -189,9 +189,7 @@ class ConnectionPool:
         self._sweeper = None
         oldest = time.monotonic() - self._idle_s
         for hop, connections in list(self._idle.items()):
-            fresh = [
-                connection for connection in connections if connection.idle_since >= oldest and connection.stream.usable
-            ]
+            fresh = [item for item in connections if item.idle_since >= oldest and item.stream.usable]
             for connection in connections:
                 if connection not in fresh:
                     self._unlist(connection)

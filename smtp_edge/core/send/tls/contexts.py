@@ -24,6 +24,8 @@ from smtp_edge.core.send.tls.sessions import ResumingTls
 
 VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 OLD_VERSIONS = {"1.0": ssl.TLSVersion.TLSv1, "1.1": ssl.TLSVersion.TLSv1_1}
+_DER = 2
+"""The value of `_ssl.ENCODING_DER`."""
 OP_LEGACY_SERVER_CONNECT = 0x4
 """OpenSSL's option for servers without secure renegotiation (RFC 5746). The ssl module names it from Python 3.12."""
 
@@ -131,11 +133,8 @@ def judge_session(tls: ssl.SSLObject | None, demand: TlsDemand) -> str:
 def _check_names(tls: ssl.SSLObject, demand: TlsDemand) -> None:
     certificate = x509.load_der_x509_certificate(tls.getpeercert(binary_form=True) or b"")
     shown = dns_names(certificate)
-    for wanted in demand.names:
-        for name in shown:
-            if name_matches(name, wanted) or name_matches(wanted, name):
-                return
-    raise TlsRefused(f"the certificate names none of {', '.join(demand.names)}")
+    if not any(name_matches(name, wanted) or name_matches(wanted, name) for wanted in demand.names for name in shown):
+        raise TlsRefused(f"the certificate names none of {', '.join(demand.names)}")
 
 
 def shown_chain(tls: ssl.SSLObject) -> list[bytes]:
@@ -148,13 +147,3 @@ def shown_chain(tls: ssl.SSLObject) -> list[bytes]:
         return [bytes(certificate) for certificate in holder.get_unverified_chain() or ()]
     chain = holder._sslobj.get_unverified_chain() or ()
     return [certificate.public_bytes(_DER) for certificate in chain]
-
-
-_DER = 2
-"""The value of `_ssl.ENCODING_DER`."""
-
-
-def describe_session(tls: ssl.SSLObject | None) -> str:
-    """Return the TLS version and cipher, such as `TLSv1.3 TLS_AES_256_GCM_SHA384`. Empty without TLS."""
-    cipher = tls.cipher() if tls is not None else None
-    return f"{tls.version()} {cipher[0]}" if tls is not None and cipher else ""

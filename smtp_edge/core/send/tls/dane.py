@@ -43,7 +43,7 @@ from smtp_edge.base.dns.answer import Tlsa
 DANE_TA, DANE_EE = 2, 3
 FULL_CERTIFICATE, PUBLIC_KEY = 0, 1
 EXACT, SHA256, SHA512 = 0, 1, 2
-DIGEST_BYTES = {SHA256: 32, SHA512: 64}
+DIGESTS = {SHA256: hashlib.sha256, SHA512: hashlib.sha512}
 CHAIN_MAX = 10
 RECORDS_MAX = 50
 """Most TLSA records that are examined, which bounds the work that a hostile zone can cause."""
@@ -124,8 +124,8 @@ def choose_usable(records: Iterable[Tlsa]) -> tuple[Tlsa, ...]:
 def _is_usable(record: Tlsa) -> bool:
     if record.usage not in (DANE_TA, DANE_EE) or record.selector not in (FULL_CERTIFICATE, PUBLIC_KEY):
         return False
-    if record.matching in DIGEST_BYTES:
-        return len(record.data) == DIGEST_BYTES[record.matching]
+    if record.matching in DIGESTS:
+        return len(record.data) == DIGESTS[record.matching]().digest_size
     if record.matching != EXACT:
         return False
     try:
@@ -167,13 +167,8 @@ def _matches(record: Tlsa, der: bytes) -> bool:
             der = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
         except (ValueError, TypeError, UnsupportedAlgorithm):
             return False
-    match record.matching:
-        case 1:
-            return hashlib.sha256(der).digest() == record.data
-        case 2:
-            return hashlib.sha512(der).digest() == record.data
-        case _:
-            return der == record.data
+    digest = DIGESTS.get(record.matching)
+    return record.data == (digest(der).digest() if digest else der)
 
 
 def _verify_to_anchor(chain: Sequence[bytes], anchors: Sequence[Tlsa], names: Sequence[str], at: datetime) -> None:

@@ -94,7 +94,7 @@ class MtaStsCache:
     async def close(self) -> None:
         """Cancel the running fetches and save unsaved changes."""
         await self._background.stop()
-        tasks = [*self._learning.values(), *([self._saving] if self._saving is not None else [])]
+        tasks = [task for task in (*self._learning.values(), self._saving) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -191,7 +191,8 @@ class MtaStsCache:
         self._used.discard(domain)
         while len(self._known) > self._settings.policies_max:
             self._used.discard(self._known.popitem(last=False)[0])
-        self._save_soon()
+        if self._saving is None:
+            self._saving = asyncio.create_task(self._save_later())
 
     async def _refresh_loop(self) -> None:
         """Renew policies in use before they expire."""
@@ -207,10 +208,6 @@ class MtaStsCache:
                 self._learn_soon(domain)
 
     # -- the file ------------------------------------------------------------------------------------------------------
-
-    def _save_soon(self) -> None:
-        if self._saving is None:
-            self._saving = asyncio.create_task(self._save_later())
 
     async def _save_later(self) -> None:
         await asyncio.sleep(SAVE_S)

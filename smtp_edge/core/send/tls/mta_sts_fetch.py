@@ -83,7 +83,9 @@ class _Addresses(AbstractResolver):
             found = await self._resolver.addresses(host)
         except LookupFailed as error:
             raise OSError(str(error)) from error
-        results = [
+        if not found.addresses:
+            raise OSError(f"{host} has no address")
+        return [
             ResolveResult(
                 hostname=host,
                 host=address,
@@ -94,10 +96,6 @@ class _Addresses(AbstractResolver):
             )
             for address in found.addresses
         ]
-        if not results:
-            raise OSError(f"{host} has no address")
-        return results
 
     async def close(self) -> None:
         """Do nothing, because the node's resolver has nothing to release."""
-        await asyncio.sleep(0)

@@ -140,10 +140,7 @@ class OutboundTransaction(msgspec.Struct, eq=False):
             self._advance(first)
 
     def check_timeout(self, now: float) -> None:
-        """End the transaction if the server has been silent for too long.
-
-        Otherwise set `deadline` to the next check.
-        """
+        """End the transaction if the server has been silent for too long, or else set `deadline` to the next check."""
         progress = self.progress
         if self._stale_at <= now and not (progress.answered or progress.dot_sent):
             self._end(StaleConnection())
@@ -151,7 +148,7 @@ class OutboundTransaction(msgspec.Struct, eq=False):
         silent_since = max(progress.began, progress.dot_at, self.connection.stream.moved_at())
         self.deadline = silent_since + (self.final_timeout_s if progress.dot_sent else self.timeout_s)
         if self.deadline <= now:
-            self._end(TimeoutError())
+            self.time_out()
 
     def has_vanished(self, now: float) -> bool:
         """Return True if the server has not acknowledged the packets of the envelope, so that it is probably gone."""
@@ -161,7 +158,6 @@ class OutboundTransaction(msgspec.Struct, eq=False):
         return self.connection.stream.count_retransmissions() >= VANISHED_RETRANSMISSIONS
 
     def time_out(self) -> None:
-        """End the transaction as timed out."""
         self._end(TimeoutError())
 
     def take_back(self, reason: str) -> None:

@@ -50,6 +50,5 @@ async def read_chunks(job: DeliveryJob) -> Pieces:
 async def read_content(job: DeliveryJob) -> bytes:
     """Return the trace fields and the unstuffed mail data in one piece. Raises MailDataLost."""
     dots = Unstuff()
-    return b"".join(
-        [job.prefix, *[dots.feed(block) async for block in read_stored(job.data, CHUNK_BYTES)], dots.finish()]
-    )
+    blocks = [dots.feed(block) async for block in read_stored(job.data, CHUNK_BYTES)]
+    return b"".join([job.prefix, *blocks, dots.finish()])

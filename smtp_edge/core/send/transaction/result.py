@@ -12,7 +12,7 @@ next MX host of the domain is tried, and a peer is considered full.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import msgspec
 
@@ -36,17 +36,6 @@ SYSTEM, NETWORK, POLICY = "3", "4", "7"
 UNNAMED = ""
 STAGES = {"MAIL": Stage.MAIL, "RCPT": Stage.RCPT, "DATA": Stage.DATA}
 """The stage of a reply by the command that it answers. Every other reply of a transaction follows mail data."""
-
-
-@dataclass(frozen=True, slots=True)
-class Fault:
-    """The interpretation of a refused transaction.
-
-    `kind` says whether the hop or the message failed. `own_trouble` means that the host reported a problem of its own.
-    """
-
-    kind: OutcomeKind
-    own_trouble: bool
 
 
 class TransactionProgress(msgspec.Struct):
@@ -118,9 +107,8 @@ def build_result(
     left_out: tuple[int, ...] = ()
     if not (accepted and progress.all_accepted) or progress.chosen is not None or lmtp:
         replies, left_out = _spread(job, progress, _answers(progress, reply))
-    fault = None if accepted else find_fault(connection.target.hop.kind, reply, progress.stage)
     return AttemptResult(
-        kind=OutcomeKind.ACCEPTED if fault is None else fault.kind,
+        kind=OutcomeKind.ACCEPTED if accepted else judge_refusal(connection.target.hop.kind, reply, progress.stage),
         replies=replies,
         reply=reply,
         reason="" if accepted else f"{progress.stage}: {reply}",
@@ -135,7 +123,7 @@ def build_result(
         delivered=lmtp,
         stage=STAGES.get(progress.stage, Stage.DOT),
         after_dot=progress.final,
-        own_trouble=fault is not None and fault.own_trouble,
+        own_trouble=not accepted and blames_itself(reply, progress.stage),
     )
 
 
@@ -218,10 +206,7 @@ def _answers(progress: TransactionProgress, reply: Reply) -> list[Reply | None]:
     if progress.final and progress.finals:
         return _final_answers(progress)
     named = len(progress.recipients)
-    rcpts: list[Reply | None] = [
-        *progress.replies,
-        *([reply if reply.code == 421 else None] * (named - len(progress.replies))),
-    ]
+    rcpts = [*progress.replies, *[reply if reply.code == 421 else None] * (named - len(progress.replies))]
     if progress.final or progress.stage in ("DATA", "mail data", "BDAT", "final dot"):
         return [reply if rcpt is not None and rcpt.positive else rcpt for rcpt in rcpts]
     if progress.stage == "RCPT" and progress.replies:  # no recipient was accepted: there was no mail data
@@ -244,20 +229,15 @@ def _spread(
     nothing.
     """
     count = len(job.envelope.recipients)
-    if progress.chosen is None and len(answers) == count:
-        if all(answer is not None and answer.positive for answer in answers):
-            return tuple(answers), ()
-        chosen: Sequence[int] = range(count)
-    else:
-        chosen = progress.chosen if progress.chosen is not None else range(count)
+    if progress.chosen is None and len(answers) == count and all(answer and answer.positive for answer in answers):
+        return tuple(answers), ()
+    chosen = range(count) if progress.chosen is None else progress.chosen
     spread: list[Reply | None] = [None] * count
     for index, answer in zip(chosen, answers, strict=False):
         spread[index] = answer
     left = set(range(count)).difference(chosen)
     if any(answer is not None and answer.positive for answer in answers):
-        left |= {
-            index for index, answer in zip(chosen, answers, strict=False) if answer is not None and _is_too_many(answer)
-        }
+        left |= {index for index, answer in enumerate(spread) if answer is not None and _is_too_many(answer)}
     return tuple(spread), tuple(sorted(left))
 
 
@@ -274,11 +254,10 @@ def _is_too_many(reply: Reply) -> bool:
     return (reply.code, reply.status) in TOO_MANY_RECIPIENTS
 
 
-def find_fault(hop: HopKind, reply: Reply, stage: str) -> Fault:
+def judge_refusal(hop: HopKind, reply: Reply, stage: str) -> OutcomeKind:
     """Decide whether the session or the message was refused, given the reply that ended the command `stage`."""
-    own_trouble = blames_itself(reply, stage)
-    of_session = reply.code == 421 or (own_trouble and hop is HopKind.PEER)
-    return Fault(OutcomeKind.HOP_TEMPFAIL if of_session else OutcomeKind.MESSAGE_REFUSED, own_trouble)
+    of_session = reply.code == 421 or (hop is HopKind.PEER and blames_itself(reply, stage))
+    return OutcomeKind.HOP_TEMPFAIL if of_session else OutcomeKind.MESSAGE_REFUSED
 
 
 def blames_itself(reply: Reply, stage: str) -> bool:

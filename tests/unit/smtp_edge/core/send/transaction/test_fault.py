@@ -9,7 +9,7 @@ import pytest
 from router.decision import HopKind, OutcomeKind
 from smtp_edge.core.send.connection import connector
 from smtp_edge.core.send.connection.connector import ConnectTimeouts
-from smtp_edge.core.send.transaction.result import find_fault
+from smtp_edge.core.send.transaction.result import judge_refusal
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
@@ -38,8 +38,8 @@ def test_a_peer_says_when_it_is_at_fault_and_an_exit_does_not(
     stage: str, code: int, status: str, kind: OutcomeKind
 ) -> None:
     reply = Reply(code, "text", status)
-    assert find_fault(HopKind.PEER, reply, stage).kind is kind
-    assert find_fault(HopKind.SMART_HOST, reply, stage).kind is MESSAGE
+    assert judge_refusal(HopKind.PEER, reply, stage) is kind
+    assert judge_refusal(HopKind.SMART_HOST, reply, stage) is MESSAGE
 
 
 def test_connections_that_time_out_together_double_the_timeout_once() -> None:
