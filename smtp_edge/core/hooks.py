@@ -58,14 +58,12 @@ class Admission(Protocol):
 
     def check_recipient(self, client: Client, submission: Submission) -> Reply | None:
         """Return a refusal for RCPT if the message would be refused anyway."""
-        ...
 
     def check(self, message: ReceivedMessage, ticket: Ticket) -> Callable[[], Awaitable[Reply | None]] | None:
         """Fill in `ticket`. Return None if that is done, or else a coroutine function that returns None or a reply.
 
         A message that gets a reply here is not kept.
         """
-        ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,7 +64,7 @@ from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.refusal_watch import restore_refusals
 from smtp_edge.control.restored_queue import begin_run
 from smtp_edge.control.stuck_mail import watch_stuck_mail
-from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
+from smtp_edge.core.dispatch.accept.acceptor import PeerAcceptor, QueueAcceptor
 from smtp_edge.core.dispatch.context import Configuration, Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
@@ -298,7 +298,7 @@ class Node:
         self.inbound = self.world.inbound(
             settings,
             self.acceptor,
-            self.acceptor.for_peers(),
+            PeerAcceptor(self.acceptor),
             hostname=self.hostname,
             identity=self.identity,
             sinks=self.sinks,
@@ -667,7 +667,7 @@ class Node:
         if sinks is self.sinks:
             return
         before, self.sinks = self.sinks, sinks
-        self.configuration.replace_sinks(sinks)
+        self.configuration.sinks = sinks
         self.dispatcher.ask_again(news=True)
         task = asyncio.create_task(before.retire())
         self._retiring.add(task)

@@ -119,9 +119,7 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     """True if another relay has taken the delivery over, so that this node must not send it."""
     hop_since: float = 0.0
     answered: RouteQuestion | None = None
-    """The last routing request for this delivery that a slow route sink has answered, kept so that the answer can be
-    reused.
-    """
+    """The last question about this delivery that a slow route sink has answered. The answer may be reused."""
     deferred: bool = False
     """True if the last attempt got a 4yz reply about the message itself."""
     queue_key: QueueKey = ("", Turn.FIRST, NORMAL, "")
@@ -209,9 +207,7 @@ class ClassQueue:
     """The monotonic time at which an attempt from this queue was last started, or at which the queue was created."""
     waiting: deque[WaitingDelivery] = field(default_factory=deque)
     resting: list[WaitingDelivery] = field(default_factory=list)
-    """Deliveries that are set aside until their back-off ends or a certain hop is back, so that they do not block
-    others.
-    """
+    """Deliveries that are set aside until their back-off ends or a certain hop is back, so that others can pass."""
     asking: dict[WaitingDelivery, RouteQuestion] = field(default_factory=dict)
     """Deliveries set aside until a slow route sink has answered, each with its open question."""
     scanning: bool = False
@@ -266,9 +262,7 @@ class ClassQueue:
         self._last_rounds = {waiting.lane_key[2]: waiting.round for waiting in self.waiting}
 
     def set_aside(self, waiting: WaitingDelivery) -> None:
-        """Move a delivery that cannot be sent now out of the waiting line, so that it does not block the deliveries
-        behind it.
-        """
+        """Move a delivery that cannot be sent now out of the line, so that it does not block those behind it."""
         self.waiting.remove(waiting)
         self.resting.append(waiting)
 
@@ -297,9 +291,7 @@ class ClassQueue:
                 waiting.avoid.pop(hop, None)
 
     def take_since(self, limit: float) -> list[WaitingDelivery]:
-        """Remove and return the deliveries that began to wait at or before the monotonic time `limit`, except those set
-        aside.
-        """
+        """Remove and return the deliveries in the line that began to wait at or before the monotonic time `limit`."""
         taken = [waiting for waiting in self.waiting if waiting.since <= limit]
         for waiting in taken:
             self.waiting.remove(waiting)
@@ -330,7 +322,6 @@ class ClassQueues:
         return len(self._queues)
 
     def get(self, key: QueueKey) -> ClassQueue | None:
-        """Return the queue with this key, or None if there is none."""
         return self._queues.get(key)
 
     def open(self, key: QueueKey, now: float) -> ClassQueue:
@@ -364,7 +355,6 @@ class ClassQueues:
         return list(self._queues.values())
 
     def of_class(self, class_id: str) -> list[ClassQueue]:
-        """Return the queues of a class."""
         return list(self._by_class.get(class_id, {}).values())
 
     def take(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
@@ -406,7 +396,6 @@ class ActiveSet:
         return iter(self._held.values())
 
     def find(self, key: Key) -> WaitingDelivery | None:
-        """Return the delivery with this key, or None if it is not in memory."""
         return self._held.get(key)
 
     def enter(self, waiting: WaitingDelivery) -> None:
@@ -468,10 +457,6 @@ class ActiveSet:
         """Return how many more deliveries that are not due may be added. Half of the places are kept for due mail."""
         return self.limit() // 2 - sum(waiting.early for waiting in self._held.values())
 
-    def contains(self, unwanted: Callable[[Claim], bool]) -> bool:
-        """Return True if the predicate `unwanted` is true for any delivery in memory."""
-        return any(unwanted(waiting.claim) for waiting in self._held.values())
-
 
 @dataclass(frozen=True, slots=True)
 class QueuePosition:
@@ -488,21 +473,16 @@ class QueuePosition:
 
 
 def explain_standing(waiting: WaitingDelivery, queue: ClassQueue | None, now: float) -> QueuePosition:
-    """Describe for an operator whether a delivery in memory is being sent or why it waits.
-
-    `queue` is its queue, if any.
-    """
+    """Describe for an operator whether a delivery in memory is being sent, or why it waits in `queue`."""
     if waiting.hop:
         return QueuePosition("attempted", f"under way to {waiting.hop}", now - waiting.hop_since, waiting.hop)
     since_s = now - waiting.since
     if queue is not None and waiting in queue.asking:
         return QueuePosition("waiting", "a route sink has not answered yet", since_s)
     if now < waiting.prefer_until:
-        doubt = waiting.claim.delivery.in_doubt_hop
-        left_s = waiting.prefer_until - now
-        return QueuePosition(
-            "resting", f"{doubt} may have it already and is asked first, for {left_s:.0f} s more", since_s
-        )
+        doubt, left_s = waiting.claim.delivery.in_doubt_hop, waiting.prefer_until - now
+        reason = f"{doubt} may have it already and is asked first, for {left_s:.0f} s more"
+        return QueuePosition("resting", reason, since_s)
     pauses = [f"{hop} for {until - now:.0f} s" for hop, (until, _) in waiting.avoid.items() if now < until]
     if pauses and (queue is None or waiting in queue.resting):
         return QueuePosition("resting", f"backs off from {', '.join(pauses)}", since_s)

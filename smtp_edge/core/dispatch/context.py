@@ -26,16 +26,9 @@ from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import utc_now
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from smtp_edge.core.send.attempt import AttemptHandle, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.core.send.attempt import DeliveryTarget
+from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.sinks.engine.chain import SinkChain
-
-
-class Attempter(Protocol):
-    """The interface of the outbound SMTP client, through which the dispatcher starts delivery attempts."""
-
-    def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
-        """Start one attempt. `on_result` is called once, with the readings, and never from inside this call."""
-        ...
 
 
 class AttemptObserver(Protocol):
@@ -46,72 +39,55 @@ class AttemptObserver(Protocol):
 
         Return how many of the hop's attempts must now share a connection, and why the router has chosen the hop.
         """
-        ...
 
     def extra_slots(self, hop: Hop) -> int:
         """Return how many attempts at a hop may run beyond its limit on connections, by sharing them."""
-        ...
 
     def ended(self, attempts: Sequence[Attempt]) -> None:
         """Record the results of finished attempts, which are all of one class and one next hop."""
-        ...
 
     def free_slots(self, hop: Hop) -> int:
         """Return how many more transactions may begin with the hop now."""
-        ...
 
     def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
-        """Return True if an exit other than `hop` is up and has not refused the delivery.
+        """Return True if an exit other than `hop`, here or at a peer, is up and has not refused the delivery.
 
-        With `any_relay`, the same exit counts if another relay reaches it.
+        With `any_relay`, the same exit counts if another relay reaches it. For MX hosts that have refused this relay's
+        address, the alternatives are the route's fallback hosts and one relay with another address.
         """
-        ...
 
     def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
         """Return True if the route has an exit, up or down, that is not known to lack what the message needs.
 
         Set `returned` if the message has come back from other relays. Their working exits then count as tried.
         """
-        ...
 
     def find_ban(self, waiting: WaitingDelivery) -> Ban | None:
         """Return the hops that the policy which a delivery carries forbids, or None if its class sees to that."""
-        ...
 
     def is_cut_off(self, class_id: str) -> bool:
         """Return True if every way of a class has failed. Its deferred mail is woken when one works again."""
-        ...
 
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         """Return True if a usable exit other than `hop` is known to accept a message of this size."""
-        ...
 
     def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
         """Return what other mail shows about a smart host's refusal of a message."""
-        ...
 
     def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None:
-        """Record a refusal that a waiting message got before the node was started."""
-        ...
+        """Record a refusal that a waiting message got before the node was started, if the exit still exists."""
 
     def arrived(self, class_id: str) -> None:
         """Count a message that a client (not a peer) has submitted."""
-        ...
 
     def note_errand(self, class_id: str, source: Neighbour, errand: Errand) -> None:
         """Record that a neighbour's message is overflow or is owed to a share. Call this before it is routed."""
-        ...
 
     def tell_room(self, query: RouteQuery, waiting: int) -> Room:
         """Return what to tell the relay that has sent a message, of whose mail of that kind `waiting` messages wait."""
-        ...
 
     def note_backlog(self, class_id: str) -> None:
-        """Tell the router how much mail of a class is waiting here.
-
-        Call it before a next hop is chosen for that class.
-        """
-        ...
+        """Tell the router how much mail of a class waits here. Call this before a next hop is chosen for the class."""
 
 
 class Configuration:
@@ -133,10 +109,6 @@ class Configuration:
         self.hostname, self.queue, self.reporting = hostname, queue, reporting
         self.lifetime = timedelta(seconds=queue.lifetime_s)
 
-    def replace_sinks(self, sinks: SinkChain) -> None:
-        """Use these sinks (plugins) from now on. Calls to the old ones that are running are allowed to finish."""
-        self.sinks = sinks
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Context:
@@ -146,7 +118,7 @@ class Context:
     configuration: Configuration
     store: DatabaseStore
     spool: Spool
-    client: Attempter
+    client: DeliveryClient
     observer: AttemptObserver
     target_of: Callable[[str], DeliveryTarget | None]
     """A function that returns the address and settings of a next hop, given its id, or None if the hop is unknown."""
@@ -158,10 +130,7 @@ class Context:
     clock: Callable[[], datetime] = utc_now
     rng: random.Random = field(default_factory=random.Random)
     reclassify: Callable[[], None] = lambda: None
-    """A function that has the stored mail checked against the current routes.
-
-    It is called if a reload raced with storing.
-    """
+    """A function that has the stored mail checked against the current routes, for when a reload raced with storing."""
     tasks: Tasks = field(default_factory=Tasks)
 
     def has_untried_exit(self, waiting: WaitingDelivery) -> bool:

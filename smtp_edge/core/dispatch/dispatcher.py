@@ -80,10 +80,7 @@ class Dispatcher:
                 await tasks.wait()
 
     async def stop(self, grace_s: float) -> None:
-        """Wait up to `grace_s` seconds for the running attempts, and abandon the rest.
-
-        They are retried at the next start.
-        """
+        """Wait up to `grace_s` for the running attempts, and abandon the rest. They are retried at the next start."""
         await self.finish(grace_s)
         self.abandon()
         await asyncio.gather(self._context.tasks.wait(), self._context.tasks.background.stop())
@@ -128,10 +125,7 @@ class Dispatcher:
         self._arrived.add(waiting)
 
     def submit_early(self, claims: Iterable[Claim]) -> None:
-        """Take deliveries whose retry time has not come yet, to hand them to other relays.
-
-        They are not sent to any exit.
-        """
+        """Take deliveries whose retry time has not come yet, to hand them to other relays and to no exit."""
         now = self._context.now()
         self._admit([WaitingDelivery(claim, now, early=True) for claim in claims])
 
@@ -255,12 +249,12 @@ class Dispatcher:
 
     def contains(self, unwanted: Callable[[Claim], bool]) -> bool:
         """Return True if the predicate `unwanted` is true for any delivery in memory, waiting or being attempted."""
-        return self._active.contains(unwanted)
+        return any(unwanted(waiting.claim) for waiting in self._active)
 
     def request_of(self, claim: Claim) -> RouteRequest:
         """Build the request that the route sinks (plugins) would get for a delivery, whether or not it is in memory."""
         now = self._context.now()
-        waiting = self._active.find((claim.delivery.queue_id, claim.delivery.copy)) or WaitingDelivery(claim, now)
+        waiting = self._active.find(claim.key) or WaitingDelivery(claim, now)
         return make_request(waiting, find_constraints(waiting, now), now)
 
     def expanders_of(self, facts: MessageFacts) -> tuple[str, ...]:

@@ -53,9 +53,7 @@ class ClaimFetcher:
         self._active = active
         self._submit = submit
         self._claiming = asyncio.Lock()
-        """A lock that is held from the loading of deliveries from the store until they have been passed to the
-        dispatcher.
-        """
+        """Held from the loading of deliveries from the store until they have been passed to the dispatcher."""
         self._unclaimed = True
         """True if the store may hold due mail that has not been loaded into memory."""
         self._dry = False
@@ -117,10 +115,10 @@ class ClaimFetcher:
     async def _wait(self) -> None:
         self._asleep_until = SOON
         due_at = await self._store.next_due_at()
-        delay_s = None if due_at is None else max(0.0, (due_at - self._clock()).total_seconds())
-        if delay_s is not None:
-            delay_s = max(delay_s, DRY_S if self._dry else LOOKS_APART_S)
-        limit_s = IDLE_S if delay_s is None else min(delay_s, WAITING_S)
+        limit_s = IDLE_S
+        if due_at is not None:
+            due_in_s = (due_at - self._clock()).total_seconds()
+            limit_s = min(WAITING_S, max(due_in_s, DRY_S if self._dry else LOOKS_APART_S))
         self._asleep_until = self._clock() + timedelta(seconds=limit_s)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):

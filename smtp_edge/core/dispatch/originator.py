@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from itertools import islice
 
 from router.policy import Submission
 from router.priority import NORMAL, Priority
@@ -24,7 +23,7 @@ from smtp_edge.core.dispatch.dsn import DOUBLE_BOUNCE, REPORT, complete_bounce, 
 from smtp_edge.core.queue.classify import Classifier, Groups, choose_policy, choose_priority, routed_bytes, split_token
 from smtp_edge.core.queue.entry import Claim, NewEntry, QueuedDelivery, QueueEntry
 from smtp_edge.core.queue.fair_share import find_lane
-from smtp_edge.envelope import HEADER_KEPT_MAX, BodyType, Envelope, MailData, Original, Recipient
+from smtp_edge.envelope import HEADER_KEPT_MAX, BodyType, Envelope, MailData, Original
 from smtp_edge.sinks.api import Mail
 from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure, SinkOutage
 from smtp_edge.sinks.engine.originated import answering, edit_own
@@ -84,7 +83,7 @@ class Originator:
             verp=mail.verp and bool(mail.sender),
             verp_key=mail.verp_key,
         )
-        entry = self._entry(envelope, build_data(mail.content), at, at, client)
+        entry = self._entry(envelope, build_data(mail.content), at, client)
         return await self._admit(replace(entry, generation=generation), chain, stranger=mail.stranger)
 
     async def finish(self, entries: Sequence[NewEntry]) -> tuple[NewEntry, ...]:
@@ -128,10 +127,11 @@ class Originator:
         It keeps the age and the Received field, and the priority unless its route sets another.
         """
         entry, priority = claim.entry, claim.delivery.priority
-        new = self._entry(envelope, data, at, entry.received_at, f"{forwarded.EXPANSION} {entry.queue_id}")
+        new = self._entry(envelope, data, at, f"{forwarded.EXPANSION} {entry.queue_id}")
         stranger = entry.stranger and envelope.sender == entry.envelope.sender  # a list sends under its own address
         new = replace(
             new,
+            received_at=entry.received_at,
             expires_at=entry.expires_at,
             received_field=entry.received_field,
             user=entry.user,
@@ -145,26 +145,18 @@ class Originator:
         groups = self.context.configuration.classifier.group(envelope.recipients, size_bytes, new.submission)
         return NewEntry(new, tuple(self._deliveries(new, groups, priority)))
 
-    def _entry(
-        self, envelope: Envelope, data: MailData, at: datetime, received_at: datetime, client: str
-    ) -> QueueEntry:
-        queue_id = self.context.new_queue_id(at)
+    def _entry(self, envelope: Envelope, data: MailData, at: datetime, client: str) -> QueueEntry:
+        queue_id, expires_at = self.context.new_queue_id(at), at + self.context.configuration.lifetime
         origin = f"{self.context.node_id}/{queue_id}"
-        return QueueEntry(
-            queue_id,
-            received_at,
-            received_at + self.context.configuration.lifetime,
-            envelope,
-            data,
-            origin=origin,
-            client=client,
-        )
+        return QueueEntry(queue_id, at, expires_at, envelope, data, origin=origin, client=client)
 
     @staticmethod
     def _deliveries(entry: QueueEntry, groups: Groups, priority: Priority = NORMAL) -> Iterator[QueuedDelivery]:
         most = 1 if entry.envelope.verp else RECIPIENTS_MAX
         parts = [
-            (class_id, part) for class_id, (_, recipients) in groups.items() for part in _batched(recipients, most)
+            (class_id, recipients[start : start + most])
+            for class_id, (_, recipients) in groups.items()
+            for start in range(0, len(recipients), most)
         ]
         base, lane = f"{entry.origin}/0", find_lane(entry.envelope.sender, entry.user)
         for copy, (class_id, part) in enumerate(parts):
@@ -180,9 +172,3 @@ def build_data(content: bytes) -> MailData:
     end = stuffed.find(b"\r\n\r\n")
     header = stuffed[: end + 4 if end >= 0 else len(stuffed)][:HEADER_KEPT_MAX]
     return MailData(len(stuffed), inline=stuffed, header=header)
-
-
-def _batched(recipients: Sequence[Recipient], most: int) -> Iterator[tuple[Recipient, ...]]:
-    left = iter(recipients)
-    while part := tuple(islice(left, most)):
-        yield part

@@ -31,16 +31,8 @@ from smtp_edge.core.dispatch.returned_mail import MARK, ReturnedMail
 from smtp_edge.core.dispatch.transfer import NO_RECORD, Record, read_record
 from smtp_edge.core.hooks import Ticket
 from smtp_edge.core.queue.classify import Classifier, Groups, choose_priority, routed_bytes
-from smtp_edge.core.queue.entry import (
-    IS_CLAIMED,
-    Claim,
-    DeliveryState,
-    NewEntry,
-    QueuedDelivery,
-    Settlement,
-)
+from smtp_edge.core.queue.entry import Claim, DeliveryState, NewEntry, QueuedDelivery, Settlement
 from smtp_edge.core.queue.fair_share import find_lane
-from smtp_edge.core.queue.wait import Hold
 from smtp_edge.envelope import NOTIFY_DEFAULT, Client, Notify, ReceivedMessage, Recipient, Transfer
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
 from smtp_edge.sinks.api import Mail
@@ -76,25 +68,15 @@ class QueueAcceptor:
         self._context = context
         self._configuration, self._store = context.configuration, context.store
         self._dispatcher = dispatcher
-        self.admit = self._refuse = refuse
-        """A function that is called at MAIL with the declared size, and returns a refusal if the message could not be
-        stored.
-        """
+        self.admit = refuse
         self._admissions = context.hooks.admit
         self._draining = False
         self._answering: set[asyncio.Task[Reply]] = set()
-        """The tasks that are preparing replies.
-
-        They are kept here because the event loop holds only weak references.
-        """
+        """The tasks that are preparing replies. The event loop holds only weak references to them."""
 
     def set_draining(self, draining: bool) -> None:
         """Begin or end refusing the mail of peers. Most peers learn of a drain from gossip and send none."""
         self._draining = draining
-
-    def for_peers(self) -> PeerAcceptor:
-        """Return the acceptor for the listener that receives the mail of peers."""
-        return PeerAcceptor(self)
 
     def check_recipient(
         self, client: Client, recipient: Recipient, size_bytes: int = 0, submission: Submission = NO_SENDER
@@ -200,7 +182,7 @@ class QueueAcceptor:
             self._answer_later(work, on_reply)
             return
         at_once = self._may_be_claimed(message, groups)
-        new = self._build(message, groups, submission, record, claimed=at_once)
+        new = build_entry(self._context, message, groups, submission, record, claimed=at_once)
         cut_through = None
         if at_once and self._may_pass(new, message):
             cut_through = self._store.begin(new, _token(message.transfer))
@@ -251,7 +233,7 @@ class QueueAcceptor:
             if refusal is not None:
                 return await self._give_up(message, ticket, refusal)
         at_once = not ticket.holds and self._may_be_claimed(message, groups)
-        new = self._build(message, groups, submission, record, claimed=at_once, holds=ticket.holds)
+        new = build_entry(self._context, message, groups, submission, record, claimed=at_once, holds=ticket.holds)
         return await self._keep(message, ticket, new, classifier, claim=at_once)
 
     async def _keep(
@@ -311,10 +293,8 @@ class QueueAcceptor:
         """Return True if the message is neither held nor deferred, and there is room for it in memory."""
         if message.held or (message.transfer is not None and message.transfer.due_s):
             return False
-        lane, priority = (
-            find_lane(message.envelope.sender, message.client.user),
-            message.transfer.priority if message.transfer else NORMAL,
-        )
+        lane = find_lane(message.envelope.sender, message.client.user)
+        priority = message.transfer.priority if message.transfer else NORMAL
         return self._dispatcher.admits(
             [(class_id, choose_priority(found, priority), lane) for class_id, (found, _) in groups.items()]
         )
@@ -360,7 +340,7 @@ class QueueAcceptor:
 
     def _close_to_peers(self, message: ReceivedMessage) -> Reply | None:
         """Return the refusal for a peer's message if this relay drains or is full, else None."""
-        return DRAINED if self._draining else self._refuse(message.data.size_bytes)
+        return DRAINED if self._draining else self.admit(message.data.size_bytes)
 
     async def _is_repeat(self, new: NewEntry, transfer: Transfer | None) -> bool:
         """Return True if a peer has transferred this message before.
@@ -370,8 +350,8 @@ class QueueAcceptor:
         return transfer is not None and bool(await self._store.find_accepted(new, _token(transfer)))
 
     def _take_over(self, new: NewEntry, claims: Sequence[Claim], *, submitted: bool) -> None:
-        for delivery in new.deliveries:
-            if submitted:
+        if submitted:
+            for delivery in new.deliveries:
                 self._context.observer.arrived(delivery.class_id)
         if not claims:
             self._dispatcher.note_unclaimed()
@@ -402,32 +382,6 @@ class QueueAcceptor:
         if client.peer_id:  # a peer may have other limits: it keeps the mail
             return Reply(451, "no exit here takes a message of this size", "4.3.4")
         return Reply(552, "message is larger than any exit to this destination takes", "5.3.4")
-
-    def _build(
-        self,
-        message: ReceivedMessage,
-        groups: Groups,
-        submission: Submission,
-        record: Record,
-        *,
-        claimed: bool,
-        holds: Sequence[Hold] = (),
-    ) -> NewEntry:
-        """Build the queue entry of a message. With `claimed`, its deliveries start in the claimed state."""
-        at = self._context.clock()
-        return build_entry(
-            message,
-            groups,
-            submission,
-            queue_id=self._context.new_queue_id(at),
-            at=at,
-            node_id=self._context.node_id,
-            hostname=self._configuration.hostname,
-            lifetime=self._configuration.lifetime,
-            fresh=IS_CLAIMED if claimed else DeliveryState.QUEUED,
-            record=record,
-            holds=holds,
-        )
 
     def _read_submission(self, message: ReceivedMessage) -> Submission:
         """Return what the first relay knows about the client of a message, as far as it decides the route."""

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from datetime import datetime, timedelta
+from datetime import timedelta
 
 from router.policy import ANY_WAY, Submission
 from router.priority import NORMAL
 from router.waiting import WaitReason
 from smtp_edge.base.smtp.received import build_received
 from smtp_edge.config.own_classes import REFUSED
-from smtp_edge.core.dispatch.transfer import NO_RECORD, Record, receive_wait
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.transfer import Record, receive_wait
 from smtp_edge.core.queue.classify import Groups, choose_policy, choose_priority, split_token
-from smtp_edge.core.queue.entry import DeliveryState, NewEntry, QueuedDelivery, QueueEntry
+from smtp_edge.core.queue.entry import IS_CLAIMED, DeliveryState, NewEntry, QueuedDelivery, QueueEntry
 from smtp_edge.core.queue.fair_share import find_lane
 from smtp_edge.core.queue.wait import Hold, Holder, Wait
 from smtp_edge.envelope import NOT_FORWARDED, Client, ReceivedMessage, Recipient
@@ -22,24 +23,22 @@ AGE_MAX_S = 60 * 86400
 
 
 def build_entry(
+    context: Context,
     message: ReceivedMessage,
     groups: Groups,
     submission: Submission,
+    record: Record,
     *,
-    queue_id: str,
-    at: datetime,
-    node_id: str,
-    hostname: str,
-    lifetime: timedelta,
-    fresh: DeliveryState,
-    record: Record = NO_RECORD,
+    claimed: bool,
     holds: Sequence[Hold] = (),
 ) -> NewEntry:
     """Build the queue entry of a received message.
 
-    `fresh` is the state of the deliveries that can be attempted now. `record` is what a peer has sent with the
-    message, and `holds` apply to all its recipients.
+    `record` is what a peer has sent with the message, and `holds` apply to all its recipients. With `claimed`, the
+    deliveries that can be attempted now start in the claimed state.
     """
+    at, fresh = context.clock(), IS_CLAIMED if claimed else DeliveryState.QUEUED
+    queue_id, hostname = context.new_queue_id(at), context.configuration.hostname
     transfer, client, recipients = message.transfer, message.client, message.envelope.recipients
     received = build_received(
         client,
@@ -53,7 +52,7 @@ def build_entry(
     if not message.traced:
         received = b""
     if transfer is None:
-        origin, received_at = f"{node_id}/{queue_id}", at
+        origin, received_at = f"{context.node_id}/{queue_id}", at
         base = f"{origin}/0"
     else:
         base = transfer.token
@@ -62,7 +61,7 @@ def build_entry(
     entry = QueueEntry(
         queue_id,
         received_at,
-        received_at + lifetime,
+        received_at + context.configuration.lifetime,
         message.envelope,
         message.data,
         transfer.trace if transfer is not None else (),

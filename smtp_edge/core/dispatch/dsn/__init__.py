@@ -46,12 +46,7 @@ from smtp_edge.base.smtp.header_encoding import CannotConvert
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn.fields import build_message_fields, build_recipient_fields
 from smtp_edge.core.dispatch.dsn.forwarded import conceal_targets, remove_for_clauses
-from smtp_edge.core.dispatch.dsn.text import (
-    declare_encoding,
-    encode_lines,
-    encode_part,
-    one_line,
-)
+from smtp_edge.core.dispatch.dsn.text import declare_encoding, encode_lines, encode_part, one_line
 from smtp_edge.core.dispatch.dsn.words import build_subject, explain
 from smtp_edge.core.queue.entry import NewEntry, QueuedDelivery, QueueEntry, RecipientAction, RecipientResult
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
@@ -67,13 +62,7 @@ REPORT, DOUBLE_BOUNCE = "report on", "double bounce of"
 Their first words reach peers and the targets of aliases as `QueueEntry.submitter`.
 """
 
-_WISHES = {
-    RecipientAction.FAILED: Notify.FAILURE,
-    RecipientAction.DELAYED: Notify.DELAY,
-    RecipientAction.RELAYED: Notify.SUCCESS,
-    RecipientAction.EXPANDED: Notify.SUCCESS,
-    RecipientAction.DELIVERED: Notify.SUCCESS,
-}
+_WISHES = {RecipientAction.FAILED: Notify.FAILURE, RecipientAction.DELAYED: Notify.DELAY}
 _FORMER_AUTHOR = b"From: Mail delivery <postmaster@"
 """What marks a report from a peer of an earlier release, which does not name the submitter."""
 _NO_TEXT = re.compile(rb"\x00|\r(?!\n)|(?<!\r)\n")
@@ -106,7 +95,7 @@ def wants_report(recipient: Recipient, action: RecipientAction) -> bool:
     """Return True if the recipient's NOTIFY parameter asks for a notification of this action."""
     if recipient.notify is NOTIFY_DEFAULT:  # the usual case, which needs no slow flag test
         return action is RecipientAction.FAILED or action is RecipientAction.DELAYED
-    return _WISHES[action] in recipient.notify
+    return _WISHES.get(action, Notify.SUCCESS) in recipient.notify
 
 
 def build_dsn(
@@ -206,17 +195,15 @@ def _build_content(
     *,
     returned: bytes | None,
 ) -> bytes:
-    double, hostname = not entry.envelope.sender, reporter.hostname
+    double, hostname, utf8 = not entry.envelope.sender, reporter.hostname, not sender.isascii()
     # with the new queue id in it, it never occurs in the returned message
     boundary = f"={queue_id}/{hostname}"[:BOUNDARY_CHARACTERS_MAX]
     words = "\r\n".join([*explain(entry, results, hostname, double=double), ""]).encode("utf-8", "replace")
     body = encode_lines(["This is a delivery status report in MIME format.", "", f"--{boundary}"])
     body += encode_part("text/plain", words)
-    body += encode_lines(_status_part(entry, results, hostname, at, boundary, utf8=not sender.isascii()))
+    body += encode_lines(_status_part(entry, results, hostname, at, boundary, utf8=utf8))
     # Unlike +, a join lets the event loop run while it copies a large message.
-    body = b"".join(
-        [body, *_returned(entry, returned, boundary, utf8=not sender.isascii()), f"--{boundary}--\r\n".encode()]
-    )
+    body = b"".join([body, *_returned(entry, returned, boundary, utf8=utf8), f"--{boundary}--\r\n".encode()])
     header = [
         f"From: {reporter.author or f'Mail delivery <postmaster@{hostname}>'}",
         f"To: <{one_line(sender)}>",

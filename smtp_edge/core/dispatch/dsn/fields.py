@@ -8,14 +8,8 @@ from email.utils import format_datetime
 from smtp_edge.core.dispatch.dsn.text import decode_xtext, one_line, spell_address, to_ascii
 from smtp_edge.core.queue.entry import QueueEntry, RecipientAction, RecipientResult
 
-_STATUSES = {
-    RecipientAction.FAILED: "5.0.0",
-    RecipientAction.DELAYED: "4.0.0",
-    RecipientAction.RELAYED: "2.0.0",
-    RecipientAction.EXPANDED: "2.0.0",
-    RecipientAction.DELIVERED: "2.0.0",
-}
-"""The status code for each action, used if there is no reply."""
+_STATUSES = {RecipientAction.FAILED: "5.0.0", RecipientAction.DELAYED: "4.0.0"}
+"""The status code of a result without a reply. The other actions are successes."""
 OWN_DIAGNOSTIC = "x-smtpmesh"
 """The diagnostic type for a reply that this relay made itself (RFC 3464 section 2.3.6)."""
 
@@ -64,5 +58,5 @@ def _host(remote: str) -> str:
 
 def _status(result: RecipientResult) -> str:
     if result.reply is None:
-        return _STATUSES[result.action]
+        return _STATUSES.get(result.action, "2.0.0")
     return result.reply.status or f"{result.reply.code // 100}.0.0"

@@ -20,7 +20,6 @@ LINE_BYTES_MAX = 990
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
 _XTEXT = re.compile(r"\+([0-9A-F]{2})")
-"""Matches the characters that are not QCHAR (RFC 6533 section 3)."""
 
 
 def one_line(text: str) -> str:
@@ -39,13 +38,10 @@ def decode_xtext(text: str) -> str:
 
 
 def spell_address(kind: str, address: str, utf8: bool) -> str:
-    """Return an address of type `rfc822` or `utf-8` as a bounce may contain it.
-
-    `utf8` means that the bounce is UTF-8.
-    """
-    if utf8 or kind.lower() != "utf-8":
-        return one_line(address) if utf8 else to_ascii(address)
-    return encode_utf8_address(address) if not address.isascii() else to_ascii(address)
+    """Return an address of type `rfc822` or `utf-8` as a bounce may contain it, which is in UTF-8 if `utf8` is set."""
+    if utf8:
+        return one_line(address)
+    return encode_utf8_address(address) if kind.lower() == "utf-8" and not address.isascii() else to_ascii(address)
 
 
 def declare_encoding(ascii_only: bool) -> list[str]:
@@ -59,11 +55,8 @@ def encode_part(kind: str, text: bytes) -> bytes:
     8-bit parts of the types message/global and message/global-headers stay so if their lines allow it (RFC 6533).
     """
     international = kind.startswith("message/global")
-    charset = (
-        ""
-        if international or (kind != "text/plain" and text.isascii())
-        else f"; charset={guess_charset(split_pieces(text))}"
-    )
+    has_charset = not international and (kind == "text/plain" or not text.isascii())
+    charset = f"; charset={guess_charset(split_pieces(text))}" if has_charset else ""
     pieces = split_pieces(text)
     fields = [f"Content-Type: {kind}{charset}"]
     if not ANY_TEXT.take(text):  # quoted-printable would pass a bare CR or LF on

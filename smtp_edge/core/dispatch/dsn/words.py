@@ -9,15 +9,7 @@ from email.utils import format_datetime
 from smtp_edge.core.dispatch.dsn.text import one_line
 from smtp_edge.core.queue.entry import QueueEntry, RecipientAction, RecipientResult
 
-WIDTH = 74
-ORDER = (
-    RecipientAction.FAILED,
-    RecipientAction.DELAYED,
-    RecipientAction.RELAYED,
-    RecipientAction.EXPANDED,
-    RecipientAction.DELIVERED,
-)
-"""The actions, most serious first. The most serious action of a bounce decides its subject."""
+WIDTH, INDENT = 74, "    "
 _SUBJECTS = {
     RecipientAction.FAILED: "Your message could not be delivered",
     RecipientAction.DELAYED: "Your message is delayed",
@@ -25,6 +17,7 @@ _SUBJECTS = {
     RecipientAction.EXPANDED: "Your message went to a list",
     RecipientAction.DELIVERED: "Your message was delivered",
 }
+"""The subject for each action, most serious first. The most serious action of a bounce decides its subject."""
 _WORDS = {
     RecipientAction.FAILED: "Your message could not be delivered to the recipients below. It will not be tried again.",
     RecipientAction.DELAYED: "Your message could not be delivered to the recipients below so far. You need not do "
@@ -41,15 +34,14 @@ _DOUBLE = (
 
 
 def build_subject(results: Sequence[RecipientResult], *, double: bool) -> str:
-    """Return the text of the Subject field."""
-    gravest = next(action for action in ORDER if any(result.action is action for result in results))
+    gravest = next(action for action in _SUBJECTS if any(result.action is action for result in results))
     return "Undeliverable report" if double else _SUBJECTS[gravest]
 
 
 def explain(entry: QueueEntry, results: Sequence[RecipientResult], hostname: str, *, double: bool) -> list[str]:
     """Return the lines that explain the results to the sender, or to the postmaster if `double`."""
     lines = [f"This is the mail relay {hostname}."]
-    for action in ORDER:
+    for action in _SUBJECTS:
         group = [result for result in results if result.action is action]
         if group:
             text = _DOUBLE if double else _WORDS[action].format(until=format_datetime(entry.expires_at))
@@ -64,10 +56,5 @@ def _explain_one(result: RecipientResult) -> Iterator[str]:
     if result.reply is not None:
         host = result.remote.partition("[")[0]
         said = f"{one_line(host)} said: " if host else ""
-        yield from textwrap.wrap(
-            said + one_line(str(result.reply)),
-            WIDTH,
-            initial_indent="    ",
-            subsequent_indent="    ",
-            break_long_words=False,
-        )
+        lines = textwrap.wrap(said + one_line(str(result.reply)), WIDTH - len(INDENT), break_long_words=False)
+        yield from (INDENT + line for line in lines)

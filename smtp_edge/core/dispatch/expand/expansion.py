@@ -24,7 +24,7 @@ from datetime import datetime
 from router.addresses import canonical_address
 from router.waiting import WaitReason
 from smtp_edge.base.smtp.address import build_orcpt
-from smtp_edge.core.dispatch.dsn import Reporter, build_dsn, is_report, wants_report
+from smtp_edge.core.dispatch.dsn import Reporter, build_dsn, is_report
 from smtp_edge.core.dispatch.originator import Originator
 from smtp_edge.core.dispatch.settle.faults import plan_failure_hold
 from smtp_edge.core.queue.classify import plan_split
@@ -50,6 +50,8 @@ from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field
 from smtp_edge.sinks.message.message import Content, Headers, rewrite
 
+TAKEN_BY_LIST = Reply(250, "taken by a mailing list", "2.0.0")
+"""Mail to a list counts as delivered (RFC 3461 section 5.2.7.3)."""
 RECIPIENTS_MAX = 1_000_000
 """Most recipients of one message after expansion."""
 YIELD_EVERY = 200
@@ -65,10 +67,6 @@ class ExpandedPart:
     verp_key: str
     fields: tuple[Field, ...]
     recipients: dict[str, Recipient] = field(default_factory=dict)
-
-    def add(self, recipient: Recipient) -> None:
-        """Add a recipient, unless the part has that address already."""
-        self.recipients.setdefault(recipient.address, recipient)
 
 
 @dataclass(slots=True)
@@ -114,7 +112,7 @@ class Expander:
         name = canonical_address(recipient.address)
         answer = None if name in way else await self._ask(recipient, part)
         if answer is None:
-            part.add(recipient)
+            part.recipients.setdefault(recipient.address, recipient)
             self._successors.append(recipient.address)
         else:
             binding, expansion, seen = answer
@@ -184,8 +182,8 @@ async def expand(
     if not expanded.by:
         return originator.context.configuration.classifier.regroup(claim)
     entries = await _build(expanded, claim, content, chain, originator, at)
-    told = [item for item in reached(expanded) if wants_report(item.recipient, item.action)]
-    report = build_dsn(reporter, claim.entry, told, at=at) if told and claim.entry.envelope.sender else None
+    told = [RecipientResult(recipient, RecipientAction.DELIVERED, TAKEN_BY_LIST) for recipient in expanded.relisted]
+    report = build_dsn(reporter, claim.entry, told, at=at)
     names = ", ".join(dict.fromkeys(binding.name for binding in expanded.by.values()))
     return _settle(claim, (*entries, report) if report is not None else entries, f"by {names}", at)
 
@@ -243,24 +241,16 @@ def _settle(claim: Claim, entries: Sequence[NewEntry], cause: str, at: datetime)
     count = sum(len(new.entry.envelope.recipients) for new in entries)
     ids = " ".join(new.entry.queue_id for new in entries)
     note = HistoryNote(at, "expanded", detail=f"{cause} to {count} recipients: {ids or 'nothing is sent on'}")
-    delivery = claim.delivery
     return Settlement(
-        delivery.queue_id,
-        delivery.copy,
+        *claim.key,
         claim.token,
         DeliveryState.RELAYED,
         reply=f"expanded to {count} recipients",
         attempted=False,
-        delay_notified=delivery.delay_notified,
+        delay_notified=claim.delivery.delay_notified,
         notes=(note,),
         reports=tuple(entries),
     )
-
-
-def reached(expanded: ExpansionResult) -> list[RecipientResult]:
-    """Return the recipients that were mailing lists. They count as delivered (RFC 3461 section 5.2.7.3)."""
-    reply = Reply(250, "taken by a mailing list", "2.0.0")
-    return [RecipientResult(recipient, RecipientAction.DELIVERED, reply) for recipient in expanded.relisted]
 
 
 def postpone(claim: Claim, reason: str, policy: RetryPolicy, at: datetime, rng: random.Random) -> Settlement:

@@ -54,10 +54,7 @@ class Reclassifier:
         self._wanted.set()
 
     async def begin_if_changed(self) -> None:
-        """Start reclassifying the stored mail if the routes differ from those of the last run.
-
-        Call it when the node starts.
-        """
+        """Start reclassifying the stored mail if the routes differ from those of the node's last run."""
         if await asyncio.to_thread(_read, self._path) != self._context.configuration.classifier.table.digest():
             self.begin()
 
@@ -86,10 +83,7 @@ class Reclassifier:
             log.info("queue.rerouted", deliveries=moved.total(), classes=dict(moved.most_common(10)))
 
     async def _round(self, classifier: Classifier, moved: Counter[str], *, parts_doubts: bool) -> bool:
-        """Reclassify the deliveries in memory and on disk once.
-
-        Returns True if some may still have an outdated class.
-        """
+        """Reclassify the deliveries in memory and on disk once. Return True if some may still have a wrong class."""
 
         def is_misplaced(claim: Claim) -> bool:
             return classifier.plan(claim) is not None
@@ -106,7 +100,7 @@ class Reclassifier:
 
     async def _sort_memory(self, classifier: Classifier, moved: Counter[str], parts_doubts: bool) -> bool:
         taken = self._dispatcher.take_out(lambda claim: _plan(classifier, claim, parts_doubts) is not None)
-        items = [replace(_must(classifier.plan(waiting.claim)), notes=tuple(waiting.notes)) for waiting in taken]
+        items = [replace(classifier.regroup(waiting.claim), notes=tuple(waiting.notes)) for waiting in taken]
         await self._regroup(items, moved, taken)
         return bool(items)
 
@@ -114,7 +108,7 @@ class Reclassifier:
         """Reclassify the unclaimed deliveries. Returns True if any had an outdated class."""
         after, misplaced = FIRST, False
         while claims := await self._store.page(after, PAGE_COUNT):
-            after = (claims[-1].delivery.queue_id, claims[-1].delivery.copy)
+            after = claims[-1].key
             misplaced |= any(classifier.plan(claim) is not None for claim in claims)
             plans = [_plan(classifier, claim, parts_doubts) for claim in claims]
             await self._regroup([plan for plan in plans if plan is not None], moved)
@@ -150,11 +144,6 @@ def _plan(classifier: Classifier, claim: Claim, parts_doubts: bool) -> Reclassif
     plan = classifier.plan(claim)
     if plan is not None and len(plan.groups) > 1 and claim.delivery.in_doubt_hop and not parts_doubts:
         return None
-    return plan
-
-
-def _must(plan: Reclassification | None) -> Reclassification:
-    assert plan is not None
     return plan
 
 

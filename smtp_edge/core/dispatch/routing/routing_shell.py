@@ -7,15 +7,16 @@ this module logs it, advertises it by gossip, sends probes, and has the dispatch
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
-from typing import Protocol
 
 import structlog
 
-from gossip.linkstate import LinkState, Load, NodeId, Snapshot
+from gossip.linkstate import NodeId, Snapshot
+from gossip.transport.local_member import Gossip
 from router.choice.flow import Neighbour
 from router.decision import (
     ACCEPTED,
@@ -43,9 +44,11 @@ from router.sites.sites import Sites
 from smtp_edge.config.settings import DomainSettings, OAuthSettings, Settings, SmartHostSettings
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.core.dispatch.context import AttemptObserver
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.queue.entry import QueuedDelivery
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
+from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.sinks.api import LinkOutcome
 
 log = structlog.get_logger()
@@ -71,34 +74,6 @@ _MEASURED = attrgetter(
 )
 
 
-class Advertiser(Protocol):
-    """The part of the gossip service that publishes this node's state."""
-
-    def publish_links(self, links: Sequence[LinkState]) -> None:
-        """Advertise this node's links."""
-        ...
-
-    def publish_load(self, load: Load) -> None:
-        """Advertise this node's backlogs."""
-        ...
-
-
-class Prober(Protocol):
-    """The methods of the outbound SMTP client with which the router tests next hops and drops their connections."""
-
-    async def probe(self, target: DeliveryTarget) -> AttemptResult:
-        """Test whether the target accepts a session."""
-        ...
-
-    def find_round_trips(self) -> Mapping[Hop, float]:
-        """Return the round-trip time, in seconds, of each busy hop whose connections attempts can share."""
-        ...
-
-    def forget(self, hop: Hop) -> None:
-        """Close the idle connections to a hop that is down, and end its transactions that are not in doubt."""
-        ...
-
-
 class DeliveryTargets:
     """Looks up the address and connection settings of next hops.
 
@@ -118,9 +93,8 @@ class DeliveryTargets:
     def configure(self, settings: Settings) -> None:
         """Replace the settings of smart hosts and MX delivery. The addresses of peers are kept."""
         oauth = {section.name: section for section in settings.oauth}
-        own = [(host, _host_target(host, oauth.get(host.oauth))) for host in settings.smart_host if not host.elsewhere]
-        self._hosts = {target.hop.id: target for _, target in own}
-        self._recipients_set = {target.hop.id: host.recipients_max for host, target in own}
+        own = [_host_target(host, oauth.get(host.oauth)) for host in settings.smart_host if not host.elsewhere]
+        self._hosts = {target.hop.id: target for target in own}
         self._mx = settings.mx
         self._domains = {domain.name: domain for domain in settings.domain}
         self.set_aside(self._set_aside)
@@ -133,7 +107,7 @@ class DeliveryTargets:
     def limit_recipients(self, known: Mapping[str, int]) -> None:
         """Apply the limits on recipients per message that smart hosts have revealed, given by hop id."""
         for hop_id, host in self._hosts.items():
-            most = min(filter(None, (self._recipients_set.get(hop_id, 0), known.get(hop_id, 0))), default=0)
+            most = min(filter(None, (host.settings.recipients_max, known.get(hop_id, 0))), default=0)
             if most != host.recipients_max:
                 self._hosts[hop_id] = replace(host, recipients_max=most)
 
@@ -143,9 +117,8 @@ class DeliveryTargets:
             address = node.info.mesh_address
             if address != self._addresses.get(node.node_id) and (endpoint := Endpoint.find(address)) is not None:
                 hop, most = Hop(PEER, node.node_id), self._peer_connections_max
-                self._peers[hop.id] = DeliveryTarget(
-                    hop, endpoint.host, endpoint.port, tls="mesh", connections_max=most
-                )
+                target = DeliveryTarget(hop, endpoint.host, endpoint.port, tls="mesh", connections_max=most)
+                self._peers[hop.id] = target
                 self._addresses[node.node_id] = address
 
     def find(self, hop_id: str) -> DeliveryTarget | None:
@@ -196,17 +169,17 @@ def _host_target(host: SmartHostSettings, oauth: OAuthSettings | None) -> Delive
     )
 
 
-class RoutingShell:
+class RoutingShell(AttemptObserver):
     """Passes events to the routing engine, and logs, advertises and acts on the changes that the engine reports.
 
-    It implements `AttemptObserver`. Start its timer loop with `run`.
+    Start its timer loop with `run`.
     """
 
     def __init__(
         self,
         engine: RoutingEngine,
         targets: DeliveryTargets,
-        client: Prober,
+        client: DeliveryClient,
         *,
         backlogs: Callable[[], Mapping[str, int]],
         classes_of: Callable[[Hop], Sequence[str]],
@@ -232,10 +205,9 @@ class RoutingShell:
         self._classes_of = classes_of
         self._now = now
         self._rearm = asyncio.Event()
-        self._probes: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self._login_due_at: dict[Hop, float] = {}
         """For each smart host, the time from which its next probe includes a login."""
-        self._wakes: set[asyncio.Task[None]] = set()
         self._told: set[str] = set()
         """The classes whose queue length the routing engine may still have as non-zero, and which thus need updates."""
         self._ticks_at, self._backlogs_at = 0.0, -math.inf
@@ -244,22 +216,15 @@ class RoutingShell:
         self._arrivals: dict[str, int] = {}
         """Messages from clients since the last tick, by class."""
         self._dispatcher: Dispatcher | None = None
-        self._advertiser: Advertiser | None = None
+        self._advertiser: Gossip | None = None
 
-    def connect(self, dispatcher: Dispatcher, advertiser: Advertiser) -> None:
-        """Set the dispatcher and the gossip service that are told of routing changes.
-
-        Call it once, before the first event.
-        """
+    def connect(self, dispatcher: Dispatcher, advertiser: Gossip) -> None:
+        """Set the dispatcher and the gossip service that are told of changes. Call this before the first event."""
         self._dispatcher, self._advertiser = dispatcher, advertiser
 
     # -- AttemptObserver -----------------------------------------------------------------------------------------------
 
     def began(self, deliveries: Sequence[WaitingDelivery], hop: Hop) -> tuple[int, Errand]:
-        """Record that an attempt at `hop` has begun for each of these deliveries, which are of one class.
-
-        Return how many of the hop's attempts must now share a connection, and why the router has chosen the hop.
-        """
         delivery, size_bytes = deliveries[0].claim.delivery, sum(map(_SIZE_BYTES, deliveries))
         errand = self._engine.begin(
             hop,
@@ -280,7 +245,6 @@ class RoutingShell:
         return self._engine.surplus(hop), errand
 
     def extra_slots(self, hop: Hop) -> int:
-        """Return how many attempts at a hop may run beyond its limit on connections, by sharing them."""
         return self._engine.extra_slots(hop)
 
     def _note_trials(self, deliveries: Sequence[WaitingDelivery], hop: Hop, class_id: str) -> None:
@@ -360,15 +324,9 @@ class RoutingShell:
         )
 
     def free_slots(self, hop: Hop) -> int:
-        """Return how many more transactions may begin with the hop now."""
         return self._engine.free_slots(hop, self._now())
 
     def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
-        """Return True if an exit other than `hop`, here or at a peer, is up and has not refused the delivery.
-
-        With `any_relay`, the same exit counts if another relay reaches it. For MX hosts that have refused this relay's
-        address, the alternatives are the route's fallback hosts and one relay with another address.
-        """
         tried = (hop, *waiting.refused_by.values(), *map(Hop.parse, waiting.unable))
         claim = waiting.claim
         if hop.kind is HopKind.MX:
@@ -379,10 +337,6 @@ class RoutingShell:
         )
 
     def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
-        """Return True if the route has an exit, up or down, that is not known to lack what the message needs.
-
-        Set `returned` if the message has come back from other relays. Their working exits then count as tried.
-        """
         view = self._engine.view(waiting.queue_key[0], self._now())
         tried = {*map(Hop.parse, waiting.unable), *view.refused}
         if any(edge.hop not in tried for edge in view.exits):
@@ -392,44 +346,35 @@ class RoutingShell:
         return not tried.issuperset(map(Hop.parse, view.wanted.exits))
 
     def find_ban(self, waiting: WaitingDelivery) -> Ban | None:
-        """Return the hops that the policy which a delivery carries forbids, or None if its class sees to that."""
         policy = waiting.claim.delivery.policy
         return self._engine.views.find_ban(waiting.queue_key[0], policy, self._now(), ordered=bool(waiting.only))
 
     def is_cut_off(self, class_id: str) -> bool:
-        """Return True if every way of a class has failed. Its deferred mail is woken when one works again."""
         return self._engine.note_if_cut_off(class_id, self._now())
 
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
-        """Return True if a usable exit other than `hop` is known to accept a message of this size."""
         exits = self._engine.view(waiting.queue_key[0], self._now()).exits
         others = (edge for edge in exits if edge.usable and edge.hop != hop and edge.hop.id not in waiting.refused_by)
         return any(edge.terms.size_bytes_max > _SIZE_BYTES(waiting) for edge in others)
 
     def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
-        """Return what other mail shows about a smart host's refusal of a message."""
         return self._engine.refusals.weigh(hop, class_id, refusal, self._now())
 
     def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None:
-        """Record a refusal that a waiting message got before the node was started, if the exit still exists."""
         if self._engine.state_of(hop) is not None:
             self.act(replace(self._engine.note_refused(hop, class_id, refusal, self._now()), woken=()))
 
     def arrived(self, class_id: str) -> None:
-        """Count a message that a client (not a peer) has submitted."""
         self._arrivals[class_id] = self._arrivals.get(class_id, 0) + 1
 
     def note_backlog(self, class_id: str) -> None:
-        """Tell the engine how much mail of a class is here."""
         self._told.add(class_id)
         self._engine.set_backlog(class_id, self._backlogs().get(class_id, 0))
 
     def note_errand(self, class_id: str, source: Neighbour, errand: Errand) -> None:
-        """Tell the engine that a neighbour's message is overflow or is owed to a share."""
         self._engine.note_errand(class_id, source, errand, self._now())
 
     def tell_room(self, query: RouteQuery, waiting: int) -> Room:
-        """Return what to tell the relay that has sent a message, of whose mail of that kind `waiting` messages wait."""
         self.note_backlog(query.class_id)
         return self._engine.tell_room(query, waiting, self._now())
 
@@ -460,11 +405,9 @@ class RoutingShell:
             due = self._engine.next_timer(self._now())
             until = min(self._ticks_at, self._publish_at, math.inf if due is None else due)
             delay_s = max(0.01, until - self._now())
-            try:
+            with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
                     await self._rearm.wait()
-            except TimeoutError:
-                pass
             self._rearm.clear()
 
     def tick(self) -> None:
@@ -499,9 +442,11 @@ class RoutingShell:
             self.on_snapshot(self._engine.views.snapshot)
         self.act(self._engine.on_timer(now))
         for hop in self._engine.probes_due(now):
-            task = asyncio.create_task(self._probe(hop))
-            self._probes.add(task)
-            task.add_done_callback(self._probes.discard)
+            self._spawn(self._probe(hop))
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._tasks.discard)
 
     async def _probe(self, hop: Hop) -> None:
         target, began = self._targets.find(hop.id), self._now()
@@ -574,9 +519,7 @@ class RoutingShell:
             self._dispatcher.ask_again(news=True, back=[hop.id for hop in changes.opened])
             classes = sorted({*changes.woken, *(name for hop in changes.opened for name in self._classes_of(hop))})
             if classes:
-                task = asyncio.create_task(self._dispatcher.wake(classes))
-                self._wakes.add(task)
-                task.add_done_callback(self._wakes.discard)
+                self._spawn(self._dispatcher.wake(classes))
         self._rearm.set()
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Coroutine
-from typing import Protocol
 
 import structlog
 
@@ -15,6 +14,7 @@ from router.sites.site import Site
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.send.delivery_client import DeliveryClient
 
 log = structlog.get_logger()
 
@@ -32,28 +32,13 @@ THROTTLED_S = 30.0
 NAME_MAX = 80
 
 
-class MxLookups(Protocol):
-    """The methods of the outbound SMTP client that sites (groups of MX hosts) need."""
-
-    async def find_mx_hosts(self, domain: str) -> tuple[str, ...]:
-        """Return the names of all MX hosts of a domain, or an empty tuple if DNS names none or does not answer."""
-        ...
-
-    def find_source(self, hop: Hop) -> str:
-        """Return the local address from which this relay connects to a domain's MX hosts; empty if it is unknown."""
-        ...
-
-
 class SiteShell:
-    """Lets mail go on that waits for the MX records of its domain, or for a connection to MX hosts.
-
-    Start the loop with `run`.
-    """
+    """Lets mail go on that waits for its domain's MX records, or for a connection to MX hosts. Start it with `run`."""
 
     def __init__(
         self,
         engine: RoutingEngine,
-        client: MxLookups,
+        client: DeliveryClient,
         dispatcher: Dispatcher,
         problems: Problems,
         now: Callable[[], float],

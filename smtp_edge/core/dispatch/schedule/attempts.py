@@ -59,10 +59,7 @@ class Attempts:
         self._retries = RetryLanes()
         self._running: dict[Attempt, AttemptHandle] = {}
         self._idle: asyncio.Event | None = None
-        """An event that is set when the last attempt ends.
-
-        It is created only when shutdown has to wait for attempts.
-        """
+        """An event that is set when the last attempt ends. It exists only while shutdown waits for that."""
         self.ended = Batch(self._end)
         """The attempts whose results have arrived, and that have not been handled yet."""
         self._info = record_writer(log)
@@ -113,19 +110,15 @@ class Attempts:
             await self._idle.wait()
 
     def cancel(self) -> None:
-        """Abandon all running attempts.
-
-        Their deliveries stay in the store, and are tried again when the node next starts.
-        """
+        """Abandon all running attempts. Their deliveries stay in the store, and are tried again at the next start."""
         running, self._running = self._running, {}
         for handle in running.values():
             handle.cancel()
 
     async def _deliver(self, waiting: WaitingDelivery, target: DeliveryTarget, on_result: OnResult) -> None:
         try:
-            attempt = deliver(
-                self._context.configuration.sinks, target.sink, waiting.claim, target.recipients_max, self._context.now
-            )
+            sinks, now = self._context.configuration.sinks, self._context.now
+            attempt = deliver(sinks, target.sink, waiting.claim, target.recipients_max, now)
             result = await working_on(waiting.key[0], attempt)
         except Exception as error:
             on_result(error)
@@ -225,19 +218,14 @@ class Attempts:
             self._context.store.withdraw_offer(*waiting.key)
 
     def _build_job(self, waiting: WaitingDelivery, target: DeliveryTarget, surplus: int, errand: Errand) -> DeliveryJob:
-        """Build the job for the SMTP client.
-
-        If the next hop is another relay, record in the store that it may get the message.
-        """
-        store, entry, delivery = self._context.store, waiting.claim.entry, waiting.claim.delivery
+        """Build the job for the SMTP client. If the next hop is a relay, record that it may get the message."""
+        context, claim = self._context, waiting.claim
+        store, entry, delivery = context.store, claim.entry, claim.delivery
         envelope, transfer = entry.envelope, None
         if target.hop.kind is PEER:
             store.note_offer(delivery.queue_id, delivery.copy, target.hop.id)
-            context = self._context
             classifier, at = context.configuration.classifier, context.clock()
-            transfer = build_transfer(
-                waiting.claim, context.node_id, classifier, at, early=waiting.early, errand=errand
-            )
+            transfer = build_transfer(claim, context.node_id, classifier, at, early=waiting.early, errand=errand)
         if envelope.recipients != delivery.recipients:
             envelope = replace(envelope, recipients=delivery.recipients)
         last_resort = target.hop.kind is MX or target.hop.id in waiting.avoid
@@ -251,10 +239,8 @@ class Attempts:
             is_own=lambda: not waiting.lost and store.owns(delivery.queue_id),
             surplus=surplus,
             stranger=entry.stranger,
-            reader=self._context.configuration.reader,
-            no_able_exit=last_resort
-            and target.hop.id in waiting.unable
-            and not self._context.has_untried_exit(waiting),
+            reader=context.configuration.reader,
+            no_able_exit=last_resort and target.hop.id in waiting.unable and not context.has_untried_exit(waiting),
         )
 
 

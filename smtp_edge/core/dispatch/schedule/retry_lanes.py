@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from router.decision import OutcomeKind
 from smtp_edge.core.dispatch.blocked import Blocked, Patience
@@ -28,25 +27,18 @@ HOPS_MAX = 10_000
 """Most hosts for which a limit on simultaneous retries is tracked. The table is cleared when full."""
 
 
-@dataclass(slots=True)
-class Lane:
-    """The limit on simultaneous retries at one host."""
-
-    width: int = 1
-    """The most retries that may be in progress at the host at the same time."""
-
-
 class RetryLanes:
     """Counts and limits the simultaneous retries at each next hop."""
 
     def __init__(self) -> None:
-        self._lanes: dict[str, Lane] = {}
+        self._widths: dict[str, int] = {}
+        """The most retries that may be in progress at the same time, for each host that has deferred mail."""
         self._open: dict[str, int] = {}
 
     def admits(self, hop_id: str, *, inflight: int, free: int) -> bool:
         """Return True if one more retry may begin at a hop with `inflight` transactions and `free` slots."""
-        lane = self._lanes.get(hop_id)
-        return lane is None or not inflight or (free > 1 and self._open.get(hop_id, 0) < lane.width)
+        width = self._widths.get(hop_id)
+        return width is None or not inflight or (free > 1 and self._open.get(hop_id, 0) < width)
 
     def begin(self, hop_id: str) -> None:
         """Count a retry that takes a connection to the hop."""
@@ -60,17 +52,15 @@ class RetryLanes:
 
     def learn(self, hop_id: str, result: AttemptResult, *, retry: bool) -> None:
         """Adjust a hop's limit on simultaneous retries: halve it after a 4yz, and add one after an accepted retry."""
-        lane = self._lanes.get(hop_id)
+        widths = self._widths
         if is_deferral(result):
-            if lane is None:
-                if len(self._lanes) >= HOPS_MAX:
-                    self._lanes.clear()
-                lane = self._lanes[hop_id] = Lane()
-            lane.width = max(1, lane.width // 2)
-        elif result.kind is OutcomeKind.ACCEPTED and retry and lane is not None:
-            lane.width += 1
-            if lane.width > WIDTH_MAX:
-                del self._lanes[hop_id]
+            if hop_id not in widths and len(widths) >= HOPS_MAX:
+                widths.clear()
+            widths[hop_id] = max(1, widths.get(hop_id, 1) // 2)
+        elif result.kind is OutcomeKind.ACCEPTED and retry and hop_id in widths:
+            widths[hop_id] += 1
+            if widths[hop_id] > WIDTH_MAX:
+                del widths[hop_id]
 
 
 def is_deferral(result: AttemptResult) -> bool:

@@ -140,9 +140,8 @@ class Scheduler:
 
     def _is_memory_spare(self) -> bool:
         """Return True if waiting mail fills less than half of the memory, so that it keeps no other mail out."""
-        return (
-            2 * sum(len(queue.waiting) for queue in self._queues.all()) < self._context.configuration.queue.active_max
-        )
+        waiting_count = sum(len(queue.waiting) for queue in self._queues.all())
+        return 2 * waiting_count < self._context.configuration.queue.active_max
 
     def _note_shared_progress(self, now: float) -> None:
         """Keep the queues in memory that only wait for their turn at a smart host which is taking other mail."""

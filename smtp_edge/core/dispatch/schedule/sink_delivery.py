@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 import structlog
 
@@ -39,24 +39,6 @@ log = structlog.get_logger()
 
 ABSENT = "no such sink is bound to deliver"
 LEFT_OUT = Reply(451, "the rule of the sink leaves this recipient out", "4.3.5")
-
-
-@dataclass(slots=True)
-class DeliveryAnswers:
-    """A sink's answer for each recipient of a delivery."""
-
-    recipients: tuple[Recipient, ...]
-    said: dict[Recipient, Answer] = field(default_factory=dict)
-
-    def replies(self) -> tuple[Reply | None, ...]:
-        """Return the replies in the order of the recipients, with None for each recipient that is held."""
-        found = (self.said[recipient] for recipient in self.recipients)
-        return tuple(None if isinstance(answer, Quarantine) else answer for answer in found)
-
-    def held(self) -> tuple[tuple[Recipient, str], ...]:
-        """Return the recipients whose mail is held for the operator, each with the reason."""
-        pairs = ((recipient, self.said[recipient]) for recipient in self.recipients)
-        return tuple((recipient, answer.reason) for recipient, answer in pairs if isinstance(answer, Quarantine))
 
 
 async def deliver(
@@ -101,11 +83,8 @@ def _readdress(binding: Binding, envelope: Envelope, seen: Sequence[Recipient], 
     try:
         sender = answer.sender if envelope.sender else ""  # a bounce with a sender could cause another bounce
         new = dict(zip(seen, answer.recipients, strict=True))
-        changed = {sender, *(item.address for item in new.values())} - {
-            "",
-            envelope.sender,
-            *(it.address for it in seen),
-        }
+        known = {"", envelope.sender, *(item.address for item in seen)}
+        changed = {sender, *(item.address for item in new.values())} - known
         is_ascii = all([parse_mailbox(address).isascii() for address in changed])  # noqa: C419  (each is checked)
     except ValueError as error:
         log.error("sink.wrong_answer", sink=binding.name, event_name="depart", reason=str(error))
@@ -118,7 +97,7 @@ async def _deliver(binding: Binding, claim: Claim, recipients_max: int, now: Cal
     began = now()
     delivery = _describe(claim, await Content.load(claim.entry.data))
     recipients = _select(binding, delivery)
-    answers = DeliveryAnswers(claim.delivery.recipients, dict.fromkeys(claim.delivery.recipients, LEFT_OUT))
+    answers: dict[Recipient, Answer] = dict.fromkeys(claim.delivery.recipients, LEFT_OUT)
     step = recipients_max or len(recipients) or 1
     for start in range(0, len(recipients), step):
         batch = recipients[start : start + step]
@@ -127,16 +106,16 @@ async def _deliver(binding: Binding, claim: Claim, recipients_max: int, now: Cal
         try:
             said = _spread(binding, batch, await binding.ask("deliver", binding.sink.deliver(seen), (Reply, Sequence)))
         except SinkFailure as failure:
-            if all(isinstance(answer, Reply) and answer.transient for answer in answers.said.values()):
+            if all(isinstance(answer, Reply) and answer.transient for answer in answers.values()):
                 return _failed(binding, claim.delivery.recipients, claim.delivery.wait.sink_failures, failure)
             # Earlier calls have settled some recipients, who must not get the message again.
-            answers.said.update(dict.fromkeys(recipients[start:], Reply(451, str(failure), "4.3.0")))
+            answers.update(dict.fromkeys(recipients[start:], Reply(451, str(failure), "4.3.0")))
             break
-        answers.said.update(said)
+        answers.update(said)
         if all(isinstance(answer, Reply) and _blames_sink(answer) for answer in said.values()):
-            answers.said.update(dict.fromkeys(recipients[start + step :], said[batch[-1]]))
+            answers.update(dict.fromkeys(recipients[start + step :], said[batch[-1]]))
             break
-    return _sum_up(binding, answers, now() - began)
+    return _sum_up(binding, [(recipient, answers[recipient]) for recipient in claim.delivery.recipients], now() - began)
 
 
 def _describe(claim: Claim, content: Content) -> Delivery:
@@ -192,8 +171,9 @@ def _failed(binding: Binding, recipients: Sequence[Recipient], failures: int, fa
     )
 
 
-def _sum_up(binding: Binding, answers: DeliveryAnswers, took_s: float) -> AttemptResult:
-    replies, held = answers.replies(), answers.held()
+def _sum_up(binding: Binding, answers: Sequence[tuple[Recipient, Answer]], took_s: float) -> AttemptResult:
+    replies = tuple(None if isinstance(answer, Quarantine) else answer for _, answer in answers)
+    held = tuple((recipient, answer.reason) for recipient, answer in answers if isinstance(answer, Quarantine))
     told = [reply for reply in replies if reply is not None]
     worst = max(told, key=lambda reply: reply.code, default=None)
     best = min(told, key=lambda reply: reply.code, default=None)

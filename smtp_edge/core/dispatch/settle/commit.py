@@ -28,11 +28,7 @@ from smtp_edge.core.dispatch.class_queues import ActiveSet, Attempt, WaitingDeli
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.fetch import ClaimFetcher
 from smtp_edge.core.dispatch.originator import Originator
-from smtp_edge.core.dispatch.settle.faults import (
-    count_route_failure,
-    plan_fault,
-    summarise_error,
-)
+from smtp_edge.core.dispatch.settle.faults import count_route_failure, plan_fault, summarise_error
 from smtp_edge.core.dispatch.settle.joint_bounces import JointBounces
 from smtp_edge.core.dispatch.settle.settlement import UNTOLD, plan_parking
 from smtp_edge.core.queue.classify import Classifier
@@ -139,9 +135,7 @@ class ClaimCommitter:
         self.run_for(waiting, self._park(waiting, answer, self._context.now()))
 
     def give_back(self, waiting: WaitingDelivery) -> None:
-        """Return a delivery to the store unchanged, after it was offered to other relays before its retry time and none
-        took it.
-        """
+        """Return a delivery to the store unchanged, because no other relay has taken it before its retry time."""
         self.run_for(waiting, self.write(waiting, _plan_unchanged(waiting)))
 
     def hold(self, waiting: WaitingDelivery, holds: Sequence[Hold]) -> None:
@@ -231,9 +225,7 @@ class ClaimCommitter:
             context.reclassify()
 
     def note_wake(self, class_ids: Iterable[str]) -> None:
-        """Record that the deferred mail of these classes is to be retried now, including mail whose deferral is still
-        being written.
-        """
+        """Record that the mail of these classes is to be retried now, even if its deferral is still being written."""
         now = self._context.now()
         self._woken_at = {name: at for name, at in self._woken_at.items() if now - at < WAKE_KEPT_S}
         self._woken_at.update(dict.fromkeys(class_ids, now))
@@ -292,16 +284,13 @@ class ClaimCommitter:
         classifier, reporting, at = context.configuration.classifier, context.configuration.reporting, context.clock()
         pause_s = context.configuration.queue.retry_first_s if answer.retry_in_s is None else answer.retry_in_s
         blocked, may_return = describe_wait(answer), False
-        if blocked.pause is Pause.BY_AGE:
-            if classifier.table.find_class(claim.delivery.class_id) is None and (plan := classifier.plan(claim)):
-                return replace(plan, notes=tuple(waiting.notes))  # it was classified by another relay's routes
-            age_s = (at - claim.entry.received_at).total_seconds()
-            pause_s = reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
-        elif isinstance(answer, AwaitsServer):
-            age_s = (at - claim.entry.received_at).total_seconds()
+        age_s, transfers = (at - claim.entry.received_at).total_seconds(), len(claim.entry.trace)
+        is_unknown = blocked.pause is Pause.BY_AGE and classifier.table.find_class(claim.delivery.class_id) is None
+        if is_unknown and (plan := classifier.plan(claim)):
+            return replace(plan, notes=tuple(waiting.notes))  # it was classified by another relay's routes
+        if blocked.pause is Pause.BY_AGE or isinstance(answer, AwaitsServer):
             pause_s = reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
         elif blocked.pause is Pause.SPREAD:
-            age_s, transfers = (at - claim.entry.received_at).total_seconds(), len(claim.entry.trace)
             is_old = transfers > 0 and age_s / RETURN_FIRST_S >= 2**transfers
             may_return = is_old and blocked.reason is WaitReason.EXITS_REFUSE  # a blocked address must not go round
             spread_s = max(2 * age_s, context.store.entries_count / LOOKS_PER_S)
@@ -373,8 +362,10 @@ class ClaimCommitter:
                 self._active.forget_doubts([waiting.key])
             if settlement.state is IS_RELAYED:
                 self._context.counters.relayed += is_mail
-            elif is_mail:
-                self._count(settlement.state)
+            elif settlement.state is DeliveryState.DEFERRED:
+                self._context.counters.deferred += is_mail
+            elif settlement.state.final:
+                self._context.counters.failed += is_mail
             if tell:
                 try:
                     for outcome in _describe_outcomes(waiting, settlement):
@@ -386,15 +377,6 @@ class ClaimCommitter:
             elif settlement.next_attempt_at is not None:
                 self._fetcher.note_deferred(settlement.next_attempt_at)
         self._fetcher.note_free(settled[0][0].lane_key)
-
-    def _count(self, state: DeliveryState) -> None:
-        match state:
-            case DeliveryState.DEFERRED:
-                self._context.counters.deferred += 1
-            case DeliveryState.FAILED | DeliveryState.EXPIRED:
-                self._context.counters.failed += 1
-            case _:
-                pass
 
 
 def _plan_unchanged(waiting: WaitingDelivery) -> Settlement:

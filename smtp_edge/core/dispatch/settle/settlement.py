@@ -89,8 +89,7 @@ def plan_settlement(
     rng: random.Random,
     spared: Container[int] = (),
 ) -> Settlement | None:
-    """Build the queue update that follows an attempt, with any bounces. Returns None if another hop is to be tried at
-    once.
+    """Build the queue update that follows an attempt, with any bounces, or return None to try another hop at once.
 
     `may_go_on` allows that result. `notes` are the history lines of the earlier attempts of this claim, oldest first.
     `spared` has the indexes of the recipients that are deferred even after 5yz.
@@ -125,15 +124,15 @@ def plan_settlement(
     last = next(filter(None, last_of.values()), None) if remaining else result.reply
     wait = record_attempt(claim, result, last)
     if state is DeliveryState.HELD:
+        reasons = dict.fromkeys(reason for _, reason in result.held)
         holder = Holder.FAILURES if result.sink_failed else Holder.SINK
-        wait = replace(wait, sink_failures=0).hold([Hold(holder, words=_held_because(result))])
+        wait = replace(wait, sink_failures=0).hold([Hold(holder, words="; ".join(reasons))])
     state, wait = _hold_untold_report(claim, state, wait, report_notes)
     fates = _list_fates(result, relayed, refused, last_of, state)
     return Settlement(
-        queue_id=claim.delivery.queue_id,
-        copy=claim.delivery.copy,
-        token=claim.token,
-        state=state,
+        *claim.key,
+        claim.token,
+        state,
         recipients=left,
         next_attempt_at=next_at,
         hop=hop.id,
@@ -190,9 +189,8 @@ def _list_fates(
         for done in ended:
             groups.setdefault((ending, str(done.reply)), []).append(done.recipient)
     for recipient, reply in remaining.items():
-        groups.setdefault((state, held.get(recipient) or str(reply or result.reason or "no reply")), []).append(
-            recipient
-        )
+        words = held.get(recipient) or str(reply or result.reason or "no reply")
+        groups.setdefault((state, words), []).append(recipient)
     return tuple(RecipientFate(*key, tuple(group)) for key, group in groups.items()) if len(groups) > 1 else ()
 
 
@@ -236,10 +234,6 @@ def _hold_untold_report(
     return state, wait
 
 
-def _held_because(result: AttemptResult) -> str:
-    return "; ".join(dict.fromkeys(reason for _, reason in result.held))
-
-
 def _hop_in_doubt(claim: Claim, hop: Hop, result: AttemptResult) -> str:
     """Return the id of the hop that may have the message because its reply was lost, or an empty string.
 
@@ -271,16 +265,8 @@ def plan_parking(
     claim = replace(claim, entry=claim.entry.with_lifetime(reporting.policy.lifetime_s))
     state, action, delayed = DeliveryState.DEFERRED, RecipientAction.FAILED, False
     if for_good.startswith("2"):
-        delivery, notes = claim.delivery, (*notes, HistoryNote(at, "removed", reply=reason))
-        return Settlement(
-            delivery.queue_id,
-            delivery.copy,
-            claim.token,
-            DeliveryState.FAILED,
-            reply=reason,
-            attempted=False,
-            notes=notes,
-        )
+        notes = (*notes, HistoryNote(at, "removed", reply=reason))
+        return Settlement(*claim.key, claim.token, DeliveryState.FAILED, reply=reason, attempted=False, notes=notes)
     if for_good:
         state, reply = DeliveryState.FAILED, Reply(550, reason, for_good)
     elif at >= claim.entry.expires_at:
@@ -288,22 +274,19 @@ def plan_parking(
     else:
         reply, action = Reply(451, reason, "4.4.1"), RecipientAction.DELAYED
         delayed = _delay_due(claim, reporting, at)
-    reports: tuple[NewEntry, ...] = ()
-    report_notes: tuple[HistoryNote, ...] = ()
     told = []
     if state is not DeliveryState.DEFERRED or delayed:
         told = [RecipientResult(recipient, action, reply) for recipient in claim.delivery.recipients]
-        reports, report_notes = _report(claim, told, reporting, at)
+    reports, report_notes = _report(claim, told, reporting, at)
     event = "held" if state is DeliveryState.DEFERRED else state.value
     wait = Wait(cause, reason)
     if state is DeliveryState.DEFERRED:  # without an attempt, what the last one has shown still holds
         wait = replace(before.renew(cause, reason), needs_exit=before.needs_exit, sink_failures=before.sink_failures)
     state, wait = _hold_untold_report(claim, state, wait, report_notes)
     return Settlement(
-        queue_id=claim.delivery.queue_id,
-        copy=claim.delivery.copy,
-        token=claim.token,
-        state=state,
+        *claim.key,
+        claim.token,
+        state,
         next_attempt_at=next_attempt_at if state is DeliveryState.DEFERRED else None,
         reply=wait.summary,
         wait=wait,

@@ -316,7 +316,7 @@ def test_why_tells_of_mail_to_a_list_that_its_sink_is_being_asked_or_is_gone(ser
         async def expand(self, message: Message) -> None:
             await asyncio.Event().wait()
 
-    served.view.dispatcher._context.configuration.replace_sinks(SinkChain([Binding("lists", Slow())]))
+    served.view.dispatcher._context.configuration.sinks = SinkChain([Binding("lists", Slow())])
     new = put(served, "expand:", addresses=("talk@lists.test",))
     take_in(served, new)
     assert because(served, new.entry.queue_id).startswith(

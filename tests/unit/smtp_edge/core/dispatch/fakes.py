@@ -14,8 +14,8 @@ from router.policy import RouteTable
 from smtp_edge.base.monitoring.overload import Overload
 from smtp_edge.config.settings import NodeSettings, QueueSettings, RouteSettings, Settings, SmartHostSettings
 from smtp_edge.control.stuck_mail import watch_stuck_mail
-from smtp_edge.core.dispatch.context import Attempter
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.readings import add_readings
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient, Transfer
 from smtp_edge.reply import Reply
@@ -80,7 +80,7 @@ class Bench:
         *,
         active_max: int = 100,
         connections_max: int = 5,
-        client: Attempter | None = None,
+        client: DeliveryClient | None = None,
         retry_first_s: float = 10,
         cut_through: bool = False,
     ) -> None:
@@ -117,7 +117,7 @@ class Bench:
         reporter = replace(real.reporter, new_queue_id=self.new_queue_id)
         self.reporting = replace(real, reporter=reporter)
         self.reload()
-        self.configuration.replace_sinks(SinkChain([Binding("test", sink)]))
+        self.configuration.sinks = SinkChain([Binding("test", sink)])
 
     def fill_disk(self) -> None:
         """Let the node refuse new mail for lack of room."""

@@ -43,7 +43,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 def bench_of(directory: Path, sink: Dependent) -> Bench:
     route = Ordered("host:a")
     bench = Bench(directory, route, retry_first_s=0.005)
-    bench.configuration.replace_sinks(SinkChain([Binding("box", sink), Binding("route", route)]))
+    bench.configuration.sinks = SinkChain([Binding("box", sink), Binding("route", route)])
     if sink.events == ("deliver",):
         bench.targets["host:a"] = DeliveryTarget(bench.target_of("host:a").hop, "", 0, sink="box")
     return bench

@@ -33,7 +33,7 @@ def bench_of(directory: Path, listener: Listener, rule: str = "") -> Bench:
     route = Ordered("host:a")
     bench = Bench(directory, route)
     bound = Binding("ear", listener, parse_rule(rule, events=["outcome"]))
-    bench.configuration.replace_sinks(SinkChain([bound, Binding("route", route)]))
+    bench.configuration.sinks = SinkChain([bound, Binding("route", route)])
     return bench
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -17,7 +18,7 @@ from smtp_edge.base.smtp.peer_stream import LENGTH_BYTES, build_frame, parse_fra
 from smtp_edge.core.dispatch.accept.new_entry import build_entry
 from smtp_edge.core.dispatch.transfer import NO_RECORD, RECORD_BYTES_MAX, build_transfer, read_record, receive_wait
 from smtp_edge.core.queue.classify import Classifier
-from smtp_edge.core.queue.entry import Claim, DeliveryState
+from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.wait import NO_WAIT, RefusalNote, Wait
 from smtp_edge.core.queue.wait_text import write_note
 from smtp_edge.envelope import Envelope, Original, Recipient, Transfer
@@ -44,8 +45,9 @@ def test_the_age_arrives_to_the_millisecond_and_in_seconds_at_an_earlier_release
     assert build_parameters(transfer, "STATE")[2:] == ["XAGE=2"]
     assert parse_transfer(dict(word.split("=") for word in build_parameters(transfer, "AGEMS"))).age_ms == 750
     assert parse_frame(build_frame(new.entry.envelope, transfer, b"x")[LENGTH_BYTES:])[1] == transfer
-    known = {"node_id": "b" * 32, "hostname": "b.test", "lifetime": timedelta(days=1), "fresh": DeliveryState.QUEUED}
-    arrived = build_entry(message(transfer=transfer), {}, Submission(""), queue_id="Q2", at=AT, **known)
+    configuration = SimpleNamespace(hostname="b.test", lifetime=timedelta(days=1))
+    context = SimpleNamespace(clock=lambda: AT, new_queue_id=lambda _at: "Q2", configuration=configuration)
+    arrived = build_entry(context, message(transfer=transfer), {}, Submission(""), NO_RECORD, claimed=False)
     assert arrived.entry.received_at == AT - age
 
 

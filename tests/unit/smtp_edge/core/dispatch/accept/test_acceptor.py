@@ -15,6 +15,7 @@ from router.policy import RoutePolicy, RouteRule, RouteTable, Terms
 from smtp_edge.base.monitoring.overload_monitor import NO_ROOM
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.config.routes import TRACE_ROOM_BYTES
+from smtp_edge.core.dispatch.accept.acceptor import PeerAcceptor
 from smtp_edge.core.queue.classify import split_token
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import AttemptResult
@@ -345,7 +346,7 @@ def test_the_split_token_depends_on_the_recipients_alone() -> None:
 
 async def test_a_relay_without_room_still_knows_a_repeat_of_a_peer_and_takes_nothing_else(tmp_path: Path) -> None:
     async with Bench(tmp_path, Ordered()) as bench:
-        door = bench.acceptor.for_peers()
+        door = PeerAcceptor(bench.acceptor)
         transfer = Transfer(TOKEN, (PEER,), 7)
         await door.accept(message(transfer=transfer, peer=PEER))
         bench.fill_disk()

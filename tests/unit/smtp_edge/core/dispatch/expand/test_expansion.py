@@ -50,7 +50,7 @@ def bench_of(directory: Path, sink: Sink, rule: str = "rcpt to=*@example.org", *
     route = Ordered("host:a")
     bench = Bench(directory, route, connections_max=100, active_max=1000, cut_through=cut_through)
     bound: BindingRule = parse_rule(rule, events=["expand"])
-    bench.configuration.replace_sinks(SinkChain([Binding("lists", sink, bound), Binding("route", route)]))
+    bench.configuration.sinks = SinkChain([Binding("lists", sink, bound), Binding("route", route)])
     return bench
 
 
@@ -172,7 +172,7 @@ async def test_mail_that_begins_here_is_signed_and_an_alias_is_not(tmp_path: Pat
     table = Table({LIST: Expansion(to(BOB), sender=BOUNCES, also=(note,)), ANN: Expansion(to("ann@o.test"))})
     async with bench_of(tmp_path, table) as bench:
         bindings = [*bench.configuration.sinks.bindings, Binding("signer", Signer())]
-        bench.configuration.replace_sinks(SinkChain(bindings))
+        bench.configuration.sinks = SinkChain(bindings)
         no = Reply(550, "no")
         bench.client.answer = lambda hop, job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (no,), no)
         await bench.acceptor.accept(message("x@o.test"))

@@ -43,7 +43,7 @@ def refuse_gone(hop: str, job: DeliveryJob) -> AttemptResult:
 def bench_of(directory: Path, *sinks: Sink | Binding, hop: str = "host:a", **reporter: str) -> Bench:
     bench = Bench(directory, route := Ordered(*filter(None, [hop])))
     bindings = [sink if isinstance(sink, Binding) else Binding(type(sink).__name__, sink) for sink in (*sinks, route)]
-    bench.configuration.replace_sinks(SinkChain(bindings))
+    bench.configuration.sinks = SinkChain(bindings)
     bench.reporting = replace(bench.reporting, reporter=replace(bench.reporting.reporter, **reporter))
     bench.reload()
     bench.client.answer = refuse_gone

@@ -74,7 +74,7 @@ async def test_an_answer_for_the_whole_class_is_asked_for_once(tmp_path: Path) -
 
 async def test_another_sink_is_asked_about_each_message(tmp_path: Path) -> None:
     async with Bench(tmp_path, Full()) as bench:
-        bench.configuration.replace_sinks(SinkChain([Binding("eve", OfEve()), Binding("full", Full())]))
+        bench.configuration.sinks = SinkChain([Binding("eve", OfEve()), Binding("full", Full())])
         for sender in ("ann@example.net", "bob@example.net", "eve@example.net"):
             await bench.acceptor.accept(message(sender=sender))
         await until(lambda: bench.counters.relayed == 1)

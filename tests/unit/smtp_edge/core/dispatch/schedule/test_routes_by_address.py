@@ -46,7 +46,7 @@ def list_sent(bench: Bench) -> list[tuple[str, list[str]]]:
 async def test_a_route_sink_takes_only_the_recipients_of_its_rule(tmp_path: Path, cut_through: bool) -> None:
     async with Bench(tmp_path, Ordered("host:old"), cut_through=cut_through) as bench:
         moved = Binding("moved", Ordered("host:new"), parse_rule("rcpt to=bob@example.org", events=["route"]))
-        bench.configuration.replace_sinks(SinkChain([moved, Binding("rest", bench.sink)]))
+        bench.configuration.sinks = SinkChain([moved, Binding("rest", bench.sink)])
         reply = await bench.acceptor.accept(message("ann@example.org", "bob@example.org", "eve@example.org"))
         await until(lambda: len(bench.client.attempts) == 2)
         assert reply.code == 250
@@ -68,7 +68,7 @@ class Migrated(Sink):
 
 async def test_a_route_sink_can_ask_for_one_recipient_at_a_time(tmp_path: Path) -> None:
     async with Bench(tmp_path, Ordered("host:old")) as bench:
-        bench.configuration.replace_sinks(SinkChain([Binding("moved", Migrated()), Binding("rest", bench.sink)]))
+        bench.configuration.sinks = SinkChain([Binding("moved", Migrated()), Binding("rest", bench.sink)])
         await bench.acceptor.accept(message("ann@example.org", "bob@example.org"))
         await until(lambda: len(bench.client.attempts) == 2)
         assert list_sent(bench) == [("host:new", ["bob@example.org"]), ("host:old", ["ann@example.org"])]

@@ -57,9 +57,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 def bench_of(directory: Path, box: Sink, *, rule: BindingRule = ALWAYS, timeout_s: float | None = None) -> Bench:
     route = Ordered("host:box")
     bench = Bench(directory, route)
-    bench.configuration.replace_sinks(
-        SinkChain([Binding("box", box, rule, timeout_s=timeout_s), Binding("route", route)])
-    )
+    bench.configuration.sinks = SinkChain([Binding("box", box, rule, timeout_s=timeout_s), Binding("route", route)])
     bench.targets["host:box"] = DeliveryTarget(Hop.parse("host:box"), "", 0, sink="box", connections_max=2)
     return bench
 
@@ -312,7 +310,7 @@ async def test_a_rule_leaves_recipients_out_and_their_mail_waits(tmp_path: Path)
 
 async def test_a_sink_that_a_reload_took_away_holds_the_mail(tmp_path: Path) -> None:
     async with bench_of(tmp_path, Box()) as bench:
-        bench.configuration.replace_sinks(SinkChain([Binding("route", Ordered("host:box"))]))
+        bench.configuration.sinks = SinkChain([Binding("route", Ordered("host:box"))])
         await bench.acceptor.accept(message(ANN))
         await until(lambda: bool(bench.observer.ends))
         assert bench.observer.ends[0] == ("host:box", OutcomeKind.CONNECT_FAILED)

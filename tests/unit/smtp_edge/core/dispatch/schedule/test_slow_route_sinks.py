@@ -52,7 +52,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 def bind(bench: Bench, sink: Sink, timeout_s: float | None = None) -> None:
     """Ask `sink` about the mail for `SLOW`, before the bench's own sink."""
     slow = Binding("slow", sink, parse_rule(f"rcpt to={SLOW}", events=["route"]), timeout_s=timeout_s)
-    bench.configuration.replace_sinks(SinkChain([slow, Binding("rest", bench.sink)]))
+    bench.configuration.sinks = SinkChain([slow, Binding("rest", bench.sink)])
 
 
 async def wait_set_aside(bench: Bench, queue_id: str = FIRST) -> None:
@@ -185,7 +185,7 @@ async def test_a_sink_that_ignores_its_time_limit_has_failed(tmp_path: Path, mon
     monkeypatch.setattr(sink_chooser, "GIVE_UP_AFTER_S", 0)
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         sink = Stubborn()
-        bench.configuration.replace_sinks(SinkChain([Binding("stubborn", sink, timeout_s=0)]))
+        bench.configuration.sinks = SinkChain([Binding("stubborn", sink, timeout_s=0)])
         await bench.acceptor.accept(message())
         await until(lambda: bench.counters.deferred == 1)
         sink.gate.set()

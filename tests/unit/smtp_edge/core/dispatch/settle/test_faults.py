@@ -118,7 +118,7 @@ async def test_a_bug_in_an_expansion_holds_the_mail(bench: Bench, monkeypatch: p
             return None
 
     monkeypatch.setattr("smtp_edge.core.dispatch.expand.expansion.Expander", fail)
-    bench.configuration.replace_sinks(SinkChain([Binding("lists", Lists())]))
+    bench.configuration.sinks = SinkChain([Binding("lists", Lists())])
     await bench.acceptor.accept(message())
     assert (await wait_held(bench)).wait.summary == REASON
 
