@@ -138,7 +138,7 @@ class SenderControl:
             if self._now() >= tidy_at:
                 await self.journal.tidy()
                 tidy_at = self._now() + TIDY_S
-            await asyncio.sleep(NEWS_S)
+            await asyncio.gather(self.journal.sync(), asyncio.sleep(NEWS_S))
 
     async def run_reviews(self) -> None:
         """Keep the queue in line with the stops, and `health` with the queue, until cancelled.
@@ -165,6 +165,7 @@ class SenderControl:
     async def stop(self) -> None:
         """Tell the other relays the last counts, and close connections and files."""
         await self.exchange.close()
+        await self.journal.sync()
         self.journal.close()
 
     # -- for the operator ----------------------------------------------------------------------------------------------

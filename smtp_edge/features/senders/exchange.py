@@ -41,6 +41,8 @@ RETRY_S, REFUSED_RETRY_S = 1.0, 30.0
 """The pause after a call has failed, and after a relay has not known the call or has refused the stops."""
 START_WAIT_S, START_OTHERS_S = 2.0, 0.3
 """How long a starting relay waits for the stops of the others, and how much longer once one of them has answered."""
+FIND_OTHERS_S = 5.0
+"""For this long after a start, gossip may still miss running relays, so only a failed call makes a relay silent."""
 PAGE_CELLS = 2000
 """The number of counts in one call when a relay is told everything. They take some milliseconds to build."""
 SILENT, OLD = "does not answer", "runs an older release"
@@ -163,7 +165,7 @@ class Exchange(pb_grpc.SendersServicer):
             peer = self._find_peer(node)
             if node in infos:
                 peer.name, peer.address = infos[node].name, infos[node].gossip_address
-            if node in standing.away_s and peer.relay.silent_since is None:
+            if node in standing.away_s and peer.relay.silent_since is None and standing.age_s >= FIND_OTHERS_S:
                 self._note_failure(peer, SILENT, now - standing.away_s[node])
             if node in standing.stopped:
                 self._ledger.others.pop(node, None)  # it takes no mail, so it needs no share

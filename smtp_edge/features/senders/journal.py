@@ -1,8 +1,8 @@
 """Keeps the counts of senders on disk, so that limits outlive a restart or a crash of the node.
 
-Counts are appended to a file as lines of JSON, before the client gets its reply. They are not flushed to the disk one
-by one: they survive the end of the process, but a power failure may lose the last seconds, unless other relays know
-them. Since the higher of two counts is right, lines may be read in any order, and a damaged line is skipped.
+Counts are appended to a file as lines of JSON, before the client gets its reply. They survive the end of the
+process, and after the next `sync` also a power failure. Since the higher of two counts is right, lines may be read in
+any order, and a damaged line is skipped.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import structlog
 
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.storage.spool import sync, sync_directory
 from smtp_edge.features.senders.ledger import Ledger, Row
 
 log = structlog.get_logger()
@@ -38,7 +39,7 @@ class Journal:
         self._ledger, self._problems, self._wall = ledger, problems, wall
         self._descriptor: int | None = None
         self._size_bytes = self._rewritten_bytes = 0
-        self._failed = False
+        self._failed = self._unsynced = False
 
     def load(self) -> None:
         """Read the counts into the ledger. This blocks."""
@@ -69,11 +70,21 @@ class Journal:
                 self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             # The first line end closes a line that a full disk or a power failure has cut off.
             lines = b"\n" + b"\n".join(map(msgspec.json.encode, rows))
-            self._size_bytes += len(lines)
+            self._size_bytes, self._unsynced = self._size_bytes + len(lines), True
             if os.write(self._descriptor, lines) < len(lines):
                 raise OSError(0, "No space left on device")
         except OSError as error:
             self._report(error)
+
+    async def sync(self) -> None:
+        """Make the counts that were appended since the last call durable. A failure is reported and not raised."""
+        if self._unsynced:
+            self._unsynced = False
+            try:
+                await asyncio.to_thread(sync, self._path)
+                await asyncio.to_thread(sync_directory, self._path.parent)
+            except OSError as error:
+                self._report(error)
 
     async def tidy(self) -> None:
         """Drop expired counts from memory. Write the file anew if it has grown too much, or if a write has failed."""
@@ -90,6 +101,7 @@ class Journal:
             if rewrite:
                 self.append([row for row in rows if row[1]])
             await asyncio.sleep(0)
+        await self.sync()
         if rewrite and not self._failed:
             await self._finish_rewrite()
 
@@ -101,8 +113,6 @@ class Journal:
 
     async def _finish_rewrite(self) -> None:
         try:
-            if self._descriptor is not None:
-                await asyncio.to_thread(os.fsync, self._descriptor)
             await asyncio.to_thread(self._older_path.unlink, missing_ok=True)
         except OSError as error:
             self._report(error)

@@ -8,7 +8,7 @@ free and answer with their counts, so the decision is then exact. If the wishes 
 withdrawn and repeated.
 
 A relay that does not answer may be taking mail on the other side of a partition. Its equal share of the room that was
-free before it fell silent is set aside.
+free before it fell silent is set aside. Only a majority gets the remainder of that division, so that it is used once.
 
 A message is counted before it is stored. If it is refused after all, the count is given back. Counts can only grow, so
 what is given back has counts of its own, which are subtracted. Earlier releases pass them on, but ignore them.
@@ -210,5 +210,6 @@ class Ledger:
         silent = self._count_silent(now)
         if not silent:
             return 0
-        talking = sum(other.silent_since is None for other in self.others.values())
-        return (count_max - min(used, self._before_silence.get(key, used))) * silent // (1 + talking + silent)
+        here = 1 + sum(other.silent_since is None for other in self.others.values())
+        room = count_max - min(used, self._before_silence.get(key, used))
+        return room * silent // (here + silent) if here > silent else room - room * here // (here + silent)

@@ -31,7 +31,7 @@ UNFINISHED = tuple(state for state in DeliveryState if not state.final)
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 _PIECES = "SELECT queue_id, content FROM piece ORDER BY queue_id, number"
 VOLATILE = frozenset({f"queue/{LOCK}", f"queue/{OFFERS}", journal.FILE, journal.OLDER_FILE})
-"""The files that a relay does not sync. A power cut loses them like all others, and the promises must still hold."""
+"""The files that a relay syncs late or never. A power cut affects them too, and the promises must still hold."""
 FINAL_EVENTS = frozenset({"relayed", "delivered", "failed"})
 
 

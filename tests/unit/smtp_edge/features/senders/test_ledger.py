@@ -80,9 +80,24 @@ def test_both_sides_of_a_partition_stay_within_the_limit_although_they_notice_it
     for relay, lost in ((a, b), (a, c), (b, a), (c, a)):
         relay.note_silent(relay.others[lost.run], 5.0, WALL)
     more = sum(take(relay, 1, 5.0, asked=True) is Answer.TAKEN for relay in (a, b) for _ in range(200))
-    assert 900 + more == 1001  # the shares are rounded in favour of the sender
+    assert 900 + more == 1000
     assert take(b, 1, 5.0, asked=True) is Answer.UNKNOWN
     assert take(b, 1, 5.0 + SET_ASIDE_S, asked=True) is Answer.TAKEN
+
+
+@pytest.mark.parametrize(
+    ("sides", "count_max", "taken"),
+    [((2, 1), 1, [1, 0]), ((3, 1), 3, [3, 0]), ((1, 1), 5, [2, 2]), ((1, 1, 1), 4, [1, 1, 1]), ((3, 2), 9, [6, 3])],
+)
+def test_only_a_majority_gets_the_remainder_of_a_limit(sides: list[int], count_max: int, taken: list[int]) -> None:
+    found = []
+    for size in sides:
+        relay = build_relays(sum(sides))[0]
+        for other in list(relay.others.values())[size - 1 :]:
+            relay.note_silent(other, 0.0, WALL)
+        answers = [relay.take([Demand(KEY, 1, count_max)], 0.0, WALL, asked=True) for _ in range(count_max)]
+        found.append(answers.count(Answer.TAKEN))
+    assert found == taken
 
 
 def test_a_message_that_exceeds_one_limit_counts_in_none() -> None:
