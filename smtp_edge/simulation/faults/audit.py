@@ -348,7 +348,12 @@ class Audit:
 
     def _find_hold_excuse(self, relay: SimulatedRelay, item: StoredParcel) -> Excuse | None:
         """Return why a delivery may wait for the operator although no order or limit holds it, or None."""
-        if not item.holds or not self.rules.may_carry(relay, item.parcel):
+        is_foreign = not relay.settings.mesh.transit and self.excuses.was_taken_over(relay, item)
+        if (
+            not item.holds
+            or not self.rules.may_carry(relay, item.parcel)
+            or (is_foreign and Holder.POLICY in item.holds)
+        ):
             return Excuse.NO_WAY
         return self.excuses.holds.get(item.parcel) if set(item.holds) - ORDERED else None
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from router.policy import split_class_id
+from router.policy import RoutePolicy, split_class_id
 from router.settings import BACKUP_COST
 from router.waiting import WaitReason
 from smtp_edge.config.routes import build_terms
@@ -80,7 +80,7 @@ class StrandWatch:
                 return False
             if (peer := self._relays.get(there)) is not None:
                 allowed = peer.settings.mesh.transit and delivery.policy.refuse_relay(peer.settings.node.tags) is None
-                return allowed and _is_open(peer) and self._can_store(peer)
+                return allowed and _is_open(peer) and self._can_store(peer, delivery.policy)
             host = topology.hosts[there]
             refuses = any(rule.concerns(sender, to.address) for rule in host.replies for to in delivery.recipients)
             is_exit = there not in node.overrides.orders.hosts and node.table.find_class(delivery.class_id) is not None
@@ -92,10 +92,11 @@ class StrandWatch:
         backups = [host.name for host in relay.settings.smart_host if host.backup or host.cost >= BACKUP_COST]
         return [name for name in found if name not in backups] or found
 
-    def _can_store(self, relay: SimulatedRelay) -> bool:
+    def _can_store(self, relay: SimulatedRelay, policy: RoutePolicy) -> bool:
         """Return False if a relay must defer mail, because no other one can keep the copies that it requires."""
         keepers = (it for it in self._relays.values() if it.machine != relay.machine and it.settings.mesh.transit)
-        reached = (_is_open(it) and not self._topology.link(relay.name, it.name).closed for it in keepers)
+        fit = (it for it in keepers if policy.refuse_relay(it.settings.node.tags) is None)
+        reached = (_is_open(it) and not self._topology.link(relay.name, it.name).closed for it in fit)
         return relay.settings.queue.copies == 1 or relay.settings.queue.copies_missing == "accept" or any(reached)
 
 

@@ -270,6 +270,8 @@ class GossipWorld:
         found.alive = False
         found.vanished = True
         found.timer_at = float("inf")
+        for stream in found.streams.values():
+            stream.open.discard(node)
         found.streams.clear()
 
     def freeze(self, node: NodeId, duration_s: float) -> None:
@@ -500,6 +502,8 @@ class GossipWorld:
     def _deliver(self, stream: Stream, here: NodeId, there: NodeId, frame: Frame | None) -> None:
         node = self.by_id[there]
         if not node.alive or there not in stream.open:
+            if node.alive and frame is not None:  # a machine that has booted again resets its old connections
+                self._send(stream, there, here, None)
             return
         if self.now < node.frozen_until:
             self._push(node.frozen_until, self._deliver, stream, here, there, frame)

@@ -104,6 +104,17 @@ def test_a_black_hole_is_known_to_all_within_six_seconds_and_nobody_else_is_blam
     assert blamed(world, victim) == []
 
 
+def test_a_node_that_was_paused_during_the_reboot_of_its_peer_meets_it_again_at_once() -> None:
+    world = GossipWorld.converged(2)
+    paused, rebooted = sorted(world.nodes)
+    world.freeze(paused, 10)
+    world.vanish(rebooted)
+    world.run(9.5)
+    world.restart(rebooted)
+    world.run(2)
+    assert world.by_id[rebooted].machine.session(paused) is not None
+
+
 @pytest.mark.parametrize("pause_s", [2.0, 5.0, 12.0, 60.0])
 def test_a_paused_process_accuses_nobody_and_comes_back(pause_s: float) -> None:
     world = GossipWorld.converged(12)

@@ -139,6 +139,17 @@ def test_a_kill_excuses_no_mail_that_has_left_in_time() -> None:
         assert mesh.play_faults(1, 6, only=[]).excused.may_repeat == 0
 
 
+def test_a_keeper_without_transit_may_hold_mail_that_it_has_once_passed_on() -> None:
+    with Mesh(copies=2, copies_takeover="alone") as mesh:
+        mesh.host("s1", greylist_s=60)
+        mesh.relay("a", transit=False)
+        mesh.relay("b", exits=["s1"])
+        mesh.send("a", "ann@example.org", at=1)
+        mesh.kill("b", at=5)
+        mesh.restart("b", at=13)
+        assert mesh.play_faults(1, 15, only=[]).excused.needed[Excuse.NO_WAY] == mesh.held == 1
+
+
 def test_a_move_leaves_mail_whose_tags_exclude_the_target() -> None:
     with Mesh() as mesh:
         mesh.host("s1", greylist_s=5, tags=["eu"])

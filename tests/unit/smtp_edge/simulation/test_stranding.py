@@ -135,3 +135,15 @@ def test_mail_that_became_due_while_a_drain_offered_it_in_vain_is_sent() -> None
         mesh.drain("b")
         mesh.answer("out", at=2)
         assert mesh.run_until(lambda: mesh.delivered == 1, 12)
+
+
+@pytest.mark.slow
+def test_a_relay_that_must_defer_mail_whose_tags_exclude_its_keepers_is_no_path() -> None:
+    with Mesh(queue=replace(QUEUE, copies=2, copies_missing="defer", cut_through=False, retry_first_s=40)) as mesh:
+        mesh.host("s1", tags=["eu"], greylist_s=30)
+        mesh.relay("a")
+        mesh.relay("b", exits=["s1"], tags=["eu"])
+        mesh.route("eu", require_tags=["eu"])
+        mesh.send("a", "ann@example.org", at=1)
+        watch(mesh)
+        assert mesh.accepted == 1
