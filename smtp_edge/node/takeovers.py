@@ -104,13 +104,13 @@ class Takeovers(OwnershipObserver):
         """Show a failed takeover in `smtpmesh health`, until it has not been reported again for a while."""
         self._parts.context.problems.show(Cause.TAKEOVER_BLOCKED, relay, reason, lasts_s=FAILURE_SHOWN_S)
 
-    async def hold_unknown(self, relay: str) -> None:
+    async def hold_unknown(self, relay: str, is_new: Callable[[str], bool]) -> None:
         hold = Hold(Holder.OLD_COPY, words=f"{relay} may have taken it over, and has lost its record of that")
         order = QueueOrder(OrderAction.HOLD, Selection(), "copies", str(hold), hold=hold)
         after: SearchPosition | None = FIRST
         while after is not None:
             page = await self._parts.context.store.find(order.selection, PAGE, after=after)
-            await self._parts.queue_commands.apply(order, page.found)
+            await self._parts.queue_commands.apply(order, [it for it in page.found if not is_new(it.entry.queue_id)])
             after = page.after
 
     def resume_sending(self) -> None:

@@ -257,6 +257,10 @@ class CutThrough:
         message = self._open.get(queue_id)
         return message is not None and message.stage is _PASSING and message.new.entry.stranger
 
+    def was_refused(self, queue_id: str) -> bool:
+        """Return True if the store has refused a message whose client still waits."""
+        return (message := self._open.get(queue_id)) is not None and message.error is not None
+
     def offer(self, queue_id: str, hop: str) -> bool:
         """Record the peer to which a cut-through message is being sent, or an empty string for none.
 

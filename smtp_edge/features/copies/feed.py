@@ -84,7 +84,7 @@ class Feed:
     With `queue.copies = 1` it only asks the former keepers what they have taken over, and has them discard their
     copies. `on_taken` is called with the messages that a keeper has taken over (queue id -> number of adoptions) and
     the keeper's name, and must give them up. `on_unknown` is called with the name of a keeper that no longer knows what
-    it has taken over, and must hold all mail. `on_sure` is called when mail may be sent again.
+    it has taken over, and must hold all mail but the new. `on_sure` is called when mail may be sent again.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Feed:
         settings: Callable[[], QueueSettings],
         routes: Callable[[], RouteTable],
         on_taken: Callable[[Mapping[str, int], str], Awaitable[None]],
-        on_unknown: Callable[[str], Awaitable[None]],
+        on_unknown: Callable[[str, Callable[[str], bool]], Awaitable[None]],
         on_sure: Callable[[], None],
     ) -> None:
         self._store, self._directory, self.record = store, directory, record
@@ -314,7 +314,7 @@ class Feed:
                 await self._survey()
             for node in owner.find_lost_heirs():
                 with contextlib.suppress(StoreError):  # `health` shows it, and no mail is sent until it succeeds
-                    await self._on_unknown(self._cluster.name_of(node))
+                    await self._on_unknown(self._cluster.name_of(node), owner.is_new)
                     owner.blank.discard(node)
             for node in list(self._cluster.standing().heard_at):
                 if self.wanted and owner.is_suspected(node) and node != (self._serving or self._choose()):

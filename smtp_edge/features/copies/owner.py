@@ -146,11 +146,14 @@ class Owner:
                 self.unasked[node] = now + self._hold_s
             elif now >= until and not self._must_answer(node, others):
                 del self.unasked[node]
-        if not self.unasked:
+        if not self._is_asking():
             self._new.clear()
         if not self.is_unsure(now):
             self.blank.clear()
         self._release_former()
+
+    def _is_asking(self) -> bool:
+        return bool(self.unasked or self.surveying or self.blank)
 
     def _must_answer(self, node: NodeId, others: Set[NodeId] | None) -> bool:
         return node in self._reporting or (others is not None and may_have_taken(node, self.answers, others))
@@ -166,8 +169,12 @@ class Owner:
 
     def note_new(self, queue_id: str) -> None:
         """Record that a message has just arrived, so that it need not wait for the answer of an absent keeper."""
-        if self.unasked and self._unsure_at < self._sure_until:
+        if self._is_asking() and self._unsure_at < self._sure_until:
             self._new.add(queue_id)
+
+    def is_new(self, queue_id: str) -> bool:
+        """Return True if a message has arrived since a takeover was last possible, while that is being asked about."""
+        return queue_id in self._new
 
     def find_first_new(self) -> str:
         """Return the lowest queue id of the mail that need not wait for an absent keeper, or an empty string."""

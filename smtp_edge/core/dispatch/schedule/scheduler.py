@@ -237,7 +237,10 @@ class Scheduler:
             target = choose_free(waiting, choice.route, context.target_of, self.attempts.count_free, now)
             if isinstance(target, str):
                 return self._wait(queue, waiting, Blocked(target) if target else queue.blocked, now)
-            if waiting.retry and self.attempts.must_yield(waiting, target):
+            if self._must_stay(waiting, target):
+                queue.waiting.remove(waiting)
+                self._committer.give_back(waiting)
+            elif waiting.retry and self.attempts.must_yield(waiting, target):
                 self._yield_turn(queue)
             elif len(self._queues) == 1:
                 self._start(queue, waiting, target, choice.count)
@@ -257,6 +260,10 @@ class Scheduler:
         queue.waiting.remove(waiting)
         self._committer.park(waiting, choice)
         return Offered.GONE
+
+    def _must_stay(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
+        """Return True for a transfer of mail that the store has refused: it cannot be repeated after a lost reply."""
+        return target.hop.kind is PEER and self._context.store.was_refused(waiting.key[0])
 
     def _wait(self, queue: ClassQueue, waiting: WaitingDelivery, blocked: Blocked, now: float) -> Offered:
         """Let a delivery wait for which there is no hop now."""
@@ -296,7 +303,7 @@ class Scheduler:
             for other in islice(queue.waiting, 1, min(count, free)):
                 alike = other.fresh and other.claim.entry.trace == first.claim.entry.trace
                 alike = alike and other.claim.delivery.policy == first.claim.delivery.policy
-                if not (alike and context.store.may_attempt(other.key[0])):
+                if not (alike and context.store.may_attempt(other.key[0])) or self._must_stay(other, target):
                     break
                 burst.append(other)
         if first.failed is not None:

@@ -309,6 +309,10 @@ class DatabaseStore:
         """Return True if a refusal of the message would be passed to its waiting client, instead of bouncing."""
         return self._cut is not None and self._cut.can_refuse(queue_id)
 
+    def was_refused(self, queue_id: str) -> bool:
+        """Return True for a cut-through message that could not be stored, and whose client still waits."""
+        return self._cut is not None and self._cut.was_refused(queue_id)
+
     def end_cut_through(self, queue_id: str) -> None:
         """Store a cut-through message now, because no next hop can take it soon. Does nothing for other messages."""
         if self._cut is not None:

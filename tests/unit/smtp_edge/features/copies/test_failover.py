@@ -490,6 +490,21 @@ def test_mail_is_held_if_its_heir_had_the_only_copy_and_has_lost_its_disk(build,
     assert (site.deliver(), site.problems("a")) == ([1], "")
 
 
+def test_mail_that_came_after_the_owner_s_return_is_not_held_for_a_lost_heir(build) -> None:
+    site = build()
+    heir = site.keeper_of("a")
+    site.send()
+    site.stop_keeping(*site.others("a", heir))
+    site.mesh.kill("a")
+    site.until(lambda: site.waiting(heir))
+    site.mesh.run(5).kill(heir)
+    site.mesh.restart("a")
+    site.mesh.run(8).send("a", "new@example.org")
+    site.mesh.run(7)
+    site.start_with(heir, None)
+    assert (site.deliver(), site.waiting("a")) == ([0, 1], ["held"] * 5)
+
+
 @pytest.mark.parametrize("way_out", ["returns", "is forgotten"])
 def test_mail_that_an_absent_keeper_may_have_taken_waits_until_the_operator_acts(build, way_out) -> None:
     site = build()
@@ -982,3 +997,16 @@ def test_a_cut_through_attempt_keeps_its_file_when_the_message_gets_no_copy() ->
         assert (relay.read_queue(), len(list(spool.glob("?" * 32)))) == ([], 1)
         mesh.unblock("a", "s1")
         assert (mesh.run(30).accepted, mesh.delivered, list(spool.glob("?" * 32))) == (1, 1, [])
+
+
+def test_a_message_that_got_no_copy_is_not_offered_to_a_peer_that_appears_later() -> None:
+    with Mesh(queue=QueueSettings(copies=2, copies_missing="defer")) as mesh:
+        mesh.host("s1")
+        mesh.relay("a")
+        mesh.relay("b", exits=["s1"])
+        mesh.way("a", "b", lost_replies=1)
+        mesh.kill("b", at=1)
+        mesh.restart("b", at=8)
+        for number in range(6):
+            mesh.send("a", f"ann{number}@example.org", at=8 + number / 4)
+        assert set(mesh.run(25).ledger.deliveries) <= set(mesh.ledger.accepted)
