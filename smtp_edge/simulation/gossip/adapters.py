@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 
 from gossip.linkstate import LinkState, NodeId, NodeInfo, Snapshot, WaitingMail
 from gossip.protocol.effects import Effects
@@ -61,6 +62,15 @@ class WorldClock:
         self.arm()
 
 
+@dataclass(frozen=True, slots=True)
+class SessionStatus:
+    """The state of a node's gossip session with one peer."""
+
+    node_id: NodeId
+    address: str
+    up: bool
+
+
 class SimulatedGossip(Gossip):
     """The gossip of one node, with the records, questions and callbacks of `GossipService`."""
 
@@ -88,6 +98,19 @@ class SimulatedGossip(Gossip):
     def publish_links(self, links: Sequence[LinkState]) -> None:
         self._node.links = tuple(map(self._distort, links))
         super().publish_links(self._node.links)
+
+    async def start(self, *, run_timer: bool = True) -> str:
+        """Return the node's address. The world runs the timers of all nodes, whatever `run_timer` says."""
+        return self._find_address(self._node.node_id)
+
+    def sessions(self) -> tuple[SessionStatus, ...]:
+        """Return the session status of every known peer, including those without a session."""
+        up = self.peers()
+        nodes = sorted({*up, *self._view.known_peers()})
+        return tuple(SessionStatus(node, self._find_address(node), node in up) for node in nodes)
+
+    def _find_address(self, node: NodeId) -> str:
+        return info.gossip_address if (info := self.find_info(node)) is not None else ""
 
     def find_info(self, node: NodeId) -> NodeInfo | None:
         """Return what a node advertises about itself, or None if it is unknown here."""

@@ -34,7 +34,7 @@ class MachineGossip(SimulatedGossip):
         self._others = {other.address: other for other in machines.values() if other is not here}
         self._memo = b""
 
-    async def start(self) -> str:
+    async def start(self, *, run_timer: bool = True) -> str:
         if not self._closed:
             self._clock.catch_up()
             if not self._node.alive:

@@ -222,6 +222,7 @@ def test_what_a_program_publishes_reaches_the_others_as_it_was_given() -> None:
         (heard,) = (record for record in hearer.snapshot().nodes if record.node_id == one)
         assert (heard.info, heard.load) == (info, load)
         assert hearer.standing().members == hearer.stats().members == 2
+        assert [(it.node_id, it.address, it.up) for it in hearer.sessions()] == [(one, await teller.start(), True)]
 
     run(main())
 
