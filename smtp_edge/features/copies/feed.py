@@ -27,13 +27,13 @@ from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.features.copies.capture import Mark, QueueChanges, leave_out, merge
 from smtp_edge.features.copies.cluster import Cluster, Connection, Stream, ask
 from smtp_edge.features.copies.owner import Group, Owner
 from smtp_edge.features.copies.parts import build_parts, decode_mark, encode_mark
 from smtp_edge.features.copies.record import CopiesRecord
 from smtp_edge.features.copies.states import SURE_S, Flaws, descends_from, find_sure_until, rank_keepers
-from smtp_edge.features.copies.store import CopiedStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 log = structlog.get_logger()
@@ -79,7 +79,7 @@ class KeeperError(Exception):
 
 
 class Feed:
-    """Sends the changes of this relay's queue to the relay that keeps its copies. Implements `CopyFeed`.
+    """Sends the changes of this relay's queue to the relay that keeps its copies.
 
     With `queue.copies = 1` it only asks the former keepers what they have taken over, and has them discard their
     copies. `on_taken` is called with the messages that a keeper has taken over (queue id -> number of adoptions) and
@@ -89,7 +89,7 @@ class Feed:
 
     def __init__(
         self,
-        store: CopiedStore,
+        store: DatabaseStore,
         directory: Path,
         record: CopiesRecord,
         cluster: Cluster,
@@ -98,11 +98,12 @@ class Feed:
         name: str,
         settings: Callable[[], QueueSettings],
         routes: Callable[[], RouteTable],
+        copy_again: Callable[[str, int], Awaitable[str]],
         on_taken: Callable[[Mapping[str, int], str], Awaitable[None]],
         on_unknown: Callable[[str, Callable[[str], bool]], Awaitable[None]],
         on_sure: Callable[[], None],
     ) -> None:
-        self._store, self._directory, self.record = store, directory, record
+        self._store, self._copy_again, self._directory, self.record = store, copy_again, directory, record
         self._cluster, self._problems, self._name, self._settings = cluster, problems, name, settings
         self._routes, self._on_taken, self._on_unknown, self._on_sure = routes, on_taken, on_unknown, on_sure
         self._now = asyncio.get_running_loop().time
@@ -137,12 +138,13 @@ class Feed:
         """Remember the history of the queue, which is sent to the keeper at the beginning of each session.
 
         `lineage` has one item for each start of this relay on the queue, with the number of messages stored since that
-        start. The keeper compares it with what it has seen, to detect a queue that was restored from a backup.
+        start. The keeper compares it with what it has seen, to detect a queue that was restored from a backup. It is
+        empty if the current start could not be recorded.
         """
         self._lineage = list(lineage)
 
     def add(self, changes: QueueChanges) -> None:
-        """Send the changes of a commit to the keeper."""
+        """Send the changes of a commit to the keeper. Call this in the order of the commits."""
         if changes.mark is not None:
             self._lineage[-1:] = [changes.mark]
         if self.wanted and (group := self._owner.add(changes)) is not None:
@@ -183,7 +185,7 @@ class Feed:
         return self._owner.find_first_new()
 
     def owns(self, queue_id: str) -> bool:
-        """Return True if no other relay can have taken over a message."""
+        """Return True if no other relay can have taken over a message, or with an empty id any message."""
         return not self._owner.is_unsure(self._now(), queue_id)
 
     def may_send(self, queue_id: str) -> bool:
@@ -580,10 +582,10 @@ class Feed:
 
     async def _copy_waiting(self) -> None:
         """Send all waiting mail to the current keeper in batches, making the copies at earlier keepers obsolete."""
-        after = await self._store.copy_again("", PAGE_COUNT)
+        after = await self._copy_again("", PAGE_COUNT)
         while after:
             await self.wait_room()
-            after = await self._store.copy_again(after, PAGE_COUNT)
+            after = await self._copy_again(after, PAGE_COUNT)
         self.add(QueueChanges(whole=True))
         await self.wait_kept()
         self._owner.note_whole()

@@ -72,6 +72,7 @@ class SecondCopies:
                 name=name,
                 settings=settings,
                 routes=routes,
+                copy_again=store.copy_again,
                 on_taken=self._give_up,
                 on_unknown=observer.hold_unknown,
                 on_sure=observer.resume_sending,

@@ -220,9 +220,9 @@ class Orphans:
     """True if the copies come from a backup of the keeper. Either relay may have sent the mail since."""
 
 
-def is_away(standing: Standing, node: NodeId) -> bool:
-    """Return True if `node` has been unreachable for `AWAY_S`, even if it was shut down in an orderly way."""
-    return node not in standing.heard_at and standing.away_s.get(node, standing.age_s) >= AWAY_S
+def is_away(standing: Standing, node: NodeId, for_s: float = AWAY_S) -> bool:
+    """Return True if `node` has been unreachable for `for_s` seconds, for whatever reason."""
+    return node not in standing.heard_at and standing.away_s.get(node, standing.age_s) >= for_s
 
 
 def is_dead(standing: Standing, node: NodeId) -> bool:
@@ -230,10 +230,8 @@ def is_dead(standing: Standing, node: NodeId) -> bool:
 
     A relay that gossip does not know gets the longer wait of one that shut down in an orderly way.
     """
-    if node in standing.heard_at:
-        return False
     stopped = node in standing.stopped or node not in standing.away_s
-    return standing.away_s.get(node, standing.age_s) >= (STOPPED_S if stopped else AWAY_S)
+    return is_away(standing, node, STOPPED_S if stopped else AWAY_S)
 
 
 def judge_orphans(orphans: Orphans, votes: Mapping[NodeId, Vote], standing: Standing, *, alone: bool) -> Verdict:

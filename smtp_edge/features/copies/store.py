@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
-from typing import Any, Protocol
+from typing import Any
 
 import structlog
 
@@ -36,81 +36,29 @@ from smtp_edge.core.queue.sqlite.writer import SQLiteWriter
 from smtp_edge.features.copies.capture import (
     CopyAgain,
     CopyOne,
-    Mark,
     QueueChanges,
     begin_capture,
     begin_lineage,
     read_changes,
     read_mark,
 )
+from smtp_edge.features.copies.feed import Feed
 
 log = structlog.get_logger()
 
 NO_COPY = "no other relay has a copy (queue.copies_missing)"
 
 
-class CopyFeed(Protocol):
-    """Sends the changes of the queue to the keeper, the relay that has second copies of its mail.
-
-    Its methods are called on the event loop.
-    """
-
-    def begin(self, lineage: Sequence[Mark]) -> None:
-        """Remember the history of the queue, by which the keeper of the copies detects a restore from a backup.
-
-        `lineage` has one item for each start of this relay, with the number of messages stored since that start. It is
-        empty if the current start could not be recorded.
-        """
-
-    def add(self, changes: QueueChanges) -> None:
-        """Send the changes of one commit to the relay that keeps the copies. Calls are in the order of the commits."""
-
-    def wait_kept(self) -> Awaitable[bool]:
-        """Wait until another relay has a copy of all changes so far. The result is False if none was found in time."""
-
-    @property
-    def defers(self) -> bool:
-        """True if mail may be accepted only with a second copy."""
-
-    def refuses(self) -> bool:
-        """Return True if new mail must be refused, because it needs a second copy and no relay can keep one."""
-
-    @property
-    def asks(self) -> bool:
-        """True while another relay may have taken over this relay's mail and has not yet said whether it did."""
-
-    def is_left_out(self, queue_id: str) -> bool:
-        """Return True if a message has no copy, because its policy excludes the keeper."""
-
-    def note_new(self, queue_id: str) -> None:
-        """Record that a message is arriving, so that no other relay can have taken it over yet."""
-
-    def find_first_new(self) -> str:
-        """Return the lowest queue id of the mail that need not wait for an absent keeper, or an empty string."""
-
-    def owns(self, queue_id: str) -> bool:
-        """Return True if no other relay can have taken over a message, or with an empty id any message."""
-
-    def may_send(self, queue_id: str) -> bool:
-        """Return True if no other relay can have taken over a message, and the copies are nearly up to date."""
-
-    async def confirm(self) -> bool:
-        """Wait a few seconds for the keeper of the copies to confirm all changes so far.
-
-        Return True if no other relay could deliver mail from outdated copies.
-        """
-
-
 class CopyingWriter(SQLiteWriter):
-    """A writer that also passes the changes of each commit to a `CopyFeed`, to be copied to another relay.
+    """A writer that also passes the changes of each commit to a `Feed`, to be copied to another relay.
 
     It does so in the order of the commits, and before their callers are answered.
     """
 
-    feed: CopyFeed
+    feed: Feed
     _has_lineage = False
 
-    def begin(self, connection: sqlite3.Connection, feed: CopyFeed) -> None:
+    def begin(self, connection: sqlite3.Connection, feed: Feed) -> None:
         """Set up the capture of changes. Call it before `start`."""
         self.feed = feed
         begin_capture(connection)
@@ -139,7 +87,7 @@ class CopyingWriter(SQLiteWriter):
 class CopiedStore(SQLiteStore):
     """An SQLite queue whose changes are copied to another relay through `feed`, which must be set before `open`."""
 
-    feed: CopyFeed
+    feed: Feed
     _writer_type = CopyingWriter
 
     @cached_property

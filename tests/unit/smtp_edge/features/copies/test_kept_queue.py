@@ -52,7 +52,7 @@ def open_kept(folder: Path, opening: pb.Opening, *parts: pb.Part) -> KeptQueue:
 
 
 class Keeper:
-    """Implements CopyFeed. It has the copies in a file, as soon as it is asked for them."""
+    """Stands in for a `Feed`. It has the copies in a file, as soon as it is asked for them."""
 
     def __init__(self, folder: Path) -> None:
         self.directory, self.changes = folder / "queue", list[QueueChanges]()
