@@ -12,7 +12,6 @@ from structlog.testing import capture_logs
 
 from router.decision import OutcomeKind
 from router.policy import RoutePolicy, RouteRule, RouteTable, Terms
-from smtp_edge.base.monitoring.overload_monitor import NO_ROOM
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.config.routes import TRACE_ROOM_BYTES
 from smtp_edge.core.dispatch.accept.acceptor import PeerAcceptor
@@ -20,7 +19,7 @@ from smtp_edge.core.queue.classify import split_token
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Client, Notify, Recipient, Transfer
-from smtp_edge.reply import Reply
+from smtp_edge.reply import NO_SPACE, Reply
 from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, message, until
 from tests.unit.smtp_edge.core.queue.builders import build_new
 
@@ -225,7 +224,7 @@ async def test_too_little_space_is_refused_at_mail(tmp_path: Path) -> None:
     async with Bench(tmp_path, Ordered()) as bench:
         assert bench.acceptor.admit(1000) is None
         bench.fill_disk()
-        assert bench.acceptor.admit(1000) == NO_ROOM
+        assert bench.acceptor.admit(1000) == NO_SPACE
 
 
 @pytest.mark.parametrize(("peer", "code"), [("", 550), (PEER, 451)])
@@ -354,5 +353,5 @@ async def test_a_relay_without_room_still_knows_a_repeat_of_a_peer_and_takes_not
         repeated = await door.accept(message(transfer=transfer, peer=PEER))
         assert repeated.code == 250
         other = Transfer(f"{PEER}/Q88888888888/0", (PEER,), 7)
-        assert await door.accept(message(transfer=other, peer=PEER)) == NO_ROOM
+        assert await door.accept(message(transfer=other, peer=PEER)) == NO_SPACE
         assert len(await bench.store.list()) == 1
