@@ -75,7 +75,10 @@ NEVER = Version(0, 0)
 
 
 class Key(NamedTuple):
-    """Identifies one record of the database. It is a tuple for speed: each arriving record needs several lookups."""
+    """Identifies one record of the gossip database.
+
+    This is a tuple for speed, since every arriving record needs several lookups.
+    """
 
     origin: NodeId
     kind: int
@@ -185,7 +188,10 @@ class LinkState:
     availability_permille: int
     """Share of time that the link accepts a session, 0..1000."""
     reliability_permille: int
-    """The share of attempts that end in a final 2yz reply, 0..1000. Only faults of the hop count against it."""
+    """The share of attempts that end in a final 2yz reply, 0..1000.
+
+    Only failures that the hop caused count against it.
+    """
     capacity_mmps: int
     """Messages that the link accepts, per 1000 s (milli-messages per second)."""
     latency_us: int

@@ -1,4 +1,7 @@
-"""The timeouts, intervals and size limits of the gossip protocol. Times are in seconds."""
+"""The timeouts, intervals and size limits of the gossip protocol.
+
+Times are in seconds unless the name gives another unit.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,11 @@ class GossipSettings:
     silence_min_s: float = 3.0
     silence_max_s: float = 10.0
     phi: float = 8.0
-    """The threshold of the phi-accrual detector (`protocol.silence`). A higher one lets a peer be silent for longer."""
+    """The threshold of the phi-accrual failure detector (Hayashibara et al. 2004).
+
+    A higher value lets a peer be silent for longer before it is suspected, within the configured minimum and maximum
+    silence.
+    """
     check_s: float = 1.0
     """Other neighbours of a silent peer have this long to answer whether they hear it."""
     pause_s: float = 2.0
@@ -39,7 +46,10 @@ class GossipSettings:
     """Small changes in a link's measurements are advertised only after this delay."""
     load_s: float = 0.25
     load_per_s: float = 40.0
-    """How many reports of load the whole cluster may issue in a second. With more members, each reports less often."""
+    """How many reports of load the whole cluster may issue in a second.
+
+    With more members, each one reports less often.
+    """
     refresh_s: float = 900.0
     refresh_per_s: float = 0.33
     """How many nodes a second, in the whole cluster, should issue their records again to keep them from expiring.
@@ -73,5 +83,8 @@ class GossipSettings:
     silent_node_s: float = 30.0
     """A random unreachable member is dialled this often, so that the two sides of a network partition meet again."""
     dial_anyway_s: float = 2.0
-    """Of two neighbours, the one with the smaller id opens the session. The other waits this long before it dials."""
+    """Of two neighbours, the one with the smaller id opens the session.
+
+    The other one waits this long before it dials too.
+    """
     dial_timeout_s: float = 5.0

@@ -151,7 +151,11 @@ class GossipStats:
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """Which members hear this node and which are away, for decisions that need a majority. Times are monotonic."""
+    """This node's view of which members are in contact with it and which are absent, for decisions that need a
+    majority.
+
+    Times are monotonic seconds.
+    """
 
     members: int = 1
     """The size of the cluster with this node, without members that were shut down cleanly or forgotten."""

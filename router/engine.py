@@ -103,7 +103,10 @@ class RoutingEngine:
         topology = Topology()
         self._rooms = Rooms(self.backlogs, topology)
         self.headroom_permille = HEADROOM_FULL
-        """The advertised room of this node for more mail, in thousandths. Peers send less as it falls."""
+        """How much room this node has for more mail, in thousandths.
+
+        It is advertised, and peers send less as it falls.
+        """
         self.departed: Collection[Hop] = ()
         """The peers that have left or were forgotten. Explanations leave them out while their links are down."""
         self._forwarding = ForwardingRule(node_id, settings, self.backlogs, self._rooms, now)
@@ -190,7 +193,10 @@ class RoutingEngine:
         )
 
     def peer_session(self, node_id: str, up: bool, now: float) -> RoutingChanges:
-        """Record that the gossip session with a peer began or was lost, which shows a failure soonest."""
+        """Record that the gossip session with a peer began or was lost.
+
+        This is the quickest way to detect a failure.
+        """
         return self._after(self._adjacency.note_session(node_id, up, now), now)
 
     def set_wall_clock(self, wall: float, now: float) -> None:
@@ -373,7 +379,10 @@ class RoutingEngine:
         return case, (None, blame_holds(case, choice[1], self.refusals))
 
     def view(self, class_id: str, now: float) -> ClassView:
-        """Return the next hops that can take the mail of a class, with their distances from an exit."""
+        """Return the next hops that can take the mail of a class, with their distances from an exit.
+
+        Simulations use this to compare other routing rules.
+        """
         return self.views.of(class_id, now)
 
     def decide(self, query: RouteQuery, now: float) -> Decision:

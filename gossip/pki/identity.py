@@ -61,7 +61,10 @@ class IdentityError(Exception):
 
 
 class UnknownAuthorityError(IdentityError):
-    """This node does not trust a certificate's authority. A peer that merely forwarded it is not at fault."""
+    """A certificate was signed by an authority that this node does not trust.
+
+    A peer that merely forwarded the certificate is not at fault.
+    """
 
 
 class RevokedError(IdentityError):
@@ -249,7 +252,10 @@ class Authority:
         return key_pem_of(self._key)
 
     def save(self, certificate: Path, key: Path) -> None:
-        """Write the trust bundle and the key, which only its owner may read. Raises FileExistsError."""
+        """Write the trust bundle and the key, which only its owner may read.
+
+        Raises FileExistsError if either file exists.
+        """
         write_new(key, self.key_pem, mode=0o600)
         write_new(certificate, self.trust.pem, mode=0o644)
 

@@ -18,9 +18,15 @@ from dataclasses import dataclass, field, replace
 from gossip.linkstate import Links, LinkState, LinkStatus, NodeId, Payload, Urgency
 
 SHARE_LEVEL = 32
-"""The step, in thousandths, in which changes of a link's availability and reliability are measured."""
+"""The step, in thousandths, in which changes of a link's availability and reliability are measured.
+
+A change of two steps is advertised at once; a smaller one can wait.
+"""
 RATIO_LEVEL = math.log(1.25)
-"""The step in which changes of a link's capacity and latency are measured: a factor of 1.25, as a logarithm."""
+"""The step in which changes of a link's capacity and latency are measured: a factor of 1.25, as a logarithm.
+
+A change of two steps is advertised at once; a smaller one can wait.
+"""
 LEVELS_MIN = 2
 """A change of this many steps is advertised at once; a smaller one can wait."""
 GOOD = frozenset({LinkStatus.UP, LinkStatus.UNKNOWN})
@@ -110,7 +116,10 @@ class Merit:
     """When the link last recovered, if it is damped."""
 
     def decay(self, now: float) -> None:
-        """Reduce the penalty for the time that has passed. End the damping if it is low or the link is stable."""
+        """Reduce a flapping link's penalty for the time that has passed.
+
+        Once the penalty is low enough or the link is stable, it is no longer advertised as down.
+        """
         self.penalty *= 0.5 ** (max(0.0, now - self.at) / HALF_LIFE_S)
         self.at = now
         if self.suppressed_at is not None and (self.penalty < REUSE_AT or now - self.suppressed_at >= STABLE_S):
@@ -132,7 +141,10 @@ class Damping:
             merit.suppressed_at = now
 
     def hide_links(self, links: Sequence[LinkState], now: float) -> tuple[LinkState, ...]:
-        """Return the links with the flapping ones marked as down, unless one is the last way for some class of mail."""
+        """Return the links with the flapping ones marked as down.
+
+        A link is not marked if it is the last way to deliver some class of mail.
+        """
         up = {link.hop for link in links if link.status in GOOD}
         hidden = self.hidden(up, now)
         if not hidden:

@@ -43,9 +43,15 @@ ORIGIN_RECORDS_MAX = 1000
 SUM_MASK = 2**64 - 1
 MARK_MASK = 2**32 - 1
 TOMBSTONE_S = float(LIFETIME_MAX_S)
-"""The version of an expired record is remembered for the longest lifetime that an older version can have."""
+"""How long the version of an expired record is remembered, so that no older version is accepted again.
+
+This is the longest lifetime that any such version can have.
+"""
 TOMBSTONES_MAX = 100_000
-"""Most expired records that are remembered, so that no member can use up the memory. The oldest are dropped first."""
+"""Most expired records whose versions are remembered.
+
+The oldest are forgotten first. This bounds the memory that a member can use up by issuing ever new records.
+"""
 
 
 class RecordVerifier(Protocol):
@@ -167,7 +173,10 @@ class LinkStateDatabase:
         return gone
 
     def revoke(self, origin: NodeId, now: float) -> list[Key]:
-        """Remove all records of a revoked node, refuse further ones, and return the removed keys."""
+        """Remove all records that the revoked node `origin` has issued, and refuse further ones.
+
+        Return the removed keys.
+        """
         self._revoked.add(origin)
         gone = [key for key in self._held if key.origin == origin]
         for key in gone:
@@ -249,11 +258,17 @@ class LinkStateDatabase:
         return self._root
 
     def sums(self) -> tuple[int, ...]:
-        """Return a checksum like `root` for each bucket. Peers compare these to find where their databases differ."""
+        """Return a 64-bit checksum for each of the 256 buckets into which records are divided by their node id.
+
+        Peers compare these to find where their databases differ. LOAD records are left out.
+        """
         return tuple(self._sums)
 
     def lines(self, buckets: frozenset[int]) -> list[HeldLine]:
-        """Return the key, the version and a 32-bit hash of each record in the given buckets, except LOAD records."""
+        """Return the key, the version and a 32-bit hash of each record in the given buckets, except LOAD records.
+
+        A bucket holds the records of all nodes whose ids begin with the same byte.
+        """
         wanted = {f"{bucket:02x}" for bucket in buckets}
         keys = [key for key in self._held if key.origin[:2] in wanted and key.kind != Kind.LOAD]
         found = ((key, self._held[key].record) for key in sorted(keys, key=order))
@@ -341,7 +356,10 @@ def order(key: Key) -> tuple[int, NodeId, int]:
 
 
 def bucket_of(key: Key) -> int:
-    """Return the part of the database in which a record is compared. It is the first byte of its origin's id."""
+    """Return the bucket, from 0 to 255, into which a record falls when two databases are compared.
+
+    It is the first byte of the issuing node's id.
+    """
     return int(key.origin[:2], 16)
 
 

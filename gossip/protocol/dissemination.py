@@ -38,7 +38,10 @@ class Missing:
 
 
 class Dissemination:
-    """Queues new records or their ids for the peers, and requests announced records that have not arrived."""
+    """Decides which peers get a new record in full and which get only its id.
+
+    It also requests the records whose ids were announced but which did not arrive.
+    """
 
     def __init__(
         self, settings: GossipSettings, database: LinkStateDatabase, sessions: Mapping[NodeId, GossipSession]

@@ -180,7 +180,10 @@ class FailureDetector:
         return suspicion
 
     def on_check(self, peer: NodeId, session: GossipSession, check: Check, effects: Effects, now: float) -> None:
-        """Answer a peer's question whether a node is still heard, or forward it along the path that it names."""
+        """Handle a peer's question whether a certain node is still heard.
+
+        The question is answered if it is addressed to this node, and otherwise forwarded along the path that it names.
+        """
         if not self._is_on_path(peer, session, check, now) or self._pass_on(check, effects):
             return
         target = self._sessions.get(check.target)

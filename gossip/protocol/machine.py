@@ -61,7 +61,10 @@ EXPIRE_S = 5.0
 
 
 class Machine:
-    """Runs the gossip protocol for one node. Its event handlers return the actions that the caller must perform."""
+    """Runs the gossip protocol for one node, without doing any I/O.
+
+    Its event handlers return the actions that the caller must perform.
+    """
 
     def __init__(
         self,
@@ -350,7 +353,10 @@ class Machine:
         return self._finish(effects, now, wall)
 
     def on_dial_failed(self, peer: NodeId, now: float, wall: int, *, refused: bool) -> Effects:
-        """Handle the failure of a dial. `refused` means that the host answered, but nothing listens on the port."""
+        """Handle the failure of a dial from `Effects.dials`.
+
+        `refused` means that the host answered, but nothing listens on the port.
+        """
         self._notice_pause(now)
         effects = Effects()
         before = self._contacts.stepped_over(peer)
@@ -363,7 +369,10 @@ class Machine:
         return self._finish(effects, now, wall)
 
     def on_blocked(self, peer: NodeId, now: float, wall: int, *, blocked: bool) -> Effects:
-        """Stop or resume sending to a peer that reads too slowly. The newest version of each record stays queued."""
+        """Stop or resume sending to a peer that reads too slowly.
+
+        Meanwhile the newest version of each record is queued.
+        """
         session = self._sessions.by_peer.get(peer)
         if session is not None:
             session.blocked = blocked

@@ -31,7 +31,11 @@ Place = tuple[str, int, NodeId]
 
 @dataclass(frozen=True, slots=True)
 class Rings:
-    """The hash rings, each with all members in another order. Members that are adjacent on any ring are neighbours."""
+    """The hash rings that determine gossip neighbours.
+
+    Each ring has all members, in a different order. Members that are adjacent on any ring keep a session with each
+    other.
+    """
 
     rings: tuple[tuple[Place, ...], ...]
     count: int
@@ -68,7 +72,10 @@ def _place(ring: int, node: NodeId, zone: str) -> Place:
 
 
 RingsOf = Callable[[int, dict[NodeId, str]], Rings]
-"""A function that builds the hash rings from a cache key for the set of members, and the zone of each member."""
+"""A function that builds the hash rings which determine gossip neighbours.
+
+Its arguments are a cache key for the set of members, and the zone of each member.
+"""
 
 
 class Membership:

@@ -81,7 +81,10 @@ class AdvertisementRate:
     returns: Passes = field(default_factory=Passes)
 
     def due(self, urgency: Urgency, *, returned: bool = False) -> float:
-        """Return the earliest time for a version of this urgency. `returned` means that a link has recovered."""
+        """Return the earliest monotonic time for a version of this urgency.
+
+        `returned` means that a link has recovered.
+        """
         held = self.issued_at + self.hold_s
         if returned:
             held = min(held, self.returns.due(self.bypass_s))
@@ -109,7 +112,11 @@ class AdvertisementRate:
 
 
 REISSUES_MAX = 3
-"""More reissues of all records within `REISSUE_WINDOW_S` prove that another machine uses this node's key."""
+"""The threshold for concluding that another machine uses this node's key.
+
+A node issues all its records again when a peer has a newer version of one. More than this many such rounds within
+`REISSUE_WINDOW_S` are taken as proof.
+"""
 REISSUE_WINDOW_S = 60.0
 REISSUE_PAUSE_MAX_S = 60.0
 
@@ -133,7 +140,10 @@ class LocalRecords:
 
 @dataclass(slots=True)
 class Reissues:
-    """Tracks how often this node had to issue all its records again because a peer had newer versions."""
+    """Tracks how often this node had to issue all its records again because a peer had newer versions.
+
+    If that keeps happening, another machine uses the same key, and further rounds are delayed.
+    """
 
     times: list[float] = field(default_factory=list)
     pause_until: float = float("-inf")
@@ -141,7 +151,10 @@ class Reissues:
 
 
 class Origination:
-    """Creates, signs and stores this node's records. `wall` arguments are Unix seconds, for display and epochs."""
+    """Creates, signs and stores the gossip records that describe this node.
+
+    `wall` arguments are Unix seconds, used for display and for version numbers.
+    """
 
     def __init__(
         self,
@@ -161,7 +174,10 @@ class Origination:
         self._local = {kind: LocalRecords(_rate_of(kind, settings)) for kind in Kind}
         self._reissues = Reissues()
         self._refresh_at = float("inf")
-        """When all records are issued again so that they do not expire. They share the time to be sent together."""
+        """When all of this node's records are next issued again so that they do not expire.
+
+        One time serves for all kinds, so that the records can be sent together.
+        """
         self.issued = Counter[str]()
 
     def resume(self, issued: dict[Kind, tuple[Payload, ...]], now: float) -> None:
@@ -244,7 +260,8 @@ class Origination:
         return max(min([*times, self._refresh_at]), self._reissues.pause_until)
 
     def reissue(self, heard: Version, now: float, wall: int) -> tuple[bool, bool]:
-        """Schedule new versions of all of this node's records if a peer has a higher one (RFC 2328 section 13.4).
+        """Schedule new versions of all of this node's records, because a peer holds one with a higher version than this
+        node has issued (RFC 2328 13.4).
 
         Return whether a new epoch began, and whether another machine seems to use this node's key.
         """

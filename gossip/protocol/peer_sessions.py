@@ -1,4 +1,5 @@
-"""Manages this node's gossip sessions: exchanges heartbeats (hellos), advertises sessions and reports lost ones.
+"""Manages this node's gossip sessions: exchanges heartbeats (hellos), advertises working sessions and reports lost
+ones.
 
 A session is advertised while it works in both directions, at least one end wants it, and it is not flapping. A session
 that neither end wants is closed. When a session is lost, its peer is dialled again (`gossip.protocol.dialing`). This
@@ -28,11 +29,17 @@ from gossip.wire.frames import Hello
 CHECKS_PER_S = 50.0
 """Most frames a second that one peer may send to ask whether a silent node is still heard, or to answer that."""
 CONTINUES_S = 2.5
-"""A session that replaces a broken one is assumed to work in both directions for this long, or until a hello tells."""
+"""A session that replaces a broken one is assumed to work in both directions for this long.
+
+After that, a hello from the peer must have confirmed it.
+"""
 
 
 class PeerSessions:
-    """Opens and closes this node's gossip sessions, and exchanges hellos on them. No other class changes `by_peer`."""
+    """Opens and closes this node's gossip sessions, and exchanges hellos (heartbeats) on them.
+
+    No other class changes the mapping of sessions, `by_peer`.
+    """
 
     def __init__(
         self,

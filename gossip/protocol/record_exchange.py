@@ -1,4 +1,7 @@
-"""Verifies, stores and forwards the records that peers send, and sends out this node's own. It does no I/O."""
+"""Verifies, stores and forwards the gossip records that peers send, and sends out this node's own.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

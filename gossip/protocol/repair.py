@@ -25,7 +25,10 @@ A single mismatch may only mean that a record was in transit.
 """
 REPAIR_FIRST_S = 2.0
 REPAIR_MAX_S = 30.0
-"""While the databases stay different, the pause between two comparisons with one peer doubles up to this time."""
+"""The longest pause between two comparisons of the database with one peer.
+
+The pause doubles up to this value while the databases stay different.
+"""
 FETCH_TOKENS = 2000
 """While this node downloads a peer's whole database, each chunk allows this many extra signature checks.
 
@@ -34,10 +37,16 @@ The normal limit on the checks that one peer can cause would be too low for a do
 FETCH_TIMEOUT_S = 3.0
 """While this node downloads a peer's whole database, it switches to another peer if a chunk takes longer than this."""
 ROOTS_KEPT = 128
-"""How many recent checksums of the database are remembered. A peer that reports one of them counts as in sync."""
+"""How many recent checksums of this node's database are remembered.
+
+A peer that reports one of them is only a moment behind, and counts as in sync.
+"""
 
 LINES_MAX = 4000
-"""Most records that one `Digest` frame lists. The records of one bucket are never split over frames."""
+"""Most records that one `Digest` frame lists when two databases are compared.
+
+The records of one bucket (nodes whose ids begin with the same byte) are never split over frames.
+"""
 KEYS_MAX = 4000
 CHUNK_BYTES_MAX = 256 * 1024
 FETCH_ABOVE = 64
@@ -55,7 +64,10 @@ class DatabaseRepair:
         """Whether this node's database has been equal to a peer's at least once."""
 
     def record_root(self) -> None:
-        """Remember the database's checksum after a change, to recognise peers that are only a moment behind."""
+        """Remember the database's current checksum, to recognise peers that are only a moment behind.
+
+        Call this after the database has changed.
+        """
         root = self._database.root()
         if not self._roots or self._roots[-1] != root:
             self._roots.append(root)

@@ -44,7 +44,10 @@ class GossipSession:
     flushed_at: float = float("-inf")
     busy: bool = False
     known: dict[Key, int] = field(default_factory=dict)
-    """The hashes of the records that were exchanged with the peer since the last hello, which need not be sent."""
+    """The hashes of the records that were exchanged with the peer since the last hello, by key.
+
+    These records need not be sent to the peer.
+    """
     known_before: dict[Key, int] = field(default_factory=dict)
     continues: bool = False
     """Whether the session replaces a working one that has just broken.

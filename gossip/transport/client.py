@@ -1,4 +1,7 @@
-"""Opens gossip connections to other nodes over gRPC, and defines `PeerStream` for either end of a connection."""
+"""Opens gossip connections to other nodes over gRPC.
+
+Also defines `PeerStream`, which represents either end of a connection.
+"""
 
 from __future__ import annotations
 

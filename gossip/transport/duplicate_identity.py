@@ -18,7 +18,10 @@ INSTANCE_KEY = "smtpmesh-instance"
 """The gRPC metadata key under which each end of a session sends the number that identifies its process."""
 INSTANCE_DIGITS_MAX = 30
 INSTANCE_BITS = 16
-"""The random bits after the start time in an instance. They tell apart processes that start in the same second."""
+"""How many random bits are appended to a process's start time to form the number that identifies it.
+
+They tell apart two machines with one key that start in the same second.
+"""
 ALIVE_S = 2.5
 """The process behind a session is assumed to be running if it was heard within this time (2.5 hello intervals)."""
 MARGIN_S = 0.3
@@ -61,7 +64,10 @@ class Sighting:
 
 @dataclass(slots=True)
 class DuplicateIdentities:
-    """Detects members whose key is used on two machines. A peer that has sent no instance has the instance 0."""
+    """Detects members whose key is used on two machines.
+
+    The machines are told apart by their instance, a number that identifies a process. It is 0 if the peer sent none.
+    """
 
     _seen: dict[NodeId, Sighting] = field(default_factory=dict)
     _refused: dict[tuple[NodeId, int], float] = field(default_factory=dict)
@@ -69,7 +75,10 @@ class DuplicateIdentities:
     _replaced: dict[NodeId, list[float]] = field(default_factory=dict)
 
     def is_refused(self, peer: NodeId, instance: int, now: float) -> bool:
-        """Return True if a peer's process is refused because an earlier process with the same key was recently seen."""
+        """Return True if a peer's process is refused because an earlier process with the same key was recently seen.
+
+        `instance` is the number that identifies the process.
+        """
         for key in [key for key, until in self._refused.items() if until <= now]:
             del self._refused[key]
         return (peer, instance) in self._refused

@@ -51,7 +51,10 @@ class Gossip:
         self._publish(Kind.NODE, [info])
 
     def publish_links(self, links: Sequence[LinkState]) -> None:
-        """Advertise this node's links: failures at once, and other changes when the rate limit allows."""
+        """Advertise this node's links to next hops.
+
+        Failures are sent at once, other changes when the rate limit allows.
+        """
         payloads, complaints = shard_links(links)
         if complaints:
             self._apply(lambda *_: Effects(complaints=complaints))

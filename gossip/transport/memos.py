@@ -18,11 +18,20 @@ from gossip.wire.frames import Memo
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 
 SIGNED_BEFORE = b"\0smtpmesh memo v1\n"
-"""This prefix is signed with a memo. No record begins like it, so a record's signature is never valid for a memo."""
+"""The prefix that is signed together with a memo (facts that a node stores with its peers in case its disk is lost).
+
+No gossip record begins like this, so a record's signature is never valid for a memo.
+"""
 KEPT_MAX = 256
-"""Most members whose memos are kept. Those that were heard longest ago are dropped first."""
+"""Most members for which this node keeps memos, the facts that they store with peers in case their disk is lost.
+
+The members that were heard longest ago are dropped first.
+"""
 BRANCHES_MAX = 4
-"""Most memos that are kept for one member. Each new or restored data folder that it has run with gets its own."""
+"""Most memos (facts stored with peers in case a disk is lost) that are kept for one member.
+
+A member has several if it has run with a new or restored data folder, because each folder gets its own.
+"""
 
 
 def write_memo(identity: Identity, body: bytes) -> Memo:
@@ -40,7 +49,10 @@ def is_written_by(identity: Identity, memo: Memo, at: datetime) -> bool:
 
 
 class KeptMemos:
-    """The memos that this node stores for other members, the oldest of each member first."""
+    """The memos that this node stores for other members, so that they can get them back if their disks are lost.
+
+    The memos of each member are kept oldest first.
+    """
 
     def __init__(self, found: Iterable[tuple[NodeId, Memo]] = ()) -> None:
         self.by_node: dict[NodeId, tuple[Memo, ...]] = {}

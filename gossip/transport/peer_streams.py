@@ -79,7 +79,10 @@ class PeerStreams(pb_grpc.GossipServicer):
         self._repeats = Repeats()
         self._tasks: set[asyncio.Task[None]] = set()
         self.stopping = False
-        """Whether the node is shutting down, so that new streams are refused and lost ones are not reported."""
+        """Whether the node is shutting down.
+
+        New streams are then refused, and the end of a stream is not reported to the state machine.
+        """
         self.by_peer: dict[NodeId, PeerStream] = {}
         self._opening: set[NodeId] = set()
         """The peers to which this node is opening a stream that it does not use yet."""

@@ -1,4 +1,7 @@
-"""Fetches the summaries of its queue that this node has left with other nodes (`gossip.transport.memos`)."""
+"""Fetches the summaries of its queue (memos) that this node has stored with other nodes in case its disk is lost.
+
+See `gossip.transport.memos`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 FIRST_S = 3.0
 """How long a node waits for the first answer when it asks its peers for its memos."""
 OTHERS_S = 1.0
-"""The others get this long after the first answer. The wait is short, because their memos are at most seconds newer."""
+"""After one peer has returned the facts that this node stored with it, the others get this long to answer too.
+
+The wait is short, because their copies are at most seconds newer.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +40,11 @@ class Recalled:
 
 
 async def recall(identity: Identity, addresses: Iterable[str]) -> list[Recalled]:
-    """Return the memos that arrive in time from the nodes at `addresses`. Releases without memos give no answer."""
+    """Fetch the memos that this node has stored with its peers in case its disk is lost.
+
+    Return the answers that arrive in time from the nodes at `addresses`. Nodes that are down, or run a release without
+    memos, give no answer.
+    """
     return await collect(_ask(identity, address) for address in addresses)
 
 

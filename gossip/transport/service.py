@@ -42,11 +42,17 @@ from gossip.wire.payloads import WireError
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
 SHARE_MAX = 0.1
-"""The largest share of the time that may be spent on reporting changes of the database."""
+"""The largest share of the time that may be spent in the callback which reports changes of the gossip database.
+
+Reports are delayed and combined to stay within it.
+"""
 
 
 class ChangeReports:
-    """Calls `report` when the database changes. Calls are delayed and combined to stay within `SHARE_MAX`."""
+    """Calls `report` when the gossip database changes.
+
+    Calls are delayed and combined if they would take more than `SHARE_MAX` of the time.
+    """
 
     def __init__(self, report: Callable[[], None]) -> None:
         self._report = report

@@ -1,4 +1,7 @@
-"""Data classes for the messages (frames) that gossip peers exchange. `gossip.wire.codec` encodes them."""
+"""Data classes for the messages (frames) that gossip peers exchange.
+
+`gossip.wire.codec` encodes them as protocol buffers.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +77,10 @@ class Announce:
 
 @dataclass(frozen=True, slots=True)
 class Graft:
-    """Requests announced records that have not arrived, and asks for new records in full from now on."""
+    """Requests records that were announced but have not arrived.
+
+    It also asks the receiver to send new records in full from now on, instead of announcing them.
+    """
 
     ids: tuple[int, ...]
 
@@ -128,7 +134,10 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """One part of a peer's database, sorted by `database.order`, for a node that downloads all of it."""
+    """One part of a peer's database, sent to a node that downloads all of it.
+
+    The records are sorted by `database.order`.
+    """
 
     items: tuple[Aged, ...]
     last: Key | None
@@ -147,7 +156,10 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The reply to a `Check`, which is forwarded along `path` to the node that asked."""
+    """The reply to the question whether a silent node is still heard (`Check`).
+
+    It is forwarded along `path` to the node that asked.
+    """
 
     number: int
     target: NodeId

@@ -60,7 +60,8 @@ def fit(payload: Payload) -> tuple[Payload, list[str]]:
 
 
 def shard_links(links: Sequence[LinkState]) -> tuple[list[Payload], list[str]]:
-    """Divide links into LINKS payloads of bounded size, and return these with log messages about omitted links.
+    """Divide links into LINKS payloads of bounded size, and return these with log messages about links that were left
+    out.
 
     There is always at least one payload, because having no links must be advertised too.
     """

@@ -64,7 +64,10 @@ Reports = Mapping[NodeId, LinkStatus]
 
 
 class Adjacency:
-    """Holds all links from one node to its next hops. Methods return changes that the caller must act on."""
+    """Holds all links from one node to its next hops.
+
+    Methods return the `RoutingChanges` that the caller must act on.
+    """
 
     def __init__(
         self,
@@ -314,7 +317,10 @@ class Adjacency:
         return bool(link.inflight) or link.probing or state is HopState.UNKNOWN or state in ON_TRIAL
 
     def use(self, link: MeasuredLink) -> None:
-        """Check a link for due probes and stalls while it carries mail or is tested, unless it leads to MX hosts."""
+        """Include a link in the periodic checks for due probes and stalls, because it is carrying mail or being tested.
+
+        Links to MX hosts are ignored.
+        """
         if link.hop.kind is not MX:
             self._active.add(link)
 
@@ -326,7 +332,10 @@ class Adjacency:
         self._pipelining = set(round_trips_s)
 
     def _drifted(self, now: float) -> bool:
-        """Return True if measurements have drifted from the advertised ones. They are compared only now and then."""
+        """Return True if measurements have drifted from the advertised ones.
+
+        This is checked every `DRIFT_S` at most.
+        """
         if now - self._drift_at < max(DRIFT_S, PER_LINK_S * len(self.standing)):
             return False
         self._drift_at = now

@@ -121,7 +121,10 @@ class Deferrals:
 
 @dataclass(slots=True, eq=False)
 class MeasuredLink:
-    """The link from this node to one next hop. It measures the hop, and decides how much more mail it may get now."""
+    """The link from this node to one next hop.
+
+    It measures the hop, and decides how many more messages may be sent to it now.
+    """
 
     hop: Hop
     label: str
@@ -169,7 +172,10 @@ class MeasuredLink:
     """When the last check began. A *check* is a probe of an idle peer that is up, and only looks for a failure."""
     checking: bool = False
     headroom_permille: int = HEADROOM_FULL
-    """The room for more mail that the peer advertises, in thousandths. Only this share of the slots may be used."""
+    """The room for more mail that the peer advertises, in thousandths.
+
+    Only this share of the link's slots may be used.
+    """
     defers: bool = False
     """Whether the last failed attempt was deferred by the host, which another relay's link to it would not avoid."""
     deferrals: Deferrals | None = None
@@ -195,7 +201,10 @@ class MeasuredLink:
     advertised_mps: float = 0.0
     advertised_latency_s: float = 0.0
     began_at: float = -math.inf
-    """When a reload made this link's name refer to a different server. Attempts from before then are ignored."""
+    """When a reload made this link's name refer to a different server.
+
+    The results of attempts that began earlier are ignored.
+    """
 
     @property
     def usable(self) -> bool:

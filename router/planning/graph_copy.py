@@ -1,4 +1,5 @@
-"""Builds read-only copies of the routing graph for sinks and operators, and formats them as DOT, GraphML or JSON.
+"""Builds read-only copies of the routing graph for sinks, tests and operators, and formats them as DOT, GraphML or
+JSON.
 
 `docs/routing.md` documents the attributes. A copy shares no mutable object with the router's own graph. It is read-only
 nevertheless, because one copy serves many messages and sinks. Nodes and edges are sorted, so equal graphs give equal

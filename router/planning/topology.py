@@ -378,7 +378,10 @@ def vertex_of(hop: Hop) -> str:
 
 
 def is_exit(vertex: str) -> bool:
-    """Return True if a graph vertex is an exit. Hop ids of exits contain a colon, and node ids do not."""
+    """Return True if a graph vertex is an exit and not a relay.
+
+    Hop ids of exits contain a colon, and node ids do not.
+    """
     return ":" in vertex
 
 

@@ -31,7 +31,10 @@ ROUND_PAUSE_S = 0.2
 
 
 class DoubtfulTransfers:
-    """Finds out in the background which messages had reached a relay that died before it replied, and ends them."""
+    """Finds out in the background whether messages had reached a relay that died before it replied.
+
+    Those that had are not sent again.
+    """
 
     def __init__(self, store: DatabaseStore, dispatcher: Dispatcher, clock: Callable[[], datetime]) -> None:
         self._store, self._dispatcher, self._clock = store, dispatcher, clock
@@ -92,7 +95,10 @@ class DoubtfulTransfers:
         return found, changed
 
     async def _end(self, arrived: list[tuple[Claim, str]]) -> int:
-        """Mark deliveries as relayed, and return how many. They leave the dispatcher first, so no attempt begins."""
+        """Mark deliveries as relayed, and return how many.
+
+        They are taken from the dispatcher first, so that no new attempt begins.
+        """
         if not arrived:
             return 0
         keys = {claim.key for claim, _ in arrived}

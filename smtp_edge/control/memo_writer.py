@@ -20,7 +20,10 @@ LOOK_S = 1.0
 PAUSE_FACTOR, SLOW_PAUSE_MAX_S = 10, 30.0
 """If reading the queue is slow, the next look waits this many times as long as the last one took, up to this time."""
 BYTES_PER_S = 200.0
-"""The mean bandwidth for memos to each neighbour. At this rate, one of 2,000 messages is renewed every 70 s."""
+"""The average bandwidth for sending summaries of the queue (memos) to each neighbour.
+
+At this rate, a summary of 2,000 messages is renewed every 70 s.
+"""
 
 
 class MemoWriter:
@@ -37,7 +40,10 @@ class MemoWriter:
         self._pause_s = LOOK_S
 
     async def run(self) -> None:
-        """Keep the neighbours' memo up to date until cancelled. Return at once for a shared database."""
+        """Keep the neighbours' summary of this queue up to date until cancelled.
+
+        Returns at once for a shared database.
+        """
         loop = asyncio.get_running_loop()
         while self._runs is not None:
             began = loop.time()

@@ -186,7 +186,8 @@ class Overrides:
         return await self._set_host(name, None, by)
 
     async def pin(self, class_id: str, hop: Hop, for_s: float, by: str) -> PinOrder:
-        """Send all mail of a class through one next hop for `for_s` seconds, in place of any earlier pin.
+        """Send all mail of a destination class through the next hop `hop` for `for_s` seconds, replacing any earlier
+        pin.
 
         Raises OrderError if the class, hop or time is not valid, and OrdersError if saving fails.
         """

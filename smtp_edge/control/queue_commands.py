@@ -36,7 +36,10 @@ PAGE = 500
 """Most deliveries that are changed in one call."""
 ROUNDS_MAX = 3
 ROUND_PAUSE_S = 0.05
-"""The pause before a further round. A delivery that was just claimed takes a moment to reach the dispatcher."""
+"""The pause before a command is tried again on the deliveries that it could not change.
+
+A delivery that was just claimed takes a moment to reach the dispatcher, from which it can be taken.
+"""
 DAMAGED_ACTIONS = {OrderAction.RETRY, OrderAction.RELEASE, OrderAction.REMOVE}
 """The commands that can be applied to unreadable deliveries, which must be selected by queue id."""
 STOPPING_ACTIONS = {OrderAction.HOLD, OrderAction.BOUNCE, OrderAction.REMOVE}

@@ -83,7 +83,10 @@ class KeptCopies(Protocol):
 
 
 def order_hold(data_dir: Path) -> None:
-    """Create the file that makes a node hold all queued mail at its next start. Raises OSError."""
+    """Create the file in `data_dir` that makes the node put all queued mail on hold when it next starts.
+
+    Raises OSError.
+    """
     create_folder(data_dir)
     (data_dir / FILE).touch(mode=0o600)
     sync_folder(data_dir)

@@ -44,7 +44,10 @@ ON_PURPOSE = (Holder.OPERATOR, Holder.SINK)
 
 
 async def watch_stuck_mail(context: Context) -> None:
-    """Search the queue for stuck mail from time to time, and report each cause in `health`, until cancelled."""
+    """Search the queue for stuck mail from time to time, and report each cause in `smtpmesh health`.
+
+    Runs until cancelled.
+    """
     shown = False
     while True:
         summary = await context.store.summary()

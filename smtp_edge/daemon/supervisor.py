@@ -271,7 +271,10 @@ class Signals:
         self._writing.close()
 
     def wait(self, timeout_s: float, reports: ChildReports | None = None) -> list[int]:
-        """Return the numbers of the signals that arrived; none after a timeout or when a report arrives."""
+        """Return the numbers of the signals that arrived.
+
+        The list is empty after a timeout or when a report arrives.
+        """
         sources: list[socket.socket | ChildReports] = [self._reading] if reports is None else [self._reading, reports]
         ready, _, _ = select.select(sources, [], [], timeout_s)
         return list(self._reading.recv(4096)) if self._reading in ready else []

@@ -131,7 +131,10 @@ class EventFeed:
         return subscription
 
     def close(self) -> None:
-        """End all subscriptions when the node stops. Subscribers can still read the events that are buffered."""
+        """End all subscriptions when the node stops.
+
+        Subscribers can still read the events that are already buffered.
+        """
         self._closed = True
         for subscription in self._subscriptions:
             subscription.end()

@@ -1,4 +1,7 @@
-"""Builds the events that `smtpmesh monitor` shows when a drain begins or ends, or a next hop changes state."""
+"""Builds the events that `smtpmesh monitor` shows when a node's drain begins or ends, or a next hop changes state.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ class DrainWatch:
         self._draining: dict[NodeId, bool] = {}
 
     def compare(self, snapshot: Snapshot) -> Iterator[GossipEvent]:
-        """Yield an event for each node whose drain began or ended, unless it is seen for the first time."""
+        """Yield an event for each node whose drain began or ended.
+
+        Nodes that are seen for the first time cause none.
+        """
         before, self._draining = self._draining, {node.node_id: node.info.draining for node in snapshot.nodes}
         for node_id, draining in self._draining.items():
             if before.get(node_id, draining) != draining:

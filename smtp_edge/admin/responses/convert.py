@@ -1,4 +1,7 @@
-"""Converts a node's routes, members, queue entries and status into the messages of the admin API. It does no I/O."""
+"""Converts a node's routes, members, queue entries and status into the protobuf messages of the admin API.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Converts the request of `smtpmesh what-if` for the router, and the router's forecast into the response."""
+"""Converts the request of `smtpmesh what-if` into the router's terms, and the router's forecast into the response.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

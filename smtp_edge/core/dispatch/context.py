@@ -130,7 +130,10 @@ class Context:
     clock: Callable[[], datetime] = utc_now
     rng: random.Random = field(default_factory=random.Random)
     reclassify: Callable[[], None] = lambda: None
-    """A function that has the stored mail checked against the current routes, for when a reload raced with storing."""
+    """A function that has the stored mail checked against the current routes.
+
+    It is called if a reload raced with storing.
+    """
     tasks: Tasks = field(default_factory=Tasks)
 
     def has_untried_exit(self, waiting: WaitingDelivery) -> bool:

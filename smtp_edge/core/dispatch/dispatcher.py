@@ -80,7 +80,10 @@ class Dispatcher:
                 await tasks.wait()
 
     async def stop(self, grace_s: float) -> None:
-        """Wait up to `grace_s` for the running attempts, and abandon the rest. They are retried at the next start."""
+        """Wait up to `grace_s` seconds for the running attempts, and abandon the rest.
+
+        They are retried at the next start.
+        """
         await self.finish(grace_s)
         self.abandon()
         await asyncio.gather(self._context.tasks.wait(), self._context.tasks.background.stop())
@@ -125,7 +128,10 @@ class Dispatcher:
         self._arrived.add(waiting)
 
     def submit_early(self, claims: Iterable[Claim]) -> None:
-        """Take deliveries whose retry time has not come yet, to hand them to other relays and to no exit."""
+        """Take deliveries whose retry time has not come yet, to hand them to other relays.
+
+        They are not sent to any exit.
+        """
         now = self._context.now()
         self._admit([WaitingDelivery(claim, now, early=True) for claim in claims])
 

@@ -69,7 +69,10 @@ class QueueIds:
         self._suffix = encode_base62(node, NODE_DIGITS) + run_digits(self.run)
         self._last_us = self._high = -1
         self._prefix = ""
-        """The cached digits of the time but the last four. They change every 15 seconds."""
+        """The cached leading digits of an id: all digits of the time but the last four.
+
+        They change every 15 seconds.
+        """
 
     def new(self, at: datetime) -> str:
         """Return a new id of 16 letters and digits for a message that is stored at the aware time `at`."""

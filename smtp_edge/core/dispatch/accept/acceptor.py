@@ -72,7 +72,10 @@ class QueueAcceptor:
         self._admissions = context.hooks.admit
         self._draining = False
         self._answering: set[asyncio.Task[Reply]] = set()
-        """The tasks that are preparing replies. The event loop holds only weak references to them."""
+        """The tasks that are preparing replies.
+
+        They are kept here because the event loop holds only weak references.
+        """
 
     def set_draining(self, draining: bool) -> None:
         """Begin or end refusing the mail of peers. Most peers learn of a drain from gossip and send none."""

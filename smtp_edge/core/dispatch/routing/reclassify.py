@@ -54,7 +54,10 @@ class Reclassifier:
         self._wanted.set()
 
     async def begin_if_changed(self) -> None:
-        """Start reclassifying the stored mail if the routes differ from those of the node's last run."""
+        """Start reclassifying the stored mail if the routes differ from those of the last run.
+
+        Call it when the node starts.
+        """
         if await asyncio.to_thread(_read, self._path) != self._context.configuration.classifier.table.digest():
             self.begin()
 
@@ -83,7 +86,10 @@ class Reclassifier:
             log.info("queue.rerouted", deliveries=moved.total(), classes=dict(moved.most_common(10)))
 
     async def _round(self, classifier: Classifier, moved: Counter[str], *, parts_doubts: bool) -> bool:
-        """Reclassify the deliveries in memory and on disk once. Return True if some may still have a wrong class."""
+        """Reclassify the deliveries in memory and on disk once.
+
+        Returns True if some may still have an outdated class.
+        """
 
         def is_misplaced(claim: Claim) -> bool:
             return classifier.plan(claim) is not None

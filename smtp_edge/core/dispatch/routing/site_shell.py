@@ -33,7 +33,10 @@ NAME_MAX = 80
 
 
 class SiteShell:
-    """Lets mail go on that waits for its domain's MX records, or for a connection to MX hosts. Start it with `run`."""
+    """Lets mail go on that waits for the MX records of its domain, or for a connection to MX hosts.
+
+    Start the loop with `run`.
+    """
 
     def __init__(
         self,

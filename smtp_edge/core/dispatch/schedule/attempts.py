@@ -59,7 +59,10 @@ class Attempts:
         self._retries = RetryLanes()
         self._running: dict[Attempt, AttemptHandle] = {}
         self._idle: asyncio.Event | None = None
-        """An event that is set when the last attempt ends. It exists only while shutdown waits for that."""
+        """An event that is set when the last attempt ends.
+
+        It is created only when shutdown has to wait for attempts.
+        """
         self.ended = Batch(self._end)
         """The attempts whose results have arrived, and that have not been handled yet."""
         self._info = record_writer(log)
@@ -110,7 +113,10 @@ class Attempts:
             await self._idle.wait()
 
     def cancel(self) -> None:
-        """Abandon all running attempts. Their deliveries stay in the store, and are tried again at the next start."""
+        """Abandon all running attempts.
+
+        Their deliveries stay in the store, and are tried again when the node next starts.
+        """
         running, self._running = self._running, {}
         for handle in running.values():
             handle.cancel()

@@ -437,7 +437,10 @@ class DatabaseStore:
         return {}
 
     async def find_elsewhere(self, name: str) -> str:
-        """Return the relay that has the queue id or origin `name` in the shared database, or an empty string."""
+        """Return the relay that has a message in the shared database, or an empty string.
+
+        `name` is a queue id or origin.
+        """
         return ""
 
     # -- other changes -------------------------------------------------------------------------------------------------

@@ -193,7 +193,10 @@ class Totals:
 
     @property
     def queued(self) -> int:
-        """The number of queued deliveries, or 1 until the rows are counted, so that the dispatcher looks for mail."""
+        """The number of queued deliveries.
+
+        It is 1 until the rows are counted, so that the dispatcher looks for mail.
+        """
         return self._states[DeliveryState.QUEUED.value] if self._early is None else 1
 
     def backlogs(self) -> dict[str, int]:

@@ -26,7 +26,10 @@ class ReceiveMemory:
         self.large_bytes = 0
         """How many of the bytes of mail data in memory belong to large messages, which have a limit of their own."""
         self.unread_bytes: dict[int, int] = {}
-        """The size of the unprocessed input in each listener's sessions, by its `id()`. It is updated periodically."""
+        """The size of the unprocessed input in each listener's sessions, by the listener's `id()`.
+
+        Updated periodically.
+        """
 
     @property
     def full(self) -> bool:

@@ -77,13 +77,19 @@ class DataReceiver:
         self._completion = state.options.completion
         """What the listener's settings ask for. The defaults for own clients complete only the envelope."""
         self.hooks: SessionHooks | None = None
-        """Passes each complete message to the sinks for a verdict. None if no sink takes part in sessions."""
+        """Passes each complete message to the sinks (plug-ins) for a verdict.
+
+        None if no sink takes part in sessions.
+        """
         self.message: IncomingMessage | None = None
         self._source: DataReader | Chunk | None = None
         self.in_data = False
         """Whether a message is being received or awaits its final reply, so that input must not be read as commands."""
         self.complete = False
-        """Whether all mail data has arrived, so that the next reply is final and must be passed to `end_message`."""
+        """Whether all mail data has arrived.
+
+        The next reply is then the final one, and must be passed to `end_message`.
+        """
         self.odd_line_end = False
         """Whether the current command has ended in something other than CRLF. The session sets this."""
 

@@ -284,7 +284,10 @@ class ProtocolState:
         return self.transaction.recipients[-1]
 
     def withdraw_recipient(self) -> None:
-        """Undo the last RCPT, because a sink has refused it. Raises Goodbye after too many refused recipients."""
+        """Undo the last RCPT, because a sink (plug-in) has refused it.
+
+        Raises Goodbye after too many refused recipients.
+        """
         if self.transaction is not None:
             self.transaction.recipients.pop()
         self._count_refused_recipient()

@@ -55,7 +55,10 @@ class StreamReceiver:
         self._count = self._open_count = 0
         self._replies: list[str] = []
         self._answered: asyncio.Event | None = None
-        """An event that is set when all messages have their replies. It exists only while the stream is ending."""
+        """An event that is set when all received messages have their replies.
+
+        It exists only while the stream is ending.
+        """
 
     async def finish(self) -> None:
         """Wait until every message received on this stream has a reply, and send those replies."""
@@ -65,7 +68,10 @@ class StreamReceiver:
         self._flush()
 
     def read(self, buffer: bytearray) -> None:
-        """Empty `buffer`, and pass on each complete message to be queued. Raises Goodbye for a malformed frame."""
+        """Empty `buffer`, and pass on each complete message in it to be queued.
+
+        Raises Goodbye for a malformed frame.
+        """
         self._unread += buffer
         buffer.clear()
         try:
