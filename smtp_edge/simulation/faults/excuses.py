@@ -297,14 +297,13 @@ class Excuses:
         """Grant the excuses for a relay that starts from a backup now, without `--hold`, and lost its disk earlier."""
         history, started_at = self._history, self._now()
         others = [other for other in self._relays.values() if other.machine != relay.machine]
-        starting = {other for other in others if other.listener is None}  # they listen after their own questions
 
         def could_tell(other: SimulatedRelay, since: float) -> bool:
             away = history.select(AWAY | {Trouble.RETIRED}, other, relay)
             away += history.select({Trouble.CUT, Trouble.FROZEN, Trouble.RESETS}, relay, other)
             since = max([since, *(spell.began for spell in history.select(NEW_DISK, other))])
             has_heard = history.was_quiet(history.between(relay, other), since, MEMO_S, lost_at)
-            return has_heard and not any(spell.ended >= started_at - RECOVERY_S * (other in starting) for spell in away)
+            return has_heard and not any(spell.ended >= started_at for spell in away)
 
         mail = [item for item in backup if item.content is Content.MAIL and not item.is_copy]
         while True:
