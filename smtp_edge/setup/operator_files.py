@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import os
+import pwd
 import stat
-from collections.abc import Callable
+import subprocess
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from gossip.durable_file import replace_file
 from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import find_encoding
 
 ROOT = 0
@@ -48,3 +51,21 @@ def edit_text(path: Path, change: Callable[[str], str], *, config: Path) -> None
         write_file(path, text.encode(encoding, "surrogateescape"), like=path, config=config)
     except OSError as error:
         raise ExplainedError(f"{path} cannot be changed: {error.strerror}") from error
+
+
+def find_unreadable(settings: Settings) -> Iterator[str]:
+    """Yield a warning for each file of a configuration that root can read, but the owner of the node's queue cannot.
+
+    A process of that user tries each file, so that the folders above it and access control lists count too.
+    """
+    sources = settings.sources
+    with contextlib.suppress(OSError, KeyError):  # the node has never run, or its user has no account here
+        user = pwd.getpwuid(settings.node.data_dir.stat().st_uid)
+        if os.geteuid() != ROOT or user.pw_uid == ROOT:
+            return
+        groups = os.getgrouplist(user.pw_name, user.pw_gid)
+        paths = (sources.path, sources.shared_path, *(file.path for file in sources.list_used_files()))
+        for path in (path.absolute() for path in paths if path is not None and path.is_file()):
+            if subprocess.call(["test", "-r", path], user=user.pw_uid, group=user.pw_gid, extra_groups=groups):
+                way_out = "give it that user's group and the mode 640, in a folder that the user may enter"
+                yield f"the node's user {user.pw_name} cannot read {path}; {way_out}"

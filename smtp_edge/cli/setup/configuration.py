@@ -40,12 +40,14 @@ def check_config(config: Path, as_json: bool) -> None:
     settings = load_settings(config)
 
     from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
+    from smtp_edge.setup.operator_files import find_unreadable
     from smtp_edge.setup.preflight import find_open_tables, find_problems, find_warnings, load_identities
 
     warnings: list[str] = []
     mistakes = find_problems(settings, warnings=warnings)
     if mistakes:
         fail(str(settings.sources.refuse(mistakes)), EXIT_BAD_CONFIGURATION)
+    warnings += find_unreadable(settings)
     for warning in (*warnings, *find_warnings(settings, datetime.now(UTC)), *find_open_tables(settings)):
         click.echo(f"smtpmesh: {settings.sources}: warning: {warning}", err=True)
     if has_slow_python():
@@ -60,6 +62,7 @@ def check_config(config: Path, as_json: bool) -> None:
 def _examine(config: Path) -> dict[str, Any]:
     from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
     from smtp_edge.config.load import ConfigurationError, load_configuration
+    from smtp_edge.setup.operator_files import find_unreadable
     from smtp_edge.setup.preflight import find_open_tables, find_problems, find_warnings, load_identities
 
     problems, warnings, nodes, cluster = [], list[str](), list[dict[str, str]](), ""
@@ -67,6 +70,7 @@ def _examine(config: Path) -> dict[str, Any]:
         settings, warnings = load_configuration(config)
         problems = settings.sources.refuse(find_problems(settings, warnings=warnings)).problems
         if not problems:
+            warnings += find_unreadable(settings)
             warnings = [*warnings, *find_warnings(settings, datetime.now(UTC)), *find_open_tables(settings)]
             warnings += [NOT_OPTIMISED] if has_slow_python() else []
             for name, identity in load_identities(settings).items():
