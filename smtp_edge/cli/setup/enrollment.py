@@ -267,6 +267,7 @@ def join(
         CONFIGURATION,
         START_COMMAND,
         STATE,
+        check_machine,
         describe_copy,
         find_owner,
         give_files,
@@ -275,20 +276,19 @@ def join(
     hostname = socket.gethostname().partition(".")[0]
     try:
         owner = find_owner() if folder is None else None
-        plan = NodePlan(
-            folder or CONFIGURATION, name or hostname, "", address, workers=workers, state=None if folder else STATE
-        )
-        if unless_member and is_member(plan):
-            click.echo(f"{plan.folder} is a member already")
-            return
-        node = join_cluster(Token.parse(token), plan, wanted_name=name, address=address, at=datetime.now(UTC))
-        if owner is not None:
-            give_files(node.plan, owner)
     except ProvisionError as error:
-        text = (
-            str(error) if folder is not None else f"{error}\nor name a folder for the node: smtpmesh join TOKEN FOLDER"
-        )
-        fail(text, EXIT_NOT_DONE)
+        fail(f"{error}\nor name a folder for the node: smtpmesh join TOKEN FOLDER", EXIT_NOT_DONE)
+    plan = NodePlan(
+        folder or CONFIGURATION, name or hostname, "", address, workers=workers, state=None if folder else STATE
+    )
+    if unless_member and is_member(plan):
+        click.echo(f"{plan.folder} is a member already")
+        return
+    if owner is not None:
+        check_machine(address if start else "")
+    node = join_cluster(Token.parse(token), plan, wanted_name=name, address=address, at=datetime.now(UTC))
+    if owner is not None:
+        give_files(node.plan, owner)
     click.echo(f"{node.plan.name} is a member of {node.plan.cluster} (node {node.node_id}).")
     for note in node.plan.notes:
         click.echo(note)

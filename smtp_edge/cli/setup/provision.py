@@ -88,17 +88,26 @@ def init(
     from smtp_edge.setup.enrollment.join import inherit, list_missing
     from smtp_edge.setup.enrollment.names import NodeNames
     from smtp_edge.setup.new_node.node_plan import NodePlan
-    from smtp_edge.setup.new_node.provision import add_shared_file, create_node
-    from smtp_edge.setup.new_node.system_service import CONFIGURATION, STATE, describe_copy, find_owner, give_files
+    from smtp_edge.setup.new_node.provision import add_shared_file, create_node, warn_taken_ports
+    from smtp_edge.setup.new_node.system_service import (
+        CONFIGURATION,
+        STATE,
+        check_machine,
+        describe_copy,
+        find_owner,
+        give_files,
+    )
 
     if system == (folder is not None):
         raise click.UsageError("name either FOLDER or --system")
     if cluster is not None and parent is not None:
         raise click.UsageError("a node made with --from joins that node's cluster; leave --cluster out")
+    owner = find_owner() if system else None
+    if system:
+        check_machine(address if smart_hosts else "")
     exits, passwords = _plan_exits(smart_hosts, users, password_files, tls or "")
     usual = folder.absolute().name if folder is not None else socket.gethostname().partition(".")[0]
     folder = folder or CONFIGURATION
-    owner = find_owner() if system else None
     state = STATE if system else None
     plan = NodePlan(folder, name or usual, cluster or "mesh", address, parent, workers, state, exits, files=passwords)
     if parent is not None and (parent / "node.toml").exists():
@@ -112,6 +121,7 @@ def init(
     elif parent is not None:
         note = f'admin.peers is "none", because {parent} has no node.toml. Set it as on the other nodes.'
         plan = replace(plan, peers="none", notes=(note,))
+    taken = list(warn_taken_ports(plan, SHARED_FILE if shared and parent is None else "node.toml"))
     if shared and SHARED_FILE not in plan.files:
         if parent is not None:
             raise click.UsageError(f"{parent} has no {SHARED_FILE}; `smtpmesh split-config` makes one")
@@ -121,7 +131,7 @@ def init(
         NodeNames(parent).record([plan.name, *(worker.name_of(plan.name) for worker in list_workers(workers))])
     if owner is not None:
         give_files(plan, owner)
-    for note in plan.notes:
+    for note in (*plan.notes, *taken):
         click.echo(note)
     if owner is not None and smart_hosts:
         click.echo(f"{plan.name} is ready.")

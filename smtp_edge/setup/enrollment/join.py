@@ -18,7 +18,7 @@ from smtp_edge.setup.enrollment.handover import unpack_files
 from smtp_edge.setup.enrollment.inheritance import Inheritance
 from smtp_edge.setup.enrollment.invitation import Token
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError, check_plan
-from smtp_edge.setup.new_node.provision import plan_configuration, write_node
+from smtp_edge.setup.new_node.provision import plan_configuration, warn_taken_ports, write_node
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +54,7 @@ def join_cluster(token: Token, plan: NodePlan, *, wanted_name: str, address: str
 
     found = client.join(token, wanted_name, plan.name, make_keys, at=at)
     plan = inherit(replace(plan, name=found.name), found.inheritance)
+    plan = replace(plan, notes=(*plan.notes, *warn_taken_ports(plan)))
     configuration = plan_configuration(plan, found.join, authority=found.renew_at)
     identities = list(zip(found.certificates, (private for private, _ in keys), strict=True))
     write_node(plan, found.ca, identities, configuration)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import errno
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -127,6 +127,23 @@ def find_free_ports(plan: NodePlan) -> dict[str, int]:
         if not taken & wanted and all(_is_free(plan.address, port) for port in wanted):
             return ports
     raise ProvisionError(f"all ports tried on {plan.address} are in use ({PORT_TRIES_MAX} sets of three)")
+
+
+def warn_taken_ports(plan: NodePlan, file: str = "node.toml") -> Iterator[str]:
+    """Yield a warning for each port at which clients expect a system service, and on which another program listens.
+
+    The node then gets another port, which is written into `file`.
+    """
+    shared = parse_toml(decode_text(plan.files[SHARED_FILE])) if SHARED_FILE in plan.files else None
+    listeners = [{"listen": f":{SMTP_PORT}"}] if shared is None else shared.get("listener", [])
+    for listener in listeners if plan.state is not None else ():
+        wanted = _find_listen(str(listener.get("listen", "")), plan.address)
+        if wanted is not None and not _is_free(wanted.host, wanted.port):
+            yield (
+                f"Warning: another program listens on {wanted}, so mail to that port does not reach this node.\n"
+                f"To change that, stop the program (`ss -ltnp` names it), set the listener's `listen` in "
+                f"{plan.folder / file} to port {wanted.port}, and run `smtpmesh reload`."
+            )
 
 
 def _move_listeners(plan: NodePlan, ports: Mapping[str, int]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ The certificate is in the second folder because the node renews it by itself.
 
 from __future__ import annotations
 
+import errno
 import grp
 import os
 import pwd
@@ -17,8 +18,10 @@ import shlex
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
+from ipaddress import ip_address
 from pathlib import Path
 
+from smtp_edge.core.receive.listeners.listen_address import try_address
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 
 ACCOUNT = "smtpmesh"
@@ -49,6 +52,22 @@ def find_owner(account: str = ACCOUNT) -> Owner:
             f"install the package, or run: useradd --system --home-dir {STATE} --shell /usr/sbin/nologin {account}"
         )
         raise ProvisionError(f"there is no user {account}; {way_out}") from None
+
+
+def check_machine(address: str) -> None:
+    """Raise ProvisionError if this machine already has a system service's node, or does not have the IP `address`.
+
+    A service waits for its address without a word. Pass "" for one that is not started now, and may get it later.
+    """
+    if (CONFIGURATION / "node.toml").exists():
+        way_out = "To replace it, see `smtpmesh docs install#start-over`"
+        raise ProvisionError(f"this machine already has a node, in {CONFIGURATION}; nothing was changed. {way_out}")
+    try:
+        try_address(str(ip_address(address)), 0)
+    except (OSError, ValueError) as error:  # `check_plan` reports a text that is no address
+        if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
+            way_out = "name one that `ip address` shows"
+            raise ProvisionError(f"--address {address}: this machine does not have that address; {way_out}") from None
 
 
 def give_files(plan: NodePlan, owner: Owner) -> None:
