@@ -17,6 +17,7 @@ stage=$work/stage
 target=$stage/opt/smtpmesh
 pip() { "$target/bin/python3" -m pip -q --no-cache-dir "$@"; }
 
+echo "Downloading the libraries and building smtpmesh $version. This takes a minute or two." >&2
 /usr/bin/python3 -m venv "$target"
 pip install --no-compile --only-binary :all: --require-hashes -r "$source/deploy/requirements.lock"
 # The extras are installed later and stay as they are, because strip damages the libraries that NumPy brings.
