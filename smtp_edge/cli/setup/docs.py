@@ -64,5 +64,6 @@ def docs(page: str) -> None:
         advice = f"did you mean {near[0]!r}?" if near else "`smtpmesh docs` lists them"
         raise click.BadParameter(f"there is no page {page!r}; {advice}", param_hint="PAGE")
     text = found.read_text("utf-8")
-    part = re.search(rf"(?ims)^##+ {re.escape(section)}$.*?(?=^##|\Z)", text) if section else None
+    heading = "[- ]".join(map(re.escape, section.split("-")))  # an anchor has a hyphen for each space
+    part = re.search(rf"(?ims)^##+ {heading}$.*?(?=^##|\Z)", text) if section else None
     click.echo_via_pager((part[0] if part else text).rstrip("\n"))
