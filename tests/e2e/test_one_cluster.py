@@ -17,7 +17,7 @@ from click.testing import CliRunner, Result
 from gossip.pki.identity import Authority, Identity, server_name
 from gossip.pki.revocation_files import build_text
 from smtp_edge.cli import cli
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
 from smtp_edge.tools.demo.relay_watch import AdminCalls
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
@@ -234,3 +234,23 @@ def test_mail_in_a_shared_database_is_counted_and_changed_once(folder: Path) -> 
         assert "0 waiting, 1 held" in ask(a, "queue").stdout
         assert ask(a, "why", queue_id).stdout.count("message ") == 1
         assert ask(a, "queue", "remove", "--all", "--yes").stdout == "relay-b: 1 delivery removed\n"
+
+
+def test_send_follows_a_message_to_the_next_node(folder: Path) -> None:
+    with Cluster(folder, relays=("A", "B"), hosts=(HostPlan("A", refuse=("gone",)),)) as cluster:
+        a, b = cluster.relays.values()
+        cluster.start()
+        wait_members(cluster, admin_calls(cluster))
+        assert ask(a, "pin", "default", "relay-b", "--local").exit_code == 0
+
+        def send_to(name: str) -> tuple[int, str]:
+            result = ask(a, "send", f"{name}@example.org", "--wait")
+            assert "\nrelayed to peer:relay-b " in result.stdout
+            return result.exit_code, result.stdout.splitlines()[-1]
+
+        with changed(b, "[admin]\n", '[admin]\npeers = "read"\n'):
+            code, last = send_to("ann")
+            assert (code, last.partition(" at ")[0]) == (0, "relay-b: relayed to smart host a")
+            assert send_to("gone")[0] == 1
+        code, last = send_to("bob")
+        assert (code, last.split(": ")[:2]) == (0, ["relay-b", "the outcome is not known"])

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from smtp_edge.admin.client.answers import Failure, NodeAnswer
 from smtp_edge.cli.shared.all_nodes import CALL, Caller, drop_absent, exit_on_failure
 from smtp_edge.cli.shared.common import (
     EXISTING_FILE,
@@ -24,12 +26,27 @@ from smtp_edge.cli.shared.common import (
     fail,
     load_for_reading,
 )
+from smtp_edge.cli.shared.peer_names import name_peers
 from smtp_edge.config.text_files import TextFileError, read_password
 
 if TYPE_CHECKING:
     from smtp_edge.cli.mail.submit import TestMail
 
 POLL_S = 0.25
+PEER = "peer:"
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """What has become of a message at one node."""
+
+    texts: Sequence[str]
+    done: bool
+    failed: bool = False
+    origin: str = ""
+    """The name by which all nodes know the message."""
+    peers: Sequence[str] = ()
+    """The names of the nodes to which it was transferred."""
 
 
 @click.command("send")
@@ -74,7 +91,10 @@ def send(
     timeout: float,
     caller: Caller,
 ) -> None:
-    """Send a test message and show the server's replies."""
+    """Send a test message and show the server's replies.
+
+    --wait follows the message to other nodes, if their `admin.peers` allows it.
+    """
     from smtp_edge.cli.mail.submit import EndpointError, SubmitError, build_message, find_submission_endpoint, submit
 
     settings = load_for_reading(caller.config) if server is None else None
@@ -104,29 +124,52 @@ def send(
 
 
 def _follow(queue_id: str, caller: Caller, timeout_s: float) -> dict[str, Any]:
-    """Wait until every delivery of the message has ended or the timeout expires, and return their states."""
+    """Wait until the message has left the cluster or bounced, or the timeout expires, and return the outcome."""
     deadline = time.monotonic() + timeout_s
     answers = drop_absent(caller.ask_all(lambda client: _await_end(client, queue_id, deadline)))
-    outcomes: list[dict[str, Any]] = [answer.value for answer in answers if answer.value is not None]
-    if not outcomes:
+    ends: list[End] = [answer.value for answer in answers if answer.value is not None][:1]
+    if not ends:
         exit_on_failure(answers)
-    return outcomes[0]
+    asked: set[str] = set()
+    while peers := {peer for end in ends for peer in end.peers} - asked:
+        asked |= peers
+        ends += _await_peers(caller, peers, ends[0].origin, deadline)
+    return {
+        "done": all(end.done for end in ends),
+        "failed": any(end.failed for end in ends),
+        "deliveries": [text for end in ends for text in end.texts],
+    }
 
 
-def _await_end(client: Any, queue_id: str, deadline: float) -> dict[str, Any]:
+def _await_peers(caller: Caller, peers: Collection[str], origin: str, deadline: float) -> Iterator[End]:
+    """Wait for the end of a message at the nodes to which it was transferred.
+
+    A node that allows no such calls counts as its destination, because waiting would tell nothing.
+    """
+    answers = caller.ask_cluster(lambda client: client.node in peers and _await_end(client, origin, deadline))
+    for peer in sorted(peers):
+        answer = next((one for one in answers if one.node == peer), NodeAnswer(peer, reason="it has left the cluster"))
+        end = answer.value or End([f"the outcome is not known: {answer.reason}"], answer.failure is Failure.CLOSED)
+        yield replace(end, texts=[f"{peer}: {text}" for text in end.texts])
+
+
+def _await_end(client: Any, name: str, deadline: float) -> End:
+    """Wait until one node has finished with the message whose queue id or origin is `name`."""
     while True:
-        answer = client.call("Why", {"queue_id": queue_id})
-        ends = [(item.delivery.state, item.answer) for item in answer.deliveries]
-        done = all(state in ("relayed", "failed", "expired") for state, _ in ends)
+        answer = client.call("Why", {"queue_id": name})
+        done = all(item.delivery.state in ("relayed", "failed", "expired") for item in answer.deliveries)
         if done or time.monotonic() >= deadline:
-            # A failed delivery has a stage only if it has not really failed, but was taken over or exported.
-            lost = any(it.delivery.state in ("failed", "expired") and not it.delivery.stage for it in answer.deliveries)
-            texts = [text for _, text in ends]
-            if not lost and _records_failure(client.call("GetMessage", {"queue_id": queue_id}).history):
-                lost = True
-                texts.append(f"failed for some recipients: see `smtpmesh queue show {queue_id}`")
-            return {"done": done, "failed": lost, "deliveries": texts}
+            break
         time.sleep(POLL_S)
+    items, message = name_peers(answer, client).deliveries, client.call("GetMessage", {"queue_id": name})
+    # A failed delivery has a stage only if it has not really failed, but was taken over or exported.
+    failed = any(item.delivery.state in ("failed", "expired") and not item.delivery.stage for item in items)
+    texts = [item.answer for item in items]
+    if not failed and _records_failure(message.history):
+        failed = True
+        texts.append(f"failed for some recipients: see `smtpmesh queue show {answer.queue_id}`")
+    hops = [item.delivery.last_hop for item in items if item.delivery.state == "relayed"]
+    return End(texts, done, failed, message.origin, [hop.removeprefix(PEER) for hop in hops if hop.startswith(PEER)])
 
 
 def _records_failure(history: Iterable[Any]) -> bool:
