@@ -766,9 +766,13 @@ class Node:
         self.events.publish(describe_transition(self.identity.node_id, name, change))
 
     def _find_waiting(self) -> Iterator[WaitingMail]:
-        for item in self.store.totals().classes:
+        """Yield the mail that waits. A node that stops adds its held mail, which only the others can then report."""
+        totals = self.store.totals()
+        for item in totals.classes:
             if item.count and item.oldest_at is not None:
                 yield WaitingMail(item.class_id, item.count, int(item.oldest_at.timestamp()))
+        if totals.held and self.closed_because == "stopping" and not self.settings.queue.store:
+            yield WaitingMail("", totals.held, int(self.world.clock().timestamp()))
 
     def _add_calls(self, server: grpc.aio.Server) -> None:
         """Add the services that other members call to the gRPC server of gossip."""

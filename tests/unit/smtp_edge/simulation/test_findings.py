@@ -124,6 +124,16 @@ def test_a_relay_that_has_left_is_missed_only_for_its_mail(mesh: Mesh) -> None:
     assert read(mesh.run(10)) == [("node-stopped:c", "warning", 0)]
 
 
+def test_a_relay_that_has_left_with_held_mail_is_missed(mesh: Mesh) -> None:
+    mesh.host("out", greylist_s=900)
+    for name in "ab":
+        mesh.relay(name, exits=["out"])
+    send(mesh.run(1), "b", 2)
+    mesh.hold("b", at=2)
+    mesh.stop("b", at=10)
+    assert [it.text for it in mesh.run(20).health()] == ["stopped: b (2 deliveries waited there)"]
+
+
 def test_a_section_that_differs_is_named_with_the_odd_node(mesh: Mesh) -> None:
     declare(mesh, with_exit="abc")
     relay = mesh.run(1).relays["a"]
