@@ -1,5 +1,5 @@
 # Rendered from the Helm chart with values.yaml, as docs/kubernetes.md describes.
-# Sources: 4c348a994afb8190
+# Sources: b6d502c7336aeab1
 ---
 # Source: smtpmesh/templates/network.yaml
 apiVersion: networking.k8s.io/v1

@@ -77,19 +77,20 @@ def is_removed(name: str, pod: str, replicas: int) -> bool:
     return stem == pod.rpartition("-")[0] and ordinal.isdecimal() and int(ordinal) >= replicas > 0
 
 
-def list_gone(members: Sequence[Any], pod: str, replicas: int) -> list[Any]:
+def list_gone(members: Sequence[Any], pod: str, replicas: int, *, is_replicated: bool) -> list[Any]:
     """Return the members of a `ListNodes` answer that will not come back, and whose mail is safe.
 
-    A pod that has left mail on its volume stays a member, so that `health` goes on reporting that mail. A name that
+    A pod that has left mail stays a member until that is taken over, so that `health` goes on reporting it. A pod that
+    was killed may not have advertised its last mail, and so stays too, unless the queues are replicated. A name that
     runs with another id has got a new key from a new authority, and has kept its volume.
     """
     away = [it for it in members if it.state in (MemberState.LEFT.value, MemberState.UNREACHABLE.value)]
     running = {it.name for it in members if it not in away}
+    empty = [it for it in away if not it.waiting and (is_replicated or it.state == MemberState.LEFT.value)]
     return [
         it
         for it in away
-        if it.since_s >= AWAY_S
-        and (it.name in running or (is_removed(it.name, pod, replicas) and (it.copied_here or not it.waiting)))
+        if it.since_s >= AWAY_S and (it.name in running or (it in empty and is_removed(it.name, pod, replicas)))
     ]
 
 

@@ -107,6 +107,19 @@ def test_the_documented_command_gives_a_provider_with_verified_tls(page: str, lo
 
 
 @needs_helm
+def test_the_documented_values_keep_the_clients_of_the_documented_installation(load: Load, tmp_path: Path) -> None:
+    (text,) = re.findall(r"(?s)```yaml\n(.*?)```", (DEPLOY.parent / "docs/kubernetes.md").read_text("utf-8"))
+    (values := tmp_path / "values.yaml").write_text(text, "utf-8")
+    smtp, submission = load(render(values)).listener
+    assert ([*map(str, smtp.allow_networks)], submission.auth_required) == (["10.244.0.0/16"], True)
+
+
+@needs_helm
+def test_the_sidecar_is_told_if_the_pods_have_no_volumes() -> None:
+    assert ["--no-volumes" in render(VALUE_SETS[name]) for name in ("single", "postgresql")] == [False, True]
+
+
+@needs_helm
 def test_config_changes_the_sections_of_the_chart_and_adds_others(load: Load) -> None:
     text = 'say "no" \\ <to> {{ this }}: #'
     config = {
@@ -143,6 +156,8 @@ def test_a_changed_configuration_restarts_the_pods_but_scaling_and_passwords_do_
         ({"providers": {"a": {"host": "a.example", "user": "u"}}}, "needs a password"),
         ({"providers": {"a": {"password": "p", "existingSecret": "s"}}}, "remove one"),
         ({"logins": {"existingSecret": "logins"}}, "needs tls"),
+        ({"queue": {"postgresql": {"url": "postgresql://smtpmesh:secret@db/mail"}}}, "has a password"),
+        ({"queue": {"postgresql": {"url": "postgresql://smtpmesh@db/mail?password=secret"}}}, "has a password"),
         ({"allowNetwork": []}, "allowNetwork"),
         ({"queue": {"copies": 3}}, "copies"),
         ({"config": {"node": {"workers": 2}}}, "config.node cannot be set"),

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from smtp_edge.cli.shared.common import CONFIG, EXISTING_FOLDER, EXIT_UNREACHABLE, Duration, fail
+from smtp_edge.cli.shared.common import CONFIG, EXISTING_FOLDER, Duration
 from smtp_edge.cli.shared.endpoints import locate, open_client
 
 CHECK_S = 10.0
@@ -34,9 +34,10 @@ def authority(secret: str) -> None:
 
 @pod.command()
 @click.argument("secret", metavar="FOLDER", type=EXISTING_FOLDER)
+@click.option("--no-volumes", is_flag=True, help="The queue is in PostgreSQL, so that a killed pod leaves no mail.")
 @NAME
 @CONFIG
-def sidecar(secret: Path, name: str, config: Path) -> None:
+def sidecar(secret: Path, no_volumes: bool, name: str, config: Path) -> None:
     """Issue and renew the pod's certificate, and forget pods that are gone.
 
     FOLDER has the authority's tls.crt and tls.key. The command runs until SIGTERM.
@@ -51,7 +52,9 @@ def sidecar(secret: Path, name: str, config: Path) -> None:
             if provide_identity(name, secret, folder, at=datetime.now(UTC)):
                 click.echo(f"{name} has a new certificate.")
             with contextlib.suppress(UnreachableError), open_client(config, None) as client:
-                for gone in list_gone(client.call("ListNodes", {"brief": True}).nodes, name, read_replicas(name)):
+                is_replicated = no_volumes or client.call("GetStatus", {}).copies.wanted
+                members = client.call("ListNodes", {"brief": True}).nodes
+                for gone in list_gone(members, name, read_replicas(name), is_replicated=is_replicated):
                     client.call("ForgetNode", {"name": gone.node_id})
                     click.echo(f"{gone.name} (node {gone.node_id}) is gone, and is forgotten.")
         except (IdentityError, KubernetesError, CallError, OSError) as error:  # an exit would make the pod unready
@@ -72,17 +75,21 @@ def drain(timeout: float, name: str, config: Path) -> None:
     from smtp_edge.admin.client.connection import CallError, UnreachableError
     from smtp_edge.setup.kubernetes import KubernetesError, is_removed, read_replicas
 
-    deadline, is_final = time.monotonic() + timeout, False
-    try:
-        with open_client(config, None) as client:
-            client.call("DrainNode", {"until_restart": True})
-            while not (left := client.call("GetDrain", {})).done:
-                with contextlib.suppress(KubernetesError):  # the previous answer then holds
-                    is_final = is_removed(name, name, read_replicas(name))
-                members = client.call("ListNodes", {"brief": True}).nodes
-                is_copied = not left.copies and any(it.keeps_copies and not it.draining for it in members)
-                if time.monotonic() >= deadline and (is_copied or not is_final):
-                    return
-                time.sleep(DRAIN_CHECK_S)
-    except (UnreachableError, CallError) as error:
-        fail(str(error), EXIT_UNREACHABLE)
+    deadline = time.monotonic() + timeout
+    is_final = is_draining = False
+    while True:
+        is_copied = False
+        # A busy relay may miss a call, and an exit would stop the pod. If the relay ends, so does this process.
+        with contextlib.suppress(UnreachableError, CallError), open_client(config, None) as client:
+            if not is_draining:
+                client.call("DrainNode", {"until_restart": True})
+                is_draining = True
+            if (left := client.call("GetDrain", {})).done:
+                return
+            members = client.call("ListNodes", {"brief": True}).nodes
+            is_copied = not left.copies and any(it.keeps_copies and not it.draining for it in members)
+        with contextlib.suppress(KubernetesError):  # the previous answer then holds
+            is_final = is_removed(name, name, read_replicas(name))
+        if time.monotonic() >= deadline and (is_copied or not is_final):
+            return
+        time.sleep(DRAIN_CHECK_S)

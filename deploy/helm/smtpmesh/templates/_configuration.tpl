@@ -48,7 +48,9 @@
 
 {{- $queue := dict "copies" (ternary 1 $values.queue.copies (eq (int $values.replicas) 1)) }}
 {{- with $values.queue.postgresql }}
-  {{- if .url }}
+  {{- if regexMatch "://[^/@]*:[^/@]*@|[?&]password=" .url }}
+    {{- fail "queue.postgresql.url has a password, which the ConfigMap would show; use queue.postgresql.existingSecret" }}
+  {{- else if .url }}
     {{- $queue = dict "store" .url }}
     {{- with .existingSecret }}{{ $_ := set $queue "store_password_file" (printf "/secrets/%s/password" .) }}{{ end }}
   {{- end }}

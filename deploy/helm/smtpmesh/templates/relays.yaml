@@ -47,7 +47,7 @@ spec:
       - name: sidecar  # the only container that sees the authority's key
         {{- include "smtpmesh.container" . | nindent 8 }}
         restartPolicy: Always
-        args: [pod, sidecar, /authority]
+        args: [pod, sidecar, /authority{{ if not $has_volumes }}, --no-volumes{{ end }}]
         env:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         startupProbe: {exec: {command: [test, -e, /identity/ca.crt]}, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 60, terminationGracePeriodSeconds: 10}

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ import pytest
 from click.testing import CliRunner
 
 from gossip.pki.identity import Authority, Identity
+from smtp_edge.admin.client.connection import UnreachableError
 from smtp_edge.cli import cli
 from smtp_edge.cli.operate import pod
 from smtp_edge.setup import kubernetes
@@ -69,7 +71,7 @@ def test_a_certificate_is_renewed_when_it_is_due_or_the_authority_has_changed(tm
         ({"name": "other-3"}, 3, False),
         ({"name": "mx-3-4"}, 3, False),
         ({"waiting": MAIL}, 3, False),
-        ({"waiting": MAIL, "copied_here": True}, 3, True),
+        ({"waiting": MAIL, "copied_here": True}, 3, False),
         ({"name": "mx-0", "waiting": MAIL}, 3, True),
     ],
 )
@@ -79,28 +81,78 @@ def test_a_pod_is_forgotten_if_it_is_gone_and_its_mail_is_safe(
     usual: dict[str, Any] = {"name": "mx-3", "state": "unreachable", "since_s": 60}
     other = pb.Node(**usual | member)
     own = pb.Node(name="mx-0", state="this node", since_s=60)
-    assert list_gone([own, other], "mx-0", replicas) == [other] * is_gone
+    assert list_gone([own, other], "mx-0", replicas, is_replicated=True) == [other] * is_gone
+
+
+def connect(monkeypatch: pytest.MonkeyPatch, call: Callable[[str, Any], object]) -> None:
+    """Let `call` answer in place of the pod's relay."""
+    monkeypatch.setattr(pod, "open_client", lambda *_: contextlib.nullcontext(SimpleNamespace(call=call)))
 
 
 @pytest.mark.parametrize(
-    ("replicas", "keeper", "checks"),
+    ("state", "has_copies", "options", "is_forgotten"),
     [
-        ([3], {}, 1),
-        ([None], {}, 1),
-        ([2, None, 2], {}, 4),
-        ([2, 3], {}, 2),
-        ([2], {"keeps_copies": True}, 1),
-        ([2, 2, 2], {"keeps_copies": True, "draining": True}, 4),
+        ("left", False, [], True),
+        ("unreachable", False, [], False),
+        ("unreachable", True, [], True),
+        ("unreachable", False, ["--no-volumes"], True),
+    ],
+)
+def test_a_killed_pod_is_not_forgotten_if_its_volume_may_have_the_only_copy_of_mail(
+    state: str,
+    has_copies: bool,
+    options: list[str],
+    is_forgotten: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    calls = list[str]()
+    answers = {
+        "ListNodes": pb.ListNodesResponse(nodes=[pb.Node(name="mx-3", state=state, since_s=60)]),
+        "GetStatus": pb.GetStatusResponse(copies=pb.SecondCopies(wanted=has_copies)),
+    }
+
+    def call(method: str, _request: object) -> object:
+        calls.append(method)
+        return answers.get(method)
+
+    connect(monkeypatch, call)
+    monkeypatch.setattr(pod, "time", SimpleNamespace(sleep=lambda _: sys.exit(0)))
+    monkeypatch.setattr(kubernetes, "read_replicas", lambda _: 3)
+    (config := tmp_path / "node.toml").touch()
+    command = ["pod", "sidecar", str(make_secret(tmp_path / "secret")), "--name=mx-0", f"--config={config}", *options]
+    assert CliRunner().invoke(cli, command).exit_code == 0
+    assert ("ForgetNode" in calls) is is_forgotten
+
+
+@pytest.mark.parametrize(
+    ("replicas", "keeper", "silent", "checks"),
+    [
+        ([3], {}, "", 1),
+        ([None], {}, "", 1),
+        ([2, None, 2], {}, "", 4),
+        ([2, 3], {}, "", 2),
+        ([2], {"keeps_copies": True}, "", 1),
+        ([2, 2, 2], {"keeps_copies": True, "draining": True}, "", 4),
+        ([2, 2, 2, 2], {}, "DrainNode", 4),
+        ([2, 2, 2], {}, "GetDrain", 4),
+        ([2, 2], {"keeps_copies": True}, "ListNodes", 2),
+        ([3], {}, "GetDrain", 1),
     ],
 )
 def test_only_a_removed_pod_waits_until_its_mail_is_safe(
-    replicas: list[int | None], keeper: dict[str, Any], checks: int, monkeypatch: pytest.MonkeyPatch
+    replicas: list[int | None], keeper: dict[str, Any], silent: str, checks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The queue is empty at the fourth check. None stands for an API server that does not answer."""
+    """The queue is empty at the fourth check. None stands for an API server that does not answer.
+
+    The relay does not answer the first call of the method `silent`.
+    """
     calls, counts = list[str](), iter(replicas)
 
     def call(method: str, _request: object) -> object:
         calls.append(method)
+        if method == silent and calls.count(method) == 1:
+            raise UnreachableError("no answer")
         if method == "ListNodes":
             return pb.ListNodesResponse(nodes=[pb.Node(**keeper)])
         return pb.GetDrainResponse(done=calls.count("GetDrain") == 4)
@@ -110,13 +162,13 @@ def test_only_a_removed_pod_waits_until_its_mail_is_safe(
             raise KubernetesError("no answer")
         return count
 
-    monkeypatch.setattr(pod, "open_client", lambda *_: contextlib.nullcontext(SimpleNamespace(call=call)))
+    connect(monkeypatch, call)
     monkeypatch.setattr(
         pod, "time", SimpleNamespace(monotonic=iter(range(0, 1000, 100)).__next__, sleep=lambda _: None)
     )
     monkeypatch.setattr(kubernetes, "read_replicas", read_replicas)
     assert CliRunner().invoke(cli, ["pod", "drain", "--name", "mx-2"]).exit_code == 0
-    assert (calls[0], calls.count("GetDrain")) == ("DrainNode", checks)
+    assert (calls.count("DrainNode"), calls.count("GetDrain")) == (1 + (silent == "DrainNode"), checks)
 
 
 def test_outside_a_pod_the_command_says_what_is_missing() -> None:
