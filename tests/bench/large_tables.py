@@ -106,7 +106,7 @@ KEYS: dict[str, tuple[Callable[[int], str], Callable[[Settings], LookUp]]] = {
 }
 FILES: dict[str, tuple[Callable[[int], str], Callable[[str], LookUp]]] = {
     "senders file": (lines("u{1}: {0}\n"), by_senders),
-    "recipients file": (lines("{0} OK\n"), lambda text: RecipientList(text, "+").holds),
+    "recipients file": (lines("{0} OK\n"), lambda text: RecipientList(text, "+").contains),
     "rewrite file": (lines("{0} new{1}@example.org\n"), lambda text: RewriteTable(text).replace),
     "aliases file": (lines("{0}: new{1}@example.org\n"), lambda text: AliasTable(text).resolve),
 }

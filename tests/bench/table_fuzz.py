@@ -48,7 +48,7 @@ def one_input(data: bytes) -> None:
     for word in words:
         canonical_address(word)
     for build, look_up in (
-        (lambda: RecipientList(text, "+"), RecipientList.holds),
+        (lambda: RecipientList(text, "+"), RecipientList.contains),
         (lambda: SenderMap(text), lambda table, word: table.permits("sue", word)),
         (lambda: RewriteTable(text), RewriteTable.replace),
         (lambda: AliasTable(text, ["example.org"], "+"), AliasTable.resolve),
