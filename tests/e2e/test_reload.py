@@ -22,7 +22,7 @@ from gossip.pki.identity import Authority
 from smtp_edge.auth.users import hash_password
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, find_port
 from smtp_edge.tools.demo.ledger import to_text
-from smtp_edge.tools.demo.submit import Sessions, Submitter
+from smtp_edge.tools.demo.submit import Connections, Submitter
 from tests.e2e.scene import account, admin_calls, drain, events, wait_until
 from tests.e2e.test_drain import smtpmesh
 
@@ -34,8 +34,8 @@ class Watchful(Submitter):
 
     troubles: list[str]
 
-    def _offer(self, sessions: Sessions, relay: str, message: bytes) -> str:
-        outcome = super()._offer(sessions, relay, message)
+    def _offer(self, connections: Connections, relay: str, message: bytes) -> str:
+        outcome = super()._offer(connections, relay, message)
         if outcome != "accepted":
             self.troubles.append(outcome)
         return outcome

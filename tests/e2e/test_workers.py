@@ -17,7 +17,7 @@ from smtp_edge.base.runtime.python_build import NOT_OPTIMISED
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, find_port, is_serving
 from smtp_edge.tools.demo.ledger import Kill, Ledger, to_text
 from smtp_edge.tools.demo.relay_watch import AdminCalls
-from smtp_edge.tools.demo.submit import Sessions, Submitter
+from smtp_edge.tools.demo.submit import Connections, Submitter
 from tests.bench.lab.account import is_alive
 from tests.e2e.scene import CALL_MAX_S, account, cut_off, events, wait_empty, wait_no_way, wait_until
 from tests.e2e.test_drain import smtpmesh
@@ -52,10 +52,9 @@ def pid_of(relay: Relay, worker: int) -> int:
 class Reconnecting(Submitter):
     """Clients that connect for each message: the kernel chooses a worker each time."""
 
-    def _offer(self, sessions: Sessions, relay: str, message: bytes) -> str:
-        outcome = super()._offer(sessions, relay, message)
-        if relay in sessions:
-            sessions.pop(relay).close()
+    def _offer(self, connections: Connections, relay: str, message: bytes) -> str:
+        outcome = super()._offer(connections, relay, message)
+        connections.drop(relay)
         return outcome
 
 

@@ -13,8 +13,8 @@ import random
 import smtplib
 import threading
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 
 from smtp_edge.tools.demo.ledger import Submission
 from smtp_edge.tools.demo.smart_host import ID_HEADER
@@ -27,8 +27,7 @@ ROUNDS_MAX = 200
 BURST_S = 0.5
 """How far the clients may fall behind their schedule and still catch up. Beyond that, the rate drops."""
 
-Sessions = dict[str, smtplib.SMTP]
-"""The open SMTP sessions of one client thread, by relay name."""
+BuildMessage = Callable[[str], bytes]
 
 
 def build_message(message_id: str, size_bytes: int = 2000) -> bytes:
@@ -48,10 +47,38 @@ def body_sha256(message: bytes) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """The clients' running totals of submitted and accepted messages."""
+    """The clients' running totals of submitted messages, accepted messages and lost replies."""
 
     submitted: int
     accepted: int
+    doubts: int
+
+
+@dataclass(slots=True)
+class Connections:
+    """The open SMTP sessions of one client thread, by relay name."""
+
+    sessions: dict[str, smtplib.SMTP] = field(default_factory=dict)
+
+    def get(self, relay: str, host: str, port: int) -> smtplib.SMTP:
+        """Return the open session with a relay, connecting first if there is none."""
+        session = self.sessions.get(relay)
+        if session is None:
+            session = smtplib.SMTP(host, port, local_hostname="client.demo.test", timeout=REPLY_TIMEOUT_S)
+            self.sessions[relay] = session
+            session.ehlo_or_helo_if_needed()
+        return session
+
+    def drop(self, relay: str) -> None:
+        """Close the session with a relay without sending QUIT."""
+        session = self.sessions.pop(relay, None)
+        if session is not None:
+            session.close()
+
+    def close(self) -> None:
+        """Close all sessions without sending QUIT."""
+        for relay in list(self.sessions):
+            self.drop(relay)
 
 
 class Submitter:
@@ -65,6 +92,7 @@ class Submitter:
         thread_count: int = 12,
         count_max: int | None = None,
         prefix: str = "m",
+        message: BuildMessage = build_message,
         sender: str = "client@demo.test",
         recipient: str = "reader@example.test",
     ) -> None:
@@ -72,13 +100,14 @@ class Submitter:
         self._rate_mps = rate_mps
         self._count_max = count_max
         self._prefix = prefix
+        self._message = message
         self._sender, self._recipient = sender, recipient
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self._next_at = 0.0
         self._numbers = itertools.count(1)
         self._submissions: dict[str, Submission] = {}
-        self._accepted_count = 0
+        self._accepted_count = self._doubt_count = 0
         self._threads = [threading.Thread(target=self._run, daemon=True) for _ in range(thread_count)]
 
     # -- from outside --------------------------------------------------------------------------------------------------
@@ -109,7 +138,7 @@ class Submitter:
     def counts(self) -> Counts:
         """Return the totals of submitted and accepted messages so far."""
         with self._lock:
-            return Counts(len(self._submissions), self._accepted_count)
+            return Counts(len(self._submissions), self._accepted_count, self._doubt_count)
 
     def submissions(self) -> list[Submission]:
         """Return the records of all messages submitted so far."""
@@ -119,15 +148,13 @@ class Submitter:
     # -- one client ----------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        sessions: Sessions = {}
+        connections = Connections()
         while (number := self._next_number()) is not None:
             message_id = f"{self._prefix}-{number:05d}"
-            message = build_message(message_id)
-            with self._lock:
-                self._submissions[message_id] = Submission(message_id, body_sha256(message), time.time())
-            self._submit(sessions, number, message_id, message)
-        for session in sessions.values():
-            session.close()
+            message = self._message(message_id)
+            self._note(Submission(message_id, body_sha256(message), time.time()))
+            self._submit(connections, number, message_id, message)
+        connections.close()
 
     def _next_number(self) -> int | None:
         """Wait until the next message is due and return its number, or None when the client should stop."""
@@ -139,13 +166,13 @@ class Submitter:
             return None
         return None if self._stop.wait(max(0.0, turn_at - now)) else number
 
-    def _submit(self, sessions: Sessions, number: int, message_id: str, message: bytes) -> None:
+    def _submit(self, connections: Connections, number: int, message_id: str, message: bytes) -> None:
         names = list(self._relays)
         for step in range(ROUNDS_MAX * len(names)):
             relay = names[(number + step) % len(names)]
             if step and step % len(names) == 0:
                 time.sleep(PAUSE_S)
-            outcome = self._offer(sessions, relay, message)
+            outcome = self._offer(connections, relay, message)
             with self._lock:
                 before = self._submissions[message_id]
                 if outcome == "accepted":
@@ -154,15 +181,14 @@ class Submitter:
                     return
                 if outcome == "doubt":
                     self._submissions[message_id] = replace(before, doubts=(*before.doubts, relay))
+                    self._doubt_count += 1
 
-    def _offer(self, sessions: Sessions, relay: str, message: bytes) -> str:
+    def _offer(self, connections: Connections, relay: str, message: bytes) -> str:
         """Submit a message to one relay. Return `accepted`, `refused`, or `doubt` if the final reply was lost."""
         host, port = self._relays[relay]
         dotted = False
         try:
-            if (session := sessions.get(relay)) is None:
-                session = sessions[relay] = smtplib.SMTP(host, port, "client.demo.test", REPLY_TIMEOUT_S)
-                session.ehlo_or_helo_if_needed()
+            session = connections.get(relay, host, port)
             for code, _ in (session.mail(self._sender, [f"size={len(message)}"]), session.rcpt(self._recipient)):
                 if code != 250:
                     session.rset()
@@ -174,10 +200,13 @@ class Submitter:
             session.send(stuff(message))
             code, _ = session.getreply()
         except (OSError, smtplib.SMTPException):
-            if relay in sessions:
-                sessions.pop(relay).close()
+            connections.drop(relay)
             return "doubt" if dotted else "refused"
         return "accepted" if code == 250 else "refused"
+
+    def _note(self, submission: Submission) -> None:
+        with self._lock:
+            self._submissions[submission.message_id] = submission
 
 
 def stuff(message: bytes) -> bytes:
