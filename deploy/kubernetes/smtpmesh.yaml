@@ -1,5 +1,5 @@
 # Rendered from the Helm chart with values.yaml, as docs/kubernetes.md describes.
-# Sources: b6d502c7336aeab1
+# Sources: e2dadf43ab193921
 ---
 # Source: smtpmesh/templates/network.yaml
 apiVersion: networking.k8s.io/v1

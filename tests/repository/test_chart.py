@@ -99,11 +99,21 @@ def test_every_file_that_the_configuration_names_is_mounted(name: str, load: Loa
 @needs_helm
 @pytest.mark.parametrize("page", ["README.md", "docs/kubernetes.md"])
 def test_the_documented_command_gives_a_provider_with_verified_tls(page: str, load: Load) -> None:
-    (line,) = re.findall(r"helm install (.*)", (DEPLOY.parent / page).read_text("utf-8").replace("\\\n", ""))
+    text = (DEPLOY.parent / page).read_text("utf-8").replace("\\\n", "")
+    (line,) = re.findall(r"helm install (.*)", text)
     command = [HELM, "template", "--kube-version=1.29.0", *shlex.split(line)]
-    settings = load(subprocess.check_output(command, cwd=DEPLOY.parent, text=True))
+    manifests = subprocess.check_output(command, cwd=DEPLOY.parent, text=True)
+    assert set(re.findall(r'image: "(.*)"', manifests)) == set(re.findall(r"docker (?:push|build -t) (\S+)", text))
+    settings = load(manifests)
     assert [(host.port, host.tls, host.user) for host in settings.smart_host] == [(587, "starttls", "relay")]
     assert [*map(str, settings.listener[0].allow_networks)] == ["10.244.0.0/16"]
+
+
+@needs_helm
+def test_a_release_may_begin_with_a_digit_although_a_service_may_not() -> None:
+    command = [HELM, "template", "1mail", CHART, "--kube-version=1.29.0", "--set=providers.main.host=smtp.example.net"]
+    names = re.findall(r"(?m)^  name: (.*)", subprocess.check_output(command, text=True))
+    assert {name[0] for name in names} == {"x"}
 
 
 @needs_helm

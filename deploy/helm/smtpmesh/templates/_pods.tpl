@@ -1,6 +1,7 @@
 {{/* The name of the release's objects. It leaves room for the suffixes that Kubernetes adds to labels. */}}
 {{- define "smtpmesh.name" -}}
 {{- $name := ternary .Release.Name (printf "%s-smtpmesh" .Release.Name) (contains "smtpmesh" .Release.Name) -}}
+{{- $name = regexReplaceAll "^[0-9]" $name "x${0}" -}}{{/* the name of a Service must begin with a letter */ -}}
 {{- $name | replace "." "-" | trunc 52 | trimSuffix "-" -}}
 {{- end }}
 
