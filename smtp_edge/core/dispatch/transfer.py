@@ -62,7 +62,7 @@ def build_transfer(
         (*entry.trace, node_id),
         age_s,
         delivery.attempts,
-        math.ceil((due_at - at).total_seconds()) if due_at is not None and due_at > at else 0,
+        math.ceil((due_at - at).total_seconds()) if early and due_at is not None and due_at > at else 0,
         delivery.delay_notified,
         entry.stranger,
         delivery.priority,

@@ -76,6 +76,12 @@ def test_due_mail_that_was_released_from_its_exit_takes_no_note_along() -> None:
     assert not transfer_of(wait, early=False).refusal
 
 
+def test_due_mail_stays_due_although_the_clock_was_set_back_after_its_claim() -> None:
+    due_at = AT + timedelta(minutes=10)
+    assert transfer_of(NO_WAIT, early=True, next_attempt_at=due_at).due_s == 600
+    assert transfer_of(NO_WAIT, early=False, next_attempt_at=due_at).due_s == 0
+
+
 def test_a_record_that_would_not_fit_into_a_command_keeps_the_sender_and_the_id() -> None:
     many = replace(ORIGINAL, recipients=tuple((f"alias{number}@lan", (ANN.address,)) for number in range(1000)))
     transfer = transfer_of(FULL_WAIT, early=True, original=many)
