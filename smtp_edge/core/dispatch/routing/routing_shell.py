@@ -339,7 +339,7 @@ class RoutingShell(AttemptObserver):
     def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
         view = self._engine.view(waiting.queue_key[0], self._now())
         tried = {*map(Hop.parse, waiting.unable), *view.refused}
-        if any(edge.hop not in tried for edge in view.exits):
+        if any(link.hop not in tried for link in view.exits):
             return True
         if returned:
             tried.update(*(view.beyond.get(relay, ()) for relay in waiting.claim.entry.trace))
@@ -354,8 +354,8 @@ class RoutingShell(AttemptObserver):
 
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         exits = self._engine.view(waiting.queue_key[0], self._now()).exits
-        others = (edge for edge in exits if edge.usable and edge.hop != hop and edge.hop.id not in waiting.refused_by)
-        return any(edge.terms.size_bytes_max > _SIZE_BYTES(waiting) for edge in others)
+        others = (link for link in exits if link.usable and link.hop != hop and link.hop.id not in waiting.refused_by)
+        return any(link.terms.size_bytes_max > _SIZE_BYTES(waiting) for link in others)
 
     def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
         return self._engine.refusals.weigh(hop, class_id, refusal, self._now())
