@@ -16,6 +16,7 @@ import re
 import signal
 from collections.abc import Sequence
 
+from smtp_edge.base.runtime.programs import running
 from smtp_edge.sinks.api import Message, Reject, Sink, TempFail, Verdict
 from smtp_edge.sinks.message.fields import split_header
 
@@ -75,31 +76,27 @@ class Exec(Sink):
             message.add_header(field.name, field.value)
 
     async def _run(self, message: Message) -> tuple[int, bytes]:
-        process = await asyncio.create_subprocess_exec(
-            *self._command,
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
+        pipe, environment = asyncio.subprocess.PIPE, _environment(message)
+        async with running(
+            self._command,
+            stdin=pipe,
+            stdout=pipe,
             stderr=asyncio.subprocess.DEVNULL,
-            env=_environment(message),
+            env=environment,
             start_new_session=True,
-        )
-        assert process.stdin is not None
-        assert process.stdout is not None
-        try:
+        ) as process:
+            assert process.stdin is not None
+            assert process.stdout is not None
             feeding = asyncio.create_task(_feed(process.stdin, message))
             try:
                 output = await _read(process.stdout)
-                code = await process.wait()
+                return await process.wait(), output
             finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)  # with its children
                 feeding.cancel()
                 with contextlib.suppress(asyncio.CancelledError):
                     await feeding
-            return code, output
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)  # with its children
-            if process.returncode is None:
-                await process.wait()
 
 
 def _judge(code: int, text: str) -> Verdict | None:
@@ -116,6 +113,8 @@ def _judge(code: int, text: str) -> Verdict | None:
 async def _feed(stdin: asyncio.StreamWriter, message: Message) -> None:
     with contextlib.suppress(ConnectionError):  # the program does not read to the end
         async for chunk in message.content():
+            if stdin.is_closing():  # uvloop would raise RuntimeError
+                break
             stdin.write(chunk)
             await stdin.drain()
     stdin.close()

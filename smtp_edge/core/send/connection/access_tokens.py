@@ -15,7 +15,6 @@ import asyncio
 import json
 import time
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -28,6 +27,7 @@ from smtp_edge.base.monitoring.error_text import describe_error, hide_secrets
 from smtp_edge.base.runtime.http_client import open_session, parse_retry_after, read_body, use_proxy
 from smtp_edge.base.runtime.late_import import import_late
 from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
+from smtp_edge.base.runtime.programs import running
 from smtp_edge.base.runtime.tls_context import create_client_context
 from smtp_edge.config.settings import OAuthSettings
 from smtp_edge.config.text_files import TextFileError
@@ -176,15 +176,8 @@ def _is_token(token: str) -> bool:
 async def _run_command(settings: OAuthSettings) -> tuple[str, float]:
     """Run the token command. Return the first line of its output, and the assumed lifetime in seconds."""
     pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        *settings.command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
-    )
-    try:
+    async with running(settings.command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe) as process:
         output, errors = await process.communicate()
-    except BaseException:
-        with suppress(ProcessLookupError):
-            process.kill()
-        raise
     if process.returncode:
         words = errors.decode("utf-8", "replace").strip().split("\n")[-1]
         raise TokenFault(f"{settings.command[0]} ended with {process.returncode}: {words[:200]}")

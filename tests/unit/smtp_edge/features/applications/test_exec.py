@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import signal
 import time
 from pathlib import Path
 
@@ -90,6 +92,25 @@ async def test_one_that_outlives_its_time_is_killed_with_its_children(tmp_path: 
     assert len(numbers) == 2
     while any(map(_runs, numbers)):
         assert time.monotonic() < deadline
+
+
+@pytest.mark.slow
+async def test_a_child_that_has_left_the_group_keeps_neither_the_pipes_nor_the_client(tmp_path: Path) -> None:
+    pid = tmp_path / "pid"
+    text = f"exec 3<&0\nsetsid sleep 100 <&3 & echo $! > {pid}\nwait"
+    try:
+        outcome = await run(tmp_path, text, MAIL + b"unread\r\n" * 50_000, timeout_s=2, policy="quarantine")
+        child = int(pid.read_text())
+        assert outcome.held
+        assert _runs(child)
+        assert not _list_pipes(child) & _list_pipes(os.getpid())
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(int(pid.read_text()), signal.SIGKILL)
+
+
+def _list_pipes(pid: int) -> set[str]:
+    return {name for path in Path(f"/proc/{pid}/fd").iterdir() if (name := path.resolve().name).startswith("pipe:")}
 
 
 def _runs(pid: int) -> bool:
