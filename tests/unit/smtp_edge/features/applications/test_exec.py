@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import re
 import signal
 import time
+from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from smtp_edge.features.applications.exec import OUTPUT_BYTES_MAX, Exec
+from smtp_edge.base.runtime.programs import running
+from smtp_edge.features.applications.exec import OUTPUT_BYTES_MAX, Exec, _feed
 from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkError
 from smtp_edge.sinks.testing import Outcome, ask
 
@@ -107,6 +111,26 @@ async def test_a_child_that_has_left_the_group_keeps_neither_the_pipes_nor_the_c
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.kill(int(pid.read_text()), signal.SIGKILL)
+
+
+@pytest.mark.slow
+def test_under_uvloop_a_program_may_end_before_it_is_fed() -> None:
+    uvloop = pytest.importorskip("uvloop")
+    read = []
+
+    async def content() -> AsyncIterator[bytes]:
+        for chunk in (b"first", b"second"):
+            read.append(chunk)
+            yield chunk
+
+    async def feed_late() -> None:
+        async with running(["/bin/true"], stdin=asyncio.subprocess.PIPE) as process:
+            await asyncio.wait_for(process.stdin.wait_closed(), 60)
+            await _feed(process.stdin, SimpleNamespace(content=content))
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(feed_late())
+    assert read == [b"first"]
 
 
 def _list_pipes(pid: int) -> set[str]:
