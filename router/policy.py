@@ -83,9 +83,9 @@ class RoutePolicy:
         `tags` and `transit` are the settings of that relay.
         """
         if not self.transit:
-            return PolicyRefusal("transit no", "it is another relay")
+            return PolicyRefusal("transit no", "it is another node")
         if not transit:
-            return PolicyRefusal("mesh.transit no", "it carries no mail for other relays")
+            return PolicyRefusal("mesh.transit no", "it carries no mail for other nodes")
         return self._refuse_tags(tags)
 
     def combine(self, other: RoutePolicy) -> RoutePolicy:

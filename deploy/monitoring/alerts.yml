@@ -65,7 +65,7 @@ groups:
         ; {{ .Labels.cause }}: {{ .Labels.subject }}{{ end }}{{ end }}
       description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call says what to do.'
   - alert: SmtpmeshSmartHostUnreachable
-    # Other relays still use the host.
+    # Other nodes still use the host.
     expr: >-
       smtpmesh:finding{cause=~"exit-down|exit-refusing",level="warning"}
       and on (subject) label_replace(smtpmesh_next_hop_up{next_hop=~"host:.*"} == 1, "subject", "$1", "name", "(.*)")

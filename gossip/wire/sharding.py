@@ -157,7 +157,7 @@ def _fit_load(load: Load) -> tuple[Load, list[str]]:
             complaints.append(f"load of class {item.class_id[:TEXT_MAX]!r} is not advertised: {error}")
     limits = _fit_limits(load.limits, left_bytes)
     if len(limits) < len(load.limits):
-        complaints.append("load: not all limits are advertised, so the relays divide some of them equally")
+        complaints.append("load: not all limits are advertised, so the nodes divide some of them equally")
     waiting = fit_waiting(load.waiting)
     return dataclasses.replace(load, classes=tuple(classes), waiting=waiting, limits=limits, full=full), complaints
 

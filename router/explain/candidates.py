@@ -175,7 +175,7 @@ def add_site(candidate: Candidate, sites: Sites, now: float) -> Candidate:
     site = domain.site
     candidate = replace(candidate, site=site.name)
     if sites.is_blocked(candidate.hop, now) and site.refusal is not None:
-        reason = f"the site {site.name} refuses this relay's address: {site.refusal.reply}"
+        reason = f"the site {site.name} refuses this node's address: {site.refusal.reply}"
         return replace(candidate, verdict=CandidateVerdict.REFUSING, reason=reason, room=0)
     if candidate.usable and not sites.has_slot(site, now):
         used_up = "all connections of mx.total_connections_max" if site.has_slot(now) else "all connections to it"

@@ -20,11 +20,11 @@ EXCLUSION_WORDS: Mapping[Exclusion, str] = {
     Exclusion.MAY_BE_SPAM: "the mail of this sender may have been refused as spam",
     Exclusion.SET_ASIDE: "it is set aside, because its canaries do not arrive",
     Exclusion.QUOTA: "its quota has no room for the message",
-    Exclusion.QUOTA_UNCONFIRMED: "the other relays must first confirm their use of its quota",
-    Exclusion.QUOTA_BY_TURNS: "the relays take turns at the last of its quota",
-    Exclusion.SITE_BUSY: "its MX hosts take no more connections from this relay now",
+    Exclusion.QUOTA_UNCONFIRMED: "the other nodes must first confirm their use of its quota",
+    Exclusion.QUOTA_BY_TURNS: "the nodes take turns at the last of its quota",
+    Exclusion.SITE_BUSY: "its MX hosts take no more connections from this node now",
     Exclusion.SITE_KEEPS_MAIL: (
-        "mail for MX hosts that throttle this relay, or are not known yet, goes to no other relay"
+        "mail for MX hosts that throttle this node, or are not known yet, goes to no other node"
     ),
     Exclusion.LEFT_TO_OTHER_CLASS: "it is left to another route, which would otherwise finish last",
 }
@@ -127,7 +127,7 @@ def _judge_transit(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
         return Finding(CandidateVerdict.IN_TRACE, "the message was there already")
     if node_id in decided.no_transit:
         return Finding(
-            CandidateVerdict.NO_TRANSIT, "it takes no mail from other relays (policy, draining or overloaded)"
+            CandidateVerdict.NO_TRANSIT, "it takes no mail from other nodes (policy, draining or overloaded)"
         )
     if not link.headroom_permille:
         return Finding(CandidateVerdict.NO_TRANSIT, "it accepts no more: its disk, its queue or its memory is full")
@@ -144,7 +144,7 @@ def _judge_transit(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
 def _judge_for_message(case: Case, link: MeasuredLink) -> Finding | None:
     """Return why this message may not use a link now, or None if it may."""
     if link.is_exit and case.query.peers_only:
-        return Finding(CandidateVerdict.NOT_DUE, "the next attempt is not due, and no other relay can take it now")
+        return Finding(CandidateVerdict.NOT_DUE, "the next attempt is not due, and no other node can take it now")
     exclusion = case.excluded.get(link.hop)
     if exclusion is Exclusion.FAILED:
         return Finding(CandidateVerdict.BACKING_OFF, EXCLUSION_WORDS[exclusion])
@@ -193,14 +193,14 @@ def _explain_outranked(decided: DecidedCase, link: MeasuredLink) -> str:
     if chosen is not None and chosen.hop == decided.case.query.prefer:
         return "another hop may have the message already"
     if link in decided.case.view.fallbacks:
-        return "it takes mail only if the MX hosts refuse this relay's address or cannot be reached"
+        return "it takes mail only if the MX hosts refuse this node's address or cannot be reached"
     if decided.rule is Rule.PROMISED:
         return "another host has had less than its promised share"
     if link.is_exit and (reason := _explain_by_tier(decided, link)):
         return reason
     if chosen is None or chosen.is_exit:
         return "another exit is next in turn" if link.is_exit else "an exit comes first"
-    return "the path through another relay is shorter, or less mail waits there"
+    return "the path through another node is shorter, or less mail waits there"
 
 
 def _explain_by_tier(decided: DecidedCase, link: MeasuredLink) -> str:

@@ -270,15 +270,15 @@ class Limiter:
             return f"it has refused mail for {now - self.rate.paused_at:.0f} s because of a limit: {self.reply}"
         for pace in self.paces:
             if now < pace.next_at:
-                part = f", {pace.part} of them by this relay" if pace.part != pace.limit.count else ""
+                part = f", {pace.part} of them by this node" if pace.part != pace.limit.count else ""
                 return f"it takes {pace.limit}{part}"
         if now < self.rate.next_at and not self.rate.settled:
             return f"it has asked for a pause, of which {self.rate.next_at - now:.0f} s are left"
         if now < self.rate.next_at:
-            return f"it was seen to take about {describe_rate(self.rate.settled)} from this relay"
+            return f"it was seen to take about {describe_rate(self.rate.settled)} from this node"
         if not self.free_slots(now):
-            return f"it was seen to take only {self.connections.taken} connections from this relay"
-        return "" if self.admits(1, now) else "the other relays must first confirm their use of its quota"
+            return f"it was seen to take only {self.connections.taken} connections from this node"
+        return "" if self.admits(1, now) else "the other nodes must first confirm their use of its quota"
 
 
 def describe_rate(rate_mps: float) -> str:

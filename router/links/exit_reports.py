@@ -82,11 +82,11 @@ def follow_reports(link: MeasuredLink, before: Statuses, after: Statuses, now: f
     it up.
     """
     if _is_mostly_down(after) and not _is_mostly_down(before):
-        return link.breaker.suspect("most other relays report it down", now)
+        return link.breaker.suspect("most other nodes report it down", now)
     if _count_down(before) < WITNESSES <= _count_down(after):
-        return link.breaker.suspect("several other relays report it down", now)
+        return link.breaker.suspect("several other nodes report it down", now)
     if any(status is LinkStatus.UP and before.get(node_id) is not status for node_id, status in after.items()):
-        return link.breaker.regain("another relay reports it up", now)
+        return link.breaker.regain("another node reports it up", now)
     return None
 
 

@@ -61,7 +61,7 @@ WORKERS_MAX = 64
 
 
 class NodeSettings(Section):
-    """[node]: the name, data directory and worker processes of this relay."""
+    """[node]: the name, data directory and worker processes of this node."""
 
     name: Name
     """The name in logs and commands, unique in the cluster: letters, digits, dots, underscores and dashes.
@@ -79,7 +79,7 @@ class NodeSettings(Section):
     workers: Annotated[int, Meta(ge=1, le=WORKERS_MAX)] = 1
     """The number of processes that share the listeners, one for each core.
 
-    Each is a relay of its own: it needs 120 MB, and certificates (`smtpmesh workers N`). Worker K adds K - 1 to the
+    Each is a node of its own: it needs 120 MB, and certificates (`smtpmesh workers N`). Worker K adds K - 1 to the
     ports of gossip, mesh, metrics and TCP admin, and uses the folder data_dir/worker-K (worker 1: data_dir). Of a limit
     that is marked as divided among workers, each gets an equal share, rounded up. A client with few connections can
     reach that share early, because a connection stays with one worker.
@@ -299,7 +299,7 @@ class SmartHostSettings(Explicit):
     If absent: 50 for each node.
     """
     messages_per_connection_max: Annotated[int, Meta(ge=1)] = 1000
-    """The relay reconnects after this many messages. Low values spread the load if the name has several servers."""
+    """The node reconnects after this many messages. Low values spread the load if the name has several servers."""
     add_headers: tuple[AddedField, ...] = ()
     """Header fields for mail that leaves by this host and lacks them, as ["X-SES-CONFIGURATION-SET: prod"]."""
     canary: bool = True
@@ -373,7 +373,7 @@ class RouteSettings(Section):
     via: tuple[str, ...]
     """Smart hosts, which share the load, or ["mx"] to deliver directly to each domain.
 
-    Smart hosts after `mx` take the mail if MX hosts refuse this relay's address, or cannot be reached.
+    Smart hosts after `mx` take the mail if MX hosts refuse this node's address, or cannot be reached.
 
     Example: ["uplink-1"]
     """
@@ -389,16 +389,16 @@ class RouteSettings(Section):
     users: tuple[UserPattern, ...] = ()
     """Only mail of these authenticated users. Empty = any client.
 
-    Other relays do not know the user, so such mail leaves from this node only.
+    Other nodes do not know the user, so such mail leaves from this node only.
     """
     listeners: tuple[Name, ...] = ()
-    """Only mail that was submitted on these listeners, by their names at the first relay. Empty = any listener."""
+    """Only mail that was submitted on these listeners, by their names at the first node. Empty = any listener."""
     headers: tuple[HeaderCondition, ...] = ()
     """Only mail with one of these header fields, as ["Precedence: bulk", "List-Id: *"]. Empty = any message."""
     priority: Literal["high", "normal", "low"] | None = None
     """Which mail gets a free connection first (docs/priorities.md).
 
-    If absent: `normal`, or the priority that the mail got at another relay.
+    If absent: `normal`, or the priority that the mail got at another node.
     Example: "normal"
     """
     overflow_after_s: Annotated[float, Meta(ge=0, le=604_800)] = OVERFLOW_AFTER_S
@@ -492,9 +492,9 @@ class MxSettings(Section):
     lookups_max: Annotated[int, Meta(ge=1, le=1000)] = 50
     """Most new domains that are looked up at once. More load the resolver, and fewer delay mail."""
     move_when_blocked: bool = True
-    """If true, mail that is refused for this relay's address goes to one relay with another address, once."""
+    """If true, mail that is refused for this node's address goes to one node with another address, once."""
     messages_per_connection_max: Annotated[int, Meta(ge=1)] = 100
-    """The relay reconnects after this many messages."""
+    """The node reconnects after this many messages."""
     dane: bool = True
     """If false, TLSA records are used only where [[tls]] demands them. DANE also needs `dns.trust_ad`."""
 
@@ -590,16 +590,16 @@ class QueueSettings(Section):
     Example: "db.pw"
     """
     copies: Annotated[int, Meta(ge=1, le=2)] = 1
-    """With 2, another relay also stores each message before the client gets 250, and delivers it if this machine dies.
+    """With 2, another node also stores each message before the client gets 250, and delivers it if this machine dies.
 
     That is for clusters without a shared database.
     """
     copies_missing: Literal["accept", "defer"] = "accept"
-    """What happens to new mail while no relay can keep copies. With `defer`, clients get 451."""
+    """What happens to new mail while no node can keep copies. With `defer`, clients get 451."""
     copies_takeover: Literal["majority", "alone"] = "majority"
-    """When the keeper of the copies begins to deliver them. With `majority`, most relays must have lost the owner.
+    """When the keeper of the copies begins to deliver them. With `majority`, most nodes must have lost the owner.
 
-    `alone` is for two relays, which have no majority. If only their link is broken, both deliver the mail.
+    `alone` is for two nodes, which have no majority. If only their link is broken, both deliver the mail.
     """
     copies_zone: Literal["other", "same"] = "other"
     """The `node.zone` that is preferred for the copies: `other` survives the loss of a site, and `same` is faster."""

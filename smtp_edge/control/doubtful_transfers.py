@@ -55,7 +55,7 @@ class DoubtfulTransfers:
         try:
             await self.end_received(relay, find_received)
         except StoreError as error:
-            # Event queue.doubts_left: The queue could not tell which deliveries a dead relay had received.
+            # Event queue.doubts_left: The queue could not tell which deliveries a dead node had received.
             log.error("queue.doubts_left", relay=relay, reason=str(error))
 
     async def stop(self) -> None:
@@ -77,7 +77,7 @@ class DoubtfulTransfers:
             if received_count == changed:
                 break
         if ended:
-            # Event queue.doubts_ended: Deliveries that a dead relay had received without replying were marked as
+            # Event queue.doubts_ended: Deliveries that a dead node had received without replying were marked as
             #   relayed.
             log.info("queue.doubts_ended", relay=relay, deliveries=ended)
         return ended

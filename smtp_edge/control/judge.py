@@ -158,7 +158,7 @@ def _explain_stop(route: Route, failed: Sequence[Exit], members: Sequence[Member
     elif causes:
         yield from (_stop(finding, route) for finding in causes if route.waiting)
     elif route.waiting or not route.is_optional:
-        text = "neither this relay nor one that it reaches has an exit that the mail may use"
+        text = "neither this node nor one that it reaches has an exit that the mail may use"
         yield _stop(_build_finding(Cause.NO_PATH, route.class_id, text), route)
 
 
@@ -240,9 +240,9 @@ def _judge_node(facts: Facts) -> Iterator[Finding]:
         text = f"{facts.open_files} open files{where}: clients are refused; raise the limit (ulimit -n)"
         yield _build_finding(Cause.OVERLOADED, "", text)
     if facts.lacks_keeper:
-        yield _build_finding(Cause.ONE_COPY, "", "no other relay has a copy of all waiting mail")
+        yield _build_finding(Cause.ONE_COPY, "", "no other node has a copy of all waiting mail")
     if facts.asks_for_heirs:
-        text = "sends no stored mail until other relays have said whether they took it over"
+        text = "sends no stored mail until other nodes have said whether they took it over"
         yield _build_finding(Cause.TAKEOVER_UNCLEAR, "", text)
     if facts.reload_mistakes:
         yield _build_finding(Cause.RELOAD_REFUSED, "", f"the last reload was refused: {facts.reload_mistakes[0]}")

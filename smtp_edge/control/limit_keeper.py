@@ -200,7 +200,7 @@ class LimitKeeper:
         # Event limits.damaged: A file with counts of quotas or learned limits cannot be read.
         log.warning("limits.damaged", path=str(self._folder / name), reason=describe_error(error))
         if name == QUOTAS_FILE:
-            text = f"{self._folder / name} was damaged: earlier use of the quotas counts only if other relays know it"
+            text = f"{self._folder / name} was damaged: earlier use of the quotas counts only if other nodes know it"
             self._problems.show(Cause.STATE_FILE, name, text, lasts_s=3600, key="damaged quotas")
 
     # -- reports -------------------------------------------------------------------------------------------------------
@@ -260,10 +260,10 @@ class LimitKeeper:
             what = "refuses it because of a limit"
             key = "limits"
         elif rate:
-            what = f"was seen to take only {describe_rate(limiter.rate.settled)} from this relay"
+            what = f"was seen to take only {describe_rate(limiter.rate.settled)} from this node"
             key = "limits"
         else:
-            what = f"was seen to take only {limiter.connections.taken} connections from this relay"
+            what = f"was seen to take only {limiter.connections.taken} connections from this node"
             key = "connections_max"
         text = f"mail waits because {hop.name} {what}; set `{key}` in its {section} to avoid refusals: {limiter.reply}"
         self._problems.show(Cause.THROTTLED, hop.name, text, lasts_s=SHOWN_S)
@@ -287,7 +287,7 @@ class LimitKeeper:
             text += f"; a message that needs {max(cost for cost, _ in quota.awaited)} found no room"
         if quota.silent:
             names = ", ".join(self._name_of(node) or node[:8] for node in quota.silent)
-            text += f"; a part is set aside for relays that do not report their use: {names}"
+            text += f"; a part is set aside for nodes that do not report their use: {names}"
         lasts_s = 3 * CHECK_S if use is not _QuotaUse.NORMAL or quota.awaited else 0
         self._problems.show(Cause.QUOTA, hop.name, text, lasts_s=lasts_s, key=quota.key)
 

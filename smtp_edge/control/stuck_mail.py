@@ -32,7 +32,7 @@ CAUSES = {
     Stuck.NO_EXIT: (Cause.NO_CAPABLE_EXIT, "cannot reach an exit that takes them"),
     Stuck.EXITS_REFUSE: (Cause.MAIL_REFUSED, "wait because every exit refuses them"),
     Stuck.REFUSED: (Cause.MAIL_REFUSED, "wait although they were refused with 5yz"),
-    Stuck.ADDRESS_BLOCKED: (Cause.MAIL_REFUSED, "wait because MX hosts refuse this relay's address"),
+    Stuck.ADDRESS_BLOCKED: (Cause.MAIL_REFUSED, "wait because MX hosts refuse this node's address"),
     Stuck.SINK_FAILED: (Cause.SINK_FAILED, "wait because a sink failed"),
     Stuck.ENDPOINT_REFUSED: (Cause.EVENTS_WAIT, "wait because their HTTP endpoint refuses them"),
     Stuck.RESTORED: (Cause.RESTORED_MAIL, "are held because they may have been sent before a restore"),

@@ -57,7 +57,7 @@ def test_another_relay_delivers_the_mail_of_one_that_died(folder: Path) -> None:
             "`nodes` shows it",
         )
         assert "taken over from relay-a: " in "".join(smtpmesh(other, "queue").stdout for other in others)
-        assert "another relay has copies" in smtpmesh(relay, "queue", "export", str(folder / "mail")).stderr
+        assert "another node has copies" in smtpmesh(relay, "queue", "export", str(folder / "mail")).stderr
         restart(cluster, relay)
         # The new keeper may be another relay than the one that took over, which is asked as soon as it is heard.
         # The heir may meanwhile transfer mail to the relay, which then has it under another queue id.

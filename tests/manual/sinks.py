@@ -23,7 +23,7 @@ from tests.manual.markdown import DOCS, build_entry, build_page, demand_same, sh
 
 INTRODUCTION = """
     These settings go into the table `with` of a [`[[sink]]` section](reference-keys.md#sink), whose key `use` names the
-    sink. Settings that end in `_s` are in seconds. Files that hold secrets must be readable by the relay's user only.
+    sink. Settings that end in `_s` are in seconds. Files that hold secrets must be readable by the node's user only.
 """
 GUIDES = ("builtin-sinks.md", "checks.md")
 """The pages that explain the sinks, each under a heading with its name."""

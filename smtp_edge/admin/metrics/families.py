@@ -63,7 +63,7 @@ def build_families(sample: MetricsSample) -> Iterator[Metric]:
     yield from _build_relay(sample.counters)
     yield from _build_senders(sample.counters)
     yield from _build_attempts(sample.counters)
-    text = "Time from acceptance at the first relay until an exit takes a recipient. Direct delivery is named mx."
+    text = "Time from acceptance at the first node until an exit takes a recipient. Direct delivery is named mx."
     yield _histograms("smtpmesh_delivery_delay_seconds", text, ("route", "exit"), sample.delays.items())
     text = "Time from sending a canary until this node received it or read it from the mailbox."
     round_trips = (((name,), histogram) for name, histogram in sample.round_trips.items())
@@ -131,11 +131,11 @@ def _build_relay(counters: Counters) -> Iterator[Metric]:
             counters.duplicates_dropped,
         ),
         ("smtpmesh_log_lines_dropped", "Lines that could not be written to the log.", read_log_loss().lines),
-        ("smtpmesh_takeovers", "Dead relays of which this one took over mail.", counters.takeovers),
-        ("smtpmesh_messages_taken_over", "Messages taken over from dead relays.", counters.messages_taken_over),
+        ("smtpmesh_takeovers", "Dead nodes of which this one took over mail.", counters.takeovers),
+        ("smtpmesh_messages_taken_over", "Messages taken over from dead nodes.", counters.messages_taken_over),
         (
             "smtpmesh_ownership_lost",
-            "Times that others declared this relay dead and took over mail, although it came back.",
+            "Times that others declared this node dead and took over mail, although it came back.",
             counters.ownership_lost,
         ),
     ):

@@ -206,7 +206,7 @@ def _explain_deferral(delivery: QueuedDelivery) -> str:
     if not delivery.attempts or delivery.wait.reason is WaitReason.EXITS_REFUSE:
         return f"no next hop has accepted it: {last}"
     if not (delivery.wait.reason or delivery.last_hop):
-        return f"another relay handed it over after attempt {delivery.attempts}, and the next one is not due yet"
+        return f"another node handed it over after attempt {delivery.attempts}, and the next one is not due yet"
     where = f" at {name_host(delivery.last_hop)}" if delivery.last_hop else ""
     doubt = f"; {name_host(delivery.in_doubt_hop)} may have it already" if delivery.in_doubt_hop else ""
     return f"attempt {delivery.attempts}{where} ended with: {last}{doubt}"

@@ -87,7 +87,7 @@ def simulate(
 ) -> None:
     """Simulate a cluster and its failures in virtual time.
 
-    MESH is a TOML file that describes smart hosts, relays, links and loads. Every message is tracked. The exit code is
+    MESH is a TOML file that describes smart hosts, nodes, links and loads. Every message is tracked. The exit code is
     1 if a message was lost, or if random faults broke another guarantee. The same files and seed always give the same
     run.
     """

@@ -93,7 +93,7 @@ def find(
 
     Each of the WORDS may be an address, a domain, a Message-ID, a queue id, a client, a word of the subject, or the id
     that a provider gave the message. Case is ignored, and * and ? are wildcards. The words today, yesterday and a date
-    such as 2026-12-24 act as --on. If one message is found, its way over all relays is shown. With --via or
+    such as 2026-12-24 act as --on. If one message is found, its way over all nodes is shown. With --via or
     --slower, the times are those of the attempt, and not of the arrival.
 
     \b

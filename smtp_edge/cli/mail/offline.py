@@ -37,8 +37,8 @@ def export_queue(config: Path, worker: int, file: Path) -> None:
     record = load_record(Worker(worker, settings.node.workers).data_dir(settings) / "queue")
     if record is not None and record.keepers:
         fail(
-            "another relay has copies of this mail, and delivers it while this node is stopped: start the node with"
-            " queue.copies = 1, stop it, and then export. If that relay is gone for good, also run"
+            "another node has copies of this mail, and delivers it while this node is stopped: start the node with"
+            " queue.copies = 1, stop it, and then export. If that node is gone for good, also run"
             " `smtpmesh node forget` while this node runs",
             EXIT_NOT_DONE,
         )
@@ -92,7 +92,7 @@ def print_schema(config: Path, user: str) -> None:
     if fault := find_url_fault(url):
         fail(f"queue.store: {fault}", EXIT_NOT_DONE)
     if not (user := user or find_user(url)):
-        fail("queue.store names no user: give the relay's role in the database with --user", EXIT_NOT_DONE)
+        fail("queue.store names no user: give the node's role in the database with --user", EXIT_NOT_DONE)
     workers = [
         Worker(number, node.workers) for number in sorted({*range(1, node.workers + 1), *find_folders(node.data_dir)})
     ]

@@ -272,12 +272,12 @@ def queue_repair(only_check: bool, force: bool, worker: int, config: Path) -> No
 
 
 @queue_group.command("schema")
-@click.option("--user", default="", help="The relay's role in the database. The default is the user in queue.store.")
+@click.option("--user", default="", help="The node's role in the database. The default is the user in queue.store.")
 @CONFIG
 def queue_schema(user: str, config: Path) -> None:
     """Print the SQL that creates or upgrades this node's tables in PostgreSQL.
 
-    An administrator runs it if the relay's own user may not create tables. It can be run again, and while relays run.
+    An administrator runs it if the node's own user may not create tables. It can be run again, and while nodes run.
     """
     from smtp_edge.cli.mail.offline import print_schema
 

@@ -24,7 +24,7 @@ SUBJECTS = {
     "size": "the size of the message",
     "sender": "the sender",
     "account": "the account at the provider",
-    "address": "this relay's address or name",
+    "address": "this node's address or name",
     "rate": "the sending rate",
     "connections": "the number of connections",
     "host": "the remote server itself",

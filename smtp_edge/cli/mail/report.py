@@ -50,7 +50,7 @@ def report(day: Period | None, since: Period | None, until: Period | None, top: 
     The report has volumes, delays, the mail of each provider and how much of it was overflow, the top senders and
     recipients, and the reasons of bounces, deferrals and refusals.
     DAY is a date such as today, yesterday, monday or 2026-12-24. Without one, the last 24 hours are covered. A message
-    that crossed relays is counted once.
+    that crossed nodes is counted once.
     """
     from smtp_edge.admin.client.gaps import find_gaps
     from smtp_edge.admin.client.search import gather_report

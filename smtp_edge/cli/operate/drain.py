@@ -53,7 +53,7 @@ def node_group() -> None:
 @click.option("--until-restart", is_flag=True, help="End the drain at the next restart, for example after an upgrade.")
 @CALL_ONE
 def drain_node(wait: bool, timeout: float, until_restart: bool, caller: Caller) -> None:
-    """Refuse new mail, and hand waiting mail over to other relays.
+    """Refuse new mail, and hand waiting mail over to other nodes.
 
     Clients get 421, health checks get NOT_SERVING, and other nodes stop sending mail here. The drain lasts until `node
     undrain`, even across restarts, unless you add --until-restart.

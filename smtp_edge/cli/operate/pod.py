@@ -73,7 +73,7 @@ def drain(timeout: float, name: str, config: Path) -> None:
     """Hand over the mail of a pod that is being stopped.
 
     If the StatefulSet has shrunk, so that the pod will not return, the command waits beyond the timeout until the queue
-    is empty or another relay has copies of all of it.
+    is empty or another node has copies of all of it.
     """
     from smtp_edge.setup.kubernetes import KubernetesError, is_removed, read_replicas
 

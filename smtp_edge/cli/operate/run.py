@@ -111,7 +111,7 @@ def run_worker(config: Path, number: int, count: int | None, supervisor: int | N
     type=click.Choice(["mail", "replication"]),
     default="mail",
     show_default=True,
-    help="mail: smart hosts fail; replication: a database table is copied by mail from one relay to another.",
+    help="mail: smart hosts fail; replication: a database table is copied by mail from one node to another.",
 )
 def demo(as_json: bool, keep: bool, directory: Path | None, scene: str) -> None:
     """Run a small local cluster and make parts of it fail."""

@@ -51,7 +51,7 @@ SAMPLES_MEASURED = 10
     "--graph",
     "graph_format",
     type=click.Choice(["dot", "graphml", "json"]),
-    help="Print the graph of relays, exits and usable links in this format instead of the table.",
+    help="Print the graph of nodes, exits and usable links in this format instead of the table.",
 )
 @click.option("--wide", is_flag=True, help="Also show the figures from which the router computes its choice.")
 @click.option("--all", "everything", is_flag=True, help=f"Show all domains, not only the first {DOMAINS_SHOWN}.")
@@ -85,7 +85,7 @@ def links(caller: Caller) -> None:
     "--trace",
     multiple=True,
     metavar="NODE",
-    help="A relay that the message has already passed through. Repeat for each relay, in order.",
+    help="A node that the message has already passed through. Repeat for each node, in order.",
 )
 @click.option(
     "--size", default=0, type=click.IntRange(0), metavar="BYTES", help="Size of the message; some exits have limits."

@@ -102,7 +102,7 @@ def show_progress(answer: pb.GetDrainResponse) -> str:
     if answer.corrupt:
         words.append(f"{answer.corrupt} damaged")
     if answer.copies:
-        words.append(f"{answer.copies} kept for other relays")
+        words.append(f"{answer.copies} kept for other nodes")
     if answer.sessions:
         words.append(f"{count_of(answer.sessions, 'client')} still submitting")
     return ", ".join(words)
@@ -116,7 +116,7 @@ def show_left(answer: pb.GetDrainResponse) -> str:
     if answer.corrupt:
         lines.append(f"{answer.corrupt} damaged: `smtpmesh queue` shows them")
     if answer.copies:
-        lines.append(f"{answer.copies} kept for other relays: `smtpmesh health` says why they stay")
+        lines.append(f"{answer.copies} kept for other nodes: `smtpmesh health` says why they stay")
     if answer.sessions:
         lines.append(f"{count_of(answer.sessions, 'client')} still submitting")
     lines += [

@@ -34,7 +34,7 @@ def web(port: int, read_only: bool, service: bool, addresses: tuple[str, ...], c
     """Operate the whole cluster in your browser.
 
     The console is served on loopback only, at a URL with a secret token. There you can find any message, see why mail
-    waits, change the queue, stop senders, and drain relays and smart hosts. Press Ctrl-C to stop.
+    waits, change the queue, stop senders, and drain nodes and smart hosts. Press Ctrl-C to stop.
     """
     import asyncio
 

@@ -187,7 +187,7 @@ def _check_fallbacks(settings: Settings) -> Iterator[Problem]:
     elsewhere = {host.name for host in settings.smart_host if host.elsewhere}
     for number, rule in direct:
         for name in sorted(elsewhere.intersection(rule.via)):
-            text = f'has {name!r} after "mx", but that host is `elsewhere`; each relay needs its own way to a fallback'
+            text = f'has {name!r} after "mx", but that host is `elsewhere`; each node needs its own way to a fallback'
             yield Problem(f"route[{number}].via", text, depends_on=("smart_host",))
         other = next((other for _, other in direct if other.via != rule.via), None)
         if rule.conditional and other is not None:
@@ -213,7 +213,7 @@ def _check_policies(settings: Settings) -> Iterator[Problem]:
         if both:
             yield Problem(f"{key}.forbid_tags", f"{', '.join(both)} is in require_tags as well")
         if not route.transit and not both and (reasons := _explain_refusals(terms, route)):
-            text = f"no exit of this node meets the policy, and transit = false rules out other relays: {reasons}"
+            text = f"no exit of this node meets the policy, and transit = false rules out other nodes: {reasons}"
             yield Problem(key, text, depends_on=("smart_host", "node"))
 
 
@@ -229,7 +229,7 @@ def _warn_policies(settings: Settings) -> Iterator[str]:
     for route in settings.route:
         if route.transit and (reasons := _explain_refusals(terms, route)):
             yield (
-                f"mail of route {route.name} can leave through other relays only, because no exit of this node meets "
+                f"mail of route {route.name} can leave through other nodes only, because no exit of this node meets "
                 f"the route's policy: {reasons}"
             )
 

@@ -18,7 +18,7 @@ LIMITS_MAX = 20
 
 
 class SenderLimitSettings(Section):
-    """[[sender_limit]]: what each sender may send through all relays together. All sections that match apply."""
+    """[[sender_limit]]: what each sender may send through all nodes together. All sections that match apply."""
 
     limits: Limits
     """Rates and quotas as for smart hosts: low enough to protect the provider's account, and high enough for busy days.

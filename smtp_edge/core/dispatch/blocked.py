@@ -68,7 +68,7 @@ class Blocked:
 
 
 NOT_BLOCKED = Blocked()
-NOT_SURE = Blocked("the database or a relay has not confirmed that it may be sent", patience=Patience.UNLIMITED)
+NOT_SURE = Blocked("the database or a node has not confirmed that it may be sent", patience=Patience.UNLIMITED)
 _BY_REASON: dict[WaitReason, Blocked] = {
     WaitReason.NO_PATH: Blocked(ends_cut_through=True, stays_on_disk=True, pause=Pause.BY_AGE),
     WaitReason.OVER_QUOTA: Blocked(ends_cut_through=True, pause=Pause.BY_AGE),

@@ -75,7 +75,7 @@ class Originator:
         `client` names the author for operators.
         """
         if generation > GENERATIONS_MAX:
-            text = f"{client} keeps answering the relay's own mail, so its mail is refused"
+            text = f"{client} keeps answering the node's own mail, so its mail is refused"
             self.context.problems.show(Cause.MAIL_LOOP, client, text, lasts_s=LOOP_SHOWN_S)
             raise SinkFailure(text)
         body_type = BodyType.SEVEN_BIT if mail.content.isascii() else BodyType.EIGHT_BIT_MIME

@@ -110,8 +110,8 @@ class SRS(Sink):
 
     Settings:
         domain: `ann@sender.example` becomes `SRS0=HASH=DAY=sender.example=ann@DOMAIN`. The domain must be in
-            `relay_domains`, and its SPF record must name your relays.
-        secret_file: One secret on each line, the same on all relays. The first signs and needs 16 bytes; all are
+            `relay_domains`, and its SPF record must name your nodes.
+        secret_file: One secret on each line, the same on all nodes. The first signs and needs 16 bytes; all are
             accepted. `openssl rand -base64 24` makes one.
         local_domains: Further domains, files and tables whose senders stay as they are.
     """

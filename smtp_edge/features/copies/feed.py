@@ -545,7 +545,7 @@ class Feed:
             if now >= until:
                 text = (
                     f"older mail is not sent, because {self._cluster.name_of(node)} may have taken it over and has not"
-                    f" said so: start that relay, or send the mail, perhaps twice, with `smtpmesh node forget {node}`"
+                    f" said so: start that node, or send the mail, perhaps twice, with `smtpmesh node forget {node}`"
                 )
                 self._problems.show(Cause.TAKEOVER_UNCLEAR, "", text, lasts_s=CHECK_S, key=node)
         name_of = self._cluster.name_of
@@ -553,7 +553,7 @@ class Feed:
             for node in self._owner.list_silent():
                 text = (
                     f"older mail is not sent, because {name_of(heir)} has lost its record of takeovers, and"
-                    f" {name_of(node)} may know of one: start that relay, or have the mail held with"
+                    f" {name_of(node)} may know of one: start that node, or have the mail held with"
                     f" `smtpmesh node forget {node}`"
                 )
                 self._problems.show(Cause.TAKEOVER_UNCLEAR, "", text, lasts_s=CHECK_S, key=node)
@@ -596,7 +596,7 @@ class Feed:
             reason = describe_error(error)
             if self._failure.get(node) != reason:
                 self._failure[node] = reason
-                # Event copies.no_keeper: A relay cannot keep copies of this relay's mail.
+                # Event copies.no_keeper: A node cannot keep copies of this node's mail.
                 log.warning("copies.no_keeper", relay=self._cluster.name_of(node), reason=reason)
             return False
         return True
@@ -684,7 +684,7 @@ class Feed:
                 heard_at = self._cluster.standing().heard_at.get(node)
                 now = self._now()
                 if heard_at is None or now >= min(began + OPEN_S, max(began + HELLO_S, heard_at + SURE_S)):
-                    raise ConnectionError("the relay does not answer")
+                    raise ConnectionError("the node does not answer")
         finally:
             task.cancel()
         return task.result()
@@ -709,7 +709,7 @@ class Feed:
         self._awaits_receipt = False
         self._news.set()
         self._failure.pop(node, None)
-        # Event copies.session: Another relay has begun to keep copies of this relay's mail.
+        # Event copies.session: Another node has begun to keep copies of this node's mail.
         log.info("copies.session", keeper=self._cluster.name_of(node))
         # Not a TaskGroup: in Python 3.11 a failed one leaves its parent task marked as cancelled, and the next time-out
         # in that task then raises CancelledError.

@@ -81,12 +81,12 @@ While there are more, each periodic check deletes one.
 
 _QUEUE = re.compile(r"[0-9a-f]{32}")
 _DISK_ERRORS = (sqlite3.Error, OSError, StoreError)
-_COPIES_STAY = "a drain waits until {0} has moved its copies to another relay, or they are taken over"
-_TAKEOVER_STAYS = "a drain waits until another relay has recorded what was taken over from {0}; check their disks"
+_COPIES_STAY = "a drain waits until {0} has moved its copies to another node, or they are taken over"
+_TAKEOVER_STAYS = "a drain waits until another node has recorded what was taken over from {0}; check their disks"
 _WAITS_FOR = {
-    Verdict.AWAIT_MAJORITY: "too few relays confirm that it is dead",
-    Verdict.AWAIT_WITNESSES: "they may be out of date, and the relays that would know do not answer",
-    Verdict.AWAIT_OWNER: "they are out of date: it has worked without a keeper for them, or this relay was restored",
+    Verdict.AWAIT_MAJORITY: "too few nodes confirm that it is dead",
+    Verdict.AWAIT_WITNESSES: "they may be out of date, and the nodes that would know do not answer",
+    Verdict.AWAIT_OWNER: "they are out of date: it has worked without a keeper for them, or this node was restored",
 }
 
 
@@ -289,7 +289,7 @@ class Keeper:
         except SessionOverError as error:
             raise RefusedError(str(error)) from error
         except _DISK_ERRORS as error:
-            # Event copies.not_kept: This relay could not store the copies of another.
+            # Event copies.not_kept: This node could not store the copies of another.
             log.error("copies.not_kept", owner=opening.owner_name, reason=str(error))
             await self._set_aside_if_damaged(opening.queue, error)
             raise RefusedError(f"the copies cannot be stored: {error}") from error
@@ -623,7 +623,7 @@ class Keeper:
         if count:
             text = (
                 f"copies of {count} messages of {kept.state.owner_name} are not delivered: {_WAITS_FOR[verdict]}; start"
-                ' the missing relays, or see `smtpmesh node forget` and queue.copies_takeover = "alone"'
+                ' the missing nodes, or see `smtpmesh node forget` and queue.copies_takeover = "alone"'
             )
             self._problems.show(Cause.TAKEOVER_BLOCKED, kept.state.owner_name, text, key=kept.queue)
             return
@@ -657,7 +657,7 @@ class Keeper:
         state = kept.state
         unrecorded = await shelf.run(partial(kept.read_taken, by_others=False))
         shelf.unrecorded = unrecorded
-        # Event copies.takeover: This relay begins to take over the mail of which it keeps copies.
+        # Event copies.takeover: This node begins to take over the mail of which it keeps copies.
         log.warning("copies.takeover", owner=state.owner_name, held=state.held)
         async with connect_all(self._cluster, self._cluster.standing().heard_at) as others:
             after = ""
@@ -674,7 +674,7 @@ class Keeper:
                     await self._inform_witnesses(shelf)
         await shelf.run(kept.retire)
         shelf.current = False
-        # Event copies.taken_over: This relay has taken over the mail of which it kept copies.
+        # Event copies.taken_over: This node has taken over the mail of which it kept copies.
         log.warning("copies.taken_over", owner=state.owner_name, count=count, took_s=round(_now() - began, 3))
         if count:
             total = await shelf.run(kept.count_taken)

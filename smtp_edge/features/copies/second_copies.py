@@ -190,7 +190,7 @@ class SecondCopies:
     def _hold(self, row: Mapping[str, Any], state: KeptState) -> Mapping[str, Any]:
         """Return a delivery with the holds that it needs: its copy may be old, or its policy may exclude this relay."""
         if refusal := self._observer.refuse_mail(row["class_id"], row.get("policy")):
-            row = add_hold(row, Hold(Holder.POLICY, words=f"taken over by a relay that may not send it ({refusal})"))
+            row = add_hold(row, Hold(Holder.POLICY, words=f"taken over by a node that may not send it ({refusal})"))
         return add_hold(row, FROM_OLD_COPY) if state.held else row
 
     async def wait_copied(self, asking: NodeId) -> None:

@@ -46,7 +46,7 @@ from smtp_edge.features.copies.feed import Feed
 
 log = structlog.get_logger()
 
-NO_COPY = "no other relay has a copy (queue.copies_missing)"
+NO_COPY = "no other node has a copy (queue.copies_missing)"
 
 
 class CopyingWriter(SQLiteWriter):
@@ -66,7 +66,7 @@ class CopyingWriter(SQLiteWriter):
             lineage = begin_lineage(connection)
         except sqlite3.Error as error:  # a relay that starts on a full disk still delivers its mail
             # Event copies.no_lineage: This start could not be recorded for the keeper, for example on a full disk. The
-            #   relay still delivers its mail.
+            #   node still delivers its mail.
             log.warning("copies.no_lineage", reason=str(error))
             lineage = []
         self._has_lineage = bool(lineage)
@@ -136,7 +136,7 @@ class CopiedStore(SQLiteStore):
         peer's mail may already rely on it; when the peer sends it again, it is recognised as a repeat.
         """
         if self.feed.refuses():
-            raise StoreError("no other relay is there to keep a copy (queue.copies_missing)")
+            raise StoreError("no other node is there to keep a copy (queue.copies_missing)")
         self.feed.note_new(new.entry.queue_id)
         revocable = self.feed.defers and not accept_token
         # A claim keeps the dispatcher from sending a message that may yet be refused.
@@ -211,8 +211,8 @@ class CopiedStore(SQLiteStore):
     async def confirm_changes(self) -> None:
         if not await self.feed.confirm() or self.feed.asks:
             raise StoreError(
-                "the order was carried out here, but the relay that has copies of this mail has not confirmed it and"
-                " may still deliver them: see `smtpmesh queue` on the other relays"
+                "the order was carried out here, but the node that has copies of this mail has not confirmed it and"
+                " may still deliver them: see `smtpmesh queue` on the other nodes"
             )
 
     async def copy_again(self, after: str, limit: int) -> str:

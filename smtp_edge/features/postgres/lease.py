@@ -114,7 +114,7 @@ class PostgresLease:
                     self._on_error(str(error))
                     if str(error) != failure:
                         failure = str(error)
-                        # Event queue.lease_failed: This relay could not renew its lease in the database, or check those
+                        # Event queue.lease_failed: This node could not renew its lease in the database, or check those
                         #   of the others.
                         log.error("queue.lease_failed", reason=failure)
                 self._close()
@@ -197,8 +197,8 @@ class PostgresLease:
             (self._name, *counted),
         ).rowcount
         if ended:
-            # Event queue.relay_dead: This relay has declared another dead in the shared database, which then refuses
-            #   that relay's commits.
+            # Event queue.relay_dead: This node has declared another dead in the shared database, which then refuses
+            #   that node's commits.
             log.warning("queue.relay_dead", relay=name)
         return True
 

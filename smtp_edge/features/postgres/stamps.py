@@ -71,7 +71,7 @@ class Stamps:
         since = stored if stored > COUNTED_MAX else 0
         until = max(to_us(self._clock()), self._confirmed)
         # Event queue.database_lost_commits: The database has [lost the commits](postgresql.md#lost-commits) that it had
-        #   confirmed to this relay between `since` and `until`.
+        #   confirmed to this node between `since` and `until`.
         log.error("queue.database_lost_commits", since=from_us(since).isoformat(), until=from_us(until).isoformat())
         if shown := self.read_loss():
             shown_since, _ = shown

@@ -332,7 +332,7 @@ class PostgresStore(DatabaseStore, FileOwner):
                         break
                     count_before = count
         except StoreError as error:
-            # Event queue.takeover_failed: A dead relay's mail in the shared database could not be taken over.
+            # Event queue.takeover_failed: A dead node's mail in the shared database could not be taken over.
             log.error("queue.takeover_failed", relay=relay, reason=str(error))
             self.on_ownership.failed(relay, f"the mail of {relay} cannot be taken over: {error}")
         if refusal is None:
@@ -343,7 +343,7 @@ class PostgresStore(DatabaseStore, FileOwner):
         else:
             self._left_before.add(relay)
         if count:
-            # Event queue.taken_over: This relay has taken over a dead relay's mail in the shared database.
+            # Event queue.taken_over: This node has taken over a dead node's mail in the shared database.
             log.warning("queue.taken_over", relay=relay, messages=count)
             self.on_ownership.taken_over(relay, count, done=True)
         self.on_ownership.shared(relay)
@@ -366,7 +366,7 @@ class PostgresStore(DatabaseStore, FileOwner):
             return not (left.has(claim) or left.has_lost(claim) or self.is_passing(claim.delivery.queue_id))
 
         if left.was_dead:
-            # Event queue.regained: This relay was declared dead, and is back.
+            # Event queue.regained: This node was declared dead, and is back.
             log.warning("queue.regained", messages=left.totals.entries)
             self.on_ownership.regained(left.totals.entries, is_void)
         kept = self.on_ownership.keep(is_void)

@@ -128,9 +128,7 @@ class DatabaseWatch:
 
     def _show_blindness(self) -> None:
         """Show if a former primary would not be recognised. It is only a note if the URL offers no choice of server."""
-        text = (
-            "the queue's database withholds its timeline, so this relay cannot tell a former primary from the new one"
-        )
+        text = "the queue's database withholds its timeline, so this node cannot tell a former primary from the new one"
         self._observer.show(
             Cause.TIMELINE_WITHHELD,
             "the queue's database",
@@ -151,7 +149,7 @@ class DatabaseWatch:
                 " be lost, and mail that was delivered then may be sent again"
             )
             advice = (
-                "# The lines `transaction` of that time in this relay's log name the messages.\n"
+                "# The lines `transaction` of that time in this node's log name the messages.\n"
                 f"# This finding ends after a day, or when you remove {self._stamps.loss_path}"
             )
         self._observer.show(Cause.LOST_COMMITS, "", text, advice)

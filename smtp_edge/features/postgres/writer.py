@@ -199,7 +199,7 @@ class PostgresWriter(GroupCommitWriter):
         connection.execute("COMMIT")
         if self._warnings:
             # Event queue.commit_not_replicated: The database has warned that its standby may lack a commit, so the
-            #   relay waits for that commit again.
+            #   node waits for that commit again.
             log.error("queue.commit_not_replicated", reason=self._warnings[0])
             raise StoreAway(f"the queue's database: {self._warnings[0]}")
 

@@ -334,7 +334,7 @@ class Exchange(pb_grpc.SendersServicer):
             self._note_failure(peer, _explain(error), self.now())
             return False
         if peer.fault == SILENT:
-            # Event sender.peer_answers: A relay that was silent exchanges the senders' counts again.
+            # Event sender.peer_answers: A node that was silent exchanges the senders' counts again.
             log.info("sender.peer_answers", peer=peer.name)
         if peer.node in self._peers:
             self._ledger.others[peer.node] = peer.relay
@@ -406,7 +406,7 @@ class Exchange(pb_grpc.SendersServicer):
     def _note_failure(self, peer: _Peer, fault: str, since: float) -> None:
         """Record that a relay has been silent `since` then, or is too old for this service, and plan the next call."""
         if fault != peer.fault:
-            # Event sender.peer_failed: The senders' counts could not be exchanged with another relay.
+            # Event sender.peer_failed: The senders' counts could not be exchanged with another node.
             log.info("sender.peer_failed", peer=peer.name, reason=fault)
         self._ledger.note_silent(peer.relay, since, self.wall())
         if fault == OLD:

@@ -118,9 +118,7 @@ class HandlerSink(Sink):
         for hook in IGNORED_HOOKS:
             if hasattr(handler, hook):
                 # Event sink.hook_ignored: An aiosmtpd handler has a hook that is never called.
-                log.warning(
-                    "sink.hook_ignored", handler=name, hook=hook, reason="the relay answers this command itself"
-                )
+                log.warning("sink.hook_ignored", handler=name, hook=hook, reason="the node answers this command itself")
 
     def begin_session(self) -> HandlerSink:
         """Return a copy of the started sink that has the state which aiosmtpd keeps for one connection."""

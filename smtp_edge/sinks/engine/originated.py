@@ -89,7 +89,7 @@ async def edit_own(
         except SinkFailure as failure:
             if binding.on_failure == TEMPFAIL and _stops_message(failure, is_report):
                 raise
-            # Event dsn.not_edited: A sink has failed on a bounce or other mail of the relay itself.
+            # Event dsn.not_edited: A sink has failed on a bounce or other mail of the node itself.
             log.warning("dsn.not_edited", reason=str(failure))
         else:
             edited = message.readdress(envelope)

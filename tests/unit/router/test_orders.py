@@ -271,7 +271,7 @@ def test_a_pin_may_not_break_the_policy_of_the_route() -> None:
     )
     engine = origin.build()
     engine.apply(Snapshot("view", (record(1), record(2, [link(host("a"))]))), now=0.0)
-    expected = f"the route's policy keeps default from {peer(2).id}: transit no: it is another relay"
+    expected = f"the route's policy keeps default from {peer(2).id}: transit no: it is another node"
     assert engine.find_pin_fault(CLASS, peer(2), now=0.0) == expected
 
 

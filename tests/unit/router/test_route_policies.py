@@ -109,7 +109,7 @@ def test_a_policy_judges_an_exit_by_what_it_promises(
         (RoutePolicy(require_tags=("eu",)), None),
         (RoutePolicy(require_tags=("us",)), PolicyRefusal("require_tags us", "it lacks us")),
         (RoutePolicy(forbid_tags=("eu",)), PolicyRefusal("forbid_tags eu", "it has eu")),
-        (RoutePolicy(transit=False), PolicyRefusal("transit no", "it is another relay")),
+        (RoutePolicy(transit=False), PolicyRefusal("transit no", "it is another node")),
     ],
 )
 def test_a_policy_judges_a_relay_by_its_tags(policy: RoutePolicy, expected: PolicyRefusal | None) -> None:

@@ -218,7 +218,7 @@ def test_of_equal_paths_the_lowest_id_wins_and_the_other_gets_a_reason() -> None
     engine = with_peers(record(3, [link(host("b"))]), record(2, [link(host("a"))]), hosts=(), via=("a", "b"))
     decision = engine.decide(RouteQuery(CLASS), now=0)
     assert decision.chosen == peer(2)
-    assert candidate(decision, peer(3)).reason == "the path through another relay is shorter, or less mail waits there"
+    assert candidate(decision, peer(3)).reason == "the path through another node is shorter, or less mail waits there"
 
 
 def test_transfers_of_one_message_are_bounded() -> None:

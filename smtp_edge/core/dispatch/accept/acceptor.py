@@ -286,7 +286,7 @@ class QueueAcceptor:
                 self._context.reclassify()
         if stored.duplicate_of:
             self._context.counters.duplicates_dropped += 1
-            # Event transfer.repeated: Another relay has sent a message again, which was recognised and not stored
+            # Event transfer.repeated: Another node has sent a message again, which was recognised and not stored
             #   twice.
             log.info("transfer.repeated", queue_id=stored.duplicate_of, peer=message.client.peer_id)
             reply = self._reply(message, new, "already have it as", stored.duplicate_of)

@@ -126,7 +126,7 @@ class SiteShell:
             return
         site = max(slowed, key=lambda site: len(site.waiting))
         text = (
-            f"mail waits because the MX hosts of {_name(site, len(slowed))} throttle this relay; `limits` in a "
+            f"mail waits because the MX hosts of {_name(site, len(slowed))} throttle this node; `limits` in a "
             f"[[site]] would avoid their refusals, such as {site.limiter.reply}"
         )
         self._problems.show(Cause.THROTTLED, site.name, text, key="sites")
@@ -137,13 +137,13 @@ class SiteShell:
         for site in refusing:
             if site.name in blocked and site.name not in self._blocked and site.refusal is not None:
                 source = self._client.find_source(site.refusal.hop)
-                # Event site.blocked: The MX hosts of a site refuse mail from this relay's address.
+                # Event site.blocked: The MX hosts of a site refuse mail from this node's address.
                 log.warning("site.blocked", site=site.name, address=source, reply=site.refusal.reply)
         for name, hops in self._blocked.items():
             if name in blocked:
                 blocked[name] |= hops
             else:
-                # Event site.unblocked: A site no longer blocks this relay's address.
+                # Event site.unblocked: A site no longer blocks this node's address.
                 log.info("site.unblocked", site=name)
                 self._spawn(self._dispatcher.wake(sorted(hop.id for hop in hops)))
         self._blocked = blocked
@@ -152,7 +152,7 @@ class SiteShell:
             self._problems.clear(Cause.ADDRESS_BLOCKED, "sites")
             return
         address = self._client.find_source(worst.refusal.hop)
-        text = f"the MX hosts of {_name(worst, len(refusing))} refuse mail from this relay's address {address}"
+        text = f"the MX hosts of {_name(worst, len(refusing))} refuse mail from this node's address {address}"
         self._problems.show(Cause.ADDRESS_BLOCKED, worst.name, f"{text.rstrip()}: {worst.refusal.reply}", key="sites")
 
 

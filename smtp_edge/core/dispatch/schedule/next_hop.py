@@ -90,7 +90,7 @@ def choose_free(
         elif target.is_set_aside:  # the router knows that, but a `route` sink need not
             blocked = Blocked(f"{hop_id} is set aside by its canaries")
         elif waiting.early and target.hop.kind is not PEER:
-            blocked = Blocked(f"{hop_id} is no relay, and the next attempt is not due")
+            blocked = Blocked(f"{hop_id} is no node, and the next attempt is not due")
         elif count_free(target):
             return target
     return blocked

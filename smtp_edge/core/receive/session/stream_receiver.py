@@ -83,7 +83,7 @@ class StreamReceiver:
         try:
             frames, size = split_frames(self._unread)
         except FrameFault as fault:
-            # Event mesh.bad_stream: A session was ended because another relay sent mail in a form that cannot be
+            # Event mesh.bad_stream: A session was ended because another node sent mail in a form that cannot be
             #   decoded.
             log.warning("mesh.bad_stream", peer=self._client.peer_id, reason=str(fault))
             raise Goodbye(NO_FRAME) from None

@@ -24,8 +24,8 @@ TARGETS_MAX = 10_000
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|\\.|[^"\\:,()<>]+|.', re.DOTALL)
 """Matches a quoted string, a backslash with the character after it, a run of plain text, or one special character."""
 _UNSUPPORTED = {
-    "|": "a program; this relay does not run programs",
-    "/": "a file; this relay does not append to files",
+    "|": "a program; this node does not run programs",
+    "/": "a file; this node does not append to files",
     ":include:": "a list in a file; write its addresses here",
 }
 

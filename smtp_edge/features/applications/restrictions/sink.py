@@ -45,7 +45,7 @@ class Restrictions(Sink):
         end_of_data: The second list after the final dot (`smtpd_end_of_data_restrictions`).
         classes: Named lists, which other lists and the results of tables can use (`smtpd_restriction_classes`).
         networks: Networks, files and tables for `permit_mynetworks`.
-        domains: Domains, files and tables for which this relay is responsible; `.example.org` means the subdomains.
+        domains: Domains, files and tables for which this node is responsible; `.example.org` means the subdomains.
         sender_logins: Tables of the logins that own each sender (`smtpd_sender_login_maps`).
         fqdn_as_given: `reject_non_fqdn_sender` and `reject_non_fqdn_recipient` also refuse an address that the listener
             has completed, as in Postfix.

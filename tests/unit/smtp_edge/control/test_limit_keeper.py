@@ -234,5 +234,5 @@ def test_a_test_for_more_connections_does_not_raise_the_limit_that_is_shown(tmp_
     limiter.note_waiting(10, node.now)
     assert limiter.connections.most == 4
     assert "was seen to take only 3 connections" in node.health()[0]
-    assert limiter.explain(node.now) == "it was seen to take only 3 connections from this relay"
+    assert limiter.explain(node.now) == "it was seen to take only 3 connections from this node"
     assert node.engine.limits.describe(host("a")) == "learned limits: 3 connections"

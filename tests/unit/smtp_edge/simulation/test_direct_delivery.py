@@ -99,7 +99,7 @@ def test_a_throttle_pauses_the_site_and_moves_no_mail(mesh: Mesh, stage: str) ->
     burst(mesh, 40, 4)
     mesh.run(40)
     assert mesh.connections("big") < 45
-    assert "the MX hosts of big throttle this relay" in problems(mesh)
+    assert "the MX hosts of big throttle this node" in problems(mesh)
     mesh.answer("big")
     assert mesh.run_until(lambda: mesh.delivered == 40, 30)
     assert (mesh.taken("a", "big"), mesh.bounced) == (40, 0)
@@ -147,7 +147,7 @@ def test_a_blocked_relay_gives_its_mail_to_one_other_until_the_block_ends(mesh: 
     assert sorted(mesh.taken(name, "big") for name in "bc") == [0, 40]
     assert mesh.ledger.attempts < 2 * 40 + 5  # the block is not tested with every message
     mesh.run(2)
-    assert f"refuse mail from this relay's address: RCPT: 550 5.7.1 {BLOCK_LIST}" in problems(mesh)
+    assert f"refuse mail from this node's address: RCPT: 550 5.7.1 {BLOCK_LIST}" in problems(mesh)
     mesh.blocklist("big")
     burst(mesh, 10, 4, since=15.0)
     mesh.run(16)
@@ -181,7 +181,7 @@ def test_with_moving_turned_off_blocked_mail_waits(mesh: Mesh, tmp_path: Path) -
     burst(mesh, 40, 2)
     mesh.run(20)
     assert (mesh.queued, mesh.taken("a", "b"), mesh.bounced) == (40, 0, 0)
-    assert "wait because MX hosts refuse this relay's address" in problems(mesh)
+    assert "wait because MX hosts refuse this node's address" in problems(mesh)
     mesh.blocklist("big")
     assert mesh.run_until(lambda: mesh.delivered == 40, 20)
 

@@ -416,7 +416,7 @@ def test_mail_moves_to_another_class(served: Served) -> None:
     [
         (("--to-class", "nowhere"), 1, "no class 'nowhere' here; there are: default, partners, and mx:DOMAIN"),
         (("--to-node", "nobody"), 1, "no node 'nobody'; there are: relay-a, relay-b, relay-c"),
-        (("--to-node", "relay-c"), 1, "relay-c accepts no mail from here now: it takes no mail from other relays"),
+        (("--to-node", "relay-c"), 1, "relay-c accepts no mail from here now: it takes no mail from other nodes"),
         (("--to-node", "relay-a"), 1, "relay-a accepts no mail from here now: it is this node itself"),
         ((), 2, "say where to send it: --to-class or --to-node"),
         (("--to-class", "default", "--to-node", "relay-b"), 2, "say where to send it: --to-class or --to-node"),

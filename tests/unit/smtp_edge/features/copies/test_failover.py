@@ -393,7 +393,7 @@ def test_without_a_majority_the_copies_wait_and_health_says_so(build) -> None:
     site.send()
     site.mesh.destroy("a")
     assert site.deliver() == [0]
-    assert "messages of a are not delivered: too few relays confirm that it is dead" in site.problems("b")
+    assert "messages of a are not delivered: too few nodes confirm that it is dead" in site.problems("b")
 
 
 def test_a_keeper_opens_no_session_with_an_owner_that_it_considers_dead(build, monkeypatch) -> None:
@@ -464,7 +464,7 @@ def test_a_restored_keeper_that_has_only_waited_for_the_owner_causes_no_hold(bui
     site.mesh.run(5)
     site.mesh.kill("a")
     site.start_with(keeper, backup)
-    site.until(lambda: site.relays[keeper].alive and "this relay was restored" in site.problems(keeper))
+    site.until(lambda: site.relays[keeper].alive and "this node was restored" in site.problems(keeper))
     site.mesh.restart("a")
     assert site.deliver() == [1]
 
@@ -689,7 +689,7 @@ def test_a_restored_keeper_does_not_repeat_a_takeover_that_the_witnesses_have_fo
     site.start_with(keeper, backup)
     site.mesh.run(20)
     assert site.deliver() == [1]
-    assert "this relay was restored" in site.problems(keeper)
+    assert "this node was restored" in site.problems(keeper)
 
 
 def test_a_restored_keeper_without_mail_of_its_own_does_not_send_what_the_owner_has_delivered(build) -> None:
@@ -702,7 +702,7 @@ def test_a_restored_keeper_without_mail_of_its_own_does_not_send_what_the_owner_
     site.mesh.destroy("a")
     site.start_with(keeper, backup)
     assert site.deliver() == [1]
-    assert "this relay was restored" in site.problems(keeper)
+    assert "this node was restored" in site.problems(keeper)
 
 
 def test_a_lone_keeper_that_is_restored_with_hold_holds_what_it_takes_over_again(build) -> None:
@@ -790,7 +790,7 @@ def test_a_takeover_waits_for_the_other_worker_which_alone_knows_that_the_copies
         site.mesh.restart(name)
     site.mesh.run(40)
     assert site.deliver() == [1]
-    assert any("the relays that would know do not answer" in site.problems(name) for name in "bcd")
+    assert any("the nodes that would know do not answer" in site.problems(name) for name in "bcd")
 
 
 def test_old_copies_that_nobody_can_vouch_for_are_held(build) -> None:

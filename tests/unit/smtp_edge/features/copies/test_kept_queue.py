@@ -231,11 +231,11 @@ async def test_mail_from_before_is_copied_when_it_is_asked_for(tmp_path: Path, k
 @pytest.mark.parametrize("claim", [True, False])
 async def test_a_message_that_is_refused_for_lack_of_a_copy_is_taken_back(store, keeper, claim) -> None:
     keeper.answer, keeper.defers = False, True
-    with pytest.raises(StoreError, match="no other relay has a copy"):
+    with pytest.raises(StoreError, match="no other node has a copy"):
         await store.put(build_new(), claim=claim)
     assert (store.entries_count, await store.claim(10, AT), await keeper.read()) == (0, [], [])
     keeper.refusing = True
-    with pytest.raises(StoreError, match="no other relay is there"):
+    with pytest.raises(StoreError, match="no other node is there"):
         await store.put(build_new())
 
 
