@@ -558,12 +558,15 @@ class DeliveryClient:
     async def _ask_noop(self, connection: SmtpConnection) -> AttemptResult:
         """Time a NOOP command, or the quickest of several for a peer, and close the connection.
 
-        Small forwarders do not know NOOP, so any reply shows that the server works, except one that ends the session.
+        Small forwarders refuse NOOP or hang up on it. A smart host has just granted a session, so it passes unless it
+        is silent.
         """
+        is_peer = connection.target.hop.kind is PEER
         times_s = []
+        began = time.monotonic()
         try:
             async with asyncio.timeout(self._attempt_timeout_s):
-                for _ in range(PEER_NOOPS if connection.target.hop.kind is PEER else 1):
+                for _ in range(PEER_NOOPS if is_peer else 1):
                     began = time.monotonic()
                     connection.stream.write(b"NOOP\r\n")
                     reply = await connection.stream.read_reply()
@@ -571,10 +574,14 @@ class DeliveryClient:
                     if not reply.positive:
                         break
         except (ConnectionLost, TimeoutError) as error:
-            return AttemptResult(OutcomeKind.DISCONNECTED, reason=f"NOOP: {error}", remote=connection.remote)
+            reason = f"NOOP: {error}"
+            if is_peer or isinstance(error, TimeoutError):
+                return AttemptResult(OutcomeKind.DISCONNECTED, reason=reason, remote=connection.remote)
+            took_s = time.monotonic() - began
+            return AttemptResult(OutcomeKind.ACCEPTED, (), None, reason, took_s, connection.remote, connection.tls)
         finally:
             connection.close()
-        kind = OutcomeKind.HOP_TEMPFAIL if reply.code in CLOSING_CODES else OutcomeKind.ACCEPTED
+        kind = OutcomeKind.HOP_TEMPFAIL if is_peer and reply.code in CLOSING_CODES else OutcomeKind.ACCEPTED
         return AttemptResult(kind, (), reply, str(reply), min(times_s), connection.remote, connection.tls)
 
 

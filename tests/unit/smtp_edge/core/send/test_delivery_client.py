@@ -326,17 +326,11 @@ async def test_probes_open_a_session_and_close_it(client: DeliveryClient) -> Non
 
 
 @pytest.mark.parametrize(
-    ("reply", "kind"),
-    [
-        ("500 5.5.1 unknown command", OutcomeKind.ACCEPTED),
-        ("502 not implemented", OutcomeKind.ACCEPTED),
-        ("451 4.5.0 not now", OutcomeKind.ACCEPTED),
-        ("421 4.3.2 shutting down", OutcomeKind.HOP_TEMPFAIL),
-    ],
+    "reply", ["500 5.5.1 unknown command", "502 not implemented", "451 4.5.0 not now", "421 bye", "drop", "reset"]
 )
-async def test_a_host_that_refuses_noop_passes_the_probe(client: DeliveryClient, reply: str, kind: OutcomeKind) -> None:
+async def test_a_host_that_refuses_noop_passes_the_probe(client: DeliveryClient, reply: str) -> None:
     async with smtp_server(Script(noop=reply)) as server:
-        assert (await client.probe(target(server))).kind is kind
+        assert (await client.probe(target(server))).kind is OutcomeKind.ACCEPTED
 
 
 # -- TLS and AUTH ------------------------------------------------------------------------------------------------------
