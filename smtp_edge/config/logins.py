@@ -66,7 +66,7 @@ class Account:
         for section in sections:
             if section.get("name") == self._name:
                 return _pick(section) != self._written
-        return False
+        return True
 
 
 def _list_sections(raw: Mapping[str, Any], kind: str) -> list[Mapping[str, Any]]:

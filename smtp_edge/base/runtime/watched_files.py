@@ -50,6 +50,8 @@ class Watched(Generic[T]):
         """The result of the last successful `load`."""
         self.fault = ""
         """Why the present content of the files is not in use, or an empty string if it is."""
+        self.retry_s = RETRY_S
+        """The time after which a failed `load` is repeated although no file has changed."""
         self.on_change: Callable[[], None] = lambda: None
         """Called on the event loop after `value` has been replaced by a different one."""
         self.find_warning: Callable[[T], str] = lambda _: ""
@@ -83,7 +85,7 @@ class Watched(Generic[T]):
         """Read changed files once two checks in a row have seen the same `version`, so that a writer can finish."""
         settled = version == self._seen
         self._seen = version
-        is_retry_due = self.fault and time.monotonic() - self._failed_at >= RETRY_S
+        is_retry_due = self.fault and time.monotonic() - self._failed_at >= self.retry_s
         if settled and (version != self._loaded or is_retry_due):
             await self.read()
 

@@ -115,6 +115,8 @@ class CredentialFiles:
         except (OSError, TextFileError):  # it has broken since it was checked; each connection reports that
             return
         self._watched[key] = watched
+        if key[0] is Login:  # it also depends on the configuration, whose edit may be undone at any time
+            watched.retry_s = 0
         watched.on_change = lambda: self.on_change()
 
     def find(self, read: Callable[..., T], *paths: Path | None) -> T:

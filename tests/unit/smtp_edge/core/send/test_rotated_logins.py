@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.load import load_configuration
 from smtp_edge.core.send.credential_files import CredentialFiles, Login
+from smtp_edge.setup.file_watcher import FileWatcher
 
 NODE = """node.name = "a"
 route = [{ via = ["out"] }]
@@ -56,6 +58,7 @@ async def test_a_user_from_a_file_changes_with_its_password(files: CredentialFil
         ("out.test", "other.test", "first"),
         ("[[oauth]]", "cost = 5\n[[oauth]]", "second"),
         ("[[oauth]]", "[[damaged", "first"),
+        (NODE, "", "first"),
     ],
 )
 async def test_a_password_waits_for_the_reload_if_its_account_was_edited(
@@ -66,3 +69,19 @@ async def test_a_password_waits_for_the_reload_if_its_account_was_edited(
     faults = await read_again(files)
     assert files.find_login("out", tmp_path / "password") == Login("ann", password)
     assert bool(faults) == (password == "first")
+
+
+async def test_the_fault_ends_with_the_next_check_after_the_edit_is_undone(
+    files: CredentialFiles, tmp_path: Path
+) -> None:
+    (tmp_path / "node.toml").write_text(NODE.replace('user = "${PROVIDER_USER}"', 'user = "robert"'))
+    (tmp_path / "password").write_text("second")
+    problems = Problems()
+    watcher = FileWatcher(lambda: files.watched_files, problems)
+    await watcher.check()
+    await watcher.check()
+    assert [problem.cause for problem in problems.current()] == ["file-unusable"]
+    (tmp_path / "node.toml").write_text(NODE)
+    await watcher.check()
+    assert problems.current() == []
+    assert files.find_login("out", tmp_path / "password") == Login("ann", "second")
