@@ -1,5 +1,5 @@
 # Rendered from the Helm chart with values.yaml, as docs/kubernetes.md describes.
-# Sources: 8f38c0f3bea20621
+# Sources: d99422d939182041
 ---
 # Source: smtpmesh/templates/network.yaml
 apiVersion: networking.k8s.io/v1

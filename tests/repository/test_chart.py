@@ -184,6 +184,8 @@ def test_a_changed_configuration_restarts_the_pods_but_scaling_and_passwords_do_
         ({"config": {"limits": {"messagesPerMinute": 1}}}, "did you mean messages_per_minute"),
         ({"config": {"routes": [{"via": ["main"]}]}}, "config.routes is unknown; did you mean route"),
         ({"ingress": {"enabled": True}}, "service.type"),
+        ({"terminationGracePeriodSeconds": 30}, "at least 150: .* hand its mail over"),
+        ({"terminationGracePeriodSeconds": 0}, "at least 150"),
         ({"persistence": {"enabled": False}}, "queue.postgresql.url"),
     ],
 )
@@ -216,6 +218,13 @@ def test_a_mistake_in_the_values_is_named(change: dict[str, Any], message: str) 
 )
 def test_the_values_of_other_charts_have_their_usual_effect(change: dict[str, Any], expected: str) -> None:
     assert expected in render(USUAL | change)
+
+
+@needs_helm
+@pytest.mark.parametrize(("kind", "has_default"), [("nodeAffinity", True), ("podAntiAffinity", False)])
+def test_only_another_anti_affinity_replaces_that_of_the_chart(kind: str, has_default: bool) -> None:
+    text = render(USUAL | {"affinity": {kind: {"own": "rule"}}})
+    assert ("own: rule" in text, "topologyKey: kubernetes.io/hostname" in text) == (True, has_default)
 
 
 @needs_helm

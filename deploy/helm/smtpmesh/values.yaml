@@ -139,7 +139,7 @@ podLabels: {}
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []
-affinity: {}                # {} = prefer a machine of its own for each relay
+affinity: {}                # unless you set podAntiAffinity, each pod prefers a machine of its own
 topologySpreadConstraints: []
 # These are passed on too: runtimeClassName, schedulerName, dnsPolicy, dnsConfig, hostAliases, updateStrategy,
 # revisionHistoryLimit, and terminationGracePeriodSeconds, which must be 150 or more.

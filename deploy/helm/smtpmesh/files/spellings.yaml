@@ -38,4 +38,4 @@ refused:
   extraEnvVarsSecret: "write envFrom: [{secretRef: {name: NAME}}]"
   existingSecret: set providers.NAME.existingSecret, logins.existingSecret or tls.existingSecret
   tls.secretName: set tls.existingSecret
-  podAntiAffinityPreset: set affinity; by default the relays prefer different machines
+  podAntiAffinityPreset: set affinity.podAntiAffinity; by default the pods prefer different machines

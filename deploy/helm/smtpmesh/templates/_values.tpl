@@ -37,6 +37,9 @@
     {{- end }}
   {{- end }}
 {{- end }}
+{{- if and (not (kindIs "invalid" $values.terminationGracePeriodSeconds)) (lt (int $values.terminationGracePeriodSeconds) 150) }}
+  {{- fail "terminationGracePeriodSeconds must be at least 150: a pod needs that long to hand its mail over and to await the replies of smart hosts, or mail may be sent twice. An idle pod stops within seconds anyway" }}
+{{- end }}
 {{- if and (eq (toString ($values.persistence).enabled) "false") (not $values.queue.postgresql.url) }}
   {{- fail "persistence.enabled=false would lose waiting mail; for pods without volumes, set queue.postgresql.url" }}
 {{- end }}

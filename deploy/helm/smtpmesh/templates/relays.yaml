@@ -38,10 +38,9 @@ spec:
       {{- else }}
       terminationGracePeriodSeconds: 150
       {{- end }}
-      {{- with .Values.affinity }}
-      affinity: {{ toJson . }}
-      {{- else }}
       affinity:
+        {{- with .Values.affinity }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- if not (hasKey (.Values.affinity | default dict) "podAntiAffinity") }}
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
           - weight: 100
@@ -49,7 +48,7 @@ spec:
               topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: { {{- include "smtpmesh.relays" . -}} }
-      {{- end }}
+        {{- end }}
       {{- with .Values.topologySpreadConstraints }}
       topologySpreadConstraints: {{ toJson . }}
       {{- end }}
