@@ -24,6 +24,7 @@ from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
 from router.waiting import WaitReason
 from smtp_edge.base.smtp.peer_extension import EXIT_REFUSED
 from smtp_edge.core.dispatch.dsn import Reporting, build_dsn, is_report
+from smtp_edge.core.dispatch.dsn.obstacles import reword_for_sender
 from smtp_edge.core.queue.entry import (
     IS_RELAYED,
     Claim,
@@ -303,12 +304,13 @@ def plan_parking(
         return Settlement(*claim.key, claim.token, DeliveryState.FAILED, reply=reason, attempted=False, notes=notes)
     if for_good:
         state = DeliveryState.FAILED
-        reply = Reply(550, reason, for_good)
+        reply = Reply(550, reword_for_sender(reason), for_good)
     elif at >= claim.entry.expires_at:
         state = DeliveryState.EXPIRED
-        reply = _lifetime_over(before.summary or reason)
+        last = replace(before, reply=reword_for_sender(before.reply))
+        reply = _lifetime_over(last.summary or reword_for_sender(reason))
     else:
-        reply = Reply(451, reason, "4.4.1")
+        reply = Reply(451, reword_for_sender(reason), "4.4.1")
         action = RecipientAction.DELAYED
         delayed = _delay_due(claim, reporting, at)
     told = []

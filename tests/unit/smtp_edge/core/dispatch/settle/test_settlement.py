@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
+import re
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from router.decision import Hop, OutcomeKind
-from router.waiting import WaitReason
+from router.waiting import NoHop, Obstacle, WaitReason
 from smtp_edge.base.smtp.peer_extension import parse_transfer
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_parking, plan_settlement
@@ -196,10 +197,10 @@ def test_delay_is_reported_once() -> None:
     assert second.reports == ()
 
 
-def park(what: Claim, *, for_good: str = "", at: datetime = AT) -> Settlement:
+def park(what: Claim, *, for_good: str = "", at: datetime = AT, reason: str = "hold: no path") -> Settlement:
     return plan_parking(
         what,
-        "hold: no path",
+        reason,
         for_good=for_good,
         notes=(),
         next_attempt_at=at + timedelta(seconds=10),
@@ -327,6 +328,19 @@ def test_an_expired_message_is_reported_with_what_kept_it() -> None:
     )
     parked = park(replace(old, delivery=replace(old.delivery, wait=Wait(WaitReason.DEFERRED, "450 4.7.1 greylisted"))))
     assert b"last: 450 4.7.1 greylisted" in (parked.reports[0].entry.data.inline or b"")
+
+
+@pytest.mark.parametrize("obstacle", Obstacle)
+@pytest.mark.parametrize("age", [timedelta(hours=5), timedelta(days=6)], ids=["delay warning", "bounce"])
+def test_the_sender_reads_no_term_of_the_router(obstacle: Obstacle, age: timedelta) -> None:
+    no_hop = NoHop(obstacle, "host:main", "554 hold: on")
+    old = claim(received_at=AT - age)
+    waiting = replace(old, delivery=replace(old.delivery, wait=Wait(no_hop.reason, str(no_hop))))
+    done = park(waiting, reason=str(no_hop))
+    report = (done.reports[0].entry.data.inline or b"").replace(b"\r\n", b" ")
+    words = b" ".join(report.split())
+    assert re.findall(rb"(?<!554 )hold:|host:main|no path|no slot", words) == []
+    assert (b"554 hold: on" in words) == ("{detail}" in obstacle), "a host's reply is quoted as it is"
 
 
 def test_a_bounce_dropped_for_a_null_reverse_path_is_noted_in_the_history() -> None:

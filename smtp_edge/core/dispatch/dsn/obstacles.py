@@ -1,0 +1,56 @@
+"""Tells the sender of a message why it had no next hop.
+
+The router's own terms, such as `hold: no path`, are for operators and programs. A sender knows neither the cluster nor
+the names of its smart hosts, so a bounce or delay warning has these sentences instead.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from router.waiting import Obstacle
+
+_BUSY = "the servers that take this mail are busy"
+_UNREACHABLE = "no server that takes this mail can be reached"
+_NOT_ALLOWED = "no server that can be reached may take this mail ({detail})"
+_THROTTLED = "the recipient's servers take only little mail from this relay"
+SENTENCES: Mapping[Obstacle, str] = {
+    Obstacle.NO_SLOT: _BUSY,
+    Obstacle.NO_CREDIT: _BUSY,
+    Obstacle.OVER_RATE: _BUSY,
+    Obstacle.OVER_QUOTA: "the quota for outgoing mail is used up",
+    Obstacle.NO_PATH: _UNREACHABLE,
+    Obstacle.BACKING_OFF: _UNREACHABLE,
+    Obstacle.EVERY_PATH_BACK: _UNREACHABLE,
+    Obstacle.TOO_MANY_HOPS: _UNREACHABLE,
+    Obstacle.SET_ASIDE: "the server that takes this mail does not deliver it",
+    Obstacle.ROUTE_POLICY: _NOT_ALLOWED,
+    Obstacle.CARRIED_POLICY: _NOT_ALLOWED,
+    Obstacle.SUSPENDED: "the next server refuses mail, and said: {detail}",
+    Obstacle.OBJECTING_EXIT_DOWN: "the next server has objected to this message, and is {detail} now",
+    Obstacle.PIN_NO_SLOT: _BUSY,
+    Obstacle.PIN_BACKING_OFF: _UNREACHABLE,
+    Obstacle.PIN_DOWN: _UNREACHABLE,
+    Obstacle.PIN_LEADS_BACK: _UNREACHABLE,
+    Obstacle.PIN_NOT_DUE: "the next attempt is not due yet",
+    Obstacle.LOOKING_UP: "the recipient's servers are being looked up",
+    Obstacle.SITE_BUSY: _BUSY,
+    Obstacle.SITE_THROTTLED: _THROTTLED,
+    Obstacle.SITE_EXHAUSTED: _THROTTLED,
+    Obstacle.ADDRESS_BLOCKED: "the recipient's servers refuse this relay's address",
+}
+
+
+def reword_for_sender(text: str) -> str:
+    """Return the sentence for the obstacle that a stored reason names. Any other text, such as a reply, is kept."""
+    for obstacle in sorted(SENTENCES, key=len, reverse=True):  # one obstacle begins with the words of another
+        found = re.match(_build_pattern(obstacle), text, re.DOTALL)
+        if found:
+            return SENTENCES[obstacle].format(**found.groupdict())
+    return text
+
+
+def _build_pattern(obstacle: Obstacle) -> str:
+    """Return a regular expression for the text of an obstacle, with a group for its detail."""
+    return re.escape(obstacle).replace(r"\{hop\}", r"\S+").replace(r"\{detail\}", "(?P<detail>.*)")
