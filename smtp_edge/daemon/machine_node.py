@@ -29,6 +29,7 @@ from smtp_edge.setup.enrollment.renewal_check import RenewalCheck
 from smtp_edge.setup.file_watcher import FileWatcher
 from smtp_edge.setup.new_node.system_service import CONFIGURATION
 from smtp_edge.setup.next_start import NextStart
+from smtp_edge.setup.start_obstacles import ObstacleWatch
 
 if TYPE_CHECKING:
     from smtp_edge.features.pickup.pickup import Pickup
@@ -74,6 +75,8 @@ class MachineNode:
         start("files", FileWatcher(node.list_watched, node.problems).run)
         if node.worker.number == 1:  # the workers of a node have the same files
             start("next start", self._next_start.run)
+            obstacles = ObstacleWatch(lambda: node.settings, lambda: node.reloader.next_settings, node.problems)
+            start("obstacles to a start", obstacles.run)
             start("DKIM records", DkimCheck(lambda: node.settings, node.problems).run)
         if self._pickup is not None:
             start("pickup", self._pickup.run)

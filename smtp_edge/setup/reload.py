@@ -109,6 +109,7 @@ class Reloader:
         self._clock = clock
         self._derive = derive
         self.active = ActiveConfiguration(clock())
+        self._last_read: Settings | None = None
         self._one = asyncio.Lock()
         self._ready = asyncio.Event()
         self._contents: Mapping[str, str] = {}
@@ -116,6 +117,11 @@ class Reloader:
         self._waiting: asyncio.Task[ReloadReport] | None = None
         self._tasks: set[asyncio.Task[ReloadReport]] = set()
         self._over = False
+
+    @property
+    def next_settings(self) -> Settings:
+        """The settings that the files had when they were last read without a mistake."""
+        return self._node.settings if self._last_read is None else self._last_read
 
     async def start(self) -> None:
         """Record digests of the configured files and of the sinks' code, so that a reload notices changes."""
@@ -172,6 +178,7 @@ class Reloader:
             return ReloadReport(
                 mistakes=tuple(tidy_error_text(problem.describe(error.path)) for problem in error.problems)
             )
+        self._last_read = wanted
         difference = compare(before, wanted)
         known = self._contents
         changed = [f"{name} {CONTENT}" for name, digest in contents.items() if known.get(name, digest) != digest]

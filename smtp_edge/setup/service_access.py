@@ -12,6 +12,7 @@ from pathlib import Path
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.problem import Problem
 from smtp_edge.setup.new_node.system_service import ACCOUNT, CONFIGURATION, ROOT, SYSTEMD
+from smtp_edge.setup.start_obstacles import list_written_paths
 
 HIDDEN_BY = {"ProtectHome": ("/home", "/root", "/run/user"), "PrivateTmp": ("/tmp", "/var/tmp")}
 """The folders that systemd hides from a service, by the setting of the unit that does so (systemd.exec(5))."""
@@ -39,11 +40,13 @@ def find_unreadable(settings: Settings) -> Iterator[Problem]:
 
 
 def _find_unwritable(data_dir: Path, user: pwd.struct_passwd) -> Iterator[Problem]:
-    """Yield a problem for the data folder and for the queue's folder if they exist, and the user cannot change them."""
-    for folder in (data_dir, data_dir / "queue"):
-        if folder.is_dir() and not (_is_allowed(user, "-w", folder) and _is_allowed(user, "-x", folder)):
-            advice = f"make that user the owner of {folder} and of all in it, and let it write there"
-            yield Problem("node.data_dir", f"the node's user {user.pw_name} cannot write to {folder}: {advice}")
+    """Yield a problem for the first folder or file of an existing data folder that the user cannot change."""
+    for path in list_written_paths(data_dir) if data_dir.is_dir() else ():
+        may_enter = path.is_file() or _is_allowed(user, "-x", path)
+        if not (may_enter and _is_allowed(user, "-w", path)):
+            advice = f"make that user the owner of {data_dir} and of all in it, and let it write there"
+            yield Problem("node.data_dir", f"the node's user {user.pw_name} cannot write to {path}: {advice}")
+            return
 
 
 def _is_allowed(user: pwd.struct_passwd, test: str, path: Path) -> bool:

@@ -104,6 +104,14 @@ async def test_a_trial_notes_the_mistakes_on_disk_until_they_are_gone(scene: Sce
     assert scene.reloader.active.start_mistakes == ()
 
 
+async def test_a_trial_keeps_the_settings_with_which_the_node_would_start(scene: Scene) -> None:
+    await scene.reloader.start()
+    assert scene.reloader.next_settings is scene.node.settings
+    scene.append('\n[metrics]\nlisten = "127.0.0.1:9427"\n')
+    await scene.reloader.try_files()
+    assert (scene.reloader.next_settings.metrics.listen, scene.node.settings.metrics.listen) == ("127.0.0.1:9427", "")
+
+
 async def test_every_mistake_is_a_sentence_and_the_old_configuration_stays(
     scene: Scene, lines: list[dict[str, object]]
 ) -> None:
