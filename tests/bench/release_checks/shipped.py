@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import http.client
 import json
 import os
 import shutil
@@ -25,8 +26,10 @@ import subprocess
 import sys
 import tempfile
 import time
+from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from playwright.sync_api import expect, sync_playwright
 
@@ -37,6 +40,7 @@ from tests.bench.lab.kubernetes import WAIT_S, TrialError, run, wait_for
 from tests.bench.release_checks.upgrade import APT, VENV, WAYS, Machine, make_machine
 from tests.e2e.releases import RELEASES
 
+CONSOLE = "http://127.0.0.1:8025/"
 SMART_HOST = "127.0.0.1:2600"
 PODMAN = ("podman", "runc", "iptables")
 PROGRAMS = {
@@ -75,10 +79,10 @@ def submit(port: int, count: int = 1, client: str = "127.0.0.1") -> None:
             session.sendmail("ann@example.org", ["bob@example.net"], "Subject: trial\r\n\r\nHello.\r\n")
 
 
-def is_listening(port: int) -> bool:
+def is_listening(port: int, address: str = "127.0.0.1") -> bool:
     """Return True if a port of loopback takes connections."""
     with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
+        return probe.connect_ex((address, port)) == 0
 
 
 def receive(count: int) -> None:
@@ -198,6 +202,7 @@ def try_debian(build: Build) -> None:
         check("systemd finds no mistake", not server.run("systemd-analyze verify /lib/systemd/system/smtpmesh* 2>&1"))
         server.create_node()
         try_units(server)
+        try_console(server)
         try_removal(server, packages)
         try_sendmail(server, packages)
     with boot(build) as server:
@@ -233,11 +238,29 @@ def try_units(server: Server) -> None:
         " && sed -i '/^data_dir/d; /^\\[node\\]/a data_dir = \"/var/lib/smtpmesh/second\"' second/node.toml"
         " && chown -R smtpmesh second && systemctl enable --now smtpmesh@second"
     )
+    wait_for("the authority of the second node", lambda: is_listening(7900, "127.0.0.2"))
+
+
+def try_console(server: Server) -> None:
+    """Start the console's unit as the manual says, and read the queue with a login and without one."""
+    section = f'[console]\\nurl = "{CONSOLE}"\\nusers_file = "console-users"\\n'
+    server.run(f"printf '{section}' >> /etc/smtpmesh/node.toml && echo secret | smtpmesh user add --console ann")
+    server.run("systemctl enable --now smtpmesh-console")
+    wait_for("the console", lambda: is_listening(8025))
+    wait_for("the console to show waiting mail", lambda: b'"queue_id"' in read_console("queue", "ann:secret"))
+    check("the console shows mail only after a login", b'"queue_id"' not in read_console("queue", "ann:wrong"))
+
+
+def read_console(path: str, login: str) -> bytes:
+    """Return the body of the console's response, whatever its status."""
+    with contextlib.closing(http.client.HTTPConnection(urlsplit(CONSOLE).netloc, timeout=WAIT_S)) as connection:
+        connection.request("GET", f"/{path}", headers={"Authorization": f"Basic {b64encode(login.encode()).decode()}"})
+        return connection.getresponse().read()
 
 
 def try_removal(server: Server, packages: Path) -> None:
     """Remove and purge the package, and install it again after each."""
-    units = "smtpmesh smtpmesh-authority smtpmesh@second"
+    units = "smtpmesh smtpmesh-authority smtpmesh-console smtpmesh@second smtpmesh-authority@second"
     server.run("apt-get remove -y -qq smtpmesh")
     check("nothing runs after a removal", set(server.show("ActiveState", units).split()) == {"inactive"})
     server.install(packages)
