@@ -27,6 +27,9 @@ POSITION_PRECEDING = 2
 """The bit with which the DOM says that an element comes before another."""
 MARKUP = "<img src=x onerror=alert(1)><u>bold</u>"
 VIEWS = ("overview", "search", "queue", "queue?by=sender", "senders", "charts", "day", "routes", "limits", "nodes")
+SET_ASIDE = """const parse = JSON.parse;
+JSON.parse = text => parse(text, (key, value) => (key === "is_set_aside" ? true : value));"""
+"""A script that marks every provider as set aside, for which real canaries would need a minute."""
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="needs Debian's chromium")
 
@@ -300,6 +303,18 @@ def test_an_outage_shows_its_cause_first_and_draws_the_failed_links(folder: Path
         demo.kill("relay B")
         expect(show(tab, "overview").get_by_role("status")).to_contain_text("relay-b is missing: no answer from")
         expect(tab.get_by_role("heading", name="Node unreachable")).to_have_text(["Node unreachable: relay-b"])
+
+
+def test_a_host_that_is_set_aside_has_a_button_that_brings_it_back(page: Page) -> None:
+    orders = []
+    with open_tab(page) as tab:
+        tab.on("request", lambda request: orders.append(request.url) if "UndrainHost" in request.url else None)
+        tab.add_init_script(SET_ASIDE)
+        tab.goto(page.url)
+        press(tab, show(tab, "nodes").get_by_role("button", name="Use again").first)
+        expect(tab.get_by_role("dialog")).to_contain_text("Its canaries have not arrived.")
+        confirm(tab, "Use again", "is in use again")
+    assert len(orders) == 1
 
 
 def test_every_view_and_a_drain_name_a_dead_node(cluster: JoinedCluster, page: Page) -> None:

@@ -265,6 +265,7 @@ def _build_exit(name: str, links: Sequence[Json], sample: Sample) -> Json:
         "relays": relays,
         "in_use": any(not link["fault"] for link in links),
         "draining_for": _list_affected(links, "draining"),
+        "is_set_aside": bool(_list_affected(links, FAULTS["set-aside"])),
         "mps": round(sum(mps for link in links for mps in link["flows"].values()), 1),
         "latency_s": round(max((link.latency_s for link in measured if link.state != "down"), default=0.0), 3),
         "classes": sorted({class_id for link in measured for class_id in link.classes}),

@@ -105,8 +105,8 @@ export function changeSender(order, sender) {
   });
 }
 
-/** Drain a relay or a smart host after a forecast, or end its drain. `kind` is "relay" or "host". */
-export function changeDrain(kind, name, isDraining) {
+/** Drain a relay or a smart host after a forecast, or bring it back into use. `kind` is "relay" or "host". */
+export function changeDrain(kind, { name, is_set_aside: isSetAside }, isDraining) {
   const act = async () => {
     const { answers, missing } = kind === "relay"
       ? await call(isDraining ? "UndrainNode" : "DrainNode", {}, name)
@@ -123,7 +123,11 @@ export function changeDrain(kind, name, isDraining) {
       ],
     };
   };
-  if (isDraining) return ask("", () => ({ question: `Use ${name} again?`, verb: "Use again", act }));
+  if (isDraining) {
+    const content = isSetAside &&
+      notice("warn", "Its canaries have not arrived. If it still delivers nothing, the mail that it gets is lost.");
+    return ask("", () => ({ question: `Use ${name} again?`, content, verb: "Use again", act }));
+  }
   const effect = kind === "relay"
     ? "It refuses new mail with 421, and hands its waiting mail to other nodes."
     : "Each node that gets the order sends it no new mail. Transactions under way are completed.";

@@ -10,12 +10,12 @@ export function show({ cluster }) {
   const state = item => [badge(item.status.text, item.status.tone), detail(item.status.detail)];
   const order = (kind, item, isDraining) => {
     const verb = isDraining ? "Use again" : "Drain";
-    return button(verb, () => changeDrain(kind, item.name, isDraining), { "aria-label": `${verb}: ${item.name}` });
+    return button(verb, () => changeDrain(kind, item, isDraining), { "aria-label": `${verb}: ${item.name}` });
   };
   // A smart host that only some relays have drained can go either way.
   const hostOrders = host => [
     host.draining_for.length < host.relays.length && order("host", host, false), " ",
-    host.draining_for.length > 0 && order("host", host, true),
+    (host.draining_for.length > 0 || host.is_set_aside) && order("host", host, true),
   ];
   return [
     card("Nodes", "", table(cluster.relays, relay => relay.node_id, [

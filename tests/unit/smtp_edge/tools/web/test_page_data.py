@@ -135,6 +135,12 @@ def test_a_host_that_answers_but_refuses_mail_is_not_shown_as_good() -> None:
     assert page["totals"]["hosts_in_use"] == 0
 
 
+def test_a_host_that_is_set_aside_is_marked_for_the_button_that_brings_it_back() -> None:
+    both = sample(link("mx1", "a"), link("mx1", "b"))
+    both.relays["mx1"].routes.hosts.add(hop="host:a", state="set-aside")
+    assert [host["is_set_aside"] for host in build_page(both, {})["exits"]] == [True, False]
+
+
 def test_the_use_of_a_quota_is_not_added_up_since_each_relay_reports_the_whole_cluster() -> None:
     def routes(used: int, part: int) -> pb.GetRoutesResponse:
         quota = pb.ExitLimit(hop="host:a", label="a", limit="500/day", count=500, used=used)
