@@ -98,6 +98,7 @@ class Candidates:
             rank_there=_compute_rank_there(case, link),
             availability=link.availability.at(now),
             reliability=link.reliability.value,
+            samples=link.reliability.samples,
             capacity_mps=link.capacity_mps(now),
             capacity_proven=link.capacity.proven(now),
             latency_s=link.latency.typical,

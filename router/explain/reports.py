@@ -90,6 +90,8 @@ class Candidate:
     """The number of an exit's tier, or of the cheapest tier to which a peer leads, from 1; 0 if there is none."""
     share_min: float = 0.0
     """The part of the class's mail, from 0 to 1, that the operator has promised to a smart host."""
+    samples: int = 0
+    """The number of recent attempts on which `availability` and `reliability` are based."""
 
 
 class TierState(enum.StrEnum):

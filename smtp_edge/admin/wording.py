@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -50,6 +50,8 @@ _REPLY = re.compile(r"(?:^|(?<=: ))[245]\d\d[ -].*", re.DOTALL)
 """Matches a remote server's reply, which runs to the end of a reason."""
 ESTIMATE_MIN_MPS = 1.0
 """A lower rate gives no estimate: it is an average over 1.5 seconds, in which a single message makes it 0.67."""
+SAMPLES_MEASURED = 10
+"""With fewer attempts than this, the figures of a link are shown as assumed."""
 BACKLOG_MIN_S = 10.0
 """If new mail need not wait, a backlog is mentioned only when the cluster needs at least this long for it."""
 
@@ -102,6 +104,11 @@ def reword_found(message: pb.FoundMessage) -> None:
     for event in message.timeline:
         event.reply = reword_routing(event.reply)
         event.event = name_event(event)
+
+
+def is_measured(link: pb.NextHop | pb.Link) -> bool:
+    """Return False while a link's availability and reliability are mostly the values that it has started with."""
+    return link.samples >= SAMPLES_MEASURED
 
 
 def find_share(hop: pb.NextHop) -> float:
@@ -166,6 +173,13 @@ def round_duration(seconds: float) -> str:
         if (units := seconds / unit_s) >= 0.75:
             return "about " + count_of(min((1, 2, 3, 5, 10, 15, 20, 30), key=lambda step: abs(step - units)), unit)
     return "less than a minute"
+
+
+def describe_routers(names: Sequence[str]) -> str:
+    """Say that sinks may choose another next hop than the one that is shown. Without sinks, the text is empty."""
+    if not names:
+        return ""
+    return f"sink {' or '.join(names)} is asked first, and may choose another next hop than these"
 
 
 def describe_need(need: pb.HopNeed, delivery: pb.QueuedDelivery) -> str:

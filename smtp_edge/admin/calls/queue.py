@@ -26,7 +26,7 @@ from smtp_edge.admin.responses.explain_delivery import DeliveryContext, explain_
 from smtp_edge.admin.responses.what_if import NameLookup
 from smtp_edge.admin.wording import reword_hold
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.config.own_classes import EXPANSION, REFUSED
+from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION, REFUSED
 from smtp_edge.control.moves import keeps_route
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.dispatch.blocked import NOT_SURE
@@ -37,6 +37,7 @@ from smtp_edge.core.queue.entry import Claim, DeliveryState, MessageHistory, Que
 from smtp_edge.core.queue.query import build_rough_query
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.node.node import Node
+from smtp_edge.sinks.api import Client
 from smtp_edge.sinks.engine.mesh_router import build_query
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.message import read
@@ -232,13 +233,17 @@ async def _read_history(node: Node, name: str) -> MessageHistory:
 def _read_context(node: Node, history: MessageHistory, delivery: QueuedDelivery, at: datetime) -> DeliveryContext:
     """Collect the facts of the running node that explain a delivery, such as the router's present decision."""
     decision = None
+    routers: tuple[str, ...] = ()
     waits = delivery.state is not DeliveryState.HELD and not delivery.state.final
     if waits and delivery.class_id not in (EXPANSION, REFUSED):  # these go to no hop
-        query = build_query(node.dispatcher.request_of(Claim(history.entry, delivery, 0)))
-        decision = node.engine.decide(replace(query, peers_only=False), node.context.now())
+        request = node.dispatcher.request_of(Claim(history.entry, delivery, 0))
+        decision = node.engine.decide(replace(build_query(request), peers_only=False), node.context.now())
+        if delivery.class_id != EVENTS_CLASS:
+            facts = MessageFacts(Client("", user=request.user), request.sender, request.recipients, request.size_bytes)
+            routers = node.dispatcher.routers_of(facts)
     position = _find_position(node, delivery)
     expanders = _find_expanders(node, history, delivery) if delivery.class_id == EXPANSION else ()
-    return DeliveryContext(at, position, decision, node.dispatcher.count_of(delivery.class_id), expanders)
+    return DeliveryContext(at, position, decision, node.dispatcher.count_of(delivery.class_id), expanders, routers)
 
 
 def _find_expanders(node: Node, history: MessageHistory, delivery: QueuedDelivery) -> tuple[str, ...]:

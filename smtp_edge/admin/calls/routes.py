@@ -23,6 +23,7 @@ from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.route_selectors import RouteSelectors
 from smtp_edge.envelope import Recipient
 from smtp_edge.node.node import Node
+from smtp_edge.sinks.api import Client
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -98,6 +99,8 @@ async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
     answer = convert.convert_explanation(request.address, rule.name, wanted.exits, explanation)
     answer.route.backlog = node.store.backlog_counts().get(wanted.class_id, 0)
     answer.expanded_by.extend(expanders)
+    facts = MessageFacts(Client("", user=request.user), request.sender, (recipient,), request.size_bytes)
+    answer.routed_by.extend(node.dispatcher.routers_of(facts))
     return answer
 
 

@@ -61,6 +61,8 @@ class DeliveryContext:
     """How many deliveries of this delivery's destination class the dispatcher has in memory."""
     expanders: tuple[str, ...] = ()
     """The names of the sinks (plug-ins) that would expand the delivery's mailing list or alias into recipients."""
+    routers: tuple[str, ...] = ()
+    """The names of the sinks that may choose the next hop in place of the router."""
 
     @property
     def expander(self) -> str:
@@ -91,6 +93,7 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
         row = RouteRow(delivery.class_id, (), context.decision, 1)  # at least this delivery waits
         reason.site = context.decision.site
         reason.route.CopyFrom(convert.convert_row(row))
+        reason.routed_by.extend(context.routers)
         reason.needs.extend(describe_need(candidate) for candidate in context.decision.candidates)
         is_in_backlog = delivery.state is DeliveryState.QUEUED or (
             context.position and context.position.stage == "waiting"

@@ -12,6 +12,18 @@ def duration(seconds: float) -> str:
     return f"{seconds / 3600:.1f} h" if seconds < 172_800 else f"{seconds / 86_400:.1f} d"
 
 
+def latency(latency_s: float | None) -> str:
+    """Format a latency as `52 ms` or `12.5 s`, or as `-` if it is not known."""
+    if latency_s is None:
+        return "-"
+    return f"{latency_s * 1000:.0f} ms" if latency_s < 10 else f"{latency_s:.1f} s"
+
+
+def percent(share: float) -> str:
+    """Format a part of 1 as a percentage."""
+    return f"{share:.1%}" if share < 0.9995 else "100%"
+
+
 def count_of(number: int, noun: str, plural: str = "") -> str:
     """Format a number with the singular or plural of a noun: `1 link`, `2 links`."""
     return f"{number} {noun}" if number == 1 else f"{number} {plural or noun + 's'}"

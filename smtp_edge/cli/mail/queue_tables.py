@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from smtp_edge.admin import messages as pb
-from smtp_edge.admin.wording import describe_need, name_event, name_hop, omit_events, reword_routing
+from smtp_edge.admin.wording import describe_need, describe_routers, name_event, name_hop, omit_events, reword_routing
 from smtp_edge.base.monitoring.amounts import count_deliveries
 from smtp_edge.cli.shared.tables import count_of, duration, pairs, shorten, size, table, wrap
 
@@ -256,7 +256,9 @@ def _show_reason(item: pb.DeliveryReason) -> str:
         rows.append(("site", item.site))
     if not item.HasField("route"):
         return pairs(rows)
-    if delivery.state == "deferred" and not delivery.blocked:
+    if item.routed_by:
+        rows.append(("routing", describe_routers(item.routed_by)))
+    elif delivery.state == "deferred" and not delivery.blocked:
         chosen = "".join(f"it would go to {hop.label}: " for hop in item.route.next_hops if hop.verdict == "chosen")
         rows.append(("if due now", chosen + reword_routing(item.route.rule)))
     needs = [(need.label or name_hop(need.hop), reword_routing(describe_need(need, delivery))) for need in item.needs]

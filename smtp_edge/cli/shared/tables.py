@@ -9,6 +9,8 @@ from itertools import chain, repeat
 
 from smtp_edge.base.monitoring.amounts import count_of as count_of
 from smtp_edge.base.monitoring.amounts import duration as duration
+from smtp_edge.base.monitoring.amounts import latency as latency
+from smtp_edge.base.monitoring.amounts import percent as percent
 
 WIDTH = 120
 """The most columns that a line of output takes."""
@@ -72,16 +74,6 @@ def _fill(start: str, text: str, indent: str) -> str:
 def pairs(rows: Sequence[tuple[str, str]], width: int = PAIR_WIDTH) -> str:
     """Format names and values in two columns, of which the first is `width` wide. Long values are wrapped."""
     return "\n".join(_fill(name.ljust(width), printable(value), " " * width) for name, value in rows)
-
-
-def percent(share: float) -> str:
-    return f"{share:.1%}" if share < 0.9995 else "100%"
-
-
-def latency(latency_s: float | None) -> str:
-    if latency_s is None:
-        return "-"
-    return f"{latency_s * 1000:.0f} ms" if latency_s < 10 else f"{latency_s:.1f} s"
 
 
 def size(size_bytes: int) -> str:

@@ -8,11 +8,13 @@ from functools import partial
 import click
 
 from smtp_edge.admin import messages as pb
+from smtp_edge.admin.hop_table import ASSUMED, format_cells, list_legend, mark
 from smtp_edge.admin.wording import (
     describe_backlog,
     describe_overflow,
+    describe_routers,
     describe_tiers,
-    find_share,
+    is_measured,
     name_hop,
     reword_routing,
 )
@@ -20,29 +22,8 @@ from smtp_edge.cli.shared.all_nodes import CALL_ONE, Caller
 from smtp_edge.cli.shared.tables import duration, latency, percent, table, wrap
 from smtp_edge.cli.watch.what_if import Rate, Slow, show_what_if
 
-ASSUMED = "? assumed, not measured yet"
-VERDICTS = {
-    "outranked": "could take the next message, but another hop is cheaper, nearer to an exit or next in turn",
-    "no-gain": "mail would not leave the cluster sooner through this node",
-    "no-slot": "has no free connection, or has reached a rate or quota",
-    "no-room": "has as much mail as it can finish soon",
-    "edge-down": "is down, or refuses sessions",
-    "refusing": "refuses mail of this class",
-    "in-trace": "had this message before",
-    "backing-off": "failed for this message a moment ago",
-    "policy": "is left out by the route",
-    "no-path": "reaches no exit of this class",
-    "no-transit": "accepts no mail from other nodes",
-    "draining": "is drained by an operator",
-    "standby": "gets this node's mail through other nodes, which share its limits",
-    "pinned-elsewhere": "an operator has pinned this class to another hop",
-    "not-due": "is an exit, and the next attempt is not due yet",
-}
-"""What the verdicts about next hops mean. Scripts read the words, so a legend explains them below the table."""
 DOMAINS_SHOWN = 10
 """The most domains that `routes` shows without --all or --json."""
-SAMPLES_MEASURED = 10
-"""With fewer attempts than this, the figures of a link are mostly the values that a new link starts with."""
 
 
 @click.command()
@@ -61,7 +42,7 @@ def routes(class_id: str, graph_format: str | None, wide: bool, everything: bool
 
     A class is all mail that can use the same exits. It is either a [[route]] of the configuration, or one domain
     (mx:DOMAIN) whose mail is delivered directly to its MX hosts. Routes come first, and then the domains that have the
-    most waiting mail or have failed.
+    most waiting mail or have failed. `smtpmesh docs routing#the-routing-table` explains the columns and verdicts.
     """
     if graph_format is None:
         domains_max = 0 if everything or caller.as_json else DOMAINS_SHOWN
@@ -172,7 +153,7 @@ def show_routes(answer: pb.GetRoutesResponse, *, wide: bool = False) -> str:
         parts.append(f"\nother domains: {rest}; `smtpmesh routes --all` shows them")
     if not answer.routes:
         parts.append("\nno class yet: a domain that is delivered directly appears while it has mail")
-    parts += _footnote([hop for route in answer.routes for hop in route.next_hops])
+    parts += _footnote([hop for route in answer.routes for hop in route.next_hops], wide=wide)
     return "\n".join(parts)
 
 
@@ -200,6 +181,7 @@ def show_explanation(answer: pb.ExplainResponse) -> str:
         *first,
         f"{answer.address} belongs to class {answer.class_id} (route {answer.matched_rule})",
         *([f"its MX hosts belong to the site {answer.site}"] if answer.site else []),
+        *filter(None, [describe_routers(answer.routed_by)]),
         f"next hop: {where}, because {reword_routing(answer.route.rule)}{_pinned(answer.route)}",
         *_describe_route(answer.route),
         "",
@@ -226,9 +208,9 @@ def show_links(answer: pb.ListLinksResponse) -> str:
             link.hop_label,
             link.hop.partition(":")[0],
             link.state,
-            percent(link.availability) + _mark(link.samples >= SAMPLES_MEASURED),
-            percent(link.reliability) + _mark(link.samples >= SAMPLES_MEASURED),
-            f"{link.capacity_mps:.1f}/s{_mark(link.samples >= SAMPLES_MEASURED)}",
+            percent(link.availability) + mark(is_measured(link)),
+            percent(link.reliability) + mark(is_measured(link)),
+            f"{link.capacity_mps:.1f}/s{mark(is_measured(link))}",
             latency(link.latency_s if link.latency_s else None),
             link.samples,
             ", ".join(link.classes) or "-",
@@ -236,7 +218,7 @@ def show_links(answer: pb.ListLinksResponse) -> str:
         for link in answer.links
     ]
     head = ("from", "to", "kind", "state", "available", "reliable", "capacity", "latency", "samples", "classes")
-    assumed = [ASSUMED] if any(link.samples < SAMPLES_MEASURED for link in answer.links) else []
+    assumed = [ASSUMED] if not all(map(is_measured, answer.links)) else []
     remarks = [_describe_link(link) for link in answer.links]
     return "\n".join([table(head, rows, remarks=remarks), "", *assumed, f"database {answer.database_root}"])
 
@@ -247,50 +229,16 @@ def _describe_link(link: pb.Link) -> str:
     return "; ".join(f"{name} {value}" for name, value in facts if value)
 
 
-def _mark(measured: bool) -> str:
-    """Return the sign that follows a figure if it is only assumed."""
-    return "" if measured else "?"
-
-
 def _hop_table(route: pb.RouteEntry, *, wide: bool = False) -> str:
     """Format the table of a class's next hops. It has a column for tiers only if the class has several."""
     tier = ("tier",) if len(route.tiers) > 1 else ()
-    rows = [
-        (
-            hop.label,
-            hop.hop.partition(":")[0],
-            *((hop.tier or "-",) if tier else ()),
-            hop.verdict,
-            hop.state,
-            percent(find_share(hop)) if find_share(hop) else "-",
-            f"{hop.capacity_mps:.1f}/s{_mark(hop.capacity_proven)}",
-            latency(hop.latency_s if hop.HasField("latency_s") else None),
-            f"{hop.inflight}/{hop.window}",
-            *(_list_terms(hop) if wide else ()),
-            reword_routing(hop.reason),
-        )
-        for hop in route.next_hops
-    ]
     more = ("available", "reliable", "backlog", "room") if wide else ()
     head = ("next hop", "kind", *tier, "verdict", "state", "share", "capacity", "latency", "in use", *more, "reason")
+    rows = [[cells[heading] for heading in head] for cells in map(format_cells, route.next_hops)]
     return table(head, rows, fit=not wide)
 
 
-def _list_terms(hop: pb.NextHop) -> tuple[str, ...]:
-    """Return the cells that `routes --wide` adds for a next hop."""
-    used = hop.HasField("latency_s")  # the latency is known once the hop has accepted a message
-    return (
-        percent(hop.availability) + _mark(used),
-        percent(hop.reliability) + _mark(used),
-        "-" if hop.backlog_source == "exit" else str(hop.backlog_there),
-        f"{hop.gain:.0f}",
-    )
-
-
-def _footnote(hops: Sequence[pb.NextHop]) -> list[str]:
+def _footnote(hops: Sequence[pb.NextHop], *, wide: bool = False) -> list[str]:
     """Return the lines that explain the verdicts and marks in the rows of these hops."""
-    shown = {hop.verdict for hop in hops}
-    lines = [f"{verdict}: {meaning}" for verdict, meaning in VERDICTS.items() if verdict in shown]
-    if any(not hop.capacity_proven for hop in hops):
-        lines.append(ASSUMED)
+    lines = list_legend(hops, has_ratios=wide)
     return ["", *lines] if lines else []

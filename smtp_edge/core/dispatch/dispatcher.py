@@ -269,6 +269,10 @@ class Dispatcher:
         """Return the names of the sinks that may replace the recipients of a message with these facts."""
         return self._context.configuration.sinks.names_of("expand", facts)
 
+    def routers_of(self, facts: MessageFacts) -> tuple[str, ...]:
+        """Return the names of the sinks that may choose the next hop of a message with these facts."""
+        return self._context.configuration.sinks.name_routers(facts)
+
     def standing(self, queue_id: str, copy: int) -> QueuePosition | None:
         """Return where a delivery is and why it waits, or None if it is not in memory."""
         waiting = self._active.find((queue_id, copy))

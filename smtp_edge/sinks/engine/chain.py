@@ -12,6 +12,7 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import Any, TypeVar
 
 import structlog
@@ -408,6 +409,11 @@ class SinkChain:
     def names_of(self, event: str, facts: MessageFacts) -> tuple[str, ...]:
         """Return the names of the bindings that would be asked about an event, in order."""
         return tuple(binding.name for binding, _ in self.matching(event, lambda: facts))
+
+    def name_routers(self, facts: MessageFacts) -> tuple[str, ...]:
+        """Return the names of the `route` sinks that are asked about a message before the built-in router is."""
+        asked = (binding for binding in self._by_event["route"] if binding.rule.select(facts) is not None)
+        return tuple(binding.name for binding in takewhile(lambda it: not isinstance(it.sink, MeshRouter), asked))
 
     def claimed(self, event: str, facts: MessageFacts) -> frozenset[Recipient]:
         """Return the recipients that the rule of at least one sink of `event` selects."""

@@ -118,14 +118,14 @@ class Story:
         """Start the cluster, play the whole scene, and return the ledger. Raises ClusterError."""
         say = self._screen.say
         rates = "/".join(f"{host.plan.rate_mps:.0f}" for host in self._cluster.hosts.values())
-        say(f"3 relays, 3 smart hosts of {rates} msg/s, all on 127.0.0.1; queues and logs in {self._cluster.directory}")
+        say(f"3 nodes, 3 smart hosts of {rates} msg/s, all on 127.0.0.1; queues and logs in {self._cluster.directory}")
         say("Ctrl-C stops everything. Starting six processes ...")
         started = time.monotonic()
         self._cluster.start()
         self._calls = AdminCalls({name: relay.admin for name, relay in self._cluster.relays.items()})
         try:
             self._calls.await_members()
-            say(f"ready after {time.monotonic() - started:.1f} s: every relay sees {len(self._cluster.relays)} members")
+            say(f"ready after {time.monotonic() - started:.1f} s: every node sees {len(self._cluster.relays)} members")
             say(f"watch it in your browser: {self._cluster.open_page()}")
             self._say_routes("relay A")
             targets = self._cluster.submission_targets()
@@ -137,7 +137,7 @@ class Story:
             self._began_at = time.time()
             self._shown_at = self._began
             self._submitter.start()
-            say(f"clients (smtplib) submit {FULL_MPS:.0f} msg/s to all relays in turn; no weights are configured")
+            say(f"clients (smtplib) submit {FULL_MPS:.0f} msg/s to all nodes in turn; no weights are configured")
             self._host_dies()
             self._relay_dies()
             self._host_swallows()
@@ -163,7 +163,7 @@ class Story:
         self._say_routes("relay A")
         self._until(HOST_BACK_S)
         self._cluster.restart(VICTIM_HOST)
-        self._say(f"{VICTIM_HOST} is back; relays try single messages, then more and more")
+        self._say(f"{VICTIM_HOST} is back; the nodes try single messages, then more and more")
         self._until(SPEED_UP_S)
         self._set_rate(FULL_MPS, "as before")
 

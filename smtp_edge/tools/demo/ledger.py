@@ -394,7 +394,7 @@ def _format_ids(ids: Sequence[str]) -> str:
 def _waiting_note(ledger: Ledger) -> str:
     if not ledger.lost:
         return ""
-    return "  not all relays answer" if ledger.waiting is None else f"  {ledger.waiting} still wait, say the relays"
+    return "  not all nodes answer" if ledger.waiting is None else f"  {ledger.waiting} still wait, say the nodes"
 
 
 def _double_lines(ledger: Ledger) -> list[str]:
@@ -419,5 +419,5 @@ def _share_line(ledger: Ledger, host: str) -> str:
 def _reroute_lines(reroute: Reroute) -> list[str]:
     last = "never used again" if reroute.last_use_s is None else f"last used {reroute.last_use_s * 1000:.0f} ms later"
     seen = reroute.everywhere_s
-    shown = "not seen by every relay" if seen is None else f"shown down by all relays after {seen * 1000:.0f} ms"
+    shown = "not seen by every node" if seen is None else f"shown down by all nodes after {seen * 1000:.0f} ms"
     return [f"time to reroute: {reroute.hop} killed; {last}, {shown}"]

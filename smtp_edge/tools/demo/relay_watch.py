@@ -103,7 +103,7 @@ def await_relays(condition: Callable[[], bool], what: str) -> None:
     deadline = time.monotonic() + SETTLE_MAX_S
     while not condition():
         if time.monotonic() > deadline:
-            raise ClusterError(f"the relays did not {what} within {SETTLE_MAX_S:.0f} s")
+            raise ClusterError(f"the nodes did not {what} within {SETTLE_MAX_S:.0f} s")
         time.sleep(0.1)
 
 

@@ -4,7 +4,7 @@
     B  has the copy; its `applier` sink applies each change once
     C  is a relay between them
 
-10,000 random changes are made on A. Meanwhile relay A is killed (kill -9), all links between the relays are cut for a
+10,000 random changes are made on A. Meanwhile relay A is killed (kill -9), all links between the nodes are cut for a
 few seconds, and relay B is killed. Then 500 changes are marked as unsent, as a kill at the worst moment would leave
 them. At the end the two tables are compared row by row. A trigger on the copy records every write, which shows that no
 change was applied twice.
@@ -220,7 +220,7 @@ class Scene:
 
     def tell(self) -> Account:
         """Start the cluster, play the whole scene, and compare the tables. Raises ClusterError or sqlite3.Error."""
-        self._screen.say(f"3 relays on 127.0.0.1; databases, queues and logs in {self._cluster.directory}")
+        self._screen.say(f"3 nodes on 127.0.0.1; databases, queues and logs in {self._cluster.directory}")
         self._cluster.start()
         calls = AdminCalls({name: relay.admin for name, relay in self._cluster.relays.items()})
         try:

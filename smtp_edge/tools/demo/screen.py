@@ -11,12 +11,17 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TextIO
 
 from router.decision import HopState
+from smtp_edge.admin.hop_table import ASSUMED, format_cells, list_legend
 
 if TYPE_CHECKING:
     from rich.live import Live
     from rich.table import Table
 
     from smtpmesh.admin.v1 import admin_pb2 as pb
+
+COLUMNS = ("next hop", "kind", "verdict", "state", "share", "capacity", "latency", "in use")
+"""The columns of `smtpmesh routes` that the demo has room for."""
+OWN_LINKS = "a capacity is what one node gets from a next hop; the other nodes have links of their own"
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,35 +105,30 @@ def describe_moment(moment: DemoSnapshot) -> str:
     )
     return (
         f"{moment.elapsed_s:5.1f} s  offered {moment.offered_mps:3.0f}/s  accepted {moment.accepted:5d}  "
-        f"delivered {moment.delivered:5d} ({moment.recent_mps:3.0f}/s)  shares {shares:<18}  queued {queues}"
+        f"delivered {moment.delivered:5d} ({moment.recent_mps:3.0f}/s)  shares {shares:<18}  waiting {queues}"
     )
 
 
 def describe_routes(relay: str, view: pb.RouteEntry) -> list[str]:
-    """Format a relay's routing table as lines of text."""
-    lines = [f"    routing table of {relay} (smtpmesh routes): {view.backlog} waiting"]
-    lines.append(f"    {'next hop':<10} {'state':<10} {'verdict':<10} {'capacity':>9} {'latency':>8} {'window':>7}")
-    return lines + ["    " + " ".join(_cells(hop)) for hop in view.next_hops]
+    """Format a relay's routing table as lines of text, with its legend."""
+    rows = [COLUMNS, *map(_list_cells, view.next_hops)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    table = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    title = f"routing table of {relay} (smtpmesh routes): {view.backlog} waiting"
+    return [f"    {line}" for line in (title, *table, *list_legend(view.next_hops), OWN_LINKS)]
 
 
-def _cells(hop: pb.NextHop) -> tuple[str, ...]:
-    latency = f"{hop.latency_s * 1000:.0f} ms" if hop.HasField("latency_s") else "-"
-    return (
-        f"{hop.label[:10]:<10}",
-        f"{hop.state:<10}",
-        f"{hop.verdict:<10}",
-        f"{hop.capacity_mps:>7.0f}/s",
-        f"{latency:>8}",
-        f"{hop.inflight:>3}/{hop.window:<3}",
-    )
+def _list_cells(hop: pb.NextHop) -> tuple[str, ...]:
+    cells = format_cells(hop)
+    return tuple(cells[heading] for heading in COLUMNS)
 
 
 def build_table(moment: DemoSnapshot) -> Table:
     """Build the live table for a snapshot, with a row for each relay and next hop."""
     from rich.table import Table
 
-    table = Table(title=describe_moment(moment), title_justify="left", expand=False)
-    for name in ("relay", "waiting", "next hop", "state", "verdict", "capacity", "latency", "in use"):
+    table = Table(title=describe_moment(moment), title_justify="left", expand=False, caption=f"{ASSUMED}; {OWN_LINKS}")
+    for name in ("node", "waiting", *COLUMNS):
         table.add_column(name, no_wrap=True)
     for relay, view in moment.relays.items():
         if view is None:
@@ -136,7 +136,7 @@ def build_table(moment: DemoSnapshot) -> Table:
             continue
         for index, hop in enumerate(view.next_hops):
             first = (relay, str(view.backlog)) if index == 0 else ("", "")
-            table.add_row(*first, *_cells(hop), style=_choose_style(HopState(hop.state)))
+            table.add_row(*first, *_list_cells(hop), style=_choose_style(HopState(hop.state)))
         table.add_section()
     return table
 

@@ -25,8 +25,10 @@ from smtp_edge.admin.wording import (
     describe_backlog,
     describe_need,
     describe_overflow,
+    describe_routers,
     describe_tiers,
     find_share,
+    is_measured,
     name_hop,
     reword_found,
     reword_routing,
@@ -326,6 +328,7 @@ def _convert_why(why: pb.WhyResponse, names: Mapping[str, str]) -> Json:
     converted = convert_message(why)
     for reason, shown in zip(why.deliveries, converted["deliveries"], strict=True):
         shown["answer"] = reword_routing(reason.answer, names)
+        shown["next"] = "; ".join(filter(None, [reason.next, describe_routers(reason.routed_by)]))
         for need, shown_need in zip(reason.needs, shown["needs"], strict=True):
             shown_need["need"] = reword_routing(describe_need(need, reason.delivery), names)
     return converted
@@ -333,7 +336,10 @@ def _convert_why(why: pb.WhyResponse, names: Mapping[str, str]) -> Json:
 
 def _convert_route(route: pb.RouteEntry, names: Mapping[str, str]) -> Json:
     """Convert a route for the browser, and add the sentences that `smtpmesh routes` prints about it."""
-    hops = [_reword(convert_message(hop), ["reason"], names) | {"share": find_share(hop)} for hop in route.next_hops]
+    hops = [
+        _reword(convert_message(hop), ["reason"], names) | {"share": find_share(hop), "is_measured": is_measured(hop)}
+        for hop in route.next_hops
+    ]
     shown = _reword(convert_message(route), ["rule"], names)
     return shown | {
         "next_hops": hops,

@@ -647,6 +647,7 @@ class NextHop(_message.Message):
     PLAN_SHARE_FIELD_NUMBER: _builtins.int
     TIER_FIELD_NUMBER: _builtins.int
     SHARE_MIN_FIELD_NUMBER: _builtins.int
+    SAMPLES_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     """peer:NODE_ID, host:NAME, mx:DOMAIN"""
@@ -682,6 +683,8 @@ class NextHop(_message.Message):
     """of an exit, or the cheapest to which a relay leads; counts from 1; 0: none, or not told"""
     share_min: _builtins.float
     """smart_host.share: the part of the mail that the host gets at least, 0..1"""
+    samples: _builtins.int
+    """recent attempts behind availability and reliability; below 10, both are mostly assumed"""
     site: _builtins.str
     """of a domain: the MX hosts that it may share with others; empty: not looked up"""
     def __init__(
@@ -711,11 +714,12 @@ class NextHop(_message.Message):
         plan_share: _builtins.float | None = ...,
         tier: _builtins.int = ...,
         share_min: _builtins.float = ...,
+        samples: _builtins.int = ...,
         site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "backlog_age_s", b"backlog_age_s", "latency_s", b"latency_s", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "availability", b"availability", "backlog_age_s", b"backlog_age_s", "backlog_here", b"backlog_here", "backlog_source", b"backlog_source", "backlog_there", b"backlog_there", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "cost", b"cost", "gain", b"gain", "hop", b"hop", "inflight", b"inflight", "label", b"label", "latency_s", b"latency_s", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there", "reason", b"reason", "reliability", b"reliability", "share", b"share", "share_min", b"share_min", "site", b"site", "state", b"state", "tier", b"tier", "verdict", b"verdict", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "availability", b"availability", "backlog_age_s", b"backlog_age_s", "backlog_here", b"backlog_here", "backlog_source", b"backlog_source", "backlog_there", b"backlog_there", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "cost", b"cost", "gain", b"gain", "hop", b"hop", "inflight", b"inflight", "label", b"label", "latency_s", b"latency_s", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there", "reason", b"reason", "reliability", b"reliability", "samples", b"samples", "share", b"share", "share_min", b"share_min", "site", b"site", "state", b"state", "tier", b"tier", "verdict", b"verdict", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backlog_age_s: _TypeAlias = _typing.Literal["backlog_age_s"]  # noqa: Y015
     _WhichOneofArgType__backlog_age_s: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s"]  # noqa: Y015
@@ -1136,6 +1140,7 @@ class ExplainResponse(_message.Message):
     BOTTLENECK_FIELD_NUMBER: _builtins.int
     PATHS_FIELD_NUMBER: _builtins.int
     EXPANDED_BY_FIELD_NUMBER: _builtins.int
+    ROUTED_BY_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     class_id: _builtins.str
@@ -1146,9 +1151,7 @@ class ExplainResponse(_message.Message):
     bound_mps: _builtins.float
     """max flow from this node to the exits of the class"""
     site: _builtins.str
-    """the address itself, class_id is `expand:` and the other fields are empty
-    for direct delivery, as in NextHop
-    """
+    """for direct delivery, as in NextHop"""
     @_builtins.property
     def route(self) -> Global___RouteEntry: ...
     @_builtins.property
@@ -1163,6 +1166,12 @@ class ExplainResponse(_message.Message):
     def expanded_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """sinks that may first replace the address (lists, aliases); if no route accepts"""
 
+    @_builtins.property
+    def routed_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the address itself, class_id is `expand:` and the other fields are empty
+        sinks that are asked first, and may choose another next hop than `chosen`
+        """
+
     def __init__(
         self,
         *,
@@ -1176,11 +1185,12 @@ class ExplainResponse(_message.Message):
         bottleneck: _abc.Iterable[_builtins.str] | None = ...,
         paths: _abc.Iterable[_builtins.str] | None = ...,
         expanded_by: _abc.Iterable[_builtins.str] | None = ...,
+        routed_by: _abc.Iterable[_builtins.str] | None = ...,
         site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["route", b"route"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bottleneck", b"bottleneck", "bound_mps", b"bound_mps", "chosen", b"chosen", "class_id", b"class_id", "database_root", b"database_root", "expanded_by", b"expanded_by", "matched_rule", b"matched_rule", "paths", b"paths", "route", b"route", "site", b"site"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bottleneck", b"bottleneck", "bound_mps", b"bound_mps", "chosen", b"chosen", "class_id", b"class_id", "database_root", b"database_root", "expanded_by", b"expanded_by", "matched_rule", b"matched_rule", "paths", b"paths", "route", b"route", "routed_by", b"routed_by", "site", b"site"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2222,6 +2232,7 @@ class DeliveryReason(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     ROUTE_FIELD_NUMBER: _builtins.int
     NEEDS_FIELD_NUMBER: _builtins.int
+    ROUTED_BY_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     answer: _builtins.str
     """the reason, in one sentence"""
@@ -2239,6 +2250,10 @@ class DeliveryReason(_message.Message):
     def needs(self) -> _containers.RepeatedCompositeFieldContainer[Global___HopNeed]:
         """what each next hop would need to take it"""
 
+    @_builtins.property
+    def routed_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """sinks that are asked first; `route` and `needs` apply only if they do not choose"""
+
     def __init__(
         self,
         *,
@@ -2247,11 +2262,12 @@ class DeliveryReason(_message.Message):
         next: _builtins.str = ...,
         route: Global___RouteEntry | None = ...,
         needs: _abc.Iterable[Global___HopNeed] | None = ...,
+        routed_by: _abc.Iterable[_builtins.str] | None = ...,
         site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delivery", b"delivery", "route", b"route"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "delivery", b"delivery", "needs", b"needs", "next", b"next", "route", b"route", "site", b"site"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "delivery", b"delivery", "needs", b"needs", "next", b"next", "route", b"route", "routed_by", b"routed_by", "site", b"site"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

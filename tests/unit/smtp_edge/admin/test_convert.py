@@ -48,6 +48,7 @@ CANDIDATE = Candidate(
     cost=11,
     reason="full",
     flow_share=0.625,
+    samples=12,
 )
 SHOWN = {
     "hop": "host:up",
@@ -71,6 +72,7 @@ SHOWN = {
     "state": "suspect",
     "share": 0.75,
     "cost": 11,
+    "samples": 12,
     "reason": "full",
 }
 DECISION = Decision("default", CANDIDATE.hop, "planned share", (CANDIDATE,), "root", 0.0)

@@ -6,6 +6,7 @@ import json
 import re
 import socket
 import stat
+import textwrap
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -200,12 +201,13 @@ def test_the_client_of_the_manual_reads_a_status_over_the_network(
     networked: Served, folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     page = Path("docs/automation.md").read_text("utf-8")
-    code = page.partition("```python\n")[2].partition("```")[0]
+    client, table, *_ = re.findall(r"(?s)```python\n(.*?)```", page)
+    code = client + textwrap.indent(table, "    ")
     code = code.replace("mx1.example.org:7947", f"127.0.0.1:{port_of(networked)}")
     code = re.sub("[0-9a-f]{32}", networked.view.identity.node_id, code)
     monkeypatch.chdir(folder)
     exec(code, {})
-    assert capsys.readouterr().out.splitlines()[-1] == "relay-a has accepted 7 messages"
+    assert "relay-a has accepted 7 messages\na unknown chosen 10.0 False\n" in capsys.readouterr().out
 
 
 def test_every_kind_of_event_and_state_is_in_the_manual() -> None:

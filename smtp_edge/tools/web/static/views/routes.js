@@ -33,6 +33,11 @@ export function show({ cluster, query, data }) {
   ];
 }
 
+function showReliability(hop) {
+  if (!hop.is_measured) return h("span.dim", "unmeasured");
+  return [percent(hop.reliability), detail(`${percent(hop.availability)} available`)];
+}
+
 function showRoute(node, route) {
   const waiting = link(`${number(route.backlog)} waiting`, "queue", { node, class: route.class_id });
   const pin = route.pinned_to && badge(`pinned to ${route.pinned_to} for ${duration(route.pinned_s)}`, "warn");
@@ -47,7 +52,7 @@ function showRoute(node, route) {
       ["State", hop => badge(STATES[hop.state] ?? hop.state, toneOf(hop.state))],
       ["Share of mail", hop => meter(hop.share)],
       ["Reason", hop => hop.reason, "text"],
-      ["Reliable", hop => [percent(hop.reliability), detail(`${percent(hop.availability)} available`)], "number"],
+      ["Reliable", showReliability, "number"],
       ["Capacity", capacity, "number"],
       ["Answers in", hop => ("latency_s" in hop ? latency(hop.latency_s) : h("span.dim", "unmeasured")), "number"],
       ["Connections", hop => `${hop.inflight} of ${hop.window}`, "number"],

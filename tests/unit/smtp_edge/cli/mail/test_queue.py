@@ -21,9 +21,11 @@ from smtp_edge.cli import cli
 from smtp_edge.cli.mail import queue as queue_commands
 from smtp_edge.cli.mail.queue_tables import show_queue
 from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.config.settings import SinkSettings
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
 from smtp_edge.core.queue.wait import Wait
 from smtp_edge.sinks.api import Message, Sink
+from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.e2e import reflection_client
@@ -241,6 +243,18 @@ def test_why_does_not_say_that_the_host_which_refused_a_message_can_take_it(
     assert cells(text, "reason")[1] == "attempt 1 at a ended with: 451 later"
     assert cells(text, chosen)[1] == need
     assert cells(text, "if due now")[1].startswith(f"it would go to {chosen}: it is next in turn")
+
+
+def test_why_and_explain_name_a_sink_that_may_choose_another_host(served: Served) -> None:
+    sink = SinkSettings(use="transport", rule="mail from=a@sender.example", with_={"tables": ["static:DUNNO"]})
+    chain = SinkChain(load_bindings([sink]))
+    served.view.dispatcher.routers_of = chain.name_routers
+    caveat = "sink transport is asked first, and may choose another next hop than these"
+    text = show(served, "why", defer(served, minutes=10))
+    assert cells(text, "routing")[1] == caveat
+    assert "it would go to" not in text
+    assert caveat in show(served, "explain", "ann@example.test", "--from", "a@sender.example")
+    assert caveat not in show(served, "explain", "ann@example.test", "--from", "b@sender.example")
 
 
 def test_why_shows_who_has_held_a_message(served: Served) -> None:

@@ -60,7 +60,7 @@ def test_an_accepted_message_that_did_not_arrive_is_lost() -> None:
 def test_mail_that_relays_say_still_waits_is_named_but_excuses_nothing() -> None:
     ledger = build_ledger([sent("m1")], [], waiting=1)
     assert not ledger.balanced
-    assert "1 still wait, say the relays" in to_text(ledger)
+    assert "1 still wait, say the nodes" in to_text(ledger)
 
 
 def test_a_message_without_250_is_neither_lost_nor_required() -> None:

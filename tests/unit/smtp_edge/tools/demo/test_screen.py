@@ -5,8 +5,19 @@ import io
 from smtp_edge.tools.demo.screen import DemoSnapshot, PlainScreen, build_table, describe_moment, describe_routes
 from smtpmesh.admin.v1.admin_pb2 import NextHop, RouteEntry
 
-HOP = NextHop(label="c", state="up", verdict="chosen", capacity_mps=80.0, latency_s=0.052, window=8, inflight=5)
-DOWN = NextHop(label="a", state="down", verdict="edge-down", capacity_mps=20.0, window=4)
+HOP = NextHop(
+    hop="host:c",
+    label="c",
+    state="up",
+    verdict="chosen",
+    share=1,
+    capacity_mps=80.0,
+    capacity_proven=True,
+    latency_s=0.052,
+    window=8,
+    inflight=5,
+)
+DOWN = NextHop(hop="host:a", label="a", state="down", verdict="edge-down", capacity_mps=20.0, window=4)
 VIEW = RouteEntry(backlog=3, next_hops=(HOP, DOWN))
 MOMENT = DemoSnapshot(
     elapsed_s=6.0,
@@ -21,16 +32,19 @@ MOMENT = DemoSnapshot(
 
 def test_a_moment_is_one_line() -> None:
     assert describe_moment(MOMENT) == (
-        "  6.0 s  offered 110/s  accepted   612  delivered   590 (108/s)  shares A 14% C 86%         queued A 3 B -"
+        "  6.0 s  offered 110/s  accepted   612  delivered   590 (108/s)  shares A 14% C 86%         waiting A 3 B -"
     )
 
 
 def test_a_routing_table_in_plain_text() -> None:
     assert describe_routes("relay A", VIEW) == [
         "    routing table of relay A (smtpmesh routes): 3 waiting",
-        "    next hop   state      verdict     capacity  latency  window",
-        "    c          up         chosen          80/s    52 ms   5/8  ",
-        "    a          down       edge-down       20/s        -   0/4  ",
+        "    next hop  kind  verdict    state  share  capacity  latency  in use",
+        "    c         host  chosen     up     100%   80.0/s    52 ms    5/8",
+        "    a         host  edge-down  down   -      20.0/s?   -        0/4",
+        "    edge-down: is down, or refuses sessions",
+        "    ? assumed, not measured yet",
+        "    a capacity is what one node gets from a next hop; the other nodes have links of their own",
     ]
 
 
