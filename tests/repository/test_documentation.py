@@ -129,10 +129,17 @@ def test_every_page_is_in_one_of_five_groups() -> None:
     assert sorted(name for names in GROUPS.values() for name in names) == sorted(page.stem for page in DOCS)
 
 
-def test_the_readme_links_every_page_in_its_group() -> None:
-    manual = (ROOT / "README.md").read_text("utf-8").partition("## The manual")[2]
-    items = re.findall(r"(?m)^- \*\*(.*?):\*\*(.*(?:\n  .*)*)", manual)
-    assert {group: re.findall(r"\(docs/([\w-]+)\.md\)", text) for group, text in items} == GROUPS
+def test_the_index_has_a_row_for_every_other_page_in_its_group() -> None:
+    _, *parts = (ROOT / "docs" / "index.md").read_text("utf-8").split("\n## ")
+    listed = {part.partition("\n")[0]: re.findall(r"(?m)^\| \[[^]]+\]\(([\w-]+)\.md\)", part) for part in parts}
+    assert listed == {group: [name for name in names if name != "index"] for group, names in GROUPS.items()}
+
+
+def test_both_lists_of_promises_have_the_same_numbers() -> None:
+    def list_promises(name: str) -> list[tuple[str, str]]:
+        return re.findall(r"(?m)^(\d)\. \*\*\[?(\S+ \S+ \w+)", (ROOT / "docs" / name).read_text("utf-8"))
+
+    assert list_promises("delivery-guarantees.md") == list_promises("queue-internals.md") != []
 
 
 def test_the_docs_command_lists_the_pages_by_group() -> None:

@@ -97,6 +97,12 @@ def check_toml(text: str, folder: Path) -> None:
     table = tomllib.loads(text)
     if "project" in table:  # a sink's pyproject.toml
         return
+    if "include" in table:
+        (shared,) = [block for block in BLOCKS if block.text.startswith("# cluster.toml\n")]
+        (folder / "cluster.toml").write_text(shared.text, "utf-8")
+        (folder / "node.toml").write_text(text, "utf-8")
+        assert load_configuration(folder / "node.toml", files=False)[1] == []
+        return
     if not any(isinstance(value, dict | list) for value in table.values()):  # only some keys of a smart host
         table = {"smart_host": [{"name": "some", **table}]}
     assert expand_environment(table, VARIABLES) == []
