@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
@@ -99,7 +100,7 @@ class Candidates:
             availability=link.availability.at(now),
             reliability=link.reliability.value,
             samples=link.reliability.samples,
-            capacity_mps=link.capacity_mps(now),
+            capacity_mps=_estimate_capacity_mps(link, now),
             capacity_proven=link.capacity.proven(now),
             latency_s=link.latency.typical,
             window=link.breaker.slots(link.window.size, now),
@@ -126,6 +127,18 @@ class Candidates:
         else:
             mps = sum(traffic.read_credit(link.hop.name, urgent).accepted.read(now) for urgent in (False, True))
         return min(1.0, mps / traffic.leaving_mps(now))
+
+
+def _estimate_capacity_mps(link: MeasuredLink, now: float) -> float:
+    """Return a link's capacity, but no less than it is carrying now.
+
+    The capacity is a mean over many seconds, in which other nodes may have had a larger part of the same host.
+    """
+    mps = link.capacity_mps(now)
+    if not (mps and link.inflight) or link.latency.typical is None:
+        return mps
+    allowed_mps = link.limiter.rate_mps if link.limiter is not None else math.inf
+    return max(mps, min(link.speed.mps, allowed_mps))
 
 
 def _compute_rank_here(case: Case) -> float | None:
