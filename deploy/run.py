@@ -690,9 +690,10 @@ def call(words, output=None):
 
 
 def run(words):
-    """Run a command that must succeed."""
-    code = subprocess.call(words, cwd=ROOT)
-    if code:
+    """Run a step of the set-up that must succeed. Its output is shown only if it fails, since pip warns of much."""
+    done = subprocess.run(words, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
+    if done.returncode:
+        print(done.stdout.decode(errors="replace"), end="", file=sys.stderr)
         sys.exit(fail("this failed: {}".format(" ".join(words))))
 
 

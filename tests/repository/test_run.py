@@ -130,3 +130,11 @@ def test_changes_are_those_of_the_branch_and_the_working_tree(
     assert sorted(run.list_changed_files("main")) == ["committed", "edited", "new name", "old name", "untracked"]
     assert run.test_changed(["unknown"]) == 1
     assert "git cannot compare this checkout with unknown" in capsys.readouterr().err
+
+
+def test_the_output_of_an_installer_is_shown_only_if_it_fails(capfd: pytest.CaptureFixture[str]) -> None:
+    run.run(["sh", "-c", "echo Collecting; echo WARNING >&2"])
+    assert tuple(capfd.readouterr()) == ("", "")
+    with pytest.raises(SystemExit):
+        run.run(["sh", "-c", "echo no wheel >&2; false"])
+    assert capfd.readouterr().err.startswith("no wheel\nsmtpmesh: this failed: sh")
