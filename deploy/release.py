@@ -1,9 +1,9 @@
 """Builds the files of a release from the last commit, and tries them. Run it as `python3 deploy/run.py release`.
 
-The files are the wheel, the source archive, both Debian packages, the image, the lock files and SHA256SUMS. They are
-built from a clone of the commit, so that no change and no stray file of the checkout, such as a node's key, gets into
-them. The output folder appears only when they have passed `bench shipped`. A second run continues where the first has
-failed, because the cache keeps the files and notes which parts of the trial they have passed.
+The files are the wheel, the source archive, both Debian packages, the image, the chart, the lock files and SHA256SUMS.
+They are built from a clone of the commit, so that no change and no stray file of the checkout, such as a node's key,
+gets into them. The output folder appears only when they have passed `bench shipped`. A second run continues where the
+first has failed, because the cache keeps the files and notes which parts of the trial they have passed.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Build:
         self.version = find_version(self.provide("source"))
 
     def provide(self, kind: str) -> Path:
-        """Return the folder with the `source`, or with the files for `python`, `debian` or the `image`."""
+        """Return the folder with the `source`, or with the files for `python`, `debian`, the `image` or the `chart`."""
         if not (self.folder / kind).exists():
             print(f"building {self.folder / kind}", file=sys.stderr, flush=True)
             with completing(self.folder / kind) as folder:
@@ -89,6 +89,11 @@ class Build:
     def _build_debian(self, folder: Path) -> None:
         (wheel,) = self.provide("python").glob("*.whl")
         self._run("env", "-C", folder, f"WHEEL={wheel}", self.provide("source") / "deploy/debian/build.sh", self.extras)
+
+    def _build_chart(self, folder: Path) -> None:
+        """Pack the Helm chart into a file for `helm install`, which is an archive of its folder."""
+        file = folder / f"smtpmesh-{self.version.replace('+', '-')}-chart.tgz"
+        self._run("git", "archive", "--prefix=smtpmesh/", "--output", file, "HEAD:deploy/helm/smtpmesh")
 
     def _build_image(self, folder: Path) -> None:
         """Build the image as a user does in a checkout, and save it as a file for `docker load`."""
@@ -139,7 +144,7 @@ def main() -> None:
     add_build_options(parser)
     parser.add_argument("--output", type=Path, metavar="FOLDER", help="a new folder; the default is dist/VERSION")
     parser.add_argument("--no-debian", dest="debian", action="store_false", help="leave out the Debian packages")
-    parser.add_argument("--no-image", dest="image", action="store_false", help="leave out the image")
+    parser.add_argument("--no-image", dest="image", action="store_false", help="leave out the image and the chart")
     parser.add_argument("--no-trial", dest="trial", action="store_false", help="only for a commit between releases")
     options = parser.parse_args()
     build = Build(options.cache, options.commit, options.extras, options.base)
@@ -154,7 +159,7 @@ def main() -> None:
     output = (options.output or ROOT / "dist" / build.version).resolve()
     if output.exists():
         sys.exit(f"{output} exists; remove it, or name another folder with --output")
-    kinds = ["python", *["debian"] * options.debian, *["image"] * options.image]
+    kinds = ["python", *["debian"] * options.debian, *["image", "chart"] * options.image]
     untried = [part for part, kind in PARTS.items() if options.trial and kind in kinds and not build.has_passed(part)]
     if untried:
         run(sys.executable, "-m", "tests.bench.release_checks.shipped", *build.options, *untried, folder=ROOT)

@@ -108,7 +108,7 @@ def test_a_file_or_module_that_does_not_exist_is_found() -> None:
     assert list_missing_names(", ".join(missing)) == missing
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [*PAGES, ROOT / ".github" / "SECURITY.md"], ids=lambda page: page.stem)
 def test_links_lead_somewhere(page: Path) -> None:
     assert list(list_broken_links(page)) == []
 

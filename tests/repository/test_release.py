@@ -98,10 +98,13 @@ def test_all_files_of_a_release_have_one_version_and_a_checksum(
     image = f"smtpmesh-{tag}-image.tar"
     checked = subprocess.check_output(["sha256sum", "--check", "SHA256SUMS"], cwd=output, text=True)
     names = {line.partition(":")[0] for line in checked.splitlines()}
-    assert names == {wheel, archive, image, "requirements.lock", "requirements-extras.lock"}
+    chart = f"smtpmesh-{tag}-chart.tgz"
+    assert names == {wheel, archive, image, chart, "requirements.lock", "requirements-extras.lock"}
     assert (output / image).read_text() == f"smtpmesh:{tag}\n"
     assert (tmp_path / "docker.context").read_text() == f"{version}\n"
     with zipfile.ZipFile(output / wheel) as files:
         assert files.read("smtp_edge/VERSION").decode() == f"{version}\n"
+    with tarfile.open(output / chart, "r:gz") as packed:
+        assert {"smtpmesh/Chart.yaml", "smtpmesh/files/keys.json"} <= {*packed.getnames()}
     with tarfile.open(output / archive) as sources:
         assert f"smtpmesh-{version}/deploy/debian/build.sh" in sources.getnames()

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[2]
 BIN = Path(sys.executable).parent
 TOP_LEVEL = {
-    ".ci", ".gitignore", "CHANGELOG.md", "LICENSE", "README.md", "deploy", "docs", "gossip", "proto",
+    ".ci", ".github", ".gitignore", "CHANGELOG.md", "LICENSE", "README.md", "deploy", "docs", "gossip", "proto",
     "pyproject.toml", "router", "smtp_edge", "tests",
 }  # fmt: skip
 

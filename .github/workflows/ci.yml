@@ -1,0 +1,35 @@
+# Runs both tiers of the tests, as `.ci/run` does on any other machine. See docs/contributing.md.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    container:
+      # The tests install Debian's mail servers as peers, and make namespaces and small file systems.
+      image: debian:12
+      options: --privileged --init
+    steps:
+      - name: Install Python and git
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends ca-certificates git procps python3 python3-venv
+          git config --system --add safe.directory '*'
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # the tests run earlier releases beside this commit
+          persist-credentials: false
+      - name: Install micromamba, which provides Helm and the newest Python
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/run

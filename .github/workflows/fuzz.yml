@@ -1,0 +1,60 @@
+# Fuzzes each parser every night. `python3 deploy/run.py bench NAME --replay FILE` runs an input that has failed.
+name: Fuzzing
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  fuzz:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    container: debian:12
+    strategy:
+      fail-fast: false
+      matrix:
+        fuzzer:
+          - api_fuzz
+          - authority_fuzz
+          - bounce_fuzz
+          - canary_fuzz
+          - config_fuzz
+          - conversion_fuzz
+          - device_fuzz
+          - gossip_fuzz
+          - http_fuzz
+          - local_fuzz
+          - postfix_fuzz
+          - reply_fuzz
+          - search_fuzz
+          - session_fuzz
+          - stream_fuzz
+          - table_fuzz
+    env:
+      FUZZER: ${{ matrix.fuzzer }}
+    steps:
+      - name: Install Python and git
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends ca-certificates git python3 python3-venv
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Go on from the corpus of the last night without a failure
+        uses: actions/cache@v4
+        with:
+          path: build/fuzz/corpus
+          key: corpus-${{ matrix.fuzzer }}-${{ github.run_id }}
+          restore-keys: corpus-${{ matrix.fuzzer }}-
+      - run: python3 deploy/run.py bench "$FUZZER" --minutes 10 --keep build/fuzz
+      - name: Keep the inputs that have failed
+        if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.fuzzer }}
+          path: build/fuzz/*-*
+          retention-days: 14
