@@ -100,9 +100,8 @@ def test_every_file_that_the_configuration_names_is_mounted(name: str, load: Loa
 
 
 @needs_helm
-@pytest.mark.parametrize("page", ["README.md", "docs/kubernetes.md"])
-def test_the_documented_command_gives_a_provider_with_verified_tls(page: str, load: Load) -> None:
-    text = (DEPLOY.parent / page).read_text("utf-8").replace("\\\n", "")
+def test_the_documented_command_gives_a_provider_with_verified_tls(load: Load) -> None:
+    text = (DEPLOY.parent / "docs/kubernetes.md").read_text("utf-8").replace("\\\n", "")
     (line,) = re.findall(r"helm install (.*)", text)
     command = [HELM, "template", "--kube-version=1.29.0", *shlex.split(line)]
     manifests = subprocess.check_output(command, cwd=DEPLOY.parent, text=True)

@@ -1,4 +1,4 @@
-"""Every command of the README, run in order as a reader would."""
+"""Every example of the README, run in order as a reader would."""
 
 from __future__ import annotations
 
@@ -6,35 +6,44 @@ import json
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 from smtp_edge.tools.demo.cluster import find_port
-from tests.long_form import FULL
+from tests.e2e.scene import wait_until
+from tests.repository.pages import ROOT, list_blocks
 
-ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
-BLOCKS = re.findall(r"^```sh\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
-SMART_HOST = "127.0.0.1:8025"
-"""The README's smart host. The tests put a port of their own in its place."""
-COMMANDS = [line.split("  #")[0].strip() for block in BLOCKS for line in block.splitlines() if line.strip()]
+BLOCKS = [block.text for block in list_blocks(ROOT / "README.md")]
+_DIAGRAM, FIRST, SET_UP, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST = BLOCKS
+"""The blocks of the README. A further one needs a name here, and a test."""
+PORTS = ("2525", "8025", "8026", "8027")
+"""The README's ports. The test puts ports of its own in their place."""
+WAIT_S = 120
 REROUTE_MAX_S = 1.0
 SHARES = {"smart host A": 1 / 7, "smart host B": 2 / 7, "smart host C": 4 / 7}
 SHARE_OFF_MAX = 0.12
 
 
 @pytest.fixture
-def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder from which the commands work as they stand."""
+def desk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A folder from which the commands work as they stand. Its path is short enough for a node's socket below it."""
     monkeypatch.setenv("PATH", str(Path(sys.prefix, "bin")), prepend=os.pathsep)
-    (tmp_path / ".venv").symlink_to(Path(sys.prefix))
-    (tmp_path / "deploy").symlink_to(ROOT / "deploy")
-    return tmp_path
+    with tempfile.TemporaryDirectory(prefix="sm-") as name:
+        (Path(name) / ".venv").symlink_to(Path(sys.prefix))
+        (Path(name) / "deploy").symlink_to(ROOT / "deploy")
+        yield Path(name)
+
+
+def list_commands(block: str) -> list[str]:
+    return [line.split("  #")[0].strip() for line in block.splitlines()]
 
 
 def run(command: str, desk: Path, *, timeout_s: float = 180) -> subprocess.CompletedProcess[str]:
@@ -43,67 +52,71 @@ def run(command: str, desk: Path, *, timeout_s: float = 180) -> subprocess.Compl
     )
 
 
-@contextmanager
-def background(command: str, desk: Path, output: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a command that ends with `&`, with its redirection, and stop it afterwards."""
-    with output.open("w") as file:
-        job = subprocess.Popen(["sh", "-c", f"exec {command.removesuffix('&')}"], cwd=desk, stdout=file)
-    try:
-        yield job
-    finally:
-        job.terminate()
-        job.wait(30)
-
-
 def succeed(command: str, desk: Path) -> str:
     done = run(command, desk)
     assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
     return done.stdout
 
 
+@contextmanager
+def open_shell(script: str, desk: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a script whose output goes to the file `output`. Whatever it has left running is killed afterwards."""
+    environment = os.environ | {"TMPDIR": str(desk)}
+    with (desk / "output").open("w") as output:
+        options = {"stdin": subprocess.PIPE, "stdout": output, "stderr": output, "start_new_session": True}
+        shell = subprocess.Popen(["bash", "-ec", script], cwd=desk, env=environment, **options)
+    with shell:
+        try:
+            yield shell
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGKILL)
+
+
+def describe_table(text: str) -> list[list[str]]:
+    """Return the headings of the routing table in a text, and the cells of its rows that are not measurements."""
+    headings, *rows = text[text.index("next hop  ") :].partition("\n\n")[0].splitlines()
+    return [headings.split(), *(row.split()[:7] for row in rows if not row.startswith(" "))]
+
+
 def test_the_readme_names_the_two_commands_first() -> None:
-    assert [command.split()[2] for command in COMMANDS[:2]] == ["demo", "test"]
+    assert [command.split()[2] for command in list_commands(FIRST)] == ["demo", "test"]
 
 
 @pytest.mark.slow
-def test_the_commands_lead_to_a_sent_message_and_a_routing_table(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    if FULL:  # the short form uses the installation of the tests, because pip fetches every library
-        monkeypatch.setenv("PATH", install(COMMANDS[2], desk))
-    smart_host = f"127.0.0.1:{find_port(set())}"
-    host, init, start, status, send, routes = (command.replace(SMART_HOST, smart_host) for command in COMMANDS[3:])
-    assert smart_host in host
-    assert smart_host in init
-    with background(host, desk, desk / "received"):
-        succeed(init, desk)
-        with background(start, desk, desk / "output") as node:
-            succeed(status, desk)
-            assert "relayed to smart host 127.0.0.1" in succeed(send, desk)
-            table = succeed(routes, desk)
-            assert json.loads(succeed(f"{routes} --json", desk))
-        assert node.returncode == 0
-    assert "To: ann@example.org" in (desk / "received").read_text()
-    assert describe_table(table) == describe_table(README)
-    assert "`smtpmesh init mx2 --from mx1`" in README
-    succeed("smtpmesh init mx2 --from mx1", desk)
+def test_the_cluster_sends_a_message_and_shows_its_routing_table_by_command_and_by_grpc(desk: Path) -> None:
+    ports = {port: str(find_port(set())) for port in PORTS}
+    cluster = re.sub("|".join(PORTS), lambda found: ports[found[0]], CLUSTER)
+    script = f"{SET_UP}{cluster}echo PAUSED\nread -r\n{CALL}wait\n"
+    output = desk / "output"
+    with open_shell(script, desk) as shell:
+        wait_until(
+            lambda: "PAUSED" in output.read_text() or shell.poll() is not None, WAIT_S, "the cluster has sent a message"
+        )
+        assert "relayed to smart host second" in output.read_text()
+        assert "To: ann@example.org" in output.read_text()
+        (folder,) = desk.glob("tmp.*")
+        wait_until(
+            lambda: describe_table(succeed(ROUTES, folder)) == describe_table(TABLE), WAIT_S, "the README's table"
+        )
+        assert "Save this as `routes.py`" in README
+        (folder / "routes.py").write_text(CLIENT)
+        shell.communicate(b"\n", timeout=WAIT_S)
+    assert shell.returncode == 0, output.read_text()
+    printed = output.read_text().partition("PAUSED\n")[2].splitlines()
+    assert printed[:3] == ["second chosen up", "spare outranked up", "mx2 no-gain up"]
+    assert printed[3].startswith("main ")
 
 
-def install(command: str, desk: Path) -> str:
-    """Run the line with pip in a clone of the checkout, and return the PATH that it leaves to the reader."""
-    succeed(f"git clone --quiet {ROOT} clone", desk)
-    script = f'cd clone && {command} >&2 && test "$(command -v smtpmesh)" -ef build/venv/bin/smtpmesh && echo "$PATH"'
-    return subprocess.check_output(["bash", "-c", script], cwd=desk, text=True).strip()
-
-
-def describe_table(text: str) -> tuple[list[str], list[str]]:
-    """Return the headings of the routing table in a text, and the cells of its first row that are not measurements."""
-    headings, row = text[text.index("next hop  ") :].splitlines()[:2]
-    return headings.split(), row.split()[:4]
+@pytest.mark.slow
+def test_the_failover_test_passes(desk: Path) -> None:
+    (desk / "test_failover.py").write_text(FAILOVER_TEST)
+    assert "1 passed" in succeed(PYTEST, desk)
 
 
 @pytest.mark.alone
 def test_the_demo_loses_nothing_and_shares_by_capacity(desk: Path) -> None:
-    command = next(command for command in COMMANDS if command.endswith(" demo"))
-    done = run(f"{command} --json", desk, timeout_s=240)
+    done = run(f"{list_commands(FIRST)[0]} --json", desk, timeout_s=240)
     assert done.returncode == 0, done.stderr
     ledger = json.loads(done.stdout)
     assert ledger["balanced"] is True
