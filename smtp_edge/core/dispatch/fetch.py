@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import structlog
 
+from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.active_set import ActiveSet
 from smtp_edge.core.dispatch.context import Context
@@ -47,6 +48,7 @@ class ClaimFetcher:
     def __init__(self, context: Context, active: ActiveSet, submit: Callable[[Iterable[Claim]], None]) -> None:
         self._store = context.store
         self._clock = context.clock
+        self._problems = context.problems
         self._active = active
         self._submit = submit
         self._claiming = asyncio.Lock()
@@ -92,6 +94,9 @@ class ClaimFetcher:
             except StoreError as error:
                 # Event queue.claim_failed: Mail that is due could not be loaded from the queue.
                 log.error("queue.claim_failed", reason=str(error))
+                if self._store.trouble is None:  # otherwise that is the finding
+                    text = f"due mail cannot be loaded: {error}"
+                    self._problems.show(Cause.QUEUE_FAILS, "", text, lasts_s=2 * RETRY_S)
                 self._unclaimed = True
                 await asyncio.sleep(RETRY_S)
                 self._wanted.set()

@@ -100,7 +100,9 @@ class Outcomes:
             return None
         if result.kind in REFUSING and hop.kind is HopKind.SMART_HOST:
             report_loop(context.problems, waiting.queue_key.class_id, hop.name, result.reply)
-        has_tries_left = waiting.tries < MEMORY_ATTEMPTS_MAX
+        # Mail that an operator moves can go nowhere else while it waits in memory for the peer.
+        has_move_failed = bool(waiting.only) and result.kind is not OutcomeKind.IN_DOUBT
+        has_tries_left = waiting.tries < MEMORY_ATTEMPTS_MAX and not has_move_failed
         awaits_exit = result.unable and self._may_find_able_exit(attempt)
         if awaits_exit and has_tries_left and context.observer.has_alternative(waiting, hop):
             self._try_elsewhere(attempt)  # the other exit may only have been busy

@@ -8,6 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from router.choice.peers import PeerChooser
+from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
+from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.simulation import HostReply, InvariantError, Mesh
 from smtp_edge.simulation.settings import QUEUE
 
@@ -149,3 +154,35 @@ def test_a_relay_that_must_defer_mail_whose_tags_exclude_its_keepers_is_no_path(
         mesh.send("a", "ann@example.org", at=1)
         watch(mesh)
         assert mesh.accepted == 1
+
+
+@pytest.mark.parametrize("fault", ["drain", "kill"])
+def test_mail_that_is_moved_to_a_relay_which_does_not_take_it_keeps_its_retry_time(fault: str) -> None:
+    with Mesh(queue=replace(QUEUE, retry_first_s=3), sample_s=0) as mesh:
+        mesh.host("out", greylist_s=1)
+        mesh.relay("a", exits=["out"])
+        mesh.relay("b", exits=["out"])
+        mesh.send("a", ["ann@example.org"])
+        relay = mesh.run(1).relays["a"]
+        getattr(mesh, fault)("b")
+        peer = f"peer:{mesh.relays['b'].node_id}"
+        order = QueueOrder(OrderAction.MOVE, Selection(), by="sue", all=True, hop=peer)
+        relay.process.spawn(relay.node.queue_commands.carry_out_fully(order))
+        assert mesh.run_until(lambda: mesh.delivered == 1, 6)
+        assert mesh.taken("a", "b") == 0
+
+
+def test_a_queue_that_cannot_be_read_is_reported_until_it_can(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: object) -> None:
+        raise StoreError("no such table")
+
+    mesh.host("s1", greylist_s=1)
+    mesh.relay("a", exits=["s1"])
+    mesh.run(0.1)
+    with monkeypatch.context() as patch:
+        patch.setattr(DatabaseStore, "next_due_at", fail)
+        mesh.send("a", "ann@example.org")
+        (finding,) = mesh.run(8).health("a")
+    assert (finding.cause, finding.text) == (Cause.QUEUE_FAILS, "due mail cannot be loaded: no such table")
+    assert mesh.run(8).delivered == 1
+    assert not mesh.health("a")
