@@ -4,12 +4,14 @@
       ^  ──I/O error─> suspect: every change is refused; every `TRIAL_S` the log is emptied, then a test write
       (disk_faults.py) └─── the test has succeeded, and there is a reserve again ───┘
     any ──damage──> damaged: no new mail until the next start; stored mail is delivered as far as it can be read
+        (or the database's files were removed or replaced, so that the next start would not find new mail)
 
 A checkpoint follows a commit if the log has grown, and the file shrinks between commits (shrink.py).
 """
 
 from __future__ import annotations
 
+import math
 import os
 import sqlite3
 import time
@@ -22,6 +24,7 @@ import structlog
 from smtp_edge.base.storage.disk_faults import find_fault, translate
 from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind
 from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.folder.layout import DATABASE
 from smtp_edge.core.queue.sql.group_commit import GroupCommitWriter, Job, JobResult
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sqlite.checkpoint import WriteAheadLog
@@ -32,6 +35,8 @@ log = structlog.get_logger()
 
 TRIAL_S = 1.0
 """The shortest time between two tests of a failing disk."""
+PLACE_CHECK_S = 0.1
+"""The shortest time between two checks that the database's files are in place. A lower value slows commits down."""
 
 
 class SQLiteWriter(GroupCommitWriter):
@@ -62,11 +67,23 @@ class SQLiteWriter(GroupCommitWriter):
         self._tested_at = 0.0
         self._doubtful_files: set[str] = set()
         """The spool files of commits that reported an error but may have reached the disk. They must be kept."""
+        self._files = {path: path.stat() for path in (directory / DATABASE, directory / f"{DATABASE}-wal")}
+        """The files that the connection has open. SQLite goes on writing to them if they lose their names."""
+        self._place_checked_at = -math.inf
 
     def commit(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
         """Commit a batch. If that fails, but the disk is not suspect, commit its changes one by one."""
         if self.fault is not None and self.fault.kind is StoreFaultKind.SUSPECT:
             return [JobResult(job, error=self.fault.error) for job in batch]
+        self._check_place()
+        if self.fault is not None and self.fault.kind is StoreFaultKind.DAMAGED:
+            refused = [JobResult(job, error=self.fault.error) for job in batch if job.change.adds_mail]
+            if refused:
+                others = [job for job in batch if not job.change.adds_mail]
+                return refused + self._commit_or_split(others)
+        return self._commit_or_split(batch)
+
+    def _commit_or_split(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
         try:
             return self._commit_once(batch)
         except Exception as error:
@@ -144,12 +161,25 @@ class SQLiteWriter(GroupCommitWriter):
         Damage lasts until the next start.
         """
         fault = find_fault(error)
-        known = self.fault
-        if fault is None:
-            if not isinstance(error, (StoreError, sqlite3.Error)):
-                # Event queue.bug: The queue's writer had an unexpected error.
-                log.error("queue.bug", exc_info=error)
+        if fault is not None:
+            self._note_fault(fault)
+        elif not isinstance(error, (StoreError, sqlite3.Error)):
+            # Event queue.bug: The queue's writer had an unexpected error.
+            log.error("queue.bug", exc_info=error)
+
+    def _check_place(self) -> None:
+        """Record a fault if a file of the database was removed or replaced, as by a restore under a running node."""
+        now = self.now()
+        if now - self._place_checked_at < PLACE_CHECK_S:
             return
+        self._place_checked_at = now
+        for path, opened in self._files.items():
+            if _is_gone(path, opened):
+                reason = f"{path} was removed or replaced while the node was running: restart the node"
+                self._note_fault(StoreFault(StoreFaultKind.DAMAGED, reason))
+
+    def _note_fault(self, fault: StoreFault) -> None:
+        known = self.fault
         if known is not None and (known.kind is StoreFaultKind.DAMAGED or known == fault):
             return
         # Event queue.trouble: The queue's disk or database has begun to fail.
@@ -197,6 +227,16 @@ class SQLiteWriter(GroupCommitWriter):
             self._remove_file(name)
         self._doubtful_files.clear()
         return True
+
+
+def _is_gone(path: Path, opened: os.stat_result) -> bool:
+    """Return True if `path` no longer leads to the file `opened`."""
+    try:
+        return not os.path.samestat(path.stat(), opened)
+    except FileNotFoundError:
+        return True
+    except OSError:  # the commit shows whether the disk fails
+        return False
 
 
 # -- the reserve -------------------------------------------------------------------------------------------------------

@@ -494,3 +494,23 @@ async def test_totals_are_right_although_mail_came_while_they_were_counted(
     assert (summary.relayed, store.queued_count, store.entries_count) == (1, 4, 5)
     assert claims
     await store.close()
+
+
+def restore_in_place(folder: Path) -> None:
+    shutil.copytree(folder.rename(folder.with_name("old")), folder)
+
+
+@pytest.mark.parametrize("mishap", [shutil.rmtree, restore_in_place, lambda folder: (folder / "queue.db-wal").unlink()])
+async def test_no_mail_is_accepted_into_files_that_the_next_start_will_not_find(
+    store: SQLiteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mishap: Callable[[Path], None]
+) -> None:
+    monkeypatch.setattr(writer_module, "PLACE_CHECK_S", 0, raising=False)
+    await store.put(build_new(), claim=False)
+    mishap(tmp_path / "queue")
+    for _ in range(2):
+        with pytest.raises(StoreError, match="was removed or replaced"):
+            await store.put(build_new())
+    assert store.trouble.kind is StoreFaultKind.DAMAGED
+    (claim,) = await store.claim(10, AT)
+    await store.settle([build_end(claim)])
+    assert store.entries_count == 0
