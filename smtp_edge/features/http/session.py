@@ -27,6 +27,7 @@ from smtp_edge.core.receive.session.timeouts import SlowClientWatch
 from smtp_edge.envelope import Client, RefusedMail
 from smtp_edge.features.http.dialogue import Dialogue
 from smtp_edge.features.http.options import HttpOptions
+from smtp_edge.features.http.pacing import PacedTransport
 from smtp_edge.features.http.problems import Problem
 from smtp_edge.features.http.submission import KEY_HEADER, SMALL_BYTES, Submission
 from smtp_edge.reply import LOCAL_ERROR, Reply
@@ -44,8 +45,6 @@ FIELD_BYTES_MAX = 4096
 """The longest HTTP header field. With `FIELDS_MAX`, it bounds the memory that a request's header takes."""
 FIELDS_MAX = 64
 """The most HTTP header fields of a request."""
-PARSED_BYTES_MAX = 64 * 1024
-"""The most input that the parser gets at once, and so the most that an error can quote."""
 LINGER_S = 2.0
 """For how long a refused client's input is discarded. Closing at once would reset the connection and lose the reply."""
 LINGERING_MAX = 50
@@ -125,7 +124,8 @@ class HttpSession(web.RequestHandler):
         self._wire = cast("asyncio.Transport", transport)
         self._client = describe_client(transport, self.options, self._proxied)
         self._watch.await_client(time.monotonic())
-        super().connection_made(transport)
+        self._paced = PacedTransport(self._wire, self._parse)
+        super().connection_made(cast("asyncio.Transport", self._paced))
         self._refusal = self._registry.enter(self)
         if self._refusal is None:
             return
@@ -142,18 +142,21 @@ class HttpSession(web.RequestHandler):
             self.abort()
 
     def data_received(self, data: bytes) -> None:
-        """Count the bytes for the check of slow clients, and parse them up to the first error.
-
-        aiohttp would go on parsing, and keep a copy of the input in each further error.
-        """
+        """Count the bytes for the check of slow clients, and have them parsed."""
         self._watch.received_count += len(data)
-        for start in range(0, len(data) or 1, PARSED_BYTES_MAX):  # aiohttp passes no data to resume its parser
-            if self._is_unparsable:
-                return
-            super().data_received(data[start : start + PARSED_BYTES_MAX])
-            if self._messages:
-                last, _ = self._messages[-1]
-                self._is_unparsable = not isinstance(last, RawRequestMessage)
+        if data:
+            self._paced.feed(data)
+        else:  # aiohttp resumes its parser in this way
+            self._parse(data)
+
+    def _parse(self, data: bytes) -> None:
+        """Parse input up to the first error. aiohttp would go on, and keep a copy of the input in each further one."""
+        if self._is_unparsable:
+            return
+        super().data_received(data)
+        if self._messages:
+            last, _ = self._messages[-1]
+            self._is_unparsable = not isinstance(last, RawRequestMessage)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """End the session, unless a request is still being handled."""

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
 from msgspec.structs import replace
 
 from smtp_edge.auth.users import hash_password
@@ -464,3 +465,24 @@ def test_damaged_requests_are_refused_or_give_a_clean_header() -> None:
                 [b"\\n", b"\n", b"\r", b'\\"', b"<", b",", b"\xc3\xa4", b"\xff"]
             )
         http_fuzz.one_input(bytes(data))
+
+
+async def test_a_body_of_tiny_chunks_is_parsed_in_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    parse = web.RequestHandler.data_received
+    turns_bytes = [0]
+
+    def count_and_parse(handler: web.RequestHandler, data: bytes) -> None:
+        if not turns_bytes[-1] and data:
+            asyncio.get_running_loop().call_soon(turns_bytes.append, 0)
+        turns_bytes[-1] += len(data)
+        parse(handler, data)
+
+    monkeypatch.setattr(web.RequestHandler, "data_received", count_and_parse)
+    body = json.dumps({**MESSAGE, "text": "word\n" * 5000}).encode()
+    async with open_http(tmp_path) as door:
+        client = await door.dial()
+        client.write(build_head(None) + b"".join(b"1\r\n%c\r\n" % byte for byte in body) + b"0\r\n\r\n")
+        status, _ = await read_response(client)
+    assert status == 202
+    assert door.acceptor.bodies()[0].count(b"word\r\n") == 5000
+    assert max(turns_bytes) <= 32 * 1024
