@@ -604,7 +604,10 @@ class QueueSettings(Section):
     copies_zone: Literal["other", "same"] = "other"
     """The `node.zone` that is preferred for the copies: `other` survives the loss of a site, and `same` is faster."""
     inline_bytes_max: Annotated[int, Meta(ge=0, le=16 * 1024 * 1024)] = 100 * 1024
-    """The largest message that is stored in the queue's database. Larger ones get files of their own."""
+    """The largest message that is stored in the queue's database. Larger ones get files of their own.
+
+    With PostgreSQL, they are stored in pieces instead, as is any message above 256 KiB.
+    """
     cut_through: bool = True
     """If true, mail that the next hop accepts within 50 ms, while the client waits, is not stored.
 

@@ -84,6 +84,14 @@ class PostgresConnection:
         """Apply `SESSION`, and select the tables in `schema`."""
         self.raw.execute(f"{SESSION}; SET search_path = {quote(schema)}, {SHARED}")
 
+    def demand_session(self, schema: str) -> None:
+        """Raise psycopg.OperationalError if the session is no longer the one that `begin_session` has set up.
+
+        A pooler that has been in another mode for a moment leaves its clients with other sessions for good.
+        """
+        if self.execute("SELECT current_schema()").fetchone()[0] != schema:
+            raise psycopg.OperationalError("the session has lost its settings")
+
     def execute(self, statement: str, values: Sequence[Any] | Mapping[str, Any] = (), /) -> Result:
         result: Result = self.raw.execute(translate_sql(statement, named=isinstance(values, Mapping)), values or None)
         return result

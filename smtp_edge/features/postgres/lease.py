@@ -147,6 +147,8 @@ class PostgresLease:
         asked_at = time.monotonic()
         if connection.execute(RAISE, (self._name, self._incarnation)).rowcount == 1:
             self._confirmed_at = asked_at
+        else:
+            connection.demand_session(self._name)
         asked_at = time.monotonic()
         rows = connection.execute(READ).fetchall()
         now = time.monotonic()

@@ -19,6 +19,7 @@ from typing import TypeVar
 
 import psycopg
 import structlog
+from msgspec.structs import replace
 
 from smtp_edge.base.runtime.watched_files import FileOwner
 from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind, StoreInUse
@@ -45,6 +46,7 @@ from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.rows import CorruptRow, select_among
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.envelope import MailData
 from smtp_edge.features.postgres.connection import Parameters, PostgresConnection, build_parameters, is_away, translate
 from smtp_edge.features.postgres.files import CHUNK_BYTES, Fetcher, Stager
 from smtp_edge.features.postgres.lease import PostgresLease
@@ -172,7 +174,8 @@ class PostgresStore(DatabaseStore, FileOwner):
 
     def configure(self, settings: QueueSettings) -> None:
         """Use these settings from now on, and keep the content of their password file up to date."""
-        super().configure(settings)
+        inline_bytes_max = min(settings.inline_bytes_max, CHUNK_BYTES)  # one commit stores or claims many rows whole
+        super().configure(replace(settings, inline_bytes_max=inline_bytes_max))
         self._watch.forget_standbys()
         self.watched_files = ()
         path = settings.store_password_file
@@ -394,6 +397,16 @@ class PostgresStore(DatabaseStore, FileOwner):
             if stored is None or stored.duplicate_of:
                 self._finish_soon(self._stager.discard(data.path))
 
+    async def _prepare_file(self, path: Path, size_bytes: int) -> None:
+        """Stage most of the file in earlier commits."""
+        with contextlib.suppress(StoreError):  # the commit of the message then adds the missing chunks
+            await self._stager.stage(path, size_bytes)
+
+    async def _remove_soon(self, data: MailData) -> None:
+        if data.path is not None and data.size_bytes > CHUNK_BYTES:
+            self._finish_soon(self._stager.discard(data.path))
+        await super()._remove_soon(data)
+
     async def claim_these(self, keys: Sequence[Key], now_at: datetime) -> list[Claim]:
         """Fetch the missing files of the given deliveries first, because the caller does not come back for them."""
         query = "SELECT spool FROM entry WHERE spool IS NOT NULL AND queue_id"
@@ -424,10 +437,11 @@ class PostgresStore(DatabaseStore, FileOwner):
         return await self._read(lambda: self._ask_again(query))
 
     def _ask_again(self, query: Callable[[Connection], T]) -> T:
-        """Run a query, once more on a new connection if the server has closed the old one."""
+        """Run a query, once more on a new connection if the old one is closed or has lost its session."""
         reader = self._reader
         if reader is not None:
             try:
+                reader.demand_session(self._name)
                 return query(reader)
             except psycopg.Error as error:
                 if not is_away(error):

@@ -141,6 +141,10 @@ class DatabaseStore:
     async def _sync_file(self, path: Path) -> None:
         """Make a spool file durable before an entry that names it is committed. Raises StoreError."""
 
+    async def _prepare_file(self, path: Path, size_bytes: int) -> None:
+        """Prepare the commit of a spool file that no client has sent, as of a bounce. Raises StoreError."""
+        await self._sync_file(path)
+
     def _find_file(self, name: str) -> Path:
         """Return the path of a spool file. Called on the reading and the writing thread."""
         return self._spool / name
@@ -266,7 +270,7 @@ class DatabaseStore:
         reports = [await self._spool_if_large(new) for new in news]
         for report in reports:
             if report.entry.data.path is not None:
-                await self._sync_file(report.entry.data.path)
+                await self._prepare_file(report.entry.data.path, report.entry.data.size_bytes)
         return settlement if tuple(reports) == settlement.reports else replace(settlement, reports=tuple(reports))
 
     async def _remove_soon(self, data: MailData) -> None:
@@ -564,7 +568,7 @@ class DatabaseStore:
         if data.size_bytes > self._settings.inline_bytes_max:
             data = await write_whole(self._directory, data)
             assert data.path is not None
-            await self._sync_file(data.path)
+            await self._prepare_file(data.path, data.size_bytes)
         return data
 
     async def give_up(

@@ -39,6 +39,9 @@ class Database:
     def execute(self, statement, values=()):
         return None if statement.startswith("SET ") else self.sqlite.execute(statement, values)
 
+    def demand_session(self, schema):
+        assert schema == "own"
+
     def beat(self):
         self.execute("UPDATE _smtpmesh.relay SET counter = counter + 1 WHERE name = 'other'")
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFaultKind
@@ -43,7 +44,7 @@ from tests.unit.smtp_edge.core.queue.builders import (
 from tests.unit.smtp_edge.core.queue.custody_contract import CustodyContract
 from tests.unit.smtp_edge.core.queue.finding_contract import FindingContract
 from tests.unit.smtp_edge.core.queue.sqlite.stores import build_store as build_sqlite_store
-from tests.unit.smtp_edge.core.queue.sqlite.stores import spooled
+from tests.unit.smtp_edge.core.queue.sqlite.stores import open_local, spooled
 from tests.unit.smtp_edge.core.queue.store_contract import ENTRIES_MAX, HISTORY, MakeStore, StoreContract
 from tests.unit.smtp_edge.features.postgres.waiting import claim_all
 
@@ -300,6 +301,52 @@ async def test_small_mail_passes_a_large_message_which_is_complete_even_if_stage
     ((_, claim),) = await claim_all([store], 1, AT)
     assert claim.entry.data.path.read_bytes() == content
     await store.settle([build_end(claim) for claim in (*claims, claim)])
+
+
+@pytest.mark.parametrize("way", ["put", "report", "import"])
+async def test_large_mail_takes_several_commits_however_it_comes_and_whatever_the_inline_limit_is(
+    store: PostgresStore, server: PostgreSQL, tmp_path: Path, way: str
+) -> None:
+    store.configure(replace(store._settings, inline_bytes_max=16 * 1024 * 1024))
+    content = HEADER + b"x" * 4_000_000 + b"\r\n"
+    large = build_new(data=MailData(len(content), content, header=HEADER))
+    local = await open_local(tmp_path / "local")
+    await local.put(large)
+    (message,) = await local.read_messages("", 1)
+    await local.close()
+    (small,) = (await store.put(build_new())).claims
+    commits_count = store.commits_count
+    if way == "put":
+        await store.put(large, claim=False)
+    elif way == "report":
+        await store.settle([build_end(small, reports=(large,))])
+    else:
+        await store.add_message(message, build_note("moved"))
+    assert store.commits_count - commits_count >= 5
+    (claim,) = await store.claim(10, AT)
+    claim.entry.data.path.unlink()
+    assert store._fetcher.fetch(claim.entry.data.path.name).read_bytes() == content
+    assert not await store.add_message(message, build_note("moved"))
+    await store.settle([build_end(claim), build_end(small)])
+    assert server.query("SELECT count(*) FROM _smtpmesh.chunk WHERE spool LIKE 'staged%'") == [("0",)]
+
+
+@pytest.mark.parametrize("search_path", ["public", "other, _smtpmesh"])
+async def test_connections_are_replaced_to_which_a_pooler_has_given_another_session(
+    store: PostgresStore, server: PostgreSQL, name: str, tmp_path: Path, search_path: str
+) -> None:
+    other = build_store(server, f"{name}_other", tmp_path / "other")
+    await other.open()
+    await other.close()
+    statement = f"SET search_path = {search_path.replace('other', f'{name}_other')}"
+    (claim,) = (await store.put(build_new())).claims
+    await store._ask(lambda connection: connection.execute(statement))
+    assert await store.history(claim.entry.queue_id) is not None
+    await until(lambda: store._lease._connection is not None)
+    heartbeat = store._lease._connection
+    heartbeat.execute(statement)
+    await until(lambda: store._lease._connection not in (None, heartbeat))
+    await store.settle([build_end(claim)])
 
 
 async def test_no_staged_chunks_stay_of_a_repeat_a_cancelled_message_or_an_earlier_process(
