@@ -22,9 +22,9 @@ class SenderMap:
     def __init__(self, text: str) -> None:
         owners: dict[str, set[str]] = {}
         for line in split_lines(text, stands_alone=lambda line: ":" in line.partition("#")[0]):
-            user, colon, rest = line.text.partition(":")
+            user, _, rest = line.text.partition(":")
             fields = split_fields(rest)
-            is_complete = colon and user.strip() and fields
+            is_complete = user.strip() and fields
             if not is_complete or "\n" in user:
                 raise line.refuse("expected user: address, @domain, or user: *")
             for field in fields:

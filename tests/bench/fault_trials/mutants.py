@@ -1,12 +1,15 @@
 """Mutation testing of the code that decides when mail is deleted, who may relay or log in, who gets secrets, and who
 is a member.
 
-    python3 deploy/run.py bench mutants [--count 300] [--seed 1] [--slow] [SUBJECT ...]
+    python3 deploy/run.py bench mutants [--count 300] [--seed 1] [--parts] [--slow] [SUBJECT ...]
 
 Cosmic Ray makes the mutants, and is installed on demand into a folder of its own. The seed draws places within
-functions, and one change for each. Each mutant replaces its function in a fork of a process that has collected the
-tests, and meets only those that run its line, the quickest first. No file is changed. Without `--slow`, only the quick
-tier is used.
+functions, and one change for each. With `--parts`, each mutant instead lacks one part of an `and` or an `or`, which
+shows the conditions that are tested through one part only.
+
+Each mutant replaces its function in a fork of a process that has collected the tests. No file is changed. It meets only
+the tests that run its line, the likeliest first, until one fails or they have taken `--patience` seconds. Without
+`--slow`, only the quick tier is used.
 
 Each mutant that survives is printed. It needs a test, unless it behaves as the original does or shows a condition that
 can go. The exit code is 1 if more than a tenth survive.
@@ -26,9 +29,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any, NamedTuple
@@ -41,7 +46,7 @@ COSMIC_RAY = "cosmic-ray==8.9.0"
 TOOLS = Path(sys.prefix) / "mutation-tools"
 UNIT = "tests/unit/smtp_edge"
 SURVIVORS_SHARE_MAX = 0.1
-HANG_S = 30
+HANG_S = 10
 """A test that takes this much longer than without the mutant has caught it."""
 SKIPPED_OPERATORS = ("_Is", "_Bit", "Shift", "_Pow", "_Invert", "RemoveDecorator")
 """Parts of the names of changes that nobody would make by mistake, or that seldom change behaviour."""
@@ -63,7 +68,10 @@ SUBJECTS = {
             *(f"smtp_edge/features/copies/{name}.py" for name in ("states", "owner", "uploads", "kept_queue")),
             "smtp_edge/features/canary/message.py",
         ),
-        (f"{UNIT}/core/queue", f"{UNIT}/control", f"{UNIT}/features/copies", f"{UNIT}/features/canary/test_message.py"),
+        (
+            *(f"{UNIT}/{folder}" for folder in ("core/queue", "control", "features/copies", "features/canary")),
+            f"{UNIT}/core/dispatch/routing",
+        ),
     ),
     "access": Subject(
         (
@@ -71,14 +79,23 @@ SUBJECTS = {
             "smtp_edge/core/receive/session/auth.py",
             *(f"smtp_edge/auth/{name}.py" for name in ("guard", "senders", "users", "password_hashes", "backends")),
         ),
-        (f"{UNIT}/core/receive/policy", f"{UNIT}/auth", f"{UNIT}/cli/setup/test_dkim_and_users.py", "tests/dialogs"),
+        (
+            f"{UNIT}/core/receive/policy",
+            f"{UNIT}/auth",
+            f"{UNIT}/cli/setup/test_dkim_and_users.py",
+            f"{UNIT}/config/test_invisible.py",
+            "tests/dialogs",
+        ),
     ),
     "secrets": Subject(
         (
             *(f"smtp_edge/setup/enrollment/{name}.py" for name in ("authority_service", "invitation", "names")),
             *(f"smtp_edge/admin/server/{name}.py" for name in ("roles", "member_check")),
         ),
-        (f"{UNIT}/setup/enrollment", f"{UNIT}/admin"),
+        (
+            f"{UNIT}/setup/enrollment",
+            *(f"{UNIT}/admin/test_{name}.py" for name in ("roles", "member_check", "server", "forwarding")),
+        ),
     ),
     "members": Subject(
         ("gossip/pki/identity.py", "gossip/pki/revocation.py"),
@@ -100,16 +117,26 @@ class Mutant:
         changed = self.source.splitlines()[self.line - 1]
         return f"{self.module}:{self.line}\n  - {original.strip()}\n  + {changed.strip()}"
 
-    def apply(self) -> None:
-        """Give the functions of the module in this process their mutated code."""
-        importlib.import_module(self.module.removesuffix(".py").replace("/", "."))
-        gc.unfreeze()  # frozen objects are not listed
-        path = str(ROOT / self.module)
-        codes = {(code.co_qualname, code.co_firstlineno): code for code in walk(compile(self.source, path, "exec"))}
-        for function in gc.get_objects():
-            if type(function) is FunctionType and function.__code__.co_filename == path:
-                code = function.__code__
-                function.__code__ = codes.get((code.co_qualname, code.co_firstlineno), code)
+    def apply(self, functions: Sequence[FunctionType]) -> None:
+        """Give the functions of the module their mutated code."""
+        compiled = compile(self.source, ROOT / self.module, "exec")
+        codes = {(code.co_qualname, code.co_firstlineno): code for code in walk(compiled)}
+        for function in functions:
+            code = function.__code__
+            function.__code__ = codes.get((code.co_qualname, code.co_firstlineno), code)
+
+
+def list_functions(modules: Sequence[str]) -> dict[str, list[FunctionType]]:
+    """Import the modules, and return the functions of each in this process."""
+    for module in modules:
+        importlib.import_module(module.removesuffix(".py").replace("/", "."))
+    gc.unfreeze()  # frozen objects are not listed
+    functions = [item for item in gc.get_objects() if type(item) is FunctionType]
+    gc.freeze()  # a collection in a fork would copy all memory
+    by_file = defaultdict(list)
+    for function in functions:
+        by_file[function.__code__.co_filename].append(function)
+    return {module: by_file[str(ROOT / module)] for module in modules}
 
 
 def walk(code: CodeType) -> Iterator[CodeType]:
@@ -150,6 +177,31 @@ def draw_mutants(modules: Sequence[str], count: int, rng: random.Random) -> list
     ]
 
 
+def draw_parts(modules: Sequence[str], count: int, rng: random.Random) -> list[Mutant]:
+    """Return up to `count` mutants, each of which lacks one part of a condition."""
+    mutants = [mutant for module in modules for mutant in leave_out_parts(module)]
+    drawn = rng.sample(mutants, min(count, len(mutants)))
+    return sorted(drawn, key=lambda mutant: (mutant.module, mutant.line))
+
+
+def leave_out_parts(module: str) -> Iterator[Mutant]:
+    """Yield a mutant for each part of an `and` or an `or`, in which that part has no effect."""
+    source = (ROOT / module).read_bytes()
+    starts = [0, *accumulate(map(len, source.splitlines(keepends=True)))]
+    lines = list_function_lines(source.decode())
+    for node in ast.walk(ast.parse(source)):
+        if not isinstance(node, ast.BoolOp) or node.lineno not in lines:
+            continue
+        for part in node.values:
+            assert part.end_lineno is not None
+            assert part.end_col_offset is not None
+            before = source[: starts[part.lineno - 1] + part.col_offset].decode()
+            after = source[starts[part.end_lineno - 1] + part.end_col_offset :].decode()
+            breaks = "\n" * (part.end_lineno - part.lineno)
+            if not isinstance(part, ast.Constant | ast.Tuple):  # these are defaults
+                yield Mutant(module, part.lineno, f"{before}({isinstance(node.op, ast.And)}{breaks}){after}")
+
+
 def list_function_lines(source: str) -> set[int]:
     """Return the lines in the bodies of functions. Other lines have run before a mutant is applied."""
     functions = (
@@ -174,26 +226,56 @@ def run_in_fork(work: Callable[[], bool]) -> bool:
     return os.waitpid(pid, 0)[1] == 0
 
 
+class Candidate(NamedTuple):
+    """A test, and the time that it takes without a mutant."""
+
+    item: pytest.Item
+    time_s: float
+
+
+def sort_by_promise(candidates: Sequence[Candidate], module: str, catches: Counter[str]) -> list[Candidate]:
+    """Sort tests by their time, weighted by how likely they are to catch a mutant of `module`.
+
+    A test is likelier if it has caught others (`catches`), or if its file is named after the module. It is less likely
+    with each quicker case of the same function.
+    """
+    cases: Counter[str] = Counter()
+    costs = {}
+    for item, time_s in sorted(candidates, key=lambda candidate: candidate.time_s):
+        function = item.nodeid.partition("[")[0]
+        cases[function] += 1
+        is_named = Path(module).stem in item.path.stem
+        costs[item] = time_s * cases[function] / (1 + 10 * is_named + 10 * catches[item.nodeid])
+    return sorted(candidates, key=lambda candidate: costs[candidate.item])
+
+
 class Trial:
     """A plug-in of pytest that tries mutants instead of running the collected tests once."""
 
-    def __init__(self, modules: Sequence[str], mutants: Sequence[Mutant]) -> None:
+    def __init__(self, modules: Sequence[str], mutants: Sequence[Mutant], patience_s: float) -> None:
         self._modules = modules
         self._mutants = mutants
+        self._patience_s = patience_s
         self.survivors: list[Mutant] = []
         self.has_run = False
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
-        with tempfile.NamedTemporaryFile("w+") as file:
-            if not run_in_fork(lambda: self._measure(session, Path(file.name))):
-                raise pytest.UsageError(f"a test fails without a mutant: {file.read()}")
-            times_s, tests = json.load(file)
-        for mutant in self._mutants:
-            numbers = sorted(tests[mutant.module].get(str(mutant.line), ()), key=times_s.__getitem__)
-            timed = [(session.items[number], times_s[number]) for number in numbers]
-            if run_in_fork(lambda: self._survives(session, mutant, timed)):  # noqa: B023
-                self.survivors.append(mutant)
-                print(f"survives {len(timed)} tests: {mutant}", file=sys.__stdout__, flush=True)
+        functions = list_functions(self._modules)
+        catches: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        with tempfile.NamedTemporaryFile() as file:
+            path = Path(file.name)
+            if not run_in_fork(partial(self._measure, session, path)):
+                raise pytest.UsageError(f"a test fails without a mutant: {path.read_text()}")
+            times_s, tests = json.loads(path.read_text())
+            for mutant in self._mutants:
+                numbers = tests[mutant.module].get(str(mutant.line), ())
+                candidates = [Candidate(session.items[number], times_s[number]) for number in numbers]
+                candidates = sort_by_promise(candidates, mutant.module, catches[mutant.module])
+                if run_in_fork(partial(self._survives, session, mutant, functions[mutant.module], candidates, path)):
+                    self.survivors.append(mutant)
+                    print(f"survives, with {len(numbers)} tests: {mutant}", file=sys.__stdout__, flush=True)
+                else:
+                    catches[mutant.module][path.read_text()] += 1
         self.has_run = True
         return True
 
@@ -220,14 +302,27 @@ class Trial:
         path.write_text(json.dumps([times_s, tests]))
         return True
 
-    def _survives(self, session: pytest.Session, mutant: Mutant, timed: Sequence[tuple[pytest.Item, float]]) -> bool:
-        mutant.apply()
+    def _survives(
+        self,
+        session: pytest.Session,
+        mutant: Mutant,
+        functions: Sequence[FunctionType],
+        candidates: Sequence[Candidate],
+        path: Path,
+    ) -> bool:
+        """Run tests with a mutant until one fails. The name of the last one is left in `path`."""
+        mutant.apply(functions)
+        session.config.option.tbstyle = "no"
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        for item, time_s in timed:
-            signal.alarm(HANG_S + int(time_s))
+        until = time.monotonic() + self._patience_s
+        for item, time_s in candidates:
+            path.write_text(item.nodeid)
+            signal.alarm(HANG_S + int(3 * time_s))
             item.config.hook.pytest_runtest_protocol(item=item, nextitem=None)
             if session.testsfailed:
                 return False
+            if time.monotonic() > until:
+                break
         return True
 
 
@@ -237,6 +332,8 @@ def main() -> int:
     parser.add_argument("subjects", nargs="*", metavar="SUBJECT", help=f"some of {', '.join(SUBJECTS)}")
     parser.add_argument("--count", type=int, default=300, help="how many mutants to draw")
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--parts", action="store_true", help="leave out parts of conditions instead")
+    parser.add_argument("--patience", type=float, default=5, help="a mutant survives after so many seconds of tests")
     parser.add_argument("--slow", action="store_true", help="also use the slow tests")
     arguments = parser.parse_args()
     if unknown := set(arguments.subjects) - SUBJECTS.keys():
@@ -244,10 +341,13 @@ def main() -> int:
     subjects = [SUBJECTS[name] for name in arguments.subjects or SUBJECTS]
     modules = [module for subject in subjects for module in subject.modules]
     tests = sorted({str(ROOT / path) for subject in subjects for path in subject.tests})
-    mutants = draw_mutants(modules, arguments.count, random.Random(arguments.seed))
-    trial = Trial(modules, mutants)
-    tier = "" if arguments.slow else "not slow"
-    pytest.main(["-qq", "-s", "-p", "no:cacheprovider", "-m", tier, *tests], plugins=[trial])
+    draw = draw_parts if arguments.parts else draw_mutants
+    mutants = draw(modules, arguments.count, random.Random(arguments.seed))
+    trial = Trial(modules, mutants, arguments.patience)
+    tier = "not peer" if arguments.slow else "not slow"
+    with tempfile.TemporaryDirectory() as folder:  # each fork empties it, because none lives to clean up
+        options = ["-qq", "-s", "-p", "no:cacheprovider", "--basetemp", f"{folder}/tests", "-m", tier]
+        pytest.main([*options, *tests], plugins=[trial])
     if not trial.has_run:
         return 2
     print(f"{len(mutants) - len(trial.survivors)} of {len(mutants)} mutants were caught")

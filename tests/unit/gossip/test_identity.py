@@ -6,6 +6,7 @@ import re
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -20,6 +21,8 @@ from gossip.pki.identity import (
     IdentityError,
     RevokedError,
     TrustBundle,
+    _is_exposed,
+    certificate_der,
     node_id_of,
     server_name,
     write_new,
@@ -370,3 +373,61 @@ def test_no_certificate_is_issued_for_another_kind_of_key(authority: Authority, 
     public = key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
     with pytest.raises(IdentityError, match="not ECDSA P-256"):
         authority.admit("n1", public, at=NOW, days=30)
+
+
+def test_a_derived_key_stays_the_same_in_every_release(authority: Authority) -> None:
+    fixed = Authority(
+        x509.load_pem_x509_certificate(authority.certificate_pem), ec.derive_private_key(7, ec.SECP256R1())
+    )
+    certificates = [fixed.derive(name, at=NOW)[0] for name in ("mx-0", "mx-1")]
+    node_ids = [node_id_of(ssl.PEM_cert_to_DER_cert(pem.decode())) for pem in certificates]
+    assert node_ids == ["f04dd51e7b568e76097bec583857f174", "8b1a8c0198a4b9ceb18458fa7b49e99e"]
+
+
+def test_a_certificate_is_refused_before_its_authority_is_valid() -> None:
+    authority = Authority.create("test", at=NOW + timedelta(days=1))
+    certificate, _ = authority.issue("n1", at=NOW)
+    with pytest.raises(IdentityError, match="authority is valid"):
+        authority.trust.member(ssl.PEM_cert_to_DER_cert(certificate.decode()), at=NOW)
+
+
+@pytest.mark.parametrize(
+    ("folder_mode", "folder_group", "own_group", "key_mode", "is_exposed"),
+    [
+        (0o2770, 7, 7, 0o660, False),
+        (0o2770, 7, 7, 0o664, True),
+        (0o770, 7, 7, 0o660, True),
+        (0o2770, 6, 7, 0o660, True),
+        (0o2770, 8, 7, 0o660, True),
+        (0o2770, 7, 8, 0o660, True),
+    ],
+)
+def test_a_group_may_read_a_key_only_if_it_is_ours_and_comes_from_the_folder(
+    monkeypatch: pytest.MonkeyPatch,
+    folder_mode: int,
+    folder_group: int,
+    own_group: int,
+    key_mode: int,
+    is_exposed: bool,
+) -> None:
+    monkeypatch.setattr("os.getegid", lambda: own_group)
+    monkeypatch.setattr("os.getgroups", list)
+    key = Mock()
+    key.stat.return_value = Mock(st_mode=key_mode, st_gid=7)
+    key.resolve().parent.stat.return_value = Mock(st_mode=folder_mode, st_gid=folder_group)
+    assert _is_exposed(key) is is_exposed
+
+
+def test_an_encrypted_key_is_named(tmp_path: Path, authority: Authority) -> None:
+    write_node(tmp_path, authority)
+    key = ec.generate_private_key(ec.SECP256R1())
+    encryption = serialization.BestAvailableEncryption(b"secret")
+    pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption)
+    (tmp_path / "node.key").write_bytes(pem)
+    with pytest.raises(IdentityError, match="not an unencrypted PEM"):
+        load(tmp_path)
+
+
+def test_text_is_no_certificate() -> None:
+    with pytest.raises(IdentityError, match="not a PEM certificate"):
+        certificate_der(b"hello")

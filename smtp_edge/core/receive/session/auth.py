@@ -140,8 +140,9 @@ class AuthCommand:
         credentials = await self._run_mechanism(argument)
         if isinstance(credentials, Reply):
             return self._count_failure(credentials)
-        if unchecked or login is None:
+        if unchecked:
             return RIGHT  # the client gets no user's name, because it could have chosen any
+        assert login is not None
         return await self._log_in(login, credentials)
 
     async def _log_in(self, login: Login, credentials: Credentials) -> Reply:

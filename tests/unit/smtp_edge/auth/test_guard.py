@@ -94,3 +94,20 @@ def test_a_repeated_password_is_checked_again_but_not_without_bound() -> None:
     assert sum(guard.needs_check("shop", "old", "nat", 0) for _ in range(100)) == REPEATS_PER_MINUTE
     assert guard.needs_check("shop", "new", "nat", 0)
     assert guard.needs_check("shop", "old", "nat", 7)
+
+
+def test_a_stranger_does_not_use_up_the_repeats_of_a_known_user_and_gets_none_for_more_names() -> None:
+    guard = Guard(per_client=30, per_user=100)
+    guard.record_success("shop", "right", "nat", 0)
+    for user in ("shop", "admin", "root"):
+        guard.record_failure(user, "old", "nat", 0)
+    for _ in range(REPEATS_PER_MINUTE):
+        assert guard.needs_check("admin", "old", "nat", 0)
+    assert [guard.needs_check(user, "old", "nat", 0) for user in ("shop", "root")] == [True, False]
+
+
+def test_events_beyond_the_limit_count_as_one_more() -> None:
+    failures = Rates(3)
+    for _ in range(10):
+        failures.add("a", 0)
+    assert failures.count("a", 0) == 4

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smtp_edge.auth import password_hashes
 from smtp_edge.auth.api import AuthError
 from smtp_edge.auth.password_hashes import parse_hash
 from smtp_edge.auth.users import UsersFile, hash_password, read_users, verify_password
@@ -58,6 +59,57 @@ def test_a_digest_has_the_encoding_of_its_suffix_or_else_of_its_scheme(hashed: s
     assert not verify_password("Secret", hashed)
 
 
+ARGON2 = "{ARGON2ID}$argon2id$v=19$m=8,t=1,p=1$c210cG1lc2gtc2FsdA$w5eFq8YwhXShjmPTU7yzur9vpd46CPiEiMz2sBZsJ7Q"
+PBKDF2 = "{PBKDF2}$1$K4QSN3f6CiX9ByzA$5000$61843cbc2794cc13667867a89b590b2223e8bb58"
+
+
+@pytest.mark.parametrize(
+    "hashed",
+    [
+        "{SSHA}AV4PtH9ccgqKS5pNpANOHp958y8GJN0h",
+        "{SMD5}Zv+zuu3/UeBBzKfXUkXVKeFdZkQ=",
+        "{SHA256}K7gNU3sdo+OL0wNhqoVWhr3g6s1xYv72ol/pe/Unols=",
+        "{SCRAM-SHA-1}4096,8TsCMe9qGFiI0Si08UwmMQ==,yYQ4tYNYFIiOTJsVgwCjWw8uv/Q=,Re6/GWwNVGiVd/HF4H0/J4PCGlI=",
+        "{MD5-CRYPT}$1$SSqFWaSv$Z4VAgdGZyaFhmJP5VK.X31",
+        PBKDF2,
+        ARGON2,
+    ],
+)
+def test_each_kind_of_hash_accepts_only_its_password(hashed: str) -> None:
+    assert [verify_password(word, hashed) for word in ("secret", "Secret", "", "secret\0")] == [True, *[False] * 3]
+
+
+@pytest.mark.parametrize(
+    ("hashed", "words"),
+    [
+        ("PLAIN}secret", "not a password hash"),
+        ("{PLAIN", "not a password hash"),
+        ("{SSHA}Xr4ilOzQ4PCOq3aQ0qbuaQ==", "length is wrong"),
+        ("{SSHA256}K7gNU3sdo+OL0wNhqoVWhr3g6s1xYv72ol/pe/Unols=", "length is wrong"),
+        ("{SHA1}AV4PtH9ccgqKS5pNpANOHp958y8GJN0h", "length is wrong"),
+        (PBKDF2.replace("$1$", "$0$"), "version is 0"),
+        (PBKDF2.replace("$1$", "$2$"), "version is 2"),
+        (ARGON2.replace("v=19", "v=16"), "not argon2id, version 19"),
+        (ARGON2.replace("v=19", "v=20"), "not argon2id, version 19"),
+        (ARGON2.replace("t=1,", ""), "damaged"),
+        (ARGON2 + "!!!!", "damaged"),
+    ],
+)
+def test_a_hash_with_one_fault_is_refused(hashed: str, words: str) -> None:
+    with pytest.raises(ValueError, match=words):
+        parse_hash(hashed)
+
+
+def test_the_next_name_of_libcrypt_is_tried_if_one_is_missing_or_another_library(monkeypatch) -> None:
+    load = password_hashes._load_libcrypt.__wrapped__
+    unfit = ("libmissing.so.1", "libm.so.6")
+    monkeypatch.setattr(password_hashes, "LIBRARIES", (*unfit, *password_hashes.LIBRARIES))
+    assert load().crypt_rn
+    monkeypatch.setattr(password_hashes, "LIBRARIES", unfit)
+    with pytest.raises(ValueError, match="no libxcrypt"):
+        load()
+
+
 def test_a_digest_with_a_stray_character_is_damaged() -> None:
     with pytest.raises(ValueError, match="damaged"):
         parse_hash("{PLAIN-MD5.b64}Xr4ilOzQ4P!COq3aQ0qbuaQ==")
@@ -96,6 +148,9 @@ async def test_files_of_other_programs_are_users_files(tmp_path: Path) -> None:
         ("1000:1000::/home/ann::nologin", None),
         (":::::userdb_mail=maildir:~/mail nologin=y reason=unpaid", None),
         (":::::fail", None),
+        (":::::userdb_mail=maildir:~/mail nologin=y", None),
+        (":::::reason=fail", "ann"),
+        (":::::userdb_mail=maildir: fail", None),
         ("1000:1000:nologin:/home/ann:/usr/sbin/nologin:userdb_quota_rule=*:storage=1G", "ann"),
     ],
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from click.testing import CliRunner
 from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.auth.backends import load_authenticator
 from smtp_edge.auth.senders import SenderMap
-from smtp_edge.auth.users import UsersFile, hash_password, verify_password
+from smtp_edge.auth.users import UsersFile, hash_password, read_users, set_user, verify_password
 from smtp_edge.cli import cli
 from smtp_edge.config.sections.listeners import AuthSettings
 from smtp_edge.config.values.section import parse_section
@@ -76,6 +77,50 @@ def test_a_bad_line_is_named(tmp_path: Path, line: str) -> None:
         UsersFile(write(tmp_path, f"# staff\n{line}\n"))
 
 
+@pytest.mark.parametrize("user", ["a\tb", "", "x" * 256])
+def test_a_line_with_a_good_hash_needs_a_good_name(tmp_path: Path, user: str) -> None:
+    with pytest.raises(AuthError, match="no user's name"):
+        read_users(write(tmp_path, f"{user}:{{PLAIN}}x\n"))
+
+
+def test_the_number_of_users_is_bounded_and_each_line_is_one(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("smtp_edge.auth.users.USERS_MAX", 2)
+    text = f"a:{{PLAIN}}x\n  {'b' * 255}:{{PLAIN}}x\n"
+    assert list(read_users(write(tmp_path, text))) == ["a", "b" * 255]
+    with pytest.raises(AuthError, match="more than 2 users"):
+        read_users(write(tmp_path, text + "c:{PLAIN}x\n"))
+
+
+@pytest.mark.parametrize(("cost", "is_known"), [(0, False), (1, True), (18, True), (19, False)])
+def test_the_cost_of_a_hash_is_bounded(tmp_path: Path, cost: int, is_known: bool) -> None:
+    with nullcontext() if is_known else pytest.raises(AuthError, match="line 1"):
+        assert list(read_users(write(tmp_path, f"sue:scrypt${cost}$8$1$AA==$AA==\n"))) == ["sue"]
+
+
+async def test_an_unknown_user_is_checked_against_a_real_hash_and_refused(tmp_path: Path, monkeypatch) -> None:
+    checked = []
+    monkeypatch.setattr("smtp_edge.auth.users.verify_password", lambda _, hashed: checked.append(hashed) or True)
+    assert await UsersFile(write(tmp_path, "sue:{PLAIN}x\n")).verify("nobody", "x", CLIENT) is None
+    assert checked == ["{PLAIN}x"]
+
+
+@pytest.mark.parametrize(
+    ("user", "hashed", "lines"),
+    [
+        ("ann", "!new", ["# staff", "ann:!new", " bob:!", "#x:!", ""]),
+        ("bob", "!new", ["# staff", "ann:!", "bob:!new", "#x:!", ""]),
+        ("al", "!new", ["# staff", "ann:!", " bob:!", "#x:!", "al:!new", ""]),
+        ("bob", None, ["# staff", "ann:!", "#x:!", ""]),
+    ],
+)
+def test_a_user_is_changed_in_place(user: str, hashed: str | None, lines: list[str]) -> None:
+    assert set_user("# staff\nann:!\n bob:!\n#x:!\n", user, hashed).split("\n") == lines
+
+
+def test_a_user_with_an_impossible_name_can_be_removed() -> None:
+    assert set_user("a\tb:!\nann:!\n", "a\tb", None) == "ann:!\n"
+
+
 def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
     with pytest.raises(AuthError, match="missing cannot be read"):
         UsersFile(tmp_path / "missing")
@@ -92,10 +137,21 @@ def test_senders(tmp_path: Path) -> None:
     assert not senders.permits("nobody", "nobody@example.org")
 
 
-@pytest.mark.parametrize("line", ["sue", "sue:", ": a@b.c", "sue: example.org"])
+@pytest.mark.parametrize("line", ["sue", "sue:", ": a@b.c", "sue: example.org", "sue\n bob # x: a@b.c"])
 def test_a_bad_line_of_senders_is_named(tmp_path: Path, line: str) -> None:
     with pytest.raises(AuthError, match="line 1"):
         SenderMap.load(write(tmp_path, line))
+
+
+def test_an_indented_line_of_senders_continues_the_last_unless_it_names_a_user() -> None:
+    senders = SenderMap("sue: a@example.org\n  b@example.org  # note: hers\n  bob: c@example.org  # his\n")
+    assert [senders.permits("sue", f"{name}@example.org") for name in "abc"] == [True, True, False]
+    assert senders.permits("bob", "c@example.org")
+
+
+class Hasty(Authenticator):
+    def verify(self, user: str, password: str, client: Client) -> None:  # type: ignore[override]
+        return None
 
 
 async def test_a_class_of_ones_own() -> None:
@@ -112,6 +168,8 @@ async def test_a_class_of_ones_own() -> None:
         ({"use": "pathlib:Path"}, "not a class derived"),
         ({"use": f"{__name__}:Generous"}, "it takes: word"),
         ({"use": f"{__name__}:Generous", "with": {"wrod": 1}}, "it takes: word"),
+        ({"use": "os:getcwd"}, "not a class derived"),
+        ({"use": f"{__name__}:Hasty"}, "async"),
         ({"use": "file"}, "it takes: path"),
         ({"use": "dovecot", "path": "x", "with": {"service": "a b"}}, "service"),
     ],

@@ -130,3 +130,8 @@ def test_no_damage_raises_or_makes_another_valid_canary(at, inserted, removed):
     sighting = find_sighting(CONTENT[:at] + inserted + CONTENT[at + removed :])
     if sighting is not None and sighting.token.canary != CANARY:
         assert sighting.token.find_host(["ses"], ["key"]) is None
+
+
+def test_an_answer_is_never_the_original():
+    sighting = find_sighting(b"Return-Path: <>\r\n" + CONTENT, ["from@example.org"])
+    assert (sighting.is_answer, sighting.is_original) == (True, False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import uuid
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,9 +20,18 @@ from smtp_edge.core.queue.folder.layout import DATABASE
 from smtp_edge.core.queue.sql.requests import build_token
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.transfer import count_adoptions, list_transfers, read_messages
+from smtp_edge.core.queue.sqlite.shrink import LOOK_S, STEP_S
 from smtp_edge.envelope import MailData
 from smtp_edge.features.copies.capture import CopiedMessage, Mark, QueueChanges, merge
-from smtp_edge.features.copies.kept_queue import KeptMessage, KeptQueue, SessionOverError
+from smtp_edge.features.copies.kept_queue import (
+    KeptMessage,
+    KeptQueue,
+    SessionOverError,
+    count_kept,
+    find_kept,
+    is_damage,
+    set_aside,
+)
 from smtp_edge.features.copies.parts import build_parts, encode_mark
 from smtp_edge.features.copies.states import KeeperState
 from smtp_edge.features.copies.store import CopiedStore
@@ -469,3 +478,125 @@ def test_the_file_shrinks_after_its_copies_have_ended(tmp_path: Path, is_of_earl
             kept.shrink(now)
         assert [(item.queue_id, item.content) for item in kept.read()] == [("b", b"data")]
         assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 200_000
+
+
+# -- the records of a witness, and of a takeover -----------------------------------------------------------------------
+
+HEIR = NodeId("b" * 32)
+
+
+def witness(kept: KeptQueue, **news: Any) -> None:
+    kept.witness(HEIR, pb.Question(owner=OWNER, **news), "relay-a", "relay-b")
+
+
+def test_a_witness_remembers_a_possible_heir_until_that_has_named_all_mail(tmp_path: Path) -> None:
+    witness(KeptQueue(tmp_path, "q"))
+    kept = KeptQueue(tmp_path, "q")
+    assert (kept.state.owner, kept.state.phase, kept.state.heirs) == (OWNER, KeeperState.TAKEN, (HEIR,))
+    assert (kept.state.heir_name, kept.has_taken(), kept.latest) == ("", False, 0)
+    witness(kept, record={"a": 1, "b": 2, "c": 3})
+    assert (kept.state.heir_name, kept.has_taken(), kept.count_taken()) == ("relay-b", True, 0)
+    assert kept.find_taken({"a": 2, "b": 2, "c": 2, "d": 0}) == ["b", "c"]
+    assert (kept.read_taken(), kept.read_taken(by_others=False)) == ({"a": 1, "b": 2, "c": 3}, {})
+    witness(kept, complete=True)
+    witness(kept, outdated=4)
+    state = KeptQueue(tmp_path, "q").state
+    assert (state.heirs, state.outdated, state.heir_name) == ((), 4, "relay-b")
+
+
+@pytest.mark.parametrize(
+    ("is_half_done", "news", "goes_on"),
+    [
+        (False, {}, True),
+        (False, {"record": {"a": 1}}, False),
+        (True, {}, False),
+        (True, {"complete": True}, True),
+    ],
+    ids=["a possible heir", "a takeover", "within a transaction", "nothing new"],
+)
+def test_news_ends_the_session_if_the_owner_must_read_it_or_a_transaction_is_open(
+    tmp_path: Path, is_half_done: bool, news: dict[str, Any], goes_on: bool
+) -> None:
+    opening = build_opening(1)
+    kept = open_kept(tmp_path, opening, build_part("x", number=0 if is_half_done else 1))
+    witness(kept, **news)
+    with nullcontext() if goes_on else pytest.raises(SessionOverError):
+        kept.add(opening, build_part(number=2))
+    assert kept.count_copies() == (0 if is_half_done and not goes_on else 1)
+
+
+def test_facts_are_not_stored_in_the_middle_of_a_transaction(tmp_path: Path) -> None:
+    opening = build_opening(1)
+    kept = open_kept(tmp_path, opening, build_part("x", number=0))
+    kept.remember(restored=True)
+    assert not kept.state.restored
+    kept.add(opening, build_part())
+    kept.remember(restored=True)
+    assert KeptQueue(tmp_path, "q").state.restored
+
+
+def test_a_takeover_by_an_earlier_release_is_known_without_its_numbers(tmp_path: Path) -> None:
+    kept = open_kept(tmp_path, build_opening(1), build_part("x"))
+    kept._connection.execute("UPDATE message SET columns = ''")
+    assert (kept.has_taken(), kept.read_taken()) == (True, {"x": 1})
+
+
+def test_an_interrupted_takeover_goes_on_after_a_restart_and_leaves_no_mail_data(tmp_path: Path) -> None:
+    pieces = [pb.Piece(queue_id="x", content=b"secret")]
+    open_kept(tmp_path, build_opening(1), build_part("x", pieces=pieces)).begin_takeover(held=True)
+    kept = KeptQueue(tmp_path, "q")
+    assert (kept.state.phase, kept.state.held) == (KeeperState.TAKING, True)
+    kept.retire()
+    assert kept._connection.execute("SELECT * FROM piece").fetchall() == []
+
+
+def test_a_step_of_a_takeover_never_ends_within_a_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("smtp_edge.features.copies.kept_queue.STEP_BYTES", 4)
+    pieces = [pb.Piece(queue_id=name, number=number, content=b"ab") for name in "xy" for number in range(4)]
+    kept = open_kept(tmp_path, build_opening(1), build_part("x", "y", pieces=pieces))
+    assert [(item.queue_id, item.content) for item in kept.read()] == [("x", b"abababab")]
+
+
+def test_an_empty_queue_that_is_copied_whole_counts_as_a_session(tmp_path: Path) -> None:
+    kept = open_kept(tmp_path, build_opening(3), build_part(whole=True))
+    assert kept.latest == 3
+    assert [kept.is_ahead_of(build_opening(session, Mark(7, 1))) for session in (2, 3, 4)] == [True, True, False]
+    assert kept.state.find_whole(Mark(7, 1)) == 3  # an owner of an earlier release names no history
+    kept.open(OWNER, build_opening(2))
+    assert KeptQueue(tmp_path, "q").state.session == 0
+
+
+def test_a_keeper_of_an_earlier_release_is_told_of_the_latest_whole_copy(tmp_path: Path) -> None:
+    kept = open_kept(tmp_path, build_opening(3, Mark(7, 1)), build_part(whole=True))
+    assert [kept.state.find_whole(mark) for mark in (None, Mark(7, 1), Mark(7, 2))] == [3, 3, 0]
+
+
+def test_a_failed_change_leaves_no_transaction_open(tmp_path: Path) -> None:
+    kept = open_kept(tmp_path, build_opening(1), build_part("x"))
+    with pytest.raises(sqlite3.Error):
+        kept.finish_step({"x": object()}, ["x"])
+    assert kept.count_copies() == 1
+
+
+def test_a_new_file_can_shrink_in_steps(tmp_path: Path) -> None:
+    opening = build_opening(1)
+    kept = open_kept(tmp_path, opening)
+    assert kept._connection.execute("PRAGMA auto_vacuum").fetchone() == (2,)
+    assert kept.shrink(0) == LOOK_S
+    kept._shrinker.wait_s = STEP_S
+    assert kept.shrink(0) == STEP_S
+
+
+def test_a_damaged_file_counts_as_a_copy_until_it_is_set_aside(tmp_path: Path) -> None:
+    open_kept(tmp_path, build_opening(1), build_part("x", "y"))
+    (tmp_path / "bad.copies").write_bytes(b"no database" * 100)
+    with pytest.raises(sqlite3.Error) as caught:
+        KeptQueue(tmp_path, "bad")
+    assert (is_damage(caught.value), is_damage(OSError()), count_kept(tmp_path)) == (True, False, 3)
+    set_aside(tmp_path, "bad")
+    assert (find_kept(tmp_path), find_kept(tmp_path, ".damaged"), count_kept(tmp_path)) == (["q"], ["bad"], 2)
+
+
+def test_a_file_that_is_removed_leaves_nothing(tmp_path: Path) -> None:
+    open_kept(tmp_path, build_opening(1), build_part("x")).remove()
+    assert list(tmp_path.iterdir()) == []

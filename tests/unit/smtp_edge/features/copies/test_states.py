@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -48,6 +49,7 @@ def test_an_owner_is_sure_while_too_few_others_could_miss_it(
 def test_with_a_keeper_that_asks_nobody_the_other_one_of_two_has_to_answer() -> None:
     assert compute_sure_until(Standing(2, {B: 10.0}), alone=True) == 10 + SURE_S
     assert compute_sure_until(Standing(2), alone=True) == math.inf
+    assert compute_sure_until(Standing(2, {B: 10.0}), alone=False) == math.inf
 
 
 def test_a_relay_that_was_stopped_has_more_time_to_return() -> None:
@@ -83,6 +85,37 @@ def test_a_keeper_takes_over_with_a_majority_and_copies_that_are_up_to_date(vote
     standing = Standing(1 + len(votes) + len(away), dict.fromkeys(votes, 0.0), away_s)
     orphans = Orphans(A, 5, {*votes, *away_s, *expired}, "current" in facts, "abandoned" in facts)
     assert judge_orphans(orphans, votes, standing, alone="alone" in facts) is verdict
+
+
+@pytest.mark.parametrize(
+    ("facts", "vote", "alone", "verdict"),
+    [
+        ({"restored": True}, AWAY, False, Verdict.AWAIT_OWNER),
+        ({"restored": True}, AWAY, True, Verdict.HOLD),
+        ({"restored": True, "abandoned": True}, AWAY, False, Verdict.HOLD),
+        ({"outdated": 4}, AWAY, False, Verdict.TAKE_OVER),
+        ({"outdated": 5}, AWAY, False, Verdict.AWAIT_OWNER),
+        ({"outdated": 5}, AWAY, True, Verdict.TAKE_OVER),
+        ({}, Vote(away=True, outdated=6), False, Verdict.AWAIT_OWNER),
+        ({"session": 1, "outdated": 1}, AWAY, False, Verdict.AWAIT_OWNER),
+        ({"session": 0}, AWAY, False, Verdict.TAKE_OVER),
+        ({}, Vote(away=True, session=5), False, Verdict.TAKE_OVER),
+        ({}, Vote(away=True, session=6, is_partial=True), False, Verdict.AWAIT_OWNER),
+    ],
+)
+def test_copies_that_are_out_of_date_wait_or_are_held(facts, vote, alone, verdict) -> None:
+    orphans = replace(Orphans(A, 5, {A, B}, current=True, abandoned=False), **facts)
+    assert judge_orphans(orphans, {B: vote}, Standing(3, {B: 0.0}, {A: AWAY_S}), alone=alone) is verdict
+
+
+def test_abandoned_copies_wait_for_a_witness_that_has_only_just_gone() -> None:
+    orphans = Orphans(A, 5, {A, B}, current=False, abandoned=True)
+    assert judge_orphans(orphans, {}, Standing(3, {A: 0.0}, {B: AWAY_S - 1}), alone=False) is Verdict.AWAIT_WITNESSES
+
+
+def test_a_relay_that_is_reachable_is_not_dead_however_long_this_one_has_run() -> None:
+    standing = Standing(2, {B: 1.0}, age_s=STOPPED_S)
+    assert (is_dead(standing, B), is_dead(standing, C)) == (False, True)
 
 
 def test_a_relay_that_was_stopped_in_an_orderly_way_does_not_count_for_the_majority() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -67,6 +68,32 @@ def test_a_client_waits_for_the_confirmation_of_the_last_piece(is_kept: bool) ->
     assert results == []
     (uploads.confirm if is_kept else uploads.abandon)()
     assert (results, len(uploads.queue_ids)) == ([is_kept], 0)
+
+
+def test_a_client_that_waits_for_an_upload_gives_it_a_turn() -> None:
+    uploads = Uploads()
+    uploads.plan_batch(store(a=50, b=50), ())
+    uploads.when_done("b", lambda _: None)
+    assert "".join(uploads.plan_batch(QueueChanges(), ()).messages[0].queue_id for _ in range(2)) == "ab"
+
+
+def test_a_new_session_begins_each_upload_with_its_first_piece() -> None:
+    uploads = Uploads()
+    uploads.plan_batch(store(a=30), ())
+    assert [message.first_piece for message in uploads.plan_batch(uploads.restart(), ()).messages] == [0]
+
+
+@pytest.mark.parametrize(("spool", "first_piece"), [("m", 1), ("a", 0), ("z", 0)])
+def test_an_upload_begins_again_if_its_message_comes_with_another_file(spool: str, first_piece: int) -> None:
+    uploads = Uploads()
+    message = replace(build_message("a", bytes(50)), spool="m")
+    uploads.plan_batch(QueueChanges([message]), ())
+    assert uploads.plan_batch(QueueChanges([replace(message, spool=spool)]), ()).messages[0].first_piece == first_piece
+
+
+def test_the_rows_of_a_message_that_a_batch_completes_are_sent_once() -> None:
+    batch = Uploads().plan_batch(QueueChanges(store(a=5, b=30).messages, [("a", 0, "{}")], [("a", "[]")]), ())
+    assert (batch.deliveries, batch.histories) == ([("a", 0, "{}")], [("a", "[]")])
 
 
 def test_work_in_bulk_pauses_when_too_many_messages_or_bytes_wait() -> None:

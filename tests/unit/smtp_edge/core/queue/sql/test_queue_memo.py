@@ -23,6 +23,7 @@ from smtp_edge.core.queue.sql.queue_memo import (
     list_waiting,
 )
 from smtp_edge.envelope import Recipient
+from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from tests.unit.smtp_edge.core.queue.builders import AT
 
 ANN, BOB, SUE = (Recipient(f"{name}@example.org") for name in ("ann", "bob", "sue"))
@@ -122,3 +123,43 @@ def test_arbitrary_bytes_raise_only_memo_error(noise: bytes) -> None:
         decode_memo(noise)
     except MemoError:
         pass
+
+
+@pytest.mark.parametrize(
+    ("copied", "written", "branches"),
+    [
+        ([FIRST, Run(44)], [FIRST, SECOND], True),  # mail was imported into the backup
+        ([FIRST, Run(44)], [FIRST], False),  # mail was imported, and there was no restore
+        ([FIRST, THIRD], [FIRST, SECOND], False),  # the queue has written memos of its own since
+        ([FIRST, Run(22)], [FIRST, SECOND], False),  # the memo knows the last start
+        ([Run(44)], [FIRST], False),
+        ([Run(11, 5)], [FIRST, SECOND], True),  # an older backup has run
+        ([Run(11, 5)], [FIRST], False),
+        ([Run(33, 9)], [FIRST, SECOND], False),
+        ([Run(5, 9)], [FIRST, SECOND], False),
+    ],
+)
+def test_a_memo_knows_when_the_queue_has_a_history_that_it_never_saw(copied, written, branches) -> None:
+    assert QueueMemo(tuple(written), WaitingList({})).branches_from(copied) is branches
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("is_same_message", [True, False])
+def test_one_unreadable_delivery_makes_all_recipients_under_its_digest_unknown(
+    monkeypatch: pytest.MonkeyPatch, order: int, is_same_message: bool
+) -> None:
+    monkeypatch.setattr(queue_memo, "digest_message", lambda _: 1)
+    queue_ids = ["a", "a" if is_same_message else "b"]
+    waiting = list_waiting(zip(queue_ids, [None, [ANN]][::order], [True, False][::order], strict=True))
+    assert (waiting.messages, waiting.held) == ({1: None}, frozenset())
+
+
+def test_holds_are_listed_only_while_the_memo_has_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_memo, "MESSAGES_BYTES_MAX", 2 * queue_memo.HELD_BYTES)
+    assert len(list_waiting(("a", [recipient], True) for recipient in (ANN, BOB, SUE)).held) == 2
+
+
+@pytest.mark.parametrize("fields", [{"messages": [1, 2], "recipients": [0]}, {"runs": [1, 2], "memos": [0]}])
+def test_a_memo_whose_lists_do_not_fit_together_is_refused(fields: dict[str, list[int]]) -> None:
+    with pytest.raises(MemoError):
+        decode_memo(pb.QueueMemo(**fields).SerializeToString())

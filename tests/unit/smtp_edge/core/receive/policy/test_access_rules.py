@@ -98,3 +98,11 @@ def test_a_pattern_of_stars_takes_no_time() -> None:
     chosen = rules({"sender": ["*" * 200 + "@example.net"], "action": "reject"})
     assert not reply(chosen, ClientFacts("192.0.2.7", sender="a" * 250), AccessStage.MAIL)
     assert reply(chosen, STRANGER, AccessStage.MAIL)
+
+
+def test_a_rule_applies_only_to_its_listeners_and_waits_for_the_user() -> None:
+    section = parse_section(AccessSettings, {"action": "reject", "listener": ["public"], "user": ["ann"]})
+    assert AccessRules([section], "other").rules == ()
+    rules = AccessRules([section], "public")
+    facts = ClientFacts("192.0.2.1", user="ann")
+    assert [rules.decide(facts, stage) is not None for stage in AccessStage] == [False, False, True, True]

@@ -1,12 +1,16 @@
 """A listener takes its networks and relay domains, and the lists of its access rules, from Postfix's tables."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from smtp_edge.base.tables.match_list import MatchList
+from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.config.checks import listeners as listener_checks
 from smtp_edge.config.sections.listeners import AccessSettings, LimitsSettings, ListenerSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
+from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.setup.enrollment.inheritance import plan_inheritance
 from tests.unit.smtp_edge.core.receive.listening import HOSTNAME, QUEUE, open_listener
 
@@ -117,3 +121,26 @@ def test_a_new_node_relays_for_nobody_if_access_rules_with_tables_cannot_be_copi
     inherited = plan_inheritance({"listener": [{"allow_networks": ["10.0.0.0/8"]}], "access": rules})
     assert (inherited.clients, inherited.left_out) == ([], ["access[0]", "access[1]"])
     assert "access" not in inherited.shared
+
+
+@pytest.mark.parametrize(
+    ("networks", "domains", "names"),
+    [
+        ("192.0.2.0/24", "ours.example", []),
+        ("0.0.0.0/0", "ours.example", ["allow_networks"]),
+        ("::/0", "ours.example", ["allow_networks"]),
+        ("192.0.2.0/24", "static:OK", ["relay_domains"]),
+    ],
+)
+async def test_a_table_that_matches_everybody_is_found(tmp_path, networks, domains, names):
+    (tmp_path / "nets").write_text(f"{networks} OK\n")
+    section = {"listen": "127.0.0.1:0", "allow_networks": [f"cidr:{tmp_path}/nets"], "relay_domains": [domains]}
+    assert await RelayPolicy(parse_section(ListenerSettings, section)).list_open_settings() == names
+
+
+async def test_a_client_is_not_trusted_while_its_table_cannot_be_asked(monkeypatch):
+    policy = RelayPolicy(parse_section(ListenerSettings, {"listen": "127.0.0.1:0", "allow_networks": ["static:OK"]}))
+    assert await policy.look_up_trust("192.0.2.1")
+    monkeypatch.setattr(MatchList, "matches", AsyncMock(side_effect=LookupFailed("down")))
+    assert not await policy.look_up_trust("192.0.2.1")
+    assert not await RelayPolicy(parse_section(ListenerSettings, {"listen": "127.0.0.1:0"})).look_up_trust("192.0.2.1")
