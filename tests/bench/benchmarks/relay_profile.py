@@ -18,7 +18,6 @@ import argparse
 import contextlib
 import os
 import pstats
-import re
 import shutil
 import signal
 import subprocess
@@ -31,7 +30,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tests.bench.lab.figures import table
-from tests.bench.lab.relays import ground, load, own
+from tests.bench.lab.relays import callgrind, ground, load, own
 from tests.bench.lab.relays.contender import Contender, Place, RelayError
 from tests.bench.lab.relays.ground import TICKS_PER_S, Ground
 from tests.bench.lab.relays.load import SESSIONS, LoadError, Mix, Sink, parse_mix, send
@@ -44,7 +43,6 @@ DRAIN_S = 60.0
 WARM_COUNT = 1000
 COUNTED = 400
 """Messages whose instructions are counted."""
-SLOW_START_S = 180.0
 SELDOM = 0.5
 """What is called less often for a message belongs to timers, batches or the shutdown, and is not shown."""
 
@@ -227,22 +225,14 @@ def show_functions(functions: Sequence[Function], top: int) -> str:
 def count_instructions(node: Contender, mix: Mix, place: Ground) -> float:
     """For each message, one after the other: the node is so slow that several at once would miss their times."""
     out = place.memory / "callgrind"
-    tracer = ["valgrind", "-q", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={out}"]
     with (
         load.sink(SINK_PORT, place.memory) as sink,
-        Relay(node, place.disk / "counted", tracer=tracer, start_s=SLOW_START_S) as relay,
+        Relay(node, place.disk / "counted", tracer=callgrind.build_tracer(out), start_s=callgrind.START_S) as relay,
     ):
         send_through(mix, COUNTED // 2, sink, sessions=1)
-        _control(relay.pid, "-i", "on")
-        send_through(mix, COUNTED, sink, sessions=1)
-        _control(relay.pid, "-i", "off")
-        _control(relay.pid, "-d")
-    found = [re.search(r"^totals: (\d+)", file.read_text(), re.MULTILINE) for file in out.parent.glob(f"{out.name}*")]
-    return max(int(totals[1]) for totals in found if totals is not None) / COUNTED
-
-
-def _control(pid: int, *order: str) -> None:
-    subprocess.run(["callgrind_control", *order, str(pid)], check=True, capture_output=True)
+        with callgrind.counting(relay.pid):
+            send_through(mix, COUNTED, sink, sessions=1)
+    return callgrind.take_total(out) / COUNTED
 
 
 # -- mail --------------------------------------------------------------------------------------------------------------

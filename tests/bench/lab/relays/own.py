@@ -46,6 +46,11 @@ def build(workers: int = 0, more: str = "", name: str = "smtpmesh") -> Contender
     return Contender(name, lambda: "", prepare, listeners=max(1, workers))
 
 
+def parse_workers(text: str) -> list[int]:
+    """Return the numbers of workers in a list such as `1,2`. Raises ValueError."""
+    return [int(word) for word in text.split(",")]
+
+
 def run_release(node: Contender, root: Path) -> Contender:
     """Return the same node, run by the earlier release whose source is in `root`."""
     return replace(node, name=root.name, prepare=lambda place: from_release(root, node.prepare(place)))
