@@ -24,7 +24,6 @@ from collections import OrderedDict, deque
 from collections.abc import Sequence
 from contextlib import suppress
 
-import dns.asyncquery
 import dns.exception
 import dns.flags
 import dns.message
@@ -37,14 +36,13 @@ from dns.rdtypes.ANY.TLSA import TLSA
 from dns.rdtypes.ANY.TXT import TXT
 
 from smtp_edge.base.dns.answer import DOUBTFUL, BadName, DnsAnswer, LookupFailed, MxRecord, Tlsa
+from smtp_edge.base.dns.exchange import Question, ask
 from smtp_edge.base.dns.resolv_conf import NameServers, read_resolv_conf
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.monitoring.findings import DNS_SUBJECT
 from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
 from smtp_edge.config.values.endpoints import DNS_PORT, Endpoint
 
-EDNS_PAYLOAD_BYTES = 1232
-"""A UDP payload size that avoids IP fragmentation (DNS flag day 2020)."""
 TIMEOUT_S = 5.0
 TURN_SHARE = 0.4
 """The longest wait for one server before the next is asked, as a share of the time limit of a lookup."""
@@ -133,7 +131,9 @@ class DnsClient:
                 certain = bool(records) or _has_authority(response, RdataType.SOA)
                 if certain or not chain.cnames:
                     certain = certain or await self._knows_the_root(server, turn_s / 2)
-                    return DnsAnswer(_text(name), _text(target), records, secure, exists, certain), ttl_s
+                    asked = _text(name)
+                    canonical = asked if target.labels == name.labels else _text(target)
+                    return DnsAnswer(asked, canonical, records, secure, exists, certain), ttl_s
         raise ServerOut("too many aliases")
 
     def _follow_system(self) -> None:
@@ -201,20 +201,13 @@ class DnsClient:
 
         Raises ServerOut if the response is an error or a referral.
         """
-        query = dns.message.make_query(name, kind)
-        if self._trust_ad:
-            query.use_edns(0, dns.flags.DO, EDNS_PAYLOAD_BYTES)
-            query.flags |= dns.flags.AD
-        if self._servers.use_tcp:
-            response = await dns.asyncquery.tcp(query, server.host, timeout_s, server.port)
-        else:
-            response, _ = await dns.asyncquery.udp_with_fallback(
-                query, server.host, timeout_s, server.port, ignore_unexpected=True, ignore_errors=True
-            )
-        if response.rcode() == dns.rcode.SERVFAIL:
+        question = Question(name, RdataType[kind], wants_dnssec=self._trust_ad)
+        response = await ask(server, question, timeout_s, use_tcp=self._servers.use_tcp)
+        code = response.rcode()
+        if code == dns.rcode.SERVFAIL:
             raise ServerOut("the resolver could not find out (SERVFAIL)")
-        if response.rcode() not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
-            raise ServerOut(f"{server.host} answers {dns.rcode.to_text(response.rcode())}")
+        if code not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
+            raise ServerOut(f"{server.host} answers {dns.rcode.to_text(code)}")
         if _is_referral(response):
             raise ServerOut(f"{server.host} does not recurse")
         assert isinstance(response, dns.message.QueryMessage)

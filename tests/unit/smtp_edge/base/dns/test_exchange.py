@@ -1,0 +1,125 @@
+"""A query is what dnspython would send, and only its own response is taken."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable, Iterator
+
+import dns.exception
+import dns.flags
+import dns.message
+import dns.name
+import dns.rrset
+import pytest
+from dns.rdatatype import RdataType
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smtp_edge.base.dns.exchange import Question, ask, build_query, read_response
+from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.tools.demo.cluster import find_port
+
+QUESTION = Question(dns.name.from_text("good.test"), RdataType.A)
+NAMES = st.lists(st.binary(min_size=1, max_size=40), max_size=5).map(lambda labels: dns.name.Name([*labels, b""]))
+
+
+def respond(query: bytes, address: str = "192.0.2.1") -> dns.message.Message:
+    response = dns.message.make_response(dns.message.from_wire(query))
+    response.answer.append(dns.rrset.from_text("good.test.", 60, "IN", "A", address))
+    return response
+
+
+def read_address(response: dns.message.Message) -> str:
+    return response.answer[0][0].to_text()
+
+
+@pytest.fixture
+def server() -> Iterator[socket.socket]:
+    with socket.socket(type=socket.SOCK_DGRAM) as bound:
+        bound.bind(("127.0.0.1", find_port(set())))
+        bound.setblocking(False)
+        yield bound
+
+
+async def receive(server: socket.socket) -> tuple[bytes, tuple[str, int]]:
+    return await asyncio.get_running_loop().sock_recvfrom(server, 512)
+
+
+@given(NAMES, st.sampled_from(RdataType), st.booleans(), st.integers(0, 65535))
+def test_a_query_is_the_one_that_dnspython_builds(name: dns.name.Name, kind: RdataType, dnssec: bool, key: int) -> None:
+    expected = dns.message.make_query(name, kind, id=key)
+    if dnssec:
+        expected.use_edns(0, dns.flags.DO, 1232)
+        expected.flags |= dns.flags.AD
+    assert build_query(Question(name, kind, dnssec), key) == expected.to_wire()
+
+
+@pytest.mark.parametrize(
+    ("datagram", "is_taken"),
+    [
+        pytest.param(respond(build_query(QUESTION, 7)).to_wire(), True, id="the response"),
+        pytest.param(respond(build_query(QUESTION, 7).replace(b"good", b"GOOD")).to_wire(), True, id="capitals"),
+        pytest.param(b"\0\7\x81\x85" + bytes(8), True, id="REFUSED without a question"),
+        pytest.param(b"\0\7\x81\x83" + bytes(8), False, id="NXDOMAIN without a question"),
+        pytest.param(respond(build_query(QUESTION, 8)).to_wire(), False, id="another id"),
+        pytest.param(respond(build_query(QUESTION, 7).replace(b"good", b"evil")).to_wire(), False, id="another name"),
+        pytest.param(respond(build_query(QUESTION._replace(kind=RdataType.MX), 7)).to_wire(), False, id="another type"),
+        pytest.param(respond(build_query(QUESTION, 7)[:-1] + b"\3").to_wire(), False, id="another class"),
+        pytest.param(b"\0\7\xa1" + respond(build_query(QUESTION, 7)).to_wire()[3:], False, id="another opcode"),
+        pytest.param(build_query(QUESTION, 7), False, id="the query itself"),
+        pytest.param(respond(build_query(QUESTION, 7)).to_wire()[:-1], False, id="damaged"),
+    ],
+)
+def test_only_the_response_to_the_query_is_taken(datagram: bytes, is_taken: bool) -> None:
+    assert (read_response(QUESTION, 7, datagram) is not None) == is_taken
+
+
+@given(st.integers(0, 42), st.binary(max_size=8))
+def test_no_damage_to_a_response_raises(place: int, damage: bytes) -> None:
+    whole = respond(build_query(QUESTION, 7)).to_wire()
+    response = read_response(QUESTION, 7, whole[:place] + damage + whole[place + len(damage) :])
+    assert response is None or response.id == 7
+
+
+async def test_junk_and_other_senders_do_not_end_the_wait(server: socket.socket) -> None:
+    asking = asyncio.create_task(ask(Endpoint(*server.getsockname()), QUESTION, 60))
+    query, client = await receive(server)
+    with socket.socket(type=socket.SOCK_DGRAM) as other:
+        other.sendto(respond(query, "192.0.2.66").to_wire(), client)
+    server.sendto(b"junk", client)
+    server.sendto(respond(query).to_wire(), client)
+    assert read_address(await asking) == "192.0.2.1"
+
+
+async def test_queries_differ_in_their_ids_and_ports(server: socket.socket) -> None:
+    ids = set()
+    ports = set()
+    for _ in range(10):
+        asking = asyncio.create_task(ask(Endpoint(*server.getsockname()), QUESTION, 60))
+        query, client = await receive(server)
+        server.sendto(respond(query).to_wire(), client)
+        ids.add((await asking).id)
+        ports.add(client)
+    assert min(len(ids), len(ports)) > 5
+
+
+@pytest.mark.parametrize("cut", [lambda whole: whole, lambda whole: whole[:-3]], ids=["whole", "within a record"])
+async def test_a_truncated_response_is_asked_for_by_tcp(server: socket.socket, cut: Callable[[bytes], bytes]) -> None:
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        query = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
+        writer.write(respond(query, "192.0.2.2").to_wire(prepend_length=True))
+        writer.close()
+
+    async with await asyncio.start_server(answer, *server.getsockname()):
+        asking = asyncio.create_task(ask(Endpoint(*server.getsockname()), QUESTION, 60))
+        query, client = await receive(server)
+        truncated = respond(query)
+        truncated.flags |= dns.flags.TC
+        server.sendto(cut(truncated.to_wire()), client)
+        assert read_address(await asking) == "192.0.2.2"
+
+
+async def test_a_closed_port_counts_as_silence() -> None:
+    with pytest.raises(dns.exception.Timeout):
+        await ask(Endpoint("127.0.0.1", find_port(set())), QUESTION, 0.05)
