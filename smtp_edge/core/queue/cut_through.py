@@ -11,7 +11,8 @@
 
 This saves a commit for each message, and disk space. A client waits up to `PASS_S` longer (more for large mail, and
 `STRANGER_S` if it may not relay) if the next hop is slow. A class that was too slow is paused: its next message is
-stored at once, after another failure two, then four, up to `PAUSE_COUNT_MAX`.
+stored at once, after another failure two, then four, up to `PAUSE_COUNT_MAX`. All domains of direct delivery are paused
+together, or a client would wait in vain for each new one. That does not apply to the mail of strangers.
 
 If the process is killed while a message is passing, the client has no answer and the next hop may have the message. A
 second copy is possible then, as after every lost answer (RFC 1047).
@@ -33,6 +34,7 @@ from datetime import datetime
 import msgspec
 import structlog
 
+from router.policy import DIRECT_PREFIX
 from router.value import value
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.smtp.peer_extension import EXIT_REFUSED
@@ -258,7 +260,8 @@ class CutThrough:
         if new.entry.stranger:
             wait_s = STRANGER_TRANSFER_S if accept_token else STRANGER_S
         class_id = new.deliveries[0].class_id
-        group = (class_id, wait_s)
+        is_direct = class_id.startswith(DIRECT_PREFIX) and not new.entry.stranger
+        group = (DIRECT_PREFIX if is_direct else class_id, wait_s)
         if self._pauses.take(group) or len(self._unwritten) + self._being_written >= UNWRITTEN_COUNT_MAX:
             return None
         pass_s = PASS_S + new.entry.data.size_bytes / PASS_BYTES_PER_S

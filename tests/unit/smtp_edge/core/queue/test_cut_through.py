@@ -384,6 +384,21 @@ async def test_a_class_that_was_too_slow_pauses_longer_each_time(
     assert begin(store), "one that was quick enough ends it"
 
 
+@pytest.mark.parametrize("stranger", [False, True])
+async def test_a_slow_domain_pauses_all_direct_delivery_except_for_strangers(
+    store: SQLiteStore, monkeypatch: pytest.MonkeyPatch, stranger: bool
+) -> None:
+    def build_for(class_id: str) -> NewEntry:
+        new = build_new(class_id)
+        return replace(new, entry=replace(new.entry, stranger=stranger))
+
+    monkeypatch.setattr(cut_through, "PASS_S", 0.001)
+    monkeypatch.setattr(cut_through, "STRANGER_S", 0.002)
+    assert await wait_outcome(begin(store, build_for("mx:slow.test"))) is False
+    assert store.begin(build_for("relay")) is not None
+    assert (store.begin(build_for("mx:new.test")) is not None) == stranger
+
+
 async def test_large_mail_has_more_time(store: SQLiteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cut_through, "PASS_S", 0.01)
     monkeypatch.setattr(cut_through, "PASS_BYTES_PER_S", 10_000)
