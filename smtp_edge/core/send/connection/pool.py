@@ -30,7 +30,7 @@ SWEEP_S = 5.0
 LEARNED_S = 600.0
 """For how long a limit on connections applies after a site has revealed it by refusing one."""
 QUIT_S = 1.0
-"""How long a new connection waits for the reply to QUIT on the idle connection that it replaces."""
+"""How long a new connection waits for the reply to QUIT on an idle connection to its site that it replaces."""
 
 
 class _LearnedLimit(NamedTuple):
@@ -40,6 +40,31 @@ class _LearnedLimit(NamedTuple):
     until: float
 
 
+class _MxConnections:
+    """Some connections to MX hosts, in the order in which they were added, that can also be listed by site."""
+
+    def __init__(self) -> None:
+        self.all: dict[SmtpConnection, str] = {}
+        """Each connection with the name of its site."""
+        self._by_site: dict[str, list[SmtpConnection]] = {}
+
+    def add(self, connection: SmtpConnection) -> None:
+        if connection not in self.all:
+            site = _site_of(connection.target)
+            self.all[connection] = site
+            self._by_site.setdefault(site, []).append(connection)
+
+    def discard(self, connection: SmtpConnection) -> None:
+        if (site := self.all.pop(connection, None)) is not None:
+            self._by_site[site].remove(connection)
+            if not self._by_site[site]:
+                del self._by_site[site]
+
+    def at(self, site: str) -> list[SmtpConnection]:
+        """Return the connections to a site, to be read only."""
+        return self._by_site.get(site, [])
+
+
 class ConnectionPool:
     """The idle SMTP connections to each next hop. A connection is kept only if no reply is outstanding on it."""
 
@@ -47,9 +72,9 @@ class ConnectionPool:
         self._idle_s = IDLE_S
         self._idle: dict[str, list[SmtpConnection]] = {}
         """The idle connections by hop id, the most recently used one last."""
-        self._idle_mx: dict[SmtpConnection, None] = {}
+        self._idle_mx = _MxConnections()
         """The idle connections to MX hosts, the most recently used one last."""
-        self._busy_mx: set[SmtpConnection] = set()
+        self._busy_mx = _MxConnections()
         self._opening: Counter[str] = Counter()
         """The number of connections to MX hosts that are being opened, by site."""
         self._learned: dict[str, _LearnedLimit] = {}
@@ -85,7 +110,7 @@ class ConnectionPool:
         """
         if target.hop.kind is not MX or server.host not in self.idle_hosts:
             return None
-        for connection in reversed(self._idle_mx):
+        for connection in reversed(self._idle_mx.all):
             if connection.server.host != server.host or not _same_ends(connection.target, target):
                 continue
             tls = connection.stream.info("ssl_object")
@@ -109,7 +134,9 @@ class ConnectionPool:
         site = _site_of(target)
         self._opening[site] += 1
         try:
-            if surplus := self._take_surplus(site, self._get_limit(target)):
+            surplus = self._take_surplus(site, self._get_limit(target))
+            self._close_oldest()
+            if surplus:
                 await _quit(surplus)
             yield
         finally:
@@ -118,7 +145,7 @@ class ConnectionPool:
     def learn_limit(self, target: DeliveryTarget) -> bool:
         """Record that a site has refused one more connection. Return True if an idle one can be closed for it."""
         site = _site_of(target)
-        idle = sum(_site_of(connection.target) == site for connection in self._idle_mx)
+        idle = len(self._idle_mx.at(site))
         if idle:
             now = time.monotonic()
             self._learned = {name: limit for name, limit in self._learned.items() if now < limit.until}
@@ -133,7 +160,7 @@ class ConnectionPool:
         return min(learned.connections_max, target.site_connections_max)
 
     def _count_busy(self, site: str) -> int:
-        return self._opening[site] + sum(_site_of(connection.target) == site for connection in self._busy_mx)
+        return self._opening[site] + len(self._busy_mx.at(site))
 
     def note_busy(self, connection: SmtpConnection) -> None:
         """Count a connection against the limits while it carries a transaction, until `give_back` is called."""
@@ -143,7 +170,8 @@ class ConnectionPool:
     def give_back(self, connection: SmtpConnection) -> None:
         """Keep a connection for later use. Close it if it is unusable or used up, or if the pool is full."""
         target = connection.target
-        self._busy_mx.discard(connection)
+        if target.hop.kind is MX:
+            self._busy_mx.discard(connection)
         kept = self._idle.setdefault(target.hop.id, [])
         count = connection.used_count
         used_up = count >= target.messages_per_connection_max or 0 < connection.limits.mail_max <= count
@@ -155,7 +183,7 @@ class ConnectionPool:
         connection.idle_since = time.monotonic()
         kept.append(connection)
         if target.hop.kind is MX:
-            self._idle_mx[connection] = None
+            self._idle_mx.add(connection)
             self.idle_hosts[connection.server.host] += 1
         if self._sweeper is None:
             self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
@@ -179,17 +207,20 @@ class ConnectionPool:
             self.drop(hop)
 
     def _take_surplus(self, site: str, site_max: int) -> list[SmtpConnection]:
-        """Remove and return the oldest idle connections by which a site, and then the node, exceed their limits."""
-        idle = [connection for connection in self._idle_mx if _site_of(connection.target) == site]
+        """Remove and return the oldest idle connections by which a site exceeds its limit."""
+        idle = self._idle_mx.at(site)
         surplus = idle[: max(0, self._count_busy(site) + len(idle) - site_max)]
         for connection in surplus:
             self._remove(connection)
-        while (
-            self._idle_mx and len(self._idle_mx) + len(self._busy_mx) + self._opening.total() > self.mx_connections_max
-        ):
-            surplus.append(next(iter(self._idle_mx)))
-            self._remove(surplus[-1])
         return surplus
+
+    def _close_oldest(self) -> None:
+        """Close the idle connections by which the node exceeds its limit, without waiting for their replies to QUIT."""
+        idle_max = max(0, self.mx_connections_max - len(self._busy_mx.all) - self._opening.total())
+        while len(self._idle_mx.all) > idle_max:
+            oldest = next(iter(self._idle_mx.all))
+            self._remove(oldest)
+            oldest.close()
 
     def _remove(self, connection: SmtpConnection) -> None:
         self._idle[connection.target.hop.id].remove(connection)
@@ -197,8 +228,8 @@ class ConnectionPool:
 
     def _unlist(self, connection: SmtpConnection) -> None:
         """Stop offering a connection to other domains."""
-        if connection in self._idle_mx:
-            del self._idle_mx[connection]
+        if connection in self._idle_mx.all:
+            self._idle_mx.discard(connection)
             count_down(self.idle_hosts, connection.server.host)
 
     def _sweep(self) -> None:

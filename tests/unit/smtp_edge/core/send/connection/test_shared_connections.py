@@ -13,12 +13,13 @@ import pytest
 from router.decision import OutcomeKind
 from smtp_edge.config.settings import MxSettings, TlsSettings
 from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.core.send.connection import pool
 from smtp_edge.core.send.tls.mta_sts import Mode, MtaStsPolicy
 from tests.unit.smtp_edge.core.send.certificates import issue, row, server_context, tlsa
 from tests.unit.smtp_edge.core.send.jobs import job
 from tests.unit.smtp_edge.core.send.mx_lab import ACCEPTED, PROMISES, Keys, Lab, Policies, bodies, lab
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
-from tests.unit.smtp_edge.core.send.servers import Script, smtp_servers
+from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_servers
 
 HOSTS: dict[str, Sequence[str]] = {"a.test A": ["127.0.0.1"], "b.test A": ["127.0.0.2"]}
 ONE_HOST = {**HOSTS, "lax.test MX": ["10 a.test."], "strict.test MX": ["10 a.test."]}
@@ -70,6 +71,17 @@ async def test_the_oldest_idle_connection_makes_room_for_a_host_of_another_name(
         verbs = [command[:4] for command in servers[0].seen.commands if command[:4] in ("EHLO", "QUIT")]
         assert verbs == ["EHLO", "EHLO", "QUIT", "EHLO"]
         assert not (await send_at_site(made, "d1.test", sites[1], site_max)).new_connection
+
+
+async def test_a_new_connection_does_not_wait_for_another_site_to_answer_quit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "QUIT_S", 3600)
+    records = HOSTS | {"one.test MX": ["10 a.test."], "two.test MX": ["10 b.test."]}
+    mx = MxSettings(total_connections_max=1)
+    async with smtp_servers(Script(quit=HANG), Script()) as servers, lab(records, servers[0].port, mx=mx) as made:
+        await made.send("one.test")
+        async with asyncio.timeout(20):
+            assert (await made.send("two.test")).kind is ACCEPTED
+        assert "QUIT" in servers[0].seen.commands
 
 
 @pytest.mark.parametrize("policy", ["mta-sts", "mta-sts for another host", "dane", "verified", "other name"])
