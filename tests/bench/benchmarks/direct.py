@@ -13,6 +13,7 @@
 within each round, and each starts cold. Both may open 20 connections to a destination and 200 in all. For Postfix a
 destination is a domain, and for smtpmesh it is all domains of an operator together. Postfix caches TLS sessions and
 reuses connections, but does not look for MTA-STS policies. With `--release`, an earlier commit takes part too.
+smtpmesh uses the curve that the machine's OpenSSL prefers, and Postfix uses X25519 unless `--curve` names another.
 
 `counts` prints the instructions for a message, for which a node runs some minutes under callgrind (Debian's package
 valgrind). `age` lets a node rest after its new domains, and then gives it as many again. `soak` gives two nodes with
@@ -48,8 +49,12 @@ from tests.e2e.releases import unpack_release
 
 STEP = 1000
 WARM_COUNT = 200
-COUNTED = 300
+COUNTED = 200
 """The messages whose instructions are counted."""
+COUNTED_AT_ONCE = 10
+"""Under callgrind a node is so slow that more messages at once would make it miss its time limits."""
+COUNTED_IDLE_S = 10.0
+"""For how long an idle node is counted. Callgrind slows down its messages, but not its timers."""
 IDLE_WATCH_S = 30.0
 IDLE_SHARE_MAX = 0.01
 GROWTH_MIB_MAX = 10.0
@@ -80,7 +85,7 @@ POSTFIX = {
     "smtp_tls_session_cache_database": "btree:$data_directory/smtp_scache",
     "smtp_tls_connection_reuse": "yes",
 }
-RIVAL = Contender("Postfix", postfix.missing, lambda where: postfix.prepare(where, POSTFIX), yardstick=True)
+RIVAL = "Postfix"
 CASES: dict[str, Callable[[], Iterator[str]]] = {"usual": draw_usual_domains, "new": list_new_domains}
 
 Bars = dict[str, bool]
@@ -112,6 +117,12 @@ def build_node(number: int = 0, workers: int = 1, more: str = "") -> Contender:
     return Contender("smtpmesh", str, prepare, listeners=workers)
 
 
+def build_postfix(curve: str | None) -> Contender:
+    """Return the tuned Postfix, which uses only this curve for key exchanges if one is given."""
+    settings = {**POSTFIX, "tls_eecdh_auto_curves": curve} if curve else POSTFIX
+    return Contender(RIVAL, postfix.missing, lambda where: postfix.prepare(where, settings), yardstick=True)
+
+
 def list_nodes(workers: Sequence[int], commit: str | None) -> list[Contender]:
     """Return a node with each number of workers, of this checkout and of an earlier commit. Raises RelayError."""
     root = unpack_release(commit) if commit else None
@@ -137,7 +148,7 @@ async def measure(internet: Internet, relay: Relay, domains: Iterator[str], coun
 
 async def compare(internet: Internet, place: Ground, arguments: argparse.Namespace) -> Bars:
     """Print a row for each case and relay. Its last column compares the rates within each round."""
-    relays = [*list_nodes(arguments.workers, arguments.release), RIVAL]
+    relays = [*list_nodes(arguments.workers, arguments.release), build_postfix(arguments.curve)]
     runs: dict[tuple[str, str], list[Figures]] = {(case, it.name): [] for case in arguments.cases for it in relays}
     for _ in range(arguments.rounds):
         for case in arguments.cases:
@@ -148,7 +159,7 @@ async def compare(internet: Internet, place: Ground, arguments: argparse.Namespa
     print(show_runs(runs))
     if "usual" not in arguments.cases:
         return {}
-    pairs = list(zip(runs["usual", relays[0].name], runs["usual", RIVAL.name], strict=True))
+    pairs = list(zip(runs["usual", relays[0].name], runs["usual", RIVAL], strict=True))
     rates = statistics.median(ours.rate / theirs.rate for ours, theirs in pairs)
     times = statistics.median(ours.processor_ms / theirs.processor_ms for ours, theirs in pairs)
     return {"usual mail at Postfix's rate or more": rates >= 1, "with less processor time than Postfix": times < 1}
@@ -162,22 +173,28 @@ def show_runs(runs: dict[tuple[str, str], list[Figures]]) -> str:
         counts = figures[-1].counts
         row = [case, name, spread([it.rate for it in figures], digits=0), spread([it.processor_ms for it in figures])]
         row += [f"{counts[what] / counts['messages']:.2f}" for what in counted]
-        ratios = [ours.rate / theirs.rate for ours, theirs in zip(figures, runs[case, RIVAL.name], strict=True)]
+        ratios = [ours.rate / theirs.rate for ours, theirs in zip(figures, runs[case, RIVAL], strict=True)]
         rows.append([*row, spread(ratios)])
     return table(rows)
 
 
 async def count_instructions(internet: Internet, place: Ground, arguments: argparse.Namespace) -> Bars:
-    """Print the instructions of all threads of a node for a message."""
+    """Print the instructions of all threads of a node for a message, without those that it needs while idle."""
     out = place.memory / "callgrind"
+    tracer = callgrind.build_tracer(out)
     for case in arguments.cases:
         for node in list_nodes([1], arguments.release):
             domains = CASES[case]()
-            with Relay(node, place.disk / "relay", tracer=callgrind.build_tracer(out), start_s=callgrind.START_S) as it:
-                await internet.send([it.port], domains, WARM_COUNT)
-                with callgrind.counting(it.pid):
-                    await internet.send([it.port], domains, COUNTED)
-            print(f"{case}, {node.name}: {callgrind.take_total(out) / COUNTED / 1000:.0f} thousand instructions")
+            with Relay(node, place.disk / "relay", tracer=tracer, start_s=callgrind.START_S) as relay:
+                await internet.send([relay.port], domains, WARM_COUNT)
+                with callgrind.counting(relay.pid, out) as busy:
+                    for _ in range(COUNTED // COUNTED_AT_ONCE):
+                        await internet.send([relay.port], domains, COUNTED_AT_ONCE)
+                with callgrind.counting(relay.pid, out) as idle:
+                    await asyncio.sleep(COUNTED_IDLE_S)
+            whole = busy.instructions / COUNTED / 1000
+            of_timers = idle.instructions * busy.seconds / idle.seconds / COUNTED / 1000
+            print(f"{case}, {node.name}: {whole - of_timers:.0f} thousand instructions, {whole:.0f} with the timers")
     return {}
 
 
@@ -256,6 +273,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--workers", type=own.parse_workers, default=[1], help="such as 1,2")
     parser.add_argument("--release", metavar="COMMIT", help="run this commit too")
+    parser.add_argument("--curve", help="for the key exchanges of Postfix, such as secp384r1")
     parser.add_argument("--rest", type=float, default=600, help="seconds")
     parser.add_argument("--minutes", type=float, default=20)
     parser.add_argument("--rate", type=float, default=40, help="messages a second, for both nodes together")

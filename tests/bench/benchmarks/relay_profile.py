@@ -230,9 +230,9 @@ def count_instructions(node: Contender, mix: Mix, place: Ground) -> float:
         Relay(node, place.disk / "counted", tracer=callgrind.build_tracer(out), start_s=callgrind.START_S) as relay,
     ):
         send_through(mix, COUNTED // 2, sink, sessions=1)
-        with callgrind.counting(relay.pid):
+        with callgrind.counting(relay.pid, out) as count:
             send_through(mix, COUNTED, sink, sessions=1)
-    return callgrind.take_total(out) / COUNTED
+    return count.instructions / COUNTED
 
 
 # -- mail --------------------------------------------------------------------------------------------------------------

@@ -5,11 +5,21 @@ from __future__ import annotations
 import contextlib
 import re
 import subprocess
+import time
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 START_S = 180.0
 """The time that a node may take to start under callgrind."""
+
+
+@dataclass(slots=True)
+class Count:
+    """The result of `counting`, which is complete when its block has ended."""
+
+    instructions: int = 0
+    seconds: float = 0.0
 
 
 def build_tracer(out: Path) -> list[str]:
@@ -25,21 +35,18 @@ def build_tracer(out: Path) -> list[str]:
 
 
 @contextlib.contextmanager
-def counting(pid: int) -> Iterator[None]:
-    """Count the instructions of all threads of a process within the block."""
+def counting(pid: int, out: Path) -> Iterator[Count]:
+    """Count the instructions of all threads of a process within the block. `out` is that of `build_tracer`."""
+    count = Count()
     _control(pid, "-i", "on")
-    yield
+    began = time.monotonic()
+    yield count
     _control(pid, "-i", "off")
+    count.seconds = time.monotonic() - began
     _control(pid, "-d")
-
-
-def take_total(out: Path) -> int:
-    """Return the instructions that were counted, and remove callgrind's files."""
-    totals = []
-    for file in out.parent.glob(f"{out.name}*"):
-        totals += re.findall(r"^totals: (\d+)", file.read_text(), re.MULTILINE)
+    for file in out.parent.glob(f"{out.name}.*"):
+        count.instructions += sum(map(int, re.findall(r"^totals: (\d+)", file.read_text(), re.MULTILINE)))
         file.unlink()
-    return max(map(int, totals))
 
 
 def _control(pid: int, *order: str) -> None:

@@ -234,7 +234,8 @@ class Internet:
         began = time.monotonic()
         before = self.counts["messages"]
         plan = zip((began + number / rate for number in range(count)), domains, strict=False)
-        await asyncio.gather(*(self._submit(ports[number % len(ports)], plan) for number in range(SESSIONS)))
+        sessions = range(min(SESSIONS, count))
+        await asyncio.gather(*(self._submit(ports[number % len(ports)], plan) for number in sessions))
         deadline = time.monotonic() + STALL_S
         while (arrived := self.counts["messages"] - before) < count:
             if time.monotonic() > deadline:
