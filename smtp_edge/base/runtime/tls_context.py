@@ -31,6 +31,17 @@ def create_client_context(ca: File | None = None, *, folder: str | None = None, 
     return context
 
 
+def create_unverified_context() -> ssl.SSLContext:
+    """Create a context that accepts any certificate.
+
+    It has no authorities, because OpenSSL would search them in each handshake, although the result is ignored.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
 def add_certificate(context: ssl.SSLContext, certificate: File, key: File | None, *, copy: str = "") -> None:
     """Make a context present a certificate. Without `key`, the key is in the certificate's file.
 

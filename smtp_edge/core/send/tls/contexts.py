@@ -16,6 +16,7 @@ from cryptography import x509
 
 from gossip.pki.identity import Identity, IdentityError
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.runtime.tls_context import create_unverified_context
 from smtp_edge.config.settings import OutboundSettings
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.tls.dane import DaneMismatch, dns_names, name_matches, verify_chain
@@ -66,7 +67,7 @@ class TlsContexts:
     def _build(self, demand: TlsDemand, by_authority: bool, ca: Path | None) -> ssl.SSLContext:
         """Create a context that leaves to `judge_session` the checks that ssl cannot make. Raises TlsRefused."""
         try:
-            context = self._files.create_context(ca)
+            context = self._files.create_context(ca) if by_authority else create_unverified_context()
             apply_bounds(context, self._settings, demand.version_min)
             if demand.certificate is not None:
                 self._files.add_certificate(context, demand.certificate, demand.key)
@@ -74,10 +75,8 @@ class TlsContexts:
             raise TlsRefused(describe_error(error)) from error
         context.sslobject_class = ResumingTls
         context.hostname_checks_common_name = False
-        if not by_authority or demand.names:
+        if demand.names:
             context.check_hostname = False
-        if not by_authority:
-            context.verify_mode = ssl.CERT_NONE
         return context
 
     def check_peer(self, tls: ssl.SSLObject | None, node_id: str) -> None:
