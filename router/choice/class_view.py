@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 
 from router.choice.tier import PeerPath, Tier
 from router.decision import MX, Hop, Pin
 from router.links.measured_link import MeasuredLink
 from router.policy import DestinationClass, PolicyRefusal
+from router.value import value
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@value
 class ClassView:
     """The next hops that can take the mail of one destination class. It is built again when the graph changes."""
 

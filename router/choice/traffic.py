@@ -89,8 +89,9 @@ class Traffic:
 
     def is_idle(self, now: float) -> bool:
         """Return True if no mail moves and no peer has asked for a pause, so that there is nothing to remember."""
-        is_paused = any(now < credit.resumes_at for credit in self.credits.values())
-        return not (self.inflight or self.leaving_mps(now) or is_paused)
+        if self.inflight or self.delivered.read(now) or self.forwarded.read(now):
+            return False
+        return all(now >= credit.resumes_at for credit in self.credits.values())
 
 
 _UNUSED_CREDIT = PeerCredit()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cache
 
 from router.choice.class_view import ClassView
@@ -16,10 +16,11 @@ from router.planning.topology import Arc, by_ends, list_measured_arcs
 from router.policy import ANY_WAY, DestinationClass, PolicyRefusal, RoutePolicy
 from router.reading import About
 from router.refusals.suspensions import Suspensions
+from router.value import value
 from router.waiting import NoHop, Obstacle
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@value
 class ViewBuilder:
     """Selects the links of one destination class at the time `now`. It keeps nothing; `ClassViews` has the cache."""
 
@@ -115,8 +116,8 @@ class ViewBuilder:
     def list_remote_arcs(self, policy: RoutePolicy | None = None) -> list[Arc]:
         """Return the links of other relays to exits of the class that `policy` allows, by default the class's own."""
         destination = self.destination if policy is None else replace(self.destination, policy=policy)
-        arcs = self.network.topology.list_exit_arcs(destination)
-        return [arc for arc in arcs if arc.origin != self.network.node_id and arc.hop not in self.set_aside]
+        arcs = self.network.topology.list_exit_arcs(destination, without=self.network.node_id)
+        return [arc for arc in arcs if arc.hop not in self.set_aside]
 
     def _list_futile_arcs(self) -> list[Arc]:
         """Return the links of other relays to exits that are suspended here, and would refuse the mail there too.

@@ -221,10 +221,14 @@ class Topology:
         refusals = {node.node_id: policy.refuse_relay(node.info.tags) for node in self.snapshot.nodes}
         return {relay: refusal for relay, refusal in refusals.items() if refusal is not None}
 
-    def list_exit_arcs(self, destination: DestinationClass) -> list[Arc]:
-        """Return the usable links of all relays to the exits that the policy of a class allows, sorted."""
+    def list_exit_arcs(self, destination: DestinationClass, *, without: str = "") -> list[Arc]:
+        """Return the usable links of all relays but `without` to the exits that a class's policy allows, sorted."""
+        if self.members <= {without}:
+            return []
         arcs: list[Arc] = []
         for relay, head in self._list_exit_edges(destination):
+            if relay == without:
+                continue
             arc = self.graph[relay][head]["arc"]
             arcs.append(replace(arc, hop=Hop.parse(destination.class_id)) if head == ANY_DOMAIN else arc)
         return sorted(arcs, key=by_ends)

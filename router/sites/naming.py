@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from functools import cached_property
 
 from router.limits.limit import Limit
 
@@ -34,7 +35,7 @@ class SiteRule:
     """Most simultaneous connections; 0 for the default of all sites."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SitePolicy:
     """The settings of one relay for direct delivery to sites (groups of MX hosts)."""
 
@@ -50,12 +51,16 @@ class SitePolicy:
 
     def name_site(self, hosts: Collection[str]) -> str:
         """Return the name of the site that consists of these lower-case MX names. The operator's rules come first."""
-        known = [(rule.name, (*rule.suffixes, *PROVIDERS.get(rule.name, ()))) for rule in self.rules]
-        for name, suffixes in (*known, *PROVIDERS.items()):
-            ends = tuple(f".{suffix}" for suffix in suffixes)
+        for name, ends in self._endings:
             if all(f".{host}".endswith(ends) for host in hosts):
                 return name
         return ",".join(sorted(set(hosts)))
+
+    @cached_property
+    def _endings(self) -> list[tuple[str, tuple[str, ...]]]:
+        """The name of each known site with its suffixes, which begin with a dot here."""
+        known = [(rule.name, (*rule.suffixes, *PROVIDERS.get(rule.name, ()))) for rule in self.rules]
+        return [(name, tuple(f".{suffix}" for suffix in suffixes)) for name, suffixes in (*known, *PROVIDERS.items())]
 
     def find_rule(self, name: str) -> SiteRule:
         """Return the rule of the site with this name, or a rule without limits if the operator wrote none."""

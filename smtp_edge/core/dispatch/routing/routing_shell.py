@@ -437,6 +437,8 @@ class RoutingShell(AttemptObserver):
             self._publish()
         if changes.is_news:
             self._retry_mail(changes)
+        elif all(transition.after is HopState.UP for transition in changes.transitions):
+            return  # a new domain has taken mail, which needs no timer
         self._rearm.set()
 
     def _report(self, change: Transition) -> None:
