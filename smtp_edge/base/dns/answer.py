@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from router.value import value
+
 DOUBTFUL = "a denial by a resolver that does not know the root either"
 
 
@@ -24,7 +26,7 @@ class MxRecord(NamedTuple):
     """The name of the MX host, with its final dot."""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class DnsAnswer:
     """The answer to a query for one name and record type."""
 

@@ -41,6 +41,7 @@ from smtp_edge.base.dns.resolv_conf import NameServers, read_resolv_conf
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.monitoring.findings import DNS_SUBJECT
 from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
+from smtp_edge.base.runtime.timeouts import within
 from smtp_edge.config.values.endpoints import DNS_PORT, Endpoint
 
 TIMEOUT_S = 5.0
@@ -120,7 +121,7 @@ class DnsClient:
         target = name
         secure = self._trust_ad
         ttl_s = TTL_MAX_S
-        async with asyncio.timeout(timeout_s):
+        async with within(timeout_s):
             for _ in range(ALIASES_MAX):
                 server, response, chain = await self._ask_in_turn(target, kind, turn_s)
                 target = chain.canonical_name

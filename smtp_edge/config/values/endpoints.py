@@ -80,6 +80,8 @@ class Endpoint:
     @property
     def address(self) -> IPv4Address | IPv6Address | None:
         """The host as an IP address; None for a name and for a Unix socket."""
+        if not (self.host[-1:].isdigit() or ":" in self.host):  # `ip_address` raises three exceptions for a name
+            return None
         try:
             return ip_address(self.host)
         except ValueError:

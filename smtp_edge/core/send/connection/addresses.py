@@ -152,11 +152,6 @@ class AddressFinder:
                 for server in _each_untried(host, tried):
                     yield server
 
-    def _order(self, host: str, addresses: Sequence[str], demands: tuple[TlsDemand, ...]) -> ServerAddress:
-        """Return a host with its addresses in the order in which to try them: recently failed ones last."""
-        first, *others = self.failed_addresses.order(addresses, time.monotonic())
-        return ServerAddress(host, first, demands, tuple(others))
-
     # -- configured hosts ----------------------------------------------------------------------------------------------
 
     async def _find_configured(
@@ -187,7 +182,8 @@ class AddressFinder:
             if isinstance(demands, LeftOut):
                 yield Unresolved(host, demands.reason, by_policy=True)
             else:
-                yield self._order(host, resolution.addresses, demands)
+                first, *others = self.failed_addresses.order(resolution.addresses, time.monotonic())
+                yield ServerAddress(host, first, demands, tuple(others))
 
     async def _find_smart_hosts(self, target: DeliveryTarget) -> Exchangers:
         """Return the configured host, or with `mx_lookup` the MX hosts of its name. Raises NoExchanger."""
@@ -281,7 +277,7 @@ class AddressFinder:
                 continue
             if addresses := self.failed_addresses.order(resolution.addresses, time.monotonic())[:addresses_left]:
                 addresses_left -= len(addresses)
-                yield replace(self._order(host, addresses, demands), own_names=own.alike.names)
+                yield ServerAddress(host, addresses[0], demands, tuple(addresses[1:]), own.alike.names)
         if hopeless:
             raise NoExchanger("no host has an address", NO_ADDRESS if exchangers.implicit else NO_HOST)
 
@@ -422,7 +418,7 @@ def _each_untried(server: ServerAddress, tried: Collection[tuple[str, str]]) -> 
     """Yield a server with those of its addresses that are not in `tried`, at most once for each address."""
     for _ in server.addresses:
         if untried := [address for address in server.addresses if (server.host, address) not in tried]:
-            yield replace(server, address=untried[0], others=tuple(untried[1:]))
+            yield ServerAddress(server.host, untried[0], server.demands, tuple(untried[1:]), server.own_names)
 
 
 def compute_floor(table: RouteTable, domain: str) -> Level:

@@ -6,7 +6,6 @@ and a password is sent unencrypted only to a smart host for which the operator a
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import encodings.idna  # noqa: F401  # a later import would fail when no file descriptor is free
 import enum
@@ -27,7 +26,9 @@ import structlog
 
 from gossip.pki.identity import Identity
 from router.decision import Hop, HopKind, OutcomeKind
+from router.value import value
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.runtime.timeouts import within
 from smtp_edge.base.runtime.tls_context import describe_session
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import TextFileError
@@ -99,7 +100,7 @@ class ConnectFailed(Exception):
         """The address that failed, if one of several had accepted the connection."""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class ServerAddress:
     """One IP address of a mail server, with the server's name and the TLS requirements for connecting to it."""
 
@@ -271,7 +272,7 @@ class Connector:
         timeouts = self._timeouts
         allowed_s = min(timeouts.first_s, max(map(timeouts.allow, endpoints))) + HEAD_START_S * (len(addresses) - 1)
         try:
-            async with asyncio.timeout(allowed_s):
+            async with within(allowed_s):
                 return await connect_first(addresses, target.port, target.source)
         except OSError as error:
             if isinstance(error, TimeoutError):
@@ -352,7 +353,7 @@ class Connector:
         ahead = self._under_way[endpoint]
         self._under_way[endpoint] += 1
         try:
-            async with asyncio.timeout(allowed_s * 3 + IN_LINE_S * ahead):
+            async with within(allowed_s * 3 + IN_LINE_S * ahead):
                 connection = await self._open(opening, allowed_s)
         except TimeoutError:
             self._timeouts.note_timeout(endpoint, allowed_s, accepted=True)
@@ -416,12 +417,12 @@ class Connector:
             socket_path=target.settings.socket,
             sock=connected,
             local_hostname=self._hostname,
-            timeout=allowed_s,
+            timeout=None,  # the library would start two tasks to keep it
             use_tls=context is not None,
             start_tls=False,
             tls_context=context,
         )
-        async with asyncio.timeout(allowed_s):
+        async with within(allowed_s):
             greeting = await handshake.open()
         name = greeting.partition(" ")[0].lower()
         is_own = name == self._hostname.lower() or (name in server.own_names and _is_qualified(name))

@@ -65,6 +65,7 @@ class Handshake(aiosmtplib.SMTP):
         """Connect and return the text of the greeting. Raises aiosmtplib's exceptions."""
         greeting = await self.connect()
         self.stream = ReplyStream(as_transport(self.transport))
+        self.protocol = None  # it refers to this object, and the cycle would keep both until a garbage collection
         return greeting.message
 
     async def execute_command(self, *args: bytes, timeout: object = None) -> aiosmtplib.SMTPResponse:

@@ -33,11 +33,13 @@ async def connect_first(addresses: Sequence[str], port: int, source: Sequence[st
     )
     try:
         _keep_alive(connected)
-        peer = _parse(connected.getpeername()[0])
+        peer = connected.getpeername()[0]
     except OSError:
         connected.close()
         raise
-    return connected, next((address for address in usable if _parse(address) == peer), usable[0])
+    if peer not in usable:  # an IPv6 address has several spellings
+        peer = next((address for address in usable if _parse(address) == _parse(peer)), usable[0])
+    return connected, peer
 
 
 def _family(address: str) -> socket.AddressFamily:

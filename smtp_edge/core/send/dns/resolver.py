@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
+from router.value import value
 from smtp_edge.base.dns.answer import DOUBTFUL, DnsAnswer, LookupFailed
 from smtp_edge.base.runtime.late_import import import_late
 from smtp_edge.config.settings import DnsSettings, MxSettings
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 DNS_CLIENT = "smtp_edge.base.dns.client"
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class ResolvedAddresses:
     """The IP addresses of a host, in the order in which to try them."""
 
@@ -75,17 +75,30 @@ class Resolver:
 
         Raises LookupFailed if they have no address, unless it is certain that the host has none.
         """
-        outcomes = await asyncio.gather(*(self.lookup(host, kind) for kind in self._types), return_exceptions=True)
+        *first_kinds, last_kind = self._types
+        beside = [asyncio.create_task(self._try_lookup(host, kind)) for kind in first_kinds]
+        try:
+            last = await self._try_lookup(host, last_kind)
+            outcomes = [*[await task for task in beside], last]
+        finally:
+            for task in beside:
+                task.cancel()
         answers = [outcome for outcome in outcomes if isinstance(outcome, DnsAnswer)]
         if any(answer.records for answer in answers):
             return answers
         for outcome in outcomes:
-            if isinstance(outcome, BaseException):
+            if isinstance(outcome, LookupFailed):
                 raise outcome
         if self._client and not all(answer.certain for answer in answers):
             self._client.server.suspect(DOUBTFUL)
             raise LookupFailed(f"DNS: {DOUBTFUL} for the addresses of {host}")
         return answers
+
+    async def _try_lookup(self, name: str, kind: str) -> DnsAnswer | LookupFailed:
+        try:
+            return await self.lookup(name, kind)
+        except LookupFailed as error:
+            return error
 
     def permits(self, address: str) -> bool:
         """Return True if `refuse_networks` allows mail to this address."""

@@ -22,6 +22,7 @@ from gossip.durable_file import replace_file
 from smtp_edge.base.dns.answer import LookupFailed
 from smtp_edge.base.dns.client import parse_name
 from smtp_edge.base.runtime.background import BackgroundTasks
+from smtp_edge.base.runtime.timeouts import within
 from smtp_edge.config.settings import MtaStsSettings
 from smtp_edge.core.send.dns.resolver import Resolver
 from smtp_edge.core.send.tls.mta_sts import (
@@ -133,7 +134,7 @@ class MtaStsCache:
         if at < self._absent.get(domain, at):
             return None
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._settings.timeout_s):
+            async with within(self._settings.timeout_s):
                 await asyncio.shield(self._learn_soon(domain))
         cached = self._known.get(domain)
         return cached.policy if cached is not None and cached.is_fresh(at) else None

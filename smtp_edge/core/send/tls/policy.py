@@ -36,6 +36,7 @@ import re
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from router.value import value
 from smtp_edge.base.dns.answer import Tlsa
 from smtp_edge.core.send.tls.dane import NOT_APPLICABLE, DanePlan, DaneVerdict
 from smtp_edge.core.send.tls.mta_sts import Mode, MtaStsPolicy, permits_host
@@ -62,7 +63,7 @@ class RequestedTls(enum.Enum):
     RELAX = enum.auto()
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class RequiredTls:
     """The minimum TLS level that the operator has configured, with the accepted certificate names and CA file."""
 
@@ -77,7 +78,7 @@ class RequiredTls:
         return replace(self, level=level) if level > self.level else self
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class TlsDemand:
     """The TLS requirements of one connection."""
 
@@ -169,16 +170,15 @@ def _plan_by_authority(
     listed = policy is not None and mode is not Mode.NONE and permits_host(policy, host)
     if mode is Mode.ENFORCE and not listed:
         return LeftOut(f"{host} is not in the MTA-STS policy of the domain")
-    verified = replace(demand, level=Level.VERIFIED)
     if wish is RequestedTls.REQUIRE:
         if not (name_trusted or listed or demand.names):
             return LeftOut(f"REQUIRETLS: neither DNSSEC nor MTA-STS vouches for {host}")
-        return (replace(verified, source="requiretls"),)
+        return (replace(demand, level=Level.VERIFIED, source="requiretls"),)
     if demand.level >= Level.VERIFIED:
         return (demand,)
     if mode is Mode.ENFORCE:
-        return (replace(verified, names=(), ca=demand.ca, source="mta-sts"),)
+        return (replace(demand, level=Level.VERIFIED, names=(), source="mta-sts"),)
     rest = (demand, CLEAR) if demand.level is Level.OPPORTUNISTIC else (demand,)
     if mode is Mode.TESTING:
-        return (replace(verified, names=(), source="mta-sts testing"), *rest)
+        return (replace(demand, level=Level.VERIFIED, names=(), source="mta-sts testing"), *rest)
     return rest
