@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import IPv6Address
 
@@ -43,6 +44,11 @@ def canonical_address(address: str) -> str:
     if plain.startswith('"'):  # without its own quotes, it would lose these in a second conversion
         plain = '"' + re.sub(r'(["\\])', r"\\\1", plain) + '"'
     return f"{plain}{at}{canonical_domain(domain)}"
+
+
+def list_domains(addresses: Iterable[str]) -> tuple[str, ...]:
+    """Return the canonical domains of some addresses, each once."""
+    return tuple(dict.fromkeys(canonical_domain(address.rpartition("@")[2]) for address in addresses))
 
 
 def is_look_alike(domain: str) -> bool:

@@ -222,6 +222,8 @@ class RouteQuery:
     """
     sender: str | None = None
     """The envelope sender, because an exit may refuse only some senders. None if no particular message is meant."""
+    domains: tuple[str, ...] = ()
+    """The canonical domains of the recipients. They may be left out unless `Suspensions.restricts` the class."""
     about: About | None = None
     """What the last refusal of the message was about, if there was one."""
     stay_at: Hop | None = None
@@ -317,7 +319,9 @@ class RefusalChange:
     about: About = About.UNKNOWN
     """What the reply is about."""
     sender: str = ""
-    """The only sender whose mail is concerned, with `<>` for bounces; empty if all mail of the class is."""
+    """The only sender whose mail is concerned, with `<>` for bounces; empty if any sender's is."""
+    domain: str = ""
+    """The only domain whose mail is concerned; empty if any domain's is."""
 
 
 @value

@@ -66,8 +66,10 @@ from router.planning.graph_copy import MeshGraph
 from router.planning.topology import Topology
 from router.policy import DIRECT_PREFIX, RouteRule, RouteTable
 from router.reading import About
+from router.refusals.blocks import Block
+from router.refusals.doubt import Repeat
 from router.refusals.runs import Refusal, is_firm
-from router.refusals.suspensions import Suspensions
+from router.refusals.suspensions import Addressing, Suspensions
 from router.settings import BACKUP_COST, RouterSettings
 from router.sites.naming import SitePolicy
 from router.sites.sites import Sites
@@ -387,9 +389,13 @@ class RoutingEngine:
 
     # -- exits that refuse mail ----------------------------------------------------------------------------------------
 
-    def begin_trial(self, hop: Hop, class_id: str, sender: str, now: float) -> RoutingChanges:
-        """Record that a smart host, which may be suspended, is sent a message that it has not refused before."""
-        return self._forget_changed(self.suspensions.begin_trial(hop, class_id, sender, now), class_id)
+    def begin_trial(self, hop: Hop, class_id: str, mail: Addressing, now: float) -> RoutingChanges:
+        """Record that a hop, which may be suspended, is sent a message that it has not refused before."""
+        return self._forget_changed(self.suspensions.begin_trial(hop, class_id, mail, now), class_id)
+
+    def take_turn(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> Repeat:
+        """Decide whether a message that waits after a doubted refusal is sent to the same smart host again now."""
+        return self.suspensions.take_turn(hop, class_id, refusal, now)
 
     def note_refused(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RoutingChanges:
         """Record that a smart host has refused a message. Most 4yz replies count only if the mail has another exit."""
@@ -401,9 +407,24 @@ class RoutingEngine:
             return NO_CHANGES
         return self._forget_changed(self.suspensions.note_refused(hop, class_id, refusal, now), class_id)
 
-    def note_accepted(self, hop: Hop, class_id: str, sender: str, began: float, now: float) -> RoutingChanges:
-        """Record that a smart host which has refused mail of a class accepted a message, sent at the time `began`."""
-        return self._forget_changed(self.suspensions.note_accepted(hop, class_id, sender, began, now), class_id)
+    def note_accepted(self, hop: Hop, class_id: str, mail: Addressing, began: float, now: float) -> RoutingChanges:
+        """Record that a hop has accepted a message, sent at the time `began`, of a class that exits have refused."""
+        return self._forget_changed(self.suspensions.note_accepted(hop, class_id, mail, began, now), class_id)
+
+    def note_refuted(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> None:
+        """Record that a smart host has accepted a message which has waited after the doubted `refusal` there."""
+        self.suspensions.note_refuted(hop, class_id, refusal, now)
+
+    def note_taken_elsewhere(
+        self, refused_by: Collection[Hop], class_id: str, mail: Addressing, now: float
+    ) -> RoutingChanges:
+        """Record that another hop has accepted a message which these exits have just refused."""
+        return self.suspensions.note_taken_elsewhere(refused_by, class_id, mail, now)
+
+    def set_blocks(self, blocks: Collection[Block], now: float) -> RoutingChanges:
+        """Keep the mail of each of these domains from the exit that is blocked there, and end all other blocks."""
+        self.suspensions.set_blocks(blocks, now)
+        return RoutingChanges(routes_changed=True)
 
     def _forget_changed(self, changes: RoutingChanges, class_id: str) -> RoutingChanges:
         """Discard the cached view of a class if its routes have changed, and return `changes`."""

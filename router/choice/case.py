@@ -28,6 +28,8 @@ class Exclusion(enum.Enum):
     """The message has failed at the hop a moment ago."""
     SENDER_SUSPENDED = enum.auto()
     """The exit refuses the mail of the message's sender."""
+    DOMAIN_SUSPENDED = enum.auto()
+    """The exit refuses the mail for the domain of a recipient, or is blocked there."""
     MAY_BE_SPAM = enum.auto()
     """The mail of the sender may have been refused as spam, by this exit or by one whose backup it is."""
     SET_ASIDE = enum.auto()
@@ -46,7 +48,13 @@ class Exclusion(enum.Enum):
     """Another class needs the exit more (`router.choice.competition`)."""
 
 
-AT_EVERY_RELAY = (Exclusion.SENDER_SUSPENDED, Exclusion.MAY_BE_SPAM, Exclusion.SET_ASIDE, Exclusion.QUOTA)
+AT_EVERY_RELAY = (
+    Exclusion.SENDER_SUSPENDED,
+    Exclusion.DOMAIN_SUSPENDED,
+    Exclusion.MAY_BE_SPAM,
+    Exclusion.SET_ASIDE,
+    Exclusion.QUOTA,
+)
 """With these exclusions, the exit would not take the message from another relay either."""
 BRIEF = (Exclusion.QUOTA_UNCONFIRMED, Exclusion.LEFT_TO_OTHER_CLASS)
 """With these exclusions the exit counts as merely busy, so that mail waits for it instead of using another tier."""
@@ -126,9 +134,11 @@ class Case:
 
 
 def exclude_hops(case: Case, suspensions: Suspensions) -> None:
-    """Exclude the hops that the suspensions of the sender, the quotas and the canaries keep from a message."""
+    """Exclude the hops that suspensions for a sender or domain, quotas and canaries keep from a message."""
     if suspended := list_sender_suspensions(case, suspensions):
         _exclude_suspended(case, suspended)
+    if case.query.domains:
+        _exclude_for_domains(case, suspensions)
     if not case.query.peers_only:
         _exclude_over_quota(case)
     for hop in case.view.set_aside:
@@ -167,6 +177,28 @@ def _exclude_suspended(case: Case, suspended: dict[Hop, Run]) -> None:
         case.excluded |= dict.fromkeys((*suspended, *backups), Exclusion.MAY_BE_SPAM)
     else:
         case.excluded |= dict.fromkeys(suspended, Exclusion.SENDER_SUSPENDED)
+
+
+def _exclude_for_domains(case: Case, suspensions: Suspensions) -> None:
+    """Exclude the exits that do not get through to a recipient's domain, unless the message has no other exit."""
+    query = case.query
+    if query.peers_only or case.is_ordered:
+        return
+    exits = _list_reachable_exits(case).difference(query.refused_by)
+    closed = suspensions.list_closed_to(query.domains, exits, query.class_id, case.now)
+    left = [hop for hop in exits - closed if case.excluded.get(hop) not in AT_EVERY_RELAY]
+    if left:
+        case.excluded = dict.fromkeys(sorted(closed), Exclusion.DOMAIN_SUSPENDED) | case.excluded
+
+
+def _list_reachable_exits(case: Case) -> set[Hop]:
+    """Return the exits that are in service here, or at a peer that the message has not visited."""
+    view = case.view
+    exits = {link.hop for link in view.exits if link.in_service}
+    for link in view.peers:
+        if link.in_service and link.hop.name not in case.query.trace:
+            exits.update(view.remote_exits.get(link.hop.name, ()))
+    return exits.difference(view.set_aside)
 
 
 def _exclude_over_quota(case: Case) -> None:

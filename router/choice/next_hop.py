@@ -21,6 +21,7 @@ from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
 from router.reading import About
 from router.refusals.suspensions import Suspensions
+from router.refusals.table import MAY_MEAN_DOMAIN
 from router.settings import BACKUP_COST
 from router.waiting import NoHop, Obstacle
 
@@ -123,6 +124,8 @@ class NextHopChooser:
         if hop is None or query.peers_only or case.is_ordered:
             return None
         if query.about is About.UNKNOWN and self._is_exit_at_fault(case):
+            return None
+        if query.about in MAY_MEAN_DOMAIN and case.excluded.get(hop) is Exclusion.DOMAIN_SUSPENDED:
             return None
         if (run := obstacles.list_suspensions(case, self._suspensions).get(hop)) is not None:
             return obstacles.wait_for_suspensions({hop: run})

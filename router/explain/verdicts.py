@@ -17,6 +17,7 @@ from router.settings import BACKUP_COST
 EXCLUSION_WORDS: Mapping[Exclusion, str] = {
     Exclusion.FAILED: "this message failed there a moment ago",
     Exclusion.SENDER_SUSPENDED: "it refuses the mail of this sender",
+    Exclusion.DOMAIN_SUSPENDED: "it does not get mail through to this domain",
     Exclusion.MAY_BE_SPAM: "the mail of this sender may have been refused as spam",
     Exclusion.SET_ASIDE: "it is set aside, because its canaries do not arrive",
     Exclusion.QUOTA: "its quota has no room for the message",
@@ -148,7 +149,7 @@ def _judge_for_message(case: Case, link: MeasuredLink) -> Finding | None:
     exclusion = case.excluded.get(link.hop)
     if exclusion is Exclusion.FAILED:
         return Finding(CandidateVerdict.BACKING_OFF, EXCLUSION_WORDS[exclusion])
-    if exclusion in (Exclusion.SENDER_SUSPENDED, Exclusion.MAY_BE_SPAM):
+    if exclusion in (Exclusion.SENDER_SUSPENDED, Exclusion.DOMAIN_SUSPENDED, Exclusion.MAY_BE_SPAM):
         return Finding(CandidateVerdict.REFUSING, EXCLUSION_WORDS[exclusion])
     if link.awaits_probe:
         return Finding(CandidateVerdict.NO_SLOT, f"on trial, a probe goes first ({link.breaker.reason})")

@@ -4,7 +4,8 @@ A *run* is the different messages that an exit has refused since it last accepte
 run; no timer does. Each waiting message remembers its first refusal, so a run is rebuilt after a restart.
 
     the replies of a run are about       the exit is suspended
-    the recipient, content or size       never
+    the recipient, or unknown, at RCPT   for one domain, after `RUN_MIN` of its addresses, if another exit takes one
+    the content or size                  never
     the sender                           for that sender, after `EXPLAINED_MIN` messages
     the account, address or host         for everybody, after `EXPLAINED_MIN` messages
     nothing that is known                for a sender after `RUN_MIN` messages, and for everybody after as many senders
@@ -15,11 +16,15 @@ A suspended exit gets no mail, except for single messages that test it.
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
+from typing import TypeVar
 
+from router.decision import Hop
 from router.pause import Pause
 from router.reading import ABOUT_THE_EXIT, ABOUT_THE_MESSAGE, About, Reading, Stage
-from router.refusals.table import Evidence
+from router.refusals.doubt import Doubt, Repeat
+from router.refusals.table import MAY_MEAN_DOMAIN, Evidence
 
 EXPLAINED_MIN = 2
 """How many messages in a row suspend an exit if its replies say why. With 1, one misread reply would suspend it."""
@@ -32,10 +37,19 @@ TRIAL_MAX_S = 40.0
 RUN_MAX = 16
 """Most refusals that are remembered of one run. The oldest are forgotten first."""
 SENDERS_MAX = 1000
-"""Most refused senders that are remembered for one exit and class. Those refused longest ago are forgotten first."""
+"""Most refused senders, and most domains, that are kept for one exit and class. The oldest are forgotten first."""
+DOUBTS_MAX = 100
+"""Most wordings of doubted refusals that are remembered for one exit and class. The table is cleared when full."""
+OPINION_FACTOR = 4
+"""After another exit has refused an address too, the run of its domain must grow this much before one is asked again.
+
+With a lower value, a domain without mailboxes costs more refusals. With a higher one, more mail bounces if a dead
+address happened to be the test of an exit that refuses the whole domain.
+"""
 SHOWN_CHARACTERS_MAX = 250
 """A reply is cut to this length where it is quoted with its reading."""
 NOT_ABOUT_EVERYBODY = ABOUT_THE_MESSAGE | {About.SENDER}
+AnyRun = TypeVar("AnyRun", bound="Run")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +66,25 @@ class Refusal:
     """When this exit first refused the message with 5yz, in monotonic seconds; now if it has not before."""
     in_run: bool = False
     """True if an earlier refusal of the message was part of a run, possibly before a restart."""
+    recipient: str = ""
+    """The first address that was refused at RCPT, in its canonical form; empty for a refusal at another stage."""
+    refused_by: tuple[Hop, ...] = ()
+    """The other exits that have refused the message a moment ago."""
+
+    @property
+    def subject(self) -> str:
+        """What the exit has refused: the recipient if there is one, and otherwise the message."""
+        return self.recipient or self.message
+
+    @property
+    def domain(self) -> str:
+        """The recipient's domain if the exit may refuse all of it, and otherwise an empty string."""
+        return self.recipient.rpartition("@")[2] if self.reading.about in MAY_MEAN_DOMAIN else ""
+
+    @property
+    def is_doubted(self) -> bool:
+        """Whether the reply blames the message, and the message has waited only because the exit took nothing."""
+        return self.in_run and self.reading.permanent and self.reading.about in ABOUT_THE_MESSAGE
 
     def __str__(self) -> str:
         return f"{self.reply[:SHOWN_CHARACTERS_MAX]} ({self.reading})"
@@ -142,18 +175,44 @@ class Run:
         return self.accepted_at > refusal.first_at
 
 
+@dataclass(slots=True, eq=False)
+class DomainRun(Run):
+    """The addresses of one domain that an exit has refused since it last accepted one."""
+
+    addresses_count: int = 0
+    opinion_due_count: int = RUN_MIN
+    """From this many addresses on, a refused message is offered to another exit."""
+
+    @property
+    def needs_opinion(self) -> bool:
+        """Whether the exit may refuse the whole domain, so that its word on an address does not count by itself."""
+        return self.cause is not None or self.addresses_count >= self.opinion_due_count
+
+    def add(self, refusal: Refusal, now: float) -> None:
+        """Append a refusal to the run, in place of an earlier one of the same address."""
+        if refusal.recipient not in self.refused:
+            self.addresses_count += 1
+        Run.add(self, replace(refusal, message=refusal.recipient), now)
+
+
 class ExitRecord:
-    """The runs of one exit for one destination class: that of all mail, and one for each refused sender."""
+    """The runs of one exit for one destination class: that of all mail, and one for each refused sender and domain."""
 
     def __init__(self) -> None:
         self.all = Run()
         self.senders: dict[str, Run] = {}
+        self.domains: dict[str, DomainRun] = {}
+        self.doubts: dict[str, Doubt] = {}
+        """What repeats have shown about the refusals of long runs, by the words that their readings have matched."""
 
-    def note_accepted(self, sender: str, began: float) -> None:
-        """End the runs of all mail and of `sender`, because the exit has accepted a message."""
-        if self.all.cause is not None:  # the senders were refused with everybody else
+    def note_accepted(self, sender: str, began: float, domains: Collection[str] = ()) -> None:
+        """End the runs of all mail, of `sender` and of `domains`, because the exit has accepted a message."""
+        if self.all.cause is not None:  # the senders and domains were refused with everybody else
             for run in self.senders.values():
                 run.release()
+            self.domains.clear()
+        for domain in domains:
+            self.domains.pop(domain, None)
         self.all.end(began)
         if sender in self.senders:
             self.senders[sender].end(began)
@@ -165,13 +224,39 @@ class ExitRecord:
         """
         if refusal.reading.is_greylisting or refusal.reading.of_stranger:
             return
-        own = self._touch_sender(refusal.sender)
+        own = _touch(self.senders, refusal.sender, Run)
         if refusal.reading.about in ABOUT_THE_EXIT and is_firm(refusal.reading):
             own.blamed_exit_at = min(own.blamed_exit_at, now)
             if own.blamed_exit_at < self.all.accepted_at:  # the exit has worked since, but only for other senders
                 refusal = replace(refusal, reading=replace(refusal.reading, about=About.SENDER))
+        self._add_to_doubt(refusal, now)
         self._add_to_all_mail(refusal, now)
         self._add_to_sender(own, refusal, now)
+        if refusal.domain:
+            _touch(self.domains, refusal.domain, DomainRun).add(refusal, now)
+
+    def note_same_opinion(self, domain: str) -> None:
+        """Record that two exits, of which this is one, have refused the same address of a domain."""
+        if (run := self.domains.get(domain)) is not None:
+            run.opinion_due_count = max(run.opinion_due_count, OPINION_FACTOR * run.addresses_count)
+
+    def note_other_opinion(self, domain: str, now: float) -> DomainRun | None:
+        """Record that another exit has accepted an address that this one has refused.
+
+        Return the run of the domain if the exit is suspended for it from now on.
+        """
+        run = self.domains.get(domain)
+        if run is None or run.cause is not None or self.all.cause is not None or len(run.refused) < RUN_MIN:
+            return None
+        run.suspend(next(reversed(run.refused.values())), now)
+        return run
+
+    def take_turn(self, refusal: Refusal, now: float) -> Repeat:
+        """Decide whether a message is repeated that waits after a doubted refusal, and count it if it is."""
+        doubt = self.doubts.get(refusal.reading.matched)
+        if doubt is None:
+            return Repeat.SEND
+        return doubt.take_turn(refusal.subject, refusal.first_at, now, exit_works=self.all.has_accepted_since(refusal))
 
     def find_suspension(self, sender: str) -> Run | None:
         """Return the run because of which the exit is suspended for this sender's mail, or None."""
@@ -187,22 +272,28 @@ class ExitRecord:
         suspension = self.find_suspension(refusal.sender)
         is_any_comparable = refusal.reading.about in ABOUT_THE_MESSAGE or refusal.reading.of_stranger
         comparable = self.all if is_any_comparable else own
+        of_domain = self.domains.get(refusal.domain)
         return Evidence(
             takes_nothing=self.all.is_long,
             proven=comparable is not None and comparable.has_accepted_since(refusal),
             others_pass=self.all.has_accepted_since(refusal),
             suspended=suspension is not None,
             may_be_spam=suspension is not None and suspension is own and suspension.may_be_spam,
+            may_refuse_domain=of_domain is not None and of_domain.needs_opinion,
             age_s=now - refusal.first_at,
         )
 
-    def _touch_sender(self, sender: str) -> Run:
-        """Return the run of a sender, and mark it as the one that was used last."""
-        run = self.senders.pop(sender, None) or Run()
-        self.senders[sender] = run
-        if len(self.senders) > SENDERS_MAX:
-            del self.senders[next(iter(self.senders))]
-        return run
+    def _add_to_doubt(self, refusal: Refusal, now: float) -> None:
+        """Record what a refusal shows about the doubted ones with its wording, before it joins the runs."""
+        if refusal.reading.about not in ABOUT_THE_MESSAGE or not refusal.reading.permanent:
+            return
+        if len(self.doubts) >= DOUBTS_MAX:
+            self.doubts.clear()
+        doubt = self.doubts.setdefault(refusal.reading.matched, Doubt())
+        if refusal.is_doubted and self.all.has_accepted_since(refusal):
+            doubt.confirm(refusal.subject, self.all.accepted_at)
+        elif not self.all.is_long:
+            doubt.begin(now)
 
     def _add_to_all_mail(self, refusal: Refusal, now: float) -> None:
         """Add a refusal to the run of all mail. A retry from before the run counts only if it blames the exit."""
@@ -223,6 +314,15 @@ class ExitRecord:
         own.add(refusal, now)
         if refusal.reading.about not in ABOUT_THE_MESSAGE and self.all.cause is None and _refuses_sender(own):
             own.suspend(refusal, now)
+
+
+def _touch(runs: dict[str, AnyRun], name: str, kind: type[AnyRun]) -> AnyRun:
+    """Return the run of a sender or domain, which may be new, and mark it as the one that was used last."""
+    run = runs.pop(name, None) or kind()
+    runs[name] = run
+    if len(runs) > SENDERS_MAX:
+        del runs[next(iter(runs))]
+    return run
 
 
 def _refuses_everybody(run: Run) -> bool:

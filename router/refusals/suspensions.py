@@ -8,22 +8,23 @@ the exit accepts a message:
     advertised   no message has come for `ADVERTISE_AFTER_S`, so other relays are invited to send one
 
 Neither a stranger's message nor a retry of one that the exit has refused before counts as the test. Otherwise bad
-messages could use up all tests, while good mail waits. A suspension for one sender is never advertised, and is applied
-to each message by `router.choice.case`.
+messages could use up all tests, while good mail waits. A suspension for one sender or domain is never advertised, and
+is applied to each message by `router.choice.case`.
 """
 
 from __future__ import annotations
 
 import enum
-import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from gossip.linkstate import REFUSALS_MAX, ClassRefusal, LinkState, NodeRecord
 from router.decision import NO_CHANGES, Hop, HopKind, RefusalChange, RoutingChanges
 from router.patterns import NULL_SENDER
 from router.reading import About, Reading, Stage
+from router.refusals.blocks import Block, Blocks
+from router.refusals.doubt import Repeat
 from router.refusals.runs import ExitRecord, Refusal, Run
 from router.refusals.table import Evidence
 
@@ -42,8 +43,8 @@ WAKE_AFTER_S = 30.0
 
 A shorter run has deferred little mail, which is due again soon anyway.
 """
-SENDER_WATCH_S = 600.0
-"""After the test of a suspended sender, messages are routed one by one for this long, so that only one is a test."""
+WATCH_S = 600.0
+"""After a test for one sender or domain, messages are routed one by one for this long, so that only one is a test."""
 
 
 class Phase(enum.Enum):
@@ -52,6 +53,15 @@ class Phase(enum.Enum):
     EXCLUDED = enum.auto()
     TESTABLE = enum.auto()
     ADVERTISED = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Addressing:
+    """The parts of a message's envelope for which an exit can be suspended."""
+
+    sender: str
+    domains: tuple[str, ...] = ()
+    """The canonical domains of the recipients; in an acceptance, of those who were accepted."""
 
 
 class Report(NamedTuple):
@@ -73,9 +83,13 @@ class Suspensions:
         """The runs of each exit that has refused mail, by exit and class id."""
         self._phases: dict[str, dict[Hop, Phase]] = {}
         """The exits that are suspended for everybody, by class id."""
-        self._senders_until: dict[str, float] = {}
-        """For each class id, the time until which the suspension of some sender may affect its mail."""
+        self._watched_until: dict[str, float] = {}
+        """For each class id, the time until which a suspension for some sender or domain may affect its mail."""
         self._reported: dict[Report, ClassRefusal] = {}
+        self._watched: set[str] = set()
+        """The ids of the classes of which some exit has refused mail."""
+        self._blocks = Blocks()
+        self._has_blocks = False
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
@@ -84,13 +98,14 @@ class Suspensions:
         """The ids of the classes for which some exit is suspended for everybody."""
         return self._phases.keys()
 
-    def watches(self, hop: Hop, class_id: str) -> bool:
-        """Return True if the exit has ever refused mail of the class, so that its acceptances must be reported."""
-        return bool(self._records) and (hop, class_id) in self._records
+    def watches(self, class_id: str) -> bool:
+        """Return True if an exit has ever refused mail of the class, so that acceptances must be reported."""
+        return class_id in self._watched
 
     def restricts(self, class_id: str, now: float) -> bool:
         """Return True if a suspension may affect a class, so that each of its messages must be routed by itself."""
-        return class_id in self._phases or now < self._senders_until.get(class_id, -math.inf)
+        is_watched = class_id in self._watched_until and now < self._watched_until[class_id]
+        return is_watched or class_id in self._phases or self._has_blocks
 
     def refuses(self, hop: Hop, class_id: str) -> bool:
         """Return True if the exit is suspended for all mail of the class."""
@@ -103,9 +118,24 @@ class Suspensions:
         record = self._records.get((hop, class_id))
         return record.find_suspension(sender) if record is not None else None
 
+    def list_closed_to(self, domains: Collection[str], hops: Iterable[Hop], class_id: str, now: float) -> set[Hop]:
+        """Return those of `hops` that are suspended or blocked for one of `domains`, and are not due to be tested."""
+        blocked = self._blocks.list_closed(domains, now)
+        return {
+            hop
+            for hop in hops
+            if hop in blocked or any(not run.pause.is_over(now) for run in self._list_runs(hop, class_id, domains))
+        }
+
+    def _list_runs(self, hop: Hop, class_id: str, domains: Iterable[str]) -> list[Run]:
+        """Return the runs because of which the exit is suspended for some of these domains."""
+        record = self._records.get((hop, class_id))
+        runs = map(record.domains.get, domains) if record is not None else ()
+        return [run for run in runs if run is not None and run.cause is not None]
+
     def find_account_refusal(self, hop: Hop, class_id: str) -> Refusal | None:
         """Return a refusal of the account since the exit last accepted mail of the class, suspended or not."""
-        if not self.watches(hop, class_id):
+        if (hop, class_id) not in self._records:
             return None
         refusals = self._records[hop, class_id].all.refused.values()
         return next((refusal for refusal in refusals if refusal.reading.about is About.ACCOUNT), None)
@@ -134,30 +164,43 @@ class Suspensions:
 
     # -- this node's attempts ------------------------------------------------------------------------------------------
 
-    def begin_trial(self, hop: Hop, class_id: str, sender: str, now: float) -> RoutingChanges:
-        """Record that a message which the exit has not refused before is being sent to it, and may be a test."""
-        run = self.find(hop, class_id, sender)
+    def begin_trial(self, hop: Hop, class_id: str, mail: Addressing, now: float) -> RoutingChanges:
+        """Record that a message which the hop has not refused before is being sent to it, and may be a test."""
+        self._blocks.note_begin(hop, mail.domains, now)
+        for of_domain in self._list_runs(hop, class_id, mail.domains):
+            if of_domain.pause.is_over(now):
+                of_domain.begin_trial(now)
+                self._watched_until[class_id] = now + WATCH_S
+        run = self.find(hop, class_id, mail.sender)
         if run is None or not run.pause.is_over(now):
             return NO_CHANGES
         run.begin_trial(now)
         if not self.refuses(hop, class_id):
-            self._senders_until[class_id] = now + SENDER_WATCH_S
+            self._watched_until[class_id] = now + WATCH_S
             return NO_CHANGES
         was_advertised = self._phases[class_id][hop] is Phase.ADVERTISED
         self._phases[class_id][hop] = Phase.EXCLUDED
         return RoutingChanges(routes_changed=True, links_changed=was_advertised)
 
+    def take_turn(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> Repeat:
+        """Decide whether a message is repeated that waits after a doubted refusal, and count it if it is."""
+        record = self._records.get((hop, class_id))
+        return record.take_turn(refusal, now) if record is not None else Repeat.SEND
+
     def note_refused(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RoutingChanges:
         """Record that an exit has refused a message."""
-        record = self._records.setdefault((hop, class_id), ExitRecord())
+        record = self._open_record(hop, class_id)
         earlier = record.find_suspension(refusal.sender)
         was_first_hand = record.all.is_first_hand
         record.note_refused(refusal, now)
+        if refusal.domain and (others := self._list_records(refusal.refused_by, class_id)):
+            for agreeing in (record, *others.values()):
+                agreeing.note_same_opinion(refusal.domain)
         run = record.find_suspension(refusal.sender)
         if run is None:
             return NO_CHANGES
         if run is not record.all:
-            self._senders_until[class_id] = now + SENDER_WATCH_S
+            self._watched_until[class_id] = now + WATCH_S
         if run is earlier:
             return NO_CHANGES if record.all.is_first_hand == was_first_hand else RoutingChanges(links_changed=True)
         change = RefusalChange(hop, class_id, refusal.reply, refusing=True, about=refusal.reading.about)
@@ -168,22 +211,55 @@ class Suspensions:
         has_kept_mail = any(reading.about is About.UNKNOWN and reading.permanent for reading in readings)
         return self._suspend_for_everybody(change, wake=has_kept_mail)
 
-    def note_accepted(self, hop: Hop, class_id: str, sender: str, began: float, now: float) -> RoutingChanges:
+    def note_accepted(self, hop: Hop, class_id: str, mail: Addressing, began: float, now: float) -> RoutingChanges:
         """Record that an exit has accepted a message whose attempt began at `began`."""
         record = self._records.get((hop, class_id))
         if record is None:
             return NO_CHANGES
-        run = record.find_suspension(sender)
+        run = record.find_suspension(mail.sender)
         if run is record.all:
             changes = self._resume_for_everybody(hop, class_id, now)
         elif run is not None:
-            changes = _report_end(hop, class_id, run, now, sender or NULL_SENDER)
+            changes = _report_end(hop, class_id, run, now, mail.sender or NULL_SENDER)
         elif record.all.is_long and now - record.all.since >= WAKE_AFTER_S:
             changes = RoutingChanges(woken=(class_id,))
         else:
             changes = NO_CHANGES
-        record.note_accepted(sender, began)
+        for domain in mail.domains:
+            for of_domain in self._list_runs(hop, class_id, [domain]):
+                ended = _report_end(hop, class_id, of_domain, now, domain=domain)
+                changes = replace(changes, refusals=(*changes.refusals, *ended.refusals))
+        record.note_accepted(mail.sender, began, mail.domains)
         return changes
+
+    def note_refuted(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> None:
+        """Record that an exit has accepted a message which has waited after the doubted `refusal` there."""
+        for record in self._list_records([hop], class_id).values():
+            if (doubt := record.doubts.get(refusal.reading.matched)) is not None:
+                doubt.refute(now)
+
+    def note_taken_elsewhere(
+        self, refused_by: Collection[Hop], class_id: str, mail: Addressing, now: float
+    ) -> RoutingChanges:
+        """Record that another hop has accepted a message which these exits have just refused."""
+        changes = []
+        for hop, record in self._list_records(refused_by, class_id).items():
+            for domain in mail.domains:
+                run = record.note_other_opinion(domain, now)
+                if run is not None and run.cause is not None:
+                    about = run.cause.reading.about
+                    changes.append(RefusalChange(hop, class_id, run.cause.reply, True, about=about, domain=domain))
+        if not changes:
+            return NO_CHANGES
+        self._watched_until[class_id] = now + WATCH_S
+        return RoutingChanges(refusals=tuple(changes), woken=(class_id,))  # earlier mail has stayed with the exit
+
+    def _open_record(self, hop: Hop, class_id: str) -> ExitRecord:
+        self._watched.add(class_id)
+        return self._records.setdefault((hop, class_id), ExitRecord())
+
+    def _list_records(self, hops: Iterable[Hop], class_id: str) -> dict[Hop, ExitRecord]:
+        return {hop: self._records[hop, class_id] for hop in hops if (hop, class_id) in self._records}
 
     def _suspend_for_everybody(self, change: RefusalChange, *, wake: bool = False) -> RoutingChanges:
         self._phases.setdefault(change.class_id, {})[change.hop] = Phase.EXCLUDED
@@ -201,6 +277,11 @@ class Suspensions:
         return replace(_report_end(hop, class_id, record.all, now), routes_changed=True, links_changed=True)
 
     # -- time and reloads ----------------------------------------------------------------------------------------------
+
+    def set_blocks(self, blocks: Collection[Block], now: float) -> None:
+        """Keep the mail of each of these domains from the exit that is blocked there, and end all other blocks."""
+        self._blocks.replace(blocks, now)
+        self._has_blocks = bool(blocks)
 
     def on_timer(self, now: float) -> tuple[list[str], bool]:
         """Move the suspended exits whose pause is over to their next phase.
@@ -233,10 +314,12 @@ class Suspensions:
                 woken.add(class_id)
             for run in runs:
                 run.release()
+            record.domains.clear()
+            record.doubts.clear()
             if hop not in kept_exits:
                 del self._records[hop, class_id]
         self._phases.clear()
-        self._senders_until.clear()
+        self._watched_until.clear()
         return woken
 
     # -- gossip --------------------------------------------------------------------------------------------------------
@@ -289,7 +372,7 @@ class Suspensions:
 
     def _adopt(self, hop: Hop, reported: ClassRefusal, now: float) -> RoutingChanges:
         """Suspend an exit because another relay reports that it refuses the account."""
-        run = self._records.setdefault((hop, reported.class_id), ExitRecord()).all
+        run = self._open_record(hop, reported.class_id).all
         reading = Reading(About.ACCOUNT, Stage.MAIL, matched="reported by another relay")
         refusal = Refusal(message="", sender="", reading=reading, reply=reported.reply, first_at=now)
         run.suspend(refusal, now, REPORTED_PAUSE_S)
@@ -299,12 +382,12 @@ class Suspensions:
         return self._suspend_for_everybody(change)
 
 
-def _report_end(hop: Hop, class_id: str, run: Run, now: float, sender: str = "") -> RoutingChanges:
+def _report_end(hop: Hop, class_id: str, run: Run, now: float, sender: str = "", domain: str = "") -> RoutingChanges:
     """Return the changes that announce the end of a suspension, and wake the mail that has waited for it."""
     assert run.cause is not None
     lasted_s = now - run.since
     about = run.cause.reading.about
-    change = RefusalChange(hop, class_id, run.cause.reply, False, lasted_s, about, sender)
+    change = RefusalChange(hop, class_id, run.cause.reply, False, lasted_s, about, sender, domain)
     woken = (class_id,) if run.kept_mail or lasted_s >= WAKE_AFTER_S else ()
     return RoutingChanges(refusals=(change,), woken=woken)
 

@@ -17,6 +17,8 @@ DOUBT_S = 3600.0
 
 A longer time gives a host that has a fault more time to recover, and tells the sender of a bad message later.
 """
+MAY_MEAN_DOMAIN = frozenset({About.RECIPIENT, About.UNKNOWN})
+"""The readings of a reply to RCPT that a host may give for every address of a domain that another host can reach."""
 
 
 class Step(enum.Enum):
@@ -50,6 +52,8 @@ class Evidence:
     """True if the exit is suspended for everybody, or for the sender of this message."""
     may_be_spam: bool = False
     """True if the exit is suspended only because of replies that may all be verdicts on one sender's content."""
+    may_refuse_domain: bool = False
+    """True if the host has refused several addresses of this domain in a row, and no other exit has agreed lately."""
     age_s: float = 0.0
     """The time since the host first refused this message."""
 
@@ -63,6 +67,7 @@ class Situation:
     alternative: bool
     observed: bool
     client_waits: bool
+    repeated: bool
 
     def always(self) -> bool:
         return True
@@ -83,6 +88,12 @@ class Situation:
     def fits_elsewhere(self) -> bool:
         """Return True if the message is too large for this exit for good, and another one takes its size."""
         return self.reading.permanent and self.alternative
+
+    def needs_second_opinion(self) -> bool:
+        """Return True if another exit may take a recipient, since this one keeps deferring it or refuses its domain."""
+        keeps_deferring = self.repeated and not self.reading.permanent
+        is_in_doubt = keeps_deferring or self.evidence.may_refuse_domain
+        return self.reading.stage is Stage.RCPT and is_in_doubt and self.alternative
 
     def is_fresh_5yz(self) -> bool:
         """Return True for a 5yz reply that has just been given, or that a waiting client can still be given."""
@@ -164,6 +175,8 @@ TABLE = (
     # A mail store speaks for its recipients.
     Row(ANYTHING, Situation.is_final_5yz, Step.BOUNCE),
     Row(ANYTHING, Situation.is_final, Step.WAIT),
+    # The host may be unable to reach the recipient's domain.
+    Row(MAY_MEAN_DOMAIN, Situation.needs_second_opinion, Step.ELSEWHERE),
     # The host blames the recipient, the content or the size.
     Row({About.SIZE}, Situation.fits_elsewhere, Step.ELSEWHERE),
     Row(ABOUT_THE_MESSAGE, Situation.is_message_at_fault, Step.BOUNCE),
@@ -185,15 +198,21 @@ TABLE = (
 
 
 def decide(
-    reading: Reading, evidence: Evidence, *, alternative: bool, observed: bool = False, client_waits: bool = False
+    reading: Reading,
+    evidence: Evidence,
+    *,
+    alternative: bool,
+    observed: bool = False,
+    client_waits: bool = False,
+    repeated: bool = False,
 ) -> Step:
     """Decide what happens to a message that a smart host or an LMTP server has refused.
 
     `alternative` is True if another exit could take the message now. `observed` is True when the refusal is considered
     again after `Step.OBSERVE`. `client_waits` is True if the refusal can still be passed to a client whose sender may
-    be forged, which is better than a bounce later.
+    be forged, which is better than a bounce later. `repeated` is True if the host has refused the last attempt too.
     """
-    situation = Situation(reading, evidence, alternative, observed, client_waits)
+    situation = Situation(reading, evidence, alternative, observed, client_waits, repeated)
     return next(row.step for row in TABLE if reading.about in row.about and row.condition(situation))
 
 

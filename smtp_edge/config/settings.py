@@ -565,7 +565,7 @@ class DsnSettings(Section):
     """[dsn]: bounces and other delivery status notifications."""
 
     return_bytes_max: Annotated[int, Meta(ge=0, le=16 * 1024 * 1024)] = 1024 * 1024
-    """If a sender asks for the whole message back (RET=FULL), a larger one is cut to its header."""
+    """A bounce returns only the header of a larger message. Above 50,000 bytes, the sender must ask with RET=FULL."""
     double_bounces_to: str = ""
     """The mailbox for bounces that cannot be delivered. Empty = they are held in the queue."""
     author: Annotated[str, Meta(max_length=500)] = ""

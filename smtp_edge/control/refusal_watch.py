@@ -1,7 +1,7 @@
 """Restores the runs of refusals from the queue when the node starts, and describes them for its findings.
 
-An exit that is held for everybody is a fact of its route. This module describes the rest: held senders, runs that hold
-nothing, and the `[[reply]]` entry that would explain a run of unknown replies.
+An exit that is suspended for everybody is a fact of its route. This module describes the rest: suspensions for senders
+and domains, runs that suspend nothing, and the `[[reply]]` entry that would explain a run of unknown replies.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ PAGES_MAX = 4
 """At the start, this many pages of the oldest waiting deliveries are read. Others count when they are retried."""
 SHOWN_S = 7200.0
 """A run is no longer reported this long after its last refusal, because no mail is being retried then."""
-SENDERS_SHOWN_MAX = 3
+NAMES_SHOWN_MAX = 3
 
 
 async def restore_refusals(context: Context) -> None:
@@ -74,10 +74,11 @@ def find_problems(records: Iterable[tuple[Hop, str, ExitRecord]], now: float) ->
         run = record.all
         if run.cause is not None:
             continue
+        yield from _describe_domains(hop, record, now)
         held = [(name, own) for name, own in record.senders.items() if own.firm and now - own.seen_at < SHOWN_S]
         if held:
-            names = ", ".join(name or "<>" for name, _ in held[-SENDERS_SHOWN_MAX:])
-            more = f" and {len(held) - SENDERS_SHOWN_MAX} more" if len(held) > SENDERS_SHOWN_MAX else ""
+            names = ", ".join(name or "<>" for name, _ in held[-NAMES_SHOWN_MAX:])
+            more = f" and {len(held) - NAMES_SHOWN_MAX} more" if len(held) > NAMES_SHOWN_MAX else ""
             _, own = held[-1]
             text = f"{hop.name} refuses mail from {names}{more}: {own.cause}"
             yield Finding(Cause.SENDER_REFUSED, hop.name, WARNING, tidy_line(text), advise(own))
@@ -85,6 +86,16 @@ def find_problems(records: Iterable[tuple[Hop, str, ExitRecord]], now: float) ->
             last = next(reversed(run.refused.values()))
             text = f"{hop.name} has refused several messages in a row, which wait until it accepts one: {last}"
             yield Finding(Cause.RUN_OF_REFUSALS, hop.name, WARNING, tidy_line(text), advise(run))
+
+
+def _describe_domains(hop: Hop, record: ExitRecord, now: float) -> Iterator[Finding]:
+    """Yield a warning if an exit is suspended for some domains."""
+    runs = {name: run for name, run in record.domains.items() if run.cause and now - run.seen_at < SHOWN_S}
+    if runs:
+        names = list(runs)
+        more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
+        text = f"{hop.name} refuses mail for {', '.join(names[-NAMES_SHOWN_MAX:])}{more}, which another host accepts"
+        yield Finding(Cause.DOMAIN_REFUSED, hop.name, WARNING, tidy_line(f"{text}: {runs[names[-1]].cause}"))
 
 
 def advise(run: Run) -> str:

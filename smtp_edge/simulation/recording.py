@@ -29,7 +29,7 @@ from router.engine import RoutingEngine
 from router.explain import whatif
 from router.explain.reports import Decision
 from router.policy import RouteRule, RouteTable
-from router.refusals import runs
+from router.refusals import blocks, doubt, runs, suspensions
 from router.settings import RouterSettings
 from router.sites import naming
 from router.waiting import NoHop
@@ -39,14 +39,15 @@ RECORDED_METHODS = (
     "count_batch", "check_limits", "record", "record_accepted", "on_timer", "probes_due", "links", "load", "row",
     "drain_hop", "undrain_hop", "pin", "unpin", "set_aside", "reconfigure",
     "note_pipelining", "set_wall_clock", "restore_connections", "grant_credit", "note_hint",
-    "begin_trial", "note_refused", "note_accepted",
+    "begin_trial", "note_refused", "note_accepted", "note_refuted", "note_taken_elsewhere", "take_turn", "set_blocks",
     "configure_sites", "take_lookups", "locate", "next_turn",
 )  # fmt: skip
 DRAINING = "draining"
 DIGEST_SHOWN = 16
+_MODULES = (linkstate, blocks, decision, doubt, naming, policy, reading, runs, settings, suspensions, terms, whatif)
 KNOWN_TYPES = {
     kind.__name__: kind
-    for module in (linkstate, decision, naming, policy, reading, runs, settings, terms, whatif)
+    for module in _MODULES
     for kind in vars(module).values()
     if isinstance(kind, type) and (dataclasses.is_dataclass(kind) or issubclass(kind, enum.Enum))
 }

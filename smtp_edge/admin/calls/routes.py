@@ -94,7 +94,9 @@ async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
         text = f"no [[route]] accepts mail for {domain}: clients get 550 for {request.address}"
         raise CallError(text, NOT_FOUND)
     trace = [_resolve_node_id(node, step) for step in request.trace]
-    query = RouteQuery(wanted.class_id, tuple(trace), urgent=_is_urgent(wanted), sender=request.sender or None)
+    query = RouteQuery(
+        wanted.class_id, tuple(trace), urgent=_is_urgent(wanted), sender=request.sender or None, domains=(domain,)
+    )
     explanation = await asyncio.to_thread(node.engine.explain(query, node.context.now()))
     answer = convert.convert_explanation(request.address, rule.name, wanted.exits, explanation)
     answer.route.backlog = node.store.backlog_counts().get(wanted.class_id, 0)

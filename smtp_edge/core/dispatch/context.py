@@ -11,6 +11,7 @@ from typing import Protocol
 
 from router.decision import Ban, Credit, Hop, RouteQuery, RoutingHint, Source
 from router.policy import RouteTable
+from router.refusals.doubt import Repeat
 from router.refusals.runs import Refusal
 from router.refusals.table import Evidence
 from router.waiting import NoHop
@@ -81,6 +82,9 @@ class AttemptObserver(Protocol):
 
     def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
         """Return what other mail shows about a smart host's refusal of a message."""
+
+    def take_turn(self, hop: Hop, class_id: str, refusal: Refusal) -> Repeat:
+        """Decide whether a message that waits after a doubted refusal is sent to the same smart host again now."""
 
     def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None:
         """Record a refusal that a waiting message got before the node was started, if the exit still exists."""

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterable
 from datetime import datetime
 
-from router.reading import Reading
+from router.addresses import canonical_address, list_domains
+from router.reading import Reading, Stage
 from router.refusals.runs import Refusal
+from router.refusals.suspensions import Addressing
 from smtp_edge.core.queue.entry import Claim
+from smtp_edge.envelope import Recipient
 
 MATCHED_CHARACTERS_MAX = 80
 HOPS_MAX = 4
@@ -36,4 +40,23 @@ def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: 
     if note is not None and note.since is not None and hop_id in note.refused_by:
         first_at = now - max(0.0, (at - note.since).total_seconds())
         in_run = note.in_run
-    return Refusal(claim.delivery.queue_id, claim.entry.envelope.sender, reading, reply, first_at, in_run)
+    recipient = canonical_address(claim.delivery.recipients[0].address) if reading.stage is Stage.RCPT else ""
+    return Refusal(claim.delivery.queue_id, claim.entry.envelope.sender, reading, reply, first_at, in_run, recipient)
+
+
+def find_doubted(claim: Claim, hop_id: str, now: float, at: datetime) -> Refusal | None:
+    """Return the refusal after which a delivery has waited for an exit, if other such messages can answer for it.
+
+    They cannot if several recipients were refused at RCPT, because the note has the reply to only one of them.
+    """
+    note = claim.delivery.wait.refusal
+    if note is None or note.stay_at != hop_id:
+        return None
+    refusal = build_refusal(claim, hop_id, note.reading, note.reply, now, at)
+    has_one_reply = not refusal.recipient or len(claim.delivery.recipients) == 1
+    return refusal if refusal.is_doubted and has_one_reply else None
+
+
+def describe_addressing(claim: Claim, recipients: Iterable[Recipient]) -> Addressing:
+    """Return the sender of a delivery, and the domains of some of its recipients."""
+    return Addressing(claim.entry.envelope.sender, list_domains(recipient.address for recipient in recipients))

@@ -107,6 +107,8 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     """How often a host has refused the delivery because of a limit. These attempts are not counted in `tries`."""
     refused_by: dict[str, Hop] = msgspec.field(default_factory=dict)
     """Exits that have refused the message since the claim, by id. Another exit is tried before it bounces."""
+    doubted: Refusal | None = None
+    """The refusal that the running attempt tests, if the exit gave it while it refused everything."""
     unable: tuple[str, ...] = ()
     """The ids of the next hops that were found to lack an SMTP extension that the message needs."""
     failed: Attempt | None = None

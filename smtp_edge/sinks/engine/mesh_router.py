@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from router.addresses import list_domains
 from router.decision import Hop, Pick, RouteQuery
 from router.explain.reports import Candidate, CandidateVerdict
 from router.reading import About
@@ -38,7 +39,7 @@ class Obstructed(Unreachable):
         return Obstructed(str(no_hop), whole_class=whole_class, cause=no_hop.reason)
 
 
-def build_query(delivery: RouteRequest) -> RouteQuery:
+def build_query(delivery: RouteRequest, *, with_domains: bool = True) -> RouteQuery:
     """Convert a `RouteRequest` into a query for the built-in router."""
     return RouteQuery(
         class_id=delivery.class_id,
@@ -52,6 +53,7 @@ def build_query(delivery: RouteRequest) -> RouteQuery:
         overdue=delivery.overdue,
         peers_only=delivery.hand_over,
         sender=delivery.sender,
+        domains=list_domains(recipient.address for recipient in delivery.recipients) if with_domains else (),
         about=About(delivery.about) if delivery.about else None,
         stay_at=Hop.parse(delivery.stay_at) if delivery.stay_at else None,
     )
@@ -76,16 +78,17 @@ class MeshRouter(Sink):
         """
         engine = self._engine
         now = self._now()
-        query = build_query(delivery)
-        depends_on_sender = bool(delivery.stay_at) or engine.suspensions.restricts(delivery.class_id, now)
+        is_restricted = engine.suspensions.restricts(delivery.class_id, now)
+        query = build_query(delivery, with_domains=is_restricted)
+        depends_on_envelope = is_restricted or bool(delivery.stay_at)
         answer = engine.pick(query, now)
         if isinstance(answer, Pick):
-            is_single = count <= 1 or depends_on_sender
+            is_single = count <= 1 or depends_on_envelope
             return _route_to(answer.hop.id), 1 if is_single else min(count, engine.count_batch(answer, query, now))
         if engine.views.get_class(delivery.class_id).too_large:
             return TOO_LARGE, 1
         depends_on_recipients = answer.reason is WaitReason.OVER_QUOTA and len(delivery.recipients) > 1
-        return Obstructed.by(answer, whole_class=not (depends_on_sender or depends_on_recipients)), 1
+        return Obstructed.by(answer, whole_class=not (depends_on_envelope or depends_on_recipients)), 1
 
     def graph(self, delivery: RouteRequest) -> MeshGraph:
         """Return the read-only graph of the links that can carry mail to a delivery's destination."""

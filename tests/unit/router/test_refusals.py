@@ -11,7 +11,7 @@ from gossip.wire.payloads import check_link
 from router.decision import RouteQuery
 from router.reading import About, Reading, Stage
 from router.refusals.runs import SENDERS_MAX, ExitRecord, Refusal
-from router.refusals.suspensions import Suspensions
+from router.refusals.suspensions import Addressing, Suspensions
 from router.refusals.table import DOUBT_S, Evidence, Step, decide, decide_at_mx
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, pick_hop, record, refuse
 
@@ -171,11 +171,11 @@ def test_trials_are_single_messages_at_pauses_that_double_and_only_an_acceptance
     for now in range(150):
         engine.on_timer(now)
         while pick_hop(engine, RouteQuery(CLASS, sender="bob"), now) == A:
-            engine.begin_trial(A, CLASS, "bob", now)
+            engine.begin_trial(A, CLASS, Addressing("bob"), now)
             trials.append(now)
     assert trials == [1, 3, 7, 15, 31, 63, 103, 143]
     assert str(engine.pick(RouteQuery(CLASS), now=150)) == "hold: refused: host:a said: 550 no (about account)"
-    changes = engine.note_accepted(A, CLASS, "bob", began=150, now=150)
+    changes = engine.note_accepted(A, CLASS, Addressing("bob"), began=150, now=150)
     assert (changes.woken, changes.refusals[0].refusing) == ((CLASS,), False)
     assert pick_hop(engine, RouteQuery(CLASS), now=150) == A
 
@@ -202,7 +202,7 @@ def test_only_a_report_about_the_account_is_adopted_once_and_never_passed_on() -
         engine.apply(report(about), now=0.0)
         assert engine.suspensions.refuses(A, CLASS) is suspended
     assert not any(item.refusals for item in engine.links(now=0.0))
-    engine.note_accepted(A, CLASS, "ann", began=1.0, now=1.0)
+    engine.note_accepted(A, CLASS, Addressing("ann"), began=1.0, now=1.0)
     engine.apply(report("account"), now=2.0)
     assert not engine.suspensions.refuses(A, CLASS)
 
@@ -223,4 +223,4 @@ def test_a_reload_ends_the_holds_but_does_not_let_more_mail_bounce() -> None:
     assert not suspensions.restricts(CLASS, now=0.0)
     assert suspensions.weigh(A, CLASS, refusal(number=9, about="content"), now=1.0).takes_nothing
     suspensions.end_all(kept_exits=[])
-    assert not suspensions.watches(A, CLASS)
+    assert not list(suspensions.records())

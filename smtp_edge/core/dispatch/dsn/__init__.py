@@ -13,7 +13,8 @@ NOTIFY chooses which events are reported, RET how much comes back (RFC 3461).
 
     what comes back
     failed, RET=FULL, at most `return_bytes_max`           the whole message, also from a spool file
-    the same, but REQUIRETLS or BINARYMIME                 its header (RFC 8689 section 5; NUL and bare CR may not)
+    failed, no RET, not a stranger's, a small message      the whole message, since its sender may have no copy
+    either of them, but REQUIRETLS or BINARYMIME           its header (RFC 8689 section 5; NUL and bare CR may not)
     any other                                              its header
 
 Every server must accept a report, or the sender does not learn of the failure: it is 7-bit, without lines above 998
@@ -56,6 +57,8 @@ log = structlog.get_logger()
 
 BOUNDARY_CHARACTERS_MAX = 70
 """The greatest length of a MIME boundary (RFC 2046 section 5.1.1)."""
+UNASKED_BYTES_MAX = 50_000
+"""The largest message that a bounce returns whole without RET=FULL, as with Postfix's `bounce_size_limit`."""
 REPORT = "report on"
 """The prefix of `QueueEntry.client` that marks a report.
 
@@ -282,10 +285,9 @@ def _to_seven_bit(content: bytes) -> bytes | None:
 
 
 def _returns_all(entry: QueueEntry, results: Sequence[RecipientResult]) -> bool:
+    """Return True if a report returns the whole message. A stranger's sender may be forged, and so has to ask."""
     envelope = entry.envelope
-    return (
-        envelope.ret == "FULL"
-        and any(result.action is RecipientAction.FAILED for result in results)
-        and not envelope.requiretls
-        and envelope.body_type is not BodyType.BINARY_MIME
-    )
+    is_own_and_small = bool(envelope.sender) and not entry.stranger and entry.data.size_bytes <= UNASKED_BYTES_MAX
+    is_wanted = envelope.ret == "FULL" if envelope.ret else is_own_and_small
+    may_travel = not envelope.requiretls and envelope.body_type is not BodyType.BINARY_MIME
+    return is_wanted and may_travel and any(result.action is RecipientAction.FAILED for result in results)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
 
@@ -38,11 +38,13 @@ from router.engine import RoutingEngine
 from router.links.breaker import FAILED
 from router.priority import Priority
 from router.reading import ABOUT_THE_MESSAGE
+from router.refusals.doubt import Repeat
 from router.refusals.runs import Refusal
 from router.refusals.table import Evidence
 from router.waiting import NoHop
 from smtp_edge.core.dispatch.context import AttemptObserver
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.dispatch.refusals import describe_addressing
 from smtp_edge.core.dispatch.routing.targets import DeliveryTargets
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, WaitingDelivery
 from smtp_edge.core.queue.entry import QueuedDelivery
@@ -162,7 +164,8 @@ class RoutingShell(AttemptObserver):
         for waiting in deliveries:
             note = waiting.claim.delivery.wait.refusal
             if not waiting.claim.entry.stranger and (note is None or hop.id not in note.refused_by):
-                changes = self._engine.begin_trial(hop, class_id, waiting.claim.entry.envelope.sender, self._now())
+                mail = describe_addressing(waiting.claim, waiting.claim.delivery.recipients)
+                changes = self._engine.begin_trial(hop, class_id, mail, self._now())
                 if changes.links_changed:  # `act` must not run while the scheduler is starting attempts
                     self._publish_at = min(self._publish_at, self._published_until)
                     self._rearm.set()
@@ -188,7 +191,7 @@ class RoutingShell(AttemptObserver):
             hop, class_id, latencies_s, sum(sizes_bytes), min(begins), now, credit, urgent=urgent
         ):
             self._record_attempt(class_id, hop.id, ACCEPTED, len(attempts))
-            if self._engine.suspensions.watches(hop, class_id):
+            if self._engine.suspensions.watches(class_id):
                 for change in self._note_verdicts(attempts, now):
                     self.act(change)
             return
@@ -208,10 +211,22 @@ class RoutingShell(AttemptObserver):
         for attempt in attempts:
             if attempt.refusal is not None:
                 changes.append(engine.note_refused(hop, class_id, attempt.refusal, now))
-            elif attempt.result.kind is ACCEPTED and engine.suspensions.watches(hop, class_id):
-                sender = attempt.waiting.claim.entry.envelope.sender
-                changes.append(engine.note_accepted(hop, class_id, sender, attempt.began, now))
+            elif attempt.result.kind is ACCEPTED and engine.suspensions.watches(class_id):
+                changes += self._note_acceptance(attempt, now)
         return changes
+
+    def _note_acceptance(self, attempt: Attempt, now: float) -> Iterator[RoutingChanges]:
+        """Tell the engine that a hop has accepted a message, and what that shows about its earlier refusals."""
+        waiting = attempt.waiting
+        hop = attempt.hop
+        class_id = waiting.queue_key.class_id
+        answers = zip(waiting.claim.delivery.recipients, attempt.result.replies, strict=False)
+        mail = describe_addressing(waiting.claim, [who for who, reply in answers if reply and reply.positive])
+        yield self._engine.note_accepted(hop, class_id, mail, attempt.began, now)
+        if waiting.doubted is not None:
+            self._engine.note_refuted(hop, class_id, waiting.doubted, now)
+        if others := tuple(other for other in waiting.refused_by.values() if other != hop):
+            yield self._engine.note_taken_elsewhere(others, class_id, mail, now)
 
     def _describe(self, attempt: Attempt) -> AttemptOutcome:
         """Describe a finished attempt for the routing engine.
@@ -285,6 +300,9 @@ class RoutingShell(AttemptObserver):
 
     def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
         return self._engine.suspensions.weigh(hop, class_id, refusal, self._now())
+
+    def take_turn(self, hop: Hop, class_id: str, refusal: Refusal) -> Repeat:
+        return self._engine.take_turn(hop, class_id, refusal, self._now())
 
     def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None:
         if self._engine.state_of(hop) is not None:
@@ -507,6 +525,7 @@ def _log_refusal(change: RefusalChange) -> None:
     """Log that a reachable hop has begun to refuse mail, or accepts it again."""
     fields = {"next_hop": change.hop.id, "class_id": change.class_id}
     fields |= {"sender": change.sender} if change.sender else {}
+    fields |= {"domain": change.domain} if change.domain else {}
     if change.refusing:
         # Event route.refusing: A next hop that can be reached has begun to refuse mail.
         log.warning("route.refusing", **fields, reply=change.reply, about=change.about.value)

@@ -187,7 +187,9 @@ class Attempts:
         reply = str(next(replies, result.reply))
         claim = attempt.waiting.claim
         context = self._context
-        attempt.refusal = build_refusal(claim, attempt.hop.id, reading, reply, context.now(), context.clock())
+        refusal = build_refusal(claim, attempt.hop.id, reading, reply, context.now(), context.clock())
+        others = tuple(hop for hop in attempt.waiting.refused_by.values() if hop != attempt.hop)
+        attempt.refusal = replace(refusal, refused_by=others)
 
     def _end(self, ended: Sequence[Attempt]) -> None:
         """Handle finished attempts: free their connection slots, and then pass them to `on_end`.

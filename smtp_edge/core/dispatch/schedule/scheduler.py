@@ -28,6 +28,7 @@ from smtp_edge.core.dispatch.schedule.blocked_queues import FEW_QUEUES, BlockedQ
 from smtp_edge.core.dispatch.schedule.choice import TAKEN, Choice, Scan, Send
 from smtp_edge.core.dispatch.schedule.choosers import Choosers
 from smtp_edge.core.dispatch.schedule.next_hop import choose_free, find_constraints
+from smtp_edge.core.dispatch.schedule.repeats import spare_repeat
 from smtp_edge.core.dispatch.schedule.retries import RetryTurns, is_deferral
 from smtp_edge.core.dispatch.schedule.sink_chooser import SinkChooser
 from smtp_edge.core.dispatch.schedule.turns import Turns
@@ -359,6 +360,9 @@ class Scheduler:
 
     def _start(self, queue: ClassQueue, first: WaitingDelivery, target: DeliveryTarget, count: int) -> None:
         """Attempt `first`, and up to `count - 1` deliveries behind it that would get the same route."""
+        if not first.fresh and (answer := spare_repeat(self._context, first, target.hop)):
+            self._park(queue, first, answer)
+            return
         batch = [first]
         if count > 1 and first is queue.waiting[0]:
             for other in islice(queue.waiting, 1, min(count, self.attempts.count_free(target))):

@@ -166,6 +166,8 @@ class Outcomes:
             return self._judge_at_mx(attempt, readings, may_move=may_move)
         client_waits = self._context.store.can_refuse(attempt.waiting.queue_id)
         suspect = bool(_find_content_mark(attempt))
+        delivery = attempt.waiting.claim.delivery
+        repeated = delivery.wait.refusal is not None and delivery.last_hop == attempt.hop.id
         steps = {
             reading: decide(
                 reading,
@@ -173,6 +175,7 @@ class Outcomes:
                 alternative=may_move and not suspect and self._has_other_exit(attempt, reading),
                 observed=observed,
                 client_waits=client_waits,
+                repeated=repeated,
             )
             for reading in readings
         }

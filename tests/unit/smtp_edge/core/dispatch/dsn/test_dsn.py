@@ -63,7 +63,7 @@ def test_report_is_what_the_stdlib_reads_as_one() -> None:
     assert [part.get_content_type() for part in parts(report(build_entry()))] == [
         "text/plain",
         "message/delivery-status",
-        "text/rfc822-headers",
+        "message/rfc822",
     ]
 
 
@@ -229,10 +229,14 @@ def test_ret_full_returns_the_message_as_it_was() -> None:
     assert HEADER + BODY in (new.entry.data.inline or b"")
 
 
-@pytest.mark.parametrize("ret", ["", "HDRS"])
+@pytest.mark.parametrize(
+    ("ret", "stranger", "size_bytes"), [("HDRS", False, 100), ("", True, 100), ("", False, 50_001)]
+)
 @pytest.mark.rfc("3461 6.2a", "6522 4")
-def test_without_ret_full_only_the_header_comes_back(ret: str) -> None:
-    new = report(build_entry(envelope=Envelope("anna@sender.example", (BERT,), ret=ret)))
+def test_only_the_header_comes_back_if_asked_or_to_a_stranger_or_of_large_mail(ret, stranger, size_bytes) -> None:
+    data = MailData(size_bytes, HEADER + BODY, header=HEADER)
+    envelope = Envelope("anna@sender.example", (BERT,), ret=ret)
+    new = report(build_entry(envelope=envelope, data=data, stranger=stranger))
     assert parts(new)[2].get_content_type() == "text/rfc822-headers"
     assert new is not None
     assert BODY not in (new.entry.data.inline or b"")
@@ -254,7 +258,7 @@ def test_header_cut_off_in_a_line_ends_with_a_whole_one() -> None:
 
 def test_a_header_beyond_ascii_comes_back_encoded() -> None:
     header = b"Subject: gr\xfc\xdfe\r\n\r\n"
-    new = report(build_entry(data=MailData(len(header), header, header=header)))
+    new = report(build_entry(data=MailData(len(header), header, header=header), stranger=True))
     assert new is not None
     assert new.entry.envelope.body_type is BodyType.SEVEN_BIT
     assert not new.entry.envelope.smtputf8
@@ -278,7 +282,7 @@ def test_every_server_takes_a_report_to_an_ascii_address(header: bytes, reply: s
 
 
 def test_ascii_sender_gets_utf8_recipients_in_ascii() -> None:
-    entry = build_entry(envelope=Envelope("anna@sender.example", (BERT,), smtputf8=True))
+    entry = build_entry(envelope=Envelope("anna@sender.example", (BERT,), ret="HDRS", smtputf8=True))
     new = report(entry, result(Recipient("jürgen+x@exämple.org", orcpt="utf-8;jürgen+2Bx@exämple.org")))
     assert new is not None
     assert not new.entry.envelope.smtputf8

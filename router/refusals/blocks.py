@@ -1,0 +1,66 @@
+"""Keeps mail from an exit that accepts it for a domain, but cannot deliver it there.
+
+Only later reports show such a block, so the caller says when it begins and ends. A message that tests the exit is lost
+while the block lasts. The tests are therefore a small share of the domain's mail, and are spaced in time as well.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from router.decision import Hop
+
+DIVERTED_COUNT = 40
+"""How many messages of the domain take other exits between two tests. With a higher value, the exit returns later."""
+TRIAL_PAUSE_S = 10.0
+"""The shortest time between two tests by one relay."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Block:
+    """An exit whose mail the hosts of a domain refuse."""
+
+    hop: Hop
+    domain: str
+
+
+@dataclass(slots=True)
+class _Trickle:
+    """The mail of a blocked domain since the last test."""
+
+    tested_at: float
+    diverted_count: int = 0
+
+
+class Blocks:
+    """The blocks that one node knows. They apply to all routes."""
+
+    def __init__(self) -> None:
+        self._by_domain: dict[str, dict[Hop, _Trickle]] = {}
+
+    def replace(self, blocks: Iterable[Block], now: float) -> None:
+        """Use these blocks from now on. Those that were known before keep their counts."""
+        before = self._by_domain
+        self._by_domain = {}
+        for block in blocks:
+            trickle = before.get(block.domain, {}).get(block.hop) or _Trickle(now)
+            self._by_domain.setdefault(block.domain, {})[block.hop] = trickle
+
+    def list_closed(self, domains: Collection[str], now: float) -> set[Hop]:
+        """Return the exits that are blocked at one of these domains, and are not due to be tested."""
+        return {
+            hop
+            for domain in domains
+            for hop, trickle in self._by_domain.get(domain, {}).items()
+            if trickle.diverted_count < DIVERTED_COUNT or now < trickle.tested_at + TRIAL_PAUSE_S
+        }
+
+    def note_begin(self, hop: Hop, domains: Collection[str], now: float) -> None:
+        """Record that a message for these domains is being sent to a hop."""
+        for domain in domains:
+            trickles = self._by_domain.get(domain, {})
+            for trickle in trickles.values():
+                trickle.diverted_count += 1
+            if hop in trickles:
+                trickles[hop] = _Trickle(now)

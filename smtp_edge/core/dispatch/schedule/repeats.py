@@ -1,0 +1,42 @@
+"""Spares a smart host the repeat of a doubted refusal if other messages answer for it (`router.refusals.doubt`)."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from router.decision import Hop
+from router.refusals.doubt import Repeat
+from router.waiting import WaitReason
+from smtp_edge.base.replies.parsing import parse_refusal
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.refusals import find_doubted
+from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery
+from smtp_edge.sinks.api import Unreachable
+from smtp_edge.sinks.engine.mesh_router import Obstructed
+
+CHECKS_WAIT_S = 1.0
+"""How long a message stays on disk while the repeats of other messages are under way."""
+
+
+def spare_repeat(context: Context, waiting: WaitingDelivery, hop: Hop) -> Unreachable | None:
+    """Return the answer that defers or bounces a delivery, or None if it is to be sent to `hop` now."""
+    claim = waiting.claim
+    at = context.clock()
+    refusal = find_doubted(claim, hop.id, context.now(), at)
+    waiting.doubted = refusal
+    if refusal is None or not refusal.reply:
+        return None
+    match repeat := context.observer.take_turn(hop, claim.delivery.class_id, refusal):
+        case Repeat.SEND:
+            return None
+        case Repeat.WAIT:
+            age_s = (at - claim.entry.received_at).total_seconds()
+            pause_s = context.configuration.reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
+            return Obstructed(refusal.reply, retry_in_s=pause_s, cause=WaitReason.ATTEMPT_FAILED)
+        case Repeat.AWAIT_CHECKS:
+            return Obstructed(refusal.reply, retry_in_s=CHECKS_WAIT_S, cause=WaitReason.ATTEMPT_FAILED)
+        case Repeat.BOUNCE:
+            status = parse_refusal(refusal.reply).status or "5.0.0"
+            return Unreachable(f"{hop.name} said: {refusal.reply}", for_good=True, status=status)
+        case _:
+            assert_never(repeat)
