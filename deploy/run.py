@@ -142,7 +142,7 @@ NO_TESTS_COLLECTED = 5
 """The exit code of pytest if it has found no test to run."""
 BENCH_KINDS = ("benchmarks", "fuzzers", "fault_trials", "release_checks")
 """The folders of tests/bench that hold programs. A bench is run by its name alone, so the names must differ."""
-PROTOS = [f"smtpmesh/{name}/v1/{name}.proto" for name in ("admin", "copies", "gossip", "senders")]
+PROTOS = [f"smtpmesh/{name}/v1/{name}.proto" for name in ("admin", "copies", "feedback", "gossip", "senders")]
 CONSOLE_SCRIPT = """#!/bin/sh
 '''exec' "{python}" "$0" "$@"
 ' '''

@@ -75,6 +75,8 @@ class Reading:
     """True if the reply came from an MX host or an LMTP server, which speaks for the recipient, unlike a provider."""
     of_stranger: bool = False
     """True if a client that may not relay can have caused the reply, which then says nothing about other mail."""
+    names_full_mailbox: bool = False
+    """True if the reply says that the recipient's mailbox is full, which no other exit can change."""
 
     @property
     def is_greylisting(self) -> bool:

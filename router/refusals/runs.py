@@ -246,7 +246,9 @@ class ExitRecord:
         Return the run of the domain if the exit is suspended for it from now on.
         """
         run = self.domains.get(domain)
-        if run is None or run.cause is not None or self.all.cause is not None or len(run.refused) < RUN_MIN:
+        if run is None or len(run.refused) < RUN_MIN:
+            return None
+        if run.cause is not None or self.all.cause is not None:
             return None
         run.suspend(next(reversed(run.refused.values())), now)
         return run

@@ -91,7 +91,7 @@ class Situation:
 
     def needs_second_opinion(self) -> bool:
         """Return True if another exit may take a recipient, since this one keeps deferring it or refuses its domain."""
-        keeps_deferring = self.repeated and not self.reading.permanent
+        keeps_deferring = self.repeated and not self.reading.permanent and not self.reading.names_full_mailbox
         is_in_doubt = keeps_deferring or self.evidence.may_refuse_domain
         return self.reading.stage is Stage.RCPT and is_in_doubt and self.alternative
 

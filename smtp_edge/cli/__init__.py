@@ -59,6 +59,7 @@ COMMANDS = {
     "Work on mail": {
         "queue": "mail.queue.queue_group",
         "sender": "operate.sender.sender_group",
+        "suppression": "mail.suppression.suppression_group",
         "find": "mail.find.find",
         "report": "mail.report.report",
         "why": "mail.queue.why",

@@ -30,6 +30,8 @@ def digest_sections(settings: Settings, *, direct: bool) -> tuple[str, ...]:
     values = {name: _describe(getattr(settings, name)) for name in SECTIONS + (DIRECT_SECTIONS if direct else ())}
     if settings.canary.to:
         values["canary"] = _describe(settings.canary)
+    if settings.feedback is not None:
+        values["feedback"] = _describe(settings.feedback)
     for host in settings.smart_host:
         if host.host and not host.elsewhere:
             same = host.host.lower(), host.port, host.limits, host.messages_per_minute

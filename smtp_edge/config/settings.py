@@ -25,6 +25,7 @@ from smtp_edge.config.providers import API_PRESETS, HostProtocol, parse_provider
 from smtp_edge.config.sections.canary import CanaryAddress, CanarySettings
 from smtp_edge.config.sections.console import ConsoleSettings
 from smtp_edge.config.sections.events import EventSettings
+from smtp_edge.config.sections.feedback import FeedbackSettings, WebhookSettings
 from smtp_edge.config.sections.listeners import AccessSettings, AuthSettings, LimitsSettings, ListenerSettings
 from smtp_edge.config.sections.replies import ReplySettings
 from smtp_edge.config.sections.senders import SenderLimitSettings
@@ -781,6 +782,8 @@ class Settings(Section):
     dsn: DsnSettings = DsnSettings()
     events: EventSettings = EventSettings()
     canary: CanarySettings = CanarySettings()
+    feedback: FeedbackSettings | None = None
+    feedback_webhook: tuple[WebhookSettings, ...] = ()
     router: RouterSection = RouterSection()
     admin: AdminSettings = AdminSettings()
     metrics: MetricsSettings = MetricsSettings()

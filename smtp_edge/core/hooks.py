@@ -2,9 +2,12 @@
 
     hook        is asked                                               used by
     listeners   for the sessions of a listener that is not SMTP        HTTP submission
-    admit       before a message is accepted                           sender limits and stops, canaries
+    admit       before a message is accepted                           sender limits and stops, canaries, feedback
+    webhooks    for a request that a provider posts to a listener      feedback
     hold        before a delivery is routed                            sender stops, mail that crashes the node
+    bar         before a delivery is routed, for recipients that fail  suppressed addresses
     exits       for the attempts at an exit that is not SMTP           provider APIs
+    attempted   when an attempt has ended                              feedback
     settling    before an outcome is stored, to add to its commit      delivery events
     released    when an operator releases held messages                mail that crashes the node
     adopted     when the node has taken over mail of a dead relay      sender stops
@@ -15,17 +18,18 @@ Second copies and PostgreSQL need no hook, because each is a kind of store. Plug
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Protocol, TypeVar
 
+from router.decision import Hop
 from router.policy import Submission
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.core.queue.entry import Claim, QueueEntry, Settlement
 from smtp_edge.core.queue.wait import Hold
-from smtp_edge.core.send.attempt import ExitClient
-from smtp_edge.envelope import Client, ReceivedMessage
+from smtp_edge.core.send.attempt import AttemptResult, ExitClient
+from smtp_edge.envelope import Client, ReceivedMessage, Recipient
 from smtp_edge.reply import Reply
 
 T = TypeVar("T")
@@ -66,6 +70,24 @@ class Admission(Protocol):
         """
 
 
+class WebhookRefusal(Exception):
+    """Raised to refuse the request to a webhook with an HTTP status."""
+
+    def __init__(self, status: int, detail: str) -> None:
+        super().__init__(detail)
+        self.status = status
+
+
+class Webhook(Protocol):
+    """The receiver of the requests that are posted to one path of the HTTP listeners."""
+
+    def admits(self, authorization: str) -> bool:
+        """Return True if the value of an Authorization field has the webhook's secret."""
+
+    async def take(self, body: bytes, headers: Mapping[str, str]) -> int:
+        """Store what an admitted request reports, and return the number of reports. Raises WebhookRefusal."""
+
+
 @dataclass(frozen=True, slots=True)
 class Hooks:
     """All hooks of one node. The table at the top of this module says when each is asked."""
@@ -73,8 +95,13 @@ class Hooks:
     listeners: dict[str, Callable[[ListenerSettings], Callable[..., Any]]] = field(default_factory=dict)
     """For each `protocol`, a blocking function that returns what builds the sessions of such a listener."""
     admit: Hook[Admission] = field(default_factory=Hook)
+    webhooks: dict[str, Webhook] = field(default_factory=dict)
+    """The webhooks by their paths."""
     hold: Hook[Callable[[QueueEntry], Hold | None]] = field(default_factory=Hook)
+    bar: Hook[Callable[[Claim], Mapping[Recipient, Reply]]] = field(default_factory=Hook)
+    """Each function returns the recipients that bounce without an attempt, with their replies."""
     exits: Hook[ExitClient] = field(default_factory=Hook)
+    attempted: Hook[Callable[[Hop, Claim, AttemptResult], None]] = field(default_factory=Hook)
     settling: Hook[Callable[[Claim, Settlement, datetime], Settlement]] = field(default_factory=Hook)
     """Each function gets an outcome with its time, and returns the outcome with any further `reports`."""
     released: Hook[Callable[[Sequence[str]], None]] = field(default_factory=Hook)
@@ -84,6 +111,13 @@ class Hooks:
     def find_holds(self, entry: QueueEntry) -> list[Hold]:
         """Return the holds that a message must get."""
         return [hold for find in self.hold if (hold := find(entry)) is not None]
+
+    def find_bars(self, claim: Claim) -> dict[Recipient, Reply]:
+        """Return the recipients of a delivery that bounce without an attempt, with their replies."""
+        bars: dict[Recipient, Reply] = {}
+        for find in self.bar:
+            bars.update(find(claim))
+        return bars
 
     def complete(self, claim: Claim, settlement: Settlement, at: datetime) -> Settlement:
         """Return an outcome with everything that features store in the same commit."""

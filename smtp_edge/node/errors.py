@@ -12,6 +12,7 @@ from smtp_edge.auth.api import AuthError
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.overrides_file import OrdersError
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
+from smtp_edge.features.feedback.webhook import WebhookFileError
 from smtp_edge.sinks.engine.chain import SinkError
 
 T = TypeVar("T")
@@ -25,6 +26,7 @@ START_ERRORS = (
     StoreError,
     SinkError,
     OrdersError,
+    WebhookFileError,
     OSError,
 )
 """The exceptions that the parts of a node raise at the start when a file, an address or a setting does not work."""

@@ -71,6 +71,7 @@ def read_facts(node: Parts) -> Facts:
     troubled, sound = _divide_hosts(node, links)
     routes = _read_routes(node, backlogs, sound, members, records)
     refusals = [*find_problems(node.engine.suspensions.records(), now), *node.canaries.list_findings()]
+    refusals += node.feedback.list_findings()
     return Facts(
         name=node.settings.node.name,
         problems=[*node.problems.current(), *refusals, *find_failing_sinks(node.sinks.bindings, now)],

@@ -56,6 +56,7 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.endpoints import find_advertised
 from smtp_edge.config.workers import ONLY_WORKER, Worker
 from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
+from smtp_edge.control.failure_shares import watch_shares
 from smtp_edge.control.limit_keeper import LimitKeeper
 from smtp_edge.control.memo_writer import MemoWriter
 from smtp_edge.control.overrides import Overrides
@@ -84,6 +85,8 @@ from smtp_edge.features.copies.cluster import Cluster
 from smtp_edge.features.copies.record import CopiesRecord, load_record
 from smtp_edge.features.copies.second_copies import SecondCopies
 from smtp_edge.features.copies.service import CopiesService
+from smtp_edge.features.feedback.feedback import Feedback
+from smtp_edge.features.feedback.switch import FeedbackSwitch
 from smtp_edge.features.senders.control import SenderControl
 from smtp_edge.node.errors import START_ERRORS, NodeError, blame, blame_async, describe
 from smtp_edge.node.events import EventFeed
@@ -373,6 +376,7 @@ class Node:
         self.canaries: Canaries = Canaries(
             self.context, self.engine, self.routing, self.gossip, self.outbound, self.world.create_key
         )
+        self.feedback: FeedbackSwitch = FeedbackSwitch(self._build_feedback, self.gossip, self.problems)
         self._http: HttpOptions | None = None
         self._event_writer: EventWriter | None = None
         self._apis: ApiClient | None = None
@@ -382,13 +386,23 @@ class Node:
         self._configure_events()
         self._configure_apis(self.settings)
 
+    def _build_feedback(self) -> Feedback:
+        return Feedback(
+            self.context,
+            self.dispatcher,
+            self.settings.node.data_dir,
+            steer=lambda blocks: self.routing.act(self.engine.set_blocks(blocks, self.world.now())),
+            build_events=lambda *late: self._event_writer.build_late(*late) if self._event_writer else (),
+        )
+
     def _build_http_sessions(self, listener: ListenerSettings) -> Callable[..., Any]:
         """Return the function that builds the sessions of an HTTP listener. Blocks, because it imports aiohttp."""
         from smtp_edge.features.http.options import HttpOptions
         from smtp_edge.features.http.session import build_sessions
 
         if self._http is None:
-            self._http = HttpOptions(self.settings.node.name, self.settings.node.data_dir, self.store.find_request)
+            node = self.settings.node
+            self._http = HttpOptions(node.name, node.data_dir, self.store.find_request, self.hooks.webhooks)
         return build_sessions(self._http, listener)
 
     # -- building again when the configuration changes -----------------------------------------------------------------
@@ -478,6 +492,7 @@ class Node:
         yield self._digests
         yield from self.outbound.files.watched_files
         yield from self.sinks.watched_files
+        yield from self.feedback.watched_files
         if isinstance(self.store, FileOwner):
             yield from self.store.watched_files
         for listener in self.inbound.listeners:
@@ -524,6 +539,8 @@ class Node:
         self.gossip.revoke(revocations)
         self.copies.start()
         await self._configure_canaries()
+        webhooks = blame("feedback_webhook", lambda: self.feedback.prepare(settings))
+        await self.feedback.configure(settings, webhooks)
         self._advertise()
         self.gossip.publish_links(self.engine.links(self.world.now()))
         self.routing.on_snapshot(self.gossip.snapshot())
@@ -560,6 +577,7 @@ class Node:
         start("search", lambda: self.store.finder.run(self.identity.node_id, self.list_running))
         start("findings", self._watch_findings)
         start("stuck mail", lambda: watch_stuck_mail(self.context))
+        start("failure shares", lambda: watch_shares(self.context))
         start("drain", self._handover.run)
         start("pins", self.overrides.run)
         start("overload", self.overload.run)
@@ -582,6 +600,7 @@ class Node:
         await asyncio.gather(self.inbound.stop(STOP_GRACE_S / 2), self.inbound.stop_mesh(STOP_GRACE_S / 2))
         await self.canaries.stop()
         await self._finish_deliveries()
+        await self.feedback.stop()
         await self._background.stop()
         await self.outbound.close()
         await self.limits.close()
@@ -653,6 +672,7 @@ class Node:
                 revocations = await asyncio.to_thread(load_revocations, settings.cluster.revocations_folder, identity)
                 hostname = await asyncio.to_thread(find_hostname, settings)
                 digests = await asyncio.to_thread(self._watch_digests, settings)
+                webhooks = await asyncio.to_thread(self.feedback.prepare, settings)
                 sinks = await self._prepare_sinks(settings, undo)
                 change = await self.inbound.prepare(settings, build_table(settings), hostname=hostname, sinks=sinks)
                 undo.push_async_callback(self.inbound.discard, change)
@@ -674,6 +694,7 @@ class Node:
         self.gossip.revoke(revocations)
         stale = self.inbound.stale_count
         await self._configure_canaries()
+        await self.feedback.configure(settings, webhooks)
         await self.inbound.finish(change)
         if rerouted:
             await self.overrides.adapt([host.name for host in settings.smart_host])
@@ -815,6 +836,7 @@ class Node:
         """Add the services that other members call to the gRPC server of gossip."""
         CopiesService(self.copies.keeper, self.gossip).add_calls(server)
         self.senders.exchange.add_calls(server)
+        self.feedback.sharing.add_calls(server)
         if self._front is not None:
             self._front.add_calls(server)
 

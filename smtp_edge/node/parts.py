@@ -22,6 +22,7 @@ from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.receive.inbound import Inbound
 from smtp_edge.features.canary.canaries import Canaries
 from smtp_edge.features.copies.second_copies import SecondCopies
+from smtp_edge.features.feedback.switch import FeedbackSwitch
 from smtp_edge.features.senders.control import SenderControl
 from smtp_edge.node.events import EventFeed
 from smtp_edge.node.world import World
@@ -41,6 +42,7 @@ class Parts(Protocol):
     doubts: DoubtfulTransfers
     engine: RoutingEngine
     events: EventFeed
+    feedback: FeedbackSwitch
     gossip: Gossip
     hostname: str
     inbound: Inbound

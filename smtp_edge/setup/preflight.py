@@ -26,6 +26,7 @@ from smtp_edge.auth.users import UsersFile
 from smtp_edge.base.runtime.tls_context import TlsFileError, add_certificate, create_client_context
 from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.config.load import find_hostname
+from smtp_edge.config.sections.feedback import WebhookSettings
 from smtp_edge.config.sections.listeners import SENDMAIL, ListenerSettings
 from smtp_edge.config.settings import OutboundSettings, QueueSettings, Settings, SmartHostSettings
 from smtp_edge.config.text_files import TextFileError, explain_blanks, read_password
@@ -34,6 +35,7 @@ from smtp_edge.config.workers import list_workers
 from smtp_edge.core.receive.policy.access_rules import open_lists
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.send.tls.contexts import apply_bounds
+from smtp_edge.features.feedback.webhook import WebhookFileError, load_credentials
 from smtp_edge.setup.retired_workers import find_stranded
 from smtp_edge.sinks.engine.bindings import check_alone, check_exits, load_bindings
 from smtp_edge.sinks.engine.chain import SinkError
@@ -159,11 +161,20 @@ def _check_named_files(settings: Settings, warnings: list[str]) -> Iterator[Prob
             yield Problem(f"auth[{number}]", str(error))
     for number, host in enumerate(settings.smart_host):
         yield from _check_smart_host(f"smart_host[{number}]", host)
+    for number, webhook in enumerate(settings.feedback_webhook):
+        yield from _check_webhook(f"feedback_webhook[{number}]", webhook)
     for number, table in enumerate(settings.tls):
         yield from _check_authority(f"tls[{number}].ca", table.ca)
     yield from _check_authority("mta_sts.ca", settings.mta_sts.ca)
     yield from _check_ciphers(settings)
     yield from _check_database(settings.queue)
+
+
+def _check_webhook(key: str, webhook: WebhookSettings) -> Iterator[Problem]:
+    try:
+        load_credentials(webhook)
+    except WebhookFileError as error:
+        yield Problem(key, str(error))
 
 
 def _check_listener(key: str, listener: ListenerSettings, warnings: list[str]) -> Iterator[Problem]:

@@ -63,6 +63,8 @@ class Ledger:
     """The times at which each smart host has accepted canaries. They count nowhere else."""
     swallowed: int = 0
     late: int = 0
+    bounced_later: list[float] = field(default_factory=list)
+    """The times at which smart hosts have accepted the messages that then failed."""
 
     def transferred(self, trace: Sequence[str], to: str) -> None:
         """Record that a relay has accepted a message from the last relay in `trace`."""

@@ -44,6 +44,7 @@ from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.sections.canary import CanarySettings
 from smtp_edge.config.sections.events import EventSettings
+from smtp_edge.config.sections.feedback import FeedbackSettings
 from smtp_edge.config.sections.senders import SenderLimitSettings
 from smtp_edge.config.sections.sites import SiteSettings
 from smtp_edge.config.settings import (
@@ -81,6 +82,7 @@ from smtp_edge.simulation.relay import OPERATOR, SimulatedRelay
 from smtp_edge.simulation.runner import Runner
 from smtp_edge.simulation.settings import QUEUE, adapt
 from smtp_edge.simulation.smtp.host import HostReply, ModelledHost
+from smtp_edge.simulation.smtp.late_bounces import LateBounce, LateBounces, Post
 from smtp_edge.simulation.smtp.message import build_data, build_message, is_report, read_name, reports_failure
 from smtp_edge.simulation.smtp.mx import ModelledMx
 from smtp_edge.simulation.smtp.onward import Accept, Onward
@@ -201,6 +203,7 @@ class Mesh:
         self._plan: list[tuple[float, Callable[[], None]]] = []
         self._runner = Runner(logs=logs)
         self._onward = Onward(random.Random(f"onward {seed}"), self._runner.spawn, self._list_canary_mx)
+        self._late = LateBounces(random.Random(f"late bounces {seed}"), self._runner.spawn, self._list_webhooks)
         self._canary_mx: tuple[str, ...] = ()
         self._began = 0.0
         self._commit_s = commit_s
@@ -430,6 +433,14 @@ class Mesh:
         self._canary_mx = _names(mx)
         self._check_when_built(lambda: list(map(self._topology.check_relay, self._canary_mx)))
 
+    def feedback(self, **keys: Any) -> None:
+        """Add a `[feedback]` section with these keys to the relays, so that they take the reports of `bounce_later`."""
+        self._check_not_built()
+        try:
+            self._shared = replace(self._shared, feedback=parse_section(FeedbackSettings, keys))
+        except SectionError as error:
+            raise MeshError(f"feedback: {error}") from None
+
     def way(
         self,
         here: str,
@@ -604,6 +615,26 @@ class Mesh:
         check_number(delay_s, "delay_s", high=1e9)
         text = f"{host} delivers {share:.0%} of its mail {delay_s:g} s late"
         self._at(at, lambda: self._onward.delays.update({host: (share, delay_s)}), text, fails=share * delay_s > 0)
+
+    def bounce_later(
+        self,
+        host: str,
+        reply: str,
+        *,
+        recipient: str = "*",
+        share: float = 1.0,
+        delay_s: float = 5.0,
+        at: float | None = None,
+    ) -> None:
+        """Make a share of the mail for some recipients fail after a smart host's 250. `share=0` ends that.
+
+        `delay_s` later, the host reports `reply` to the webhook of any relay. `*` stands for any characters.
+        """
+        self._check_onward(host, share)
+        check_number(delay_s, "delay_s", high=1e9)
+        rule = LateBounce(reply, recipient, share, delay_s)
+        text = f"{host} bounces {share:.0%} of its mail to {recipient} later: {reply}"
+        self._at(at, lambda: self._late.set_rule(host, rule), text, fails=share > 0)
 
     def _check_onward(self, host: str, share: float) -> None:
         if host not in self._topology.hosts:
@@ -877,6 +908,11 @@ class Mesh:
         return self.ledger.late
 
     @property
+    def bounced_later(self) -> int:
+        """The number of messages that have failed after a smart host accepted them. `delivered` includes them."""
+        return len(self.ledger.bounced_later)
+
+    @property
     def in_copies(self) -> int:
         """The number of accepted messages that exist only as a second copy, which no relay has taken over yet."""
         return len(self._find_missing() - self._find_lost())
@@ -1096,8 +1132,11 @@ class Mesh:
             self.mx(OTHER_MX)
             topology.mx[OTHER_MX].host_names = ()
 
-    def _record_arrival(self, host: str, job: DeliveryJob) -> None:
-        """Enter a canary, a message or a bounce that a host has accepted into the ledger."""
+    def _record_arrival(self, host: str, job: DeliveryJob) -> str:
+        """Enter a canary, a message or a bounce that a host has accepted into the ledger.
+
+        Return the host's id of a message that it will report as failed, and otherwise an empty string.
+        """
         name = read_name(job.envelope, job.data)
         delay_s = self._onward.draw_delay_s(host)
         if job.queue_id == CANARY_ID:
@@ -1105,8 +1144,17 @@ class Mesh:
             self._onward.forward(host, job, delay_s)
         elif not is_report(job.envelope):
             self.ledger.delivered(name, host, self.now, delay_s)
+            if provider_id := self._late.bounce(host, [recipient.address for recipient in job.envelope.recipients]):
+                self.ledger.bounced_later.append(self.now)
+                return provider_id
         elif reports_failure(job.data):
             self.ledger.bounced.setdefault(name, self.now)
+        return ""
+
+    def _list_webhooks(self, host: str) -> list[Post]:
+        """Return the webhooks of the relays to which a host can post a report now."""
+        relays = (relay for relay in self.relays.values() if relay.alive and not relay.server.silent)
+        return [relay.take_report for relay in relays if not self._topology.link(relay.name, host).blocked]
 
     def _list_canary_mx(self, host: str) -> list[Accept]:
         """Return the `accept` methods of the relays to which a host can deliver a canary now."""

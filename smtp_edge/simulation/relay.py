@@ -36,10 +36,12 @@ from smtp_edge.config.workers import Worker
 from smtp_edge.control.overrides import OrderError
 from smtp_edge.control.overrides_file import OrdersError
 from smtp_edge.control.queue_commands import QueueOrderError
+from smtp_edge.core.hooks import WebhookRefusal
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.receive.data.writer import KEPT_BYTES_MAX
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.envelope import Client, ReceivedMessage
+from smtp_edge.features.feedback.report import Report
 from smtp_edge.features.senders.stops import StopError
 from smtp_edge.node.errors import NodeError
 from smtp_edge.node.node import Node
@@ -372,6 +374,10 @@ class SimulatedRelay:
                 return refusal
         return await self.call(partial(_receive, message))
 
+    async def take_report(self, report: Report) -> bool:
+        """Post a report to the relay's webhook, and return True if the relay has stored it."""
+        return bool(await self.call(partial(_store_report, report)))
+
     async def accept_transfer(self, job: DeliveryJob, peer: str) -> Reply | None:
         """Accept a message from another relay."""
         client = Client("192.0.2.1", helo=peer[:8], protocol="ESMTPS", peer_id=peer)
@@ -483,10 +489,20 @@ async def _receive(message: ReceivedMessage, node: Node) -> Reply:
     return await node.acceptor.accept(message)
 
 
+async def _store_report(report: Report, node: Node) -> bool:
+    try:
+        await node.feedback.store([report])
+    except WebhookRefusal:
+        return False
+    return True
+
+
 async def _clean_up(node: Node, folder: Path) -> None:
     """Close and remove the files of a process that has ended. The simulated disk keeps its own copy."""
     cast(SimulatedStore, node.store).close_files()
     node.senders.journal.close()
+    if node.feedback.running is not None:
+        node.feedback.running.journal.close_file()
     try:
         await node.copies.keeper.close()
     finally:

@@ -33,6 +33,7 @@ def adapt(settings: Settings, endpoint: Endpoint, *, warn: bool = True) -> Setti
         replace(settings, **{name: getattr(defaults, name) for name in names}),
         node=replace(node, hostname=node.hostname or f"{node.name}.test"),
         listener=(),
+        feedback_webhook=(),
         canary=replace(settings.canary, imap="", user="", password_file=None, oauth="", tls_ca=None),
         mta_sts=MtaStsSettings(enabled=False),
         queue=replace(settings.queue, store="", store_password_file=None),

@@ -43,7 +43,7 @@ def render() -> str:
 
 def format_section(section: DescribedSection) -> list[str]:
     """Return the lines of a section."""
-    is_active = not section.is_list or section.name in ACTIVE_LISTS
+    is_active = not (section.is_list or section.is_optional) or section.name in ACTIVE_LISTS
     lines = format_statement(section.heading, section.description, is_active=is_active)
     for key in section.keys:
         statement = f"{key.name} = {key.example or format_default(key.default)}"

@@ -70,6 +70,8 @@ class DescribedSection:
 
     name: str
     is_list: bool
+    is_optional: bool
+    """True if the heading alone switches something on."""
     description: str
     keys: list[Key]
 
@@ -82,11 +84,12 @@ def list_sections() -> Iterator[DescribedSection]:
     """Yield the sections with their keys, in the order of the fields. Raises Undescribed."""
     for name, field in list_keys(Settings).items():
         is_list = get_origin(field.type) is tuple
-        model = get_args(field.type)[0] if is_list else field.type
+        is_optional = field.default is None
+        model = get_args(field.type)[0] if is_list or is_optional else field.type
         docstrings = read_field_docstrings(model)
         keys = [build_key(name, item, docstrings.get(item.name, "")) for item in list_keys(model).values()]
         _, _, description = " ".join(model.__doc__.split()).partition(": ")
-        yield DescribedSection(name, is_list, description[:1].upper() + description[1:], keys)
+        yield DescribedSection(name, is_list, is_optional, description[:1].upper() + description[1:], keys)
 
 
 def build_key(section: str, field: FieldInfo, docstring: str) -> Key:

@@ -18,7 +18,16 @@ from smtp_edge.base.monitoring.histogram import BUCKETS, DELAY_BOUNDS_S
 from smtp_edge.core.queue.query import AttemptFilter, Field, Query, Status, build_condition, build_word_condition
 from smtp_edge.core.queue.sql.finding.finder import compute_span
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
-from smtp_edge.core.queue.tally import BOUNCED, FAILED, NAMES_STORED, QUARTER_S, Counts, name_provider
+from smtp_edge.core.queue.tally import (
+    BOUNCED,
+    FAILED,
+    FAILING,
+    LATE_VOLUMES,
+    NAMES_STORED,
+    QUARTER_S,
+    Counts,
+    name_provider,
+)
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -42,6 +51,8 @@ STEP_DEFAULT_S = 3600
 """The length of a report's periods if the request sets none."""
 FILTERED = tuple(field for field in Field if field is not Field.QUEUE_ID)
 """The fields that a `MailFilter` has under the same name."""
+INCLUDED = {Status.BOUNCED: Status.BOUNCED_LATER, Status.DELIVERED: Status.COMPLAINED}
+"""A search for the first status also finds mail with the second."""
 _NETWORK = re.compile(r"[0-9a-fA-F.:]+[.:][0-9a-fA-F]*/\d+")
 
 
@@ -70,7 +81,9 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
         if isinstance(item, FoundRefusal):
             record = convert_refusal(item, node.settings.node.name, with_events=request.with_events)
         else:
-            record = convert_mail(item, node.settings.node.name, names, with_events=request.with_events)
+            record = convert_mail(
+                item, node.settings.node.name, names, with_events=request.with_events, outages=node.canaries.outages
+            )
         narrow_recipients(record, item.facts, recipients, named, request.recipients_max or RECIPIENTS_DEFAULT)
         record.matches = span.first_id <= item.queue_id < span.end_id and query.matches(item.facts)
         record.matches &= _has_name_and_status(record, query)
@@ -88,8 +101,11 @@ async def get_report(node: Node, request: pb.GetReportRequest) -> pb.GetReportRe
     delays: Counter[int] = Counter()
     rankings: dict[str, Counter[str]] = defaultdict(Counter)
     async for start_s, counts in node.store.finder.read_counts(starts_s.start, starts_s.stop):
-        volumes[(start_s - starts_s.start) // starts_s.step].update(counts.volumes)
+        volume = volumes[(start_s - starts_s.start) // starts_s.step]
+        volume.update(counts.volumes)
+        volume.update(counts.further.get(LATE_VOLUMES, {}))
         delays.update(counts.delays)
+        rankings[FAILING].update(counts.further.get(FAILING, {}))
         for ranking, names in (counts.rankings | {"providers": counts.providers, "overflow": counts.overflow}).items():
             rankings[ranking].update(names)
     counted_since = convert_time(await node.store.finder.find_first_count())
@@ -156,11 +172,12 @@ def read_query(asked: pb.MailFilter, node_ids: Collection[str]) -> Query:
     conditions = [build_condition(field, field_texts) for field, field_texts in texts.items()]
     conditions += [build_word_condition(word) for word in asked.words if word.strip()]
     attempt = _read_attempt_filter(asked)
+    statuses = read_words(asked.statuses, Status, "status")
     origins = [f"{node_id}/{name}" for name in asked.ids if "/" not in name for node_id in node_ids]
     return Query(
         conditions=tuple(conditions),
         names=(*asked.ids, *origins),
-        statuses=frozenset(read_words(asked.statuses, Status, "status")),
+        statuses=frozenset((*statuses, *(INCLUDED[status] for status in statuses if status in INCLUDED))),
         since_at=None if attempt else _read_time(asked.since_unix_s),  # mail may have arrived long before its attempt
         until_at=_read_time(asked.until_unix_s),
         attempt=attempt,

@@ -10,7 +10,7 @@ from typing import Any
 import structlog
 
 from gossip.protocol.member_view import ForgetError
-from smtp_edge.admin.calls import members, orders, queue, routes, search, senders, status
+from smtp_edge.admin.calls import members, orders, queue, routes, search, senders, status, suppression
 from smtp_edge.admin.calls.handler import (
     ABORTED,
     FAILED_PRECONDITION,
@@ -29,17 +29,19 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.overrides import OrderError
 from smtp_edge.control.overrides_file import OrdersError
 from smtp_edge.control.queue_commands import QueueOrderError
+from smtp_edge.features.feedback.journal import JournalError
 from smtp_edge.features.senders.stops import StopError
 from smtp_edge.node.events import FeedError
 from smtp_edge.node.node import Node
 
 log = structlog.get_logger()
 
-SUBJECTS = (members, orders, queue, routes, search, senders, status)
+SUBJECTS = (members, orders, queue, routes, search, senders, status, suppression)
 CODES: dict[type[Exception], str] = {
     FeedError: RESOURCE_EXHAUSTED,
     ForgetError: NOT_FOUND,
     HypothesisError: NOT_FOUND,
+    JournalError: ABORTED,
     QueueOrderError: INVALID_ARGUMENT,
     SelectionError: INVALID_ARGUMENT,
     StopError: INVALID_ARGUMENT,

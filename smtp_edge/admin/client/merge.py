@@ -15,7 +15,18 @@ from smtp_edge.base.monitoring.histogram import find_bucket
 from smtp_edge.core.dispatch.dsn.forwarded import EXPANSION
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
-BY_URGENCY = ("held", "waiting", "bounced", "removed", "refused", "delivered", "passed", "expanded")
+BY_URGENCY = (
+    "held",
+    "waiting",
+    "bounced",
+    "bounced-later",
+    "removed",
+    "refused",
+    "complained",
+    "delivered",
+    "passed",
+    "expanded",
+)
 """The statuses of recipients. A message has the first of these that any of its recipients has."""
 RANKINGS = (
     "senders",
@@ -28,6 +39,7 @@ RANKINGS = (
     "refused_clients",
     "providers",
     "overflow",
+    "failing_recipients",
 )
 """The fields of a report that list names with counts."""
 

@@ -7,7 +7,7 @@ functions tell them apart with the help of the message's history. They do no I/O
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from router.decision import HopKind
@@ -17,10 +17,12 @@ from smtp_edge.admin.wording import name_hop, reword_hold
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn import forwarded
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery
+from smtp_edge.core.queue.late_outcomes import FATE, LateOutcome, Later, list_late_outcomes
 from smtp_edge.core.queue.query import Condition, Query, Searchable, Status
 from smtp_edge.core.queue.queue_ids import read_time
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
+from smtp_edge.features.canary.record import Outage
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 UNNAMED = "and others"
@@ -29,8 +31,6 @@ EVENTS_MAX = 500
 """The most events of one record. Of a longer history the middle is left out."""
 _PEER = f"{HopKind.PEER.value}:"
 _READING = re.compile(r" \((about [a-z-]+(?:: .*)?)\)$")
-_FATE = re.compile(r"delivery \d+ to (?P<addresses>.*?)(?P<more> and \d+ more)?: (?P<reply>.*)")
-"""Matches the history line for some of a delivery's recipients, which `settle.settlement` writes."""
 _FORMER_OWNER = re.compile(r"from ([^\s,]+)")
 _DSN = re.compile(r"DSN (?P<queue_id>\S+) (?P<actions>.*)")
 """Matches the history line for a bounce or another notice to the sender: its queue id, and its actions (RFC 3464)."""
@@ -62,8 +62,13 @@ def convert_refusal(refusal: FoundRefusal, node_name: str, *, with_events: bool)
     return record
 
 
-def convert_mail(mail: FoundMail, node_name: str, names: Mapping[str, str], *, with_events: bool) -> pb.MailRecord:
-    """Convert a message of the node `node_name`. `names` has the names of the cluster's nodes by their ids."""
+def convert_mail(
+    mail: FoundMail, node_name: str, names: Mapping[str, str], *, with_events: bool, outages: Sequence[Outage] = ()
+) -> pb.MailRecord:
+    """Convert a message of the node `node_name`. `names` has the names of the cluster's nodes by their ids.
+
+    `outages` are the periods in which smart hosts have lost canaries.
+    """
     entry = mail.entry
     facts = mail.facts
     expansions = [_EXPANDED.fullmatch(note.detail) for note in mail.notes if note.event == Status.EXPANDED]
@@ -80,7 +85,7 @@ def convert_mail(mail: FoundMail, node_name: str, names: Mapping[str, str], *, w
         subject=facts.subject,
         client=facts.client,
         size_bytes=entry.data.size_bytes,
-        outcomes=list(_Outcomes(mail, node_name, names)),
+        outcomes=_add_reports(_Outcomes(mail, node_name, names, outages), mail.notes),
         expanded_to=[queue_id for expansion in expansions if expansion for queue_id in expansion[1].split()],
         events=_list_events(mail, node_name, names) if with_events else (),
     )
@@ -114,8 +119,9 @@ def narrow_recipients(
 class _Outcomes:
     """Works out what became of each recipient of one message, from its deliveries and its history."""
 
-    def __init__(self, mail: FoundMail, node_name: str, names: Mapping[str, str]) -> None:
+    def __init__(self, mail: FoundMail, node_name: str, names: Mapping[str, str], outages: Sequence[Outage]) -> None:
         self._mail = mail
+        self._outages = outages
         self._node_name = node_name
         self._names = names
         self._history = _add_owners(mail.notes, node_name)
@@ -136,7 +142,7 @@ class _Outcomes:
     def _list_bounces(self) -> Iterator[pb.MailOutcome]:
         """Yield an outcome for each line of the history in which some recipients of a delivery have bounced."""
         for note, owner in self._history:
-            if note.event == DeliveryState.FAILED and (fate := _FATE.fullmatch(note.detail)):
+            if note.event == DeliveryState.FAILED and (fate := FATE.fullmatch(note.detail)):
                 addresses = fate["addresses"].split(", ")
                 self._bounced.update(addresses)
                 if fate["more"]:
@@ -188,7 +194,33 @@ class _Outcomes:
             reply=_show_reply(reply, hop),
             node_name=owner,
             delay_s=max(0.0, (taken_at - self._mail.entry.received_at).total_seconds()) if taken_at else 0.0,
+            may_be_lost=taken_at is not None and any(outage.covers(hop, taken_at) for outage in self._outages),
         )
+
+
+def _add_reports(outcomes: Iterable[pb.MailOutcome], notes: Sequence[HistoryNote]) -> Iterator[pb.MailOutcome]:
+    """Yield the outcomes, with one of its own for each delivered recipient of whom a report has come."""
+    reports = {late.recipient: late for late in sorted(list_late_outcomes(notes), key=_rank_report)}
+    for outcome in outcomes:
+        reported = [address for address in outcome.recipients if address in reports]
+        if outcome.status != Status.DELIVERED or not reported:
+            yield outcome
+            continue
+        for address in reported:
+            late = reports[address]
+            own = pb.MailOutcome(report=late.words, unverified=not late.is_verified)
+            own.MergeFrom(outcome)
+            own.recipients[:] = [address]
+            own.status = late.kind.value
+            yield own
+        outcome.recipients[:] = [address for address in outcome.recipients if address not in reports]
+        if outcome.recipients:
+            yield outcome
+
+
+def _rank_report(late: LateOutcome) -> tuple[bool, bool]:
+    """Return a sort key that puts last the report which is shown: a verified one, and of those a complaint."""
+    return late.is_verified, late.kind is Later.COMPLAINED
 
 
 def _add_owners(notes: Sequence[HistoryNote], node_name: str) -> list[tuple[HistoryNote, str]]:
@@ -267,7 +299,7 @@ def _reword(note: HistoryNote) -> HistoryNote:
     """Replace the queue's own terms in a line of the history, whose stored form other code and releases read."""
     if note.event == DeliveryState.RELAYED:
         return replace(note, event=_classify_handover(note.hop) if note.hop else Status.PASSED)
-    if fate := _FATE.fullmatch(note.detail):
+    if fate := FATE.fullmatch(note.detail):
         return replace(note, detail=f"for {note.detail[fate.start('addresses') :]}")
     if note.event != Status.BOUNCED or not (dsn := _DSN.fullmatch(note.detail)):
         return note

@@ -81,6 +81,13 @@ class Cause(enum.StrEnum):
     CANARY_MAILBOX = "canary-mailbox"
     CANARY_UNPROVEN = "canary-unproven", NOTE
 
+    # -- feedback --
+    EXIT_BLOCKED = "exit-blocked"
+    BOUNCE_SHARE = "bounce-share"
+    COMPLAINT_SHARE = "complaint-share"
+    WEBHOOK_FAILS = "webhook-fails"
+    WEBHOOK_UNCONFIRMED = "webhook-unconfirmed"
+
     # -- mail in the queue --
     MAIL_WAITS = "mail-waits", NOTE
     QUEUE_LONG = "queue-long"

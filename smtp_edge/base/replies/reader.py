@@ -107,7 +107,8 @@ class ReplyReader:
         reading = self._read_text(text, reply, stage, context)
         if stage is Stage.DOT and context.header and reading.about not in ABOUT_THE_MESSAGE:
             reading = self._read_text(remove_echo(text, context.header), reply, stage, context)
-        return replace(reading, of_stranger=_is_strangers(reading, context))
+        is_full = reading.about is About.RECIPIENT and _names_full_mailbox(reply, context)
+        return replace(reading, of_stranger=_is_strangers(reading, context), names_full_mailbox=is_full)
 
     def _read_text(self, text: str, reply: Reply, stage: Stage, context: ReplyContext) -> Reading:
         """Read a reply by the first entry that matches `text` or its status code, or else by the status code alone."""
@@ -145,6 +146,12 @@ def suggest_entry(text: str) -> str:
     phrase = " ".join(max(runs, key=len)[:SUGGESTED_WORDS_MAX])
     choices = "or: sender, address, rate, host, content, recipient"
     return phrase and f'[[reply]]\nabout = "account"  # {choices}\ntext = ["{phrase}"]'
+
+
+def _names_full_mailbox(reply: Reply, context: ReplyContext) -> bool:
+    """Return True if a reply about a recipient has the status of a full mailbox (RFC 3463), or words for it."""
+    words = extract_words(reply.text[:TEXT_MAX], context.addresses).split()
+    return _find_status(reply) == "2.2" or not {"full", "quota", "overquota"}.isdisjoint(words)
 
 
 def _is_strangers(reading: Reading, context: ReplyContext) -> bool:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from smtp_edge.admin.client.search import Findings
     from smtpmesh.admin.v1 import admin_pb2 as pb
 
-STATUSES = ("waiting", "held", "delivered", "bounced", "removed", "refused")
+STATUSES = ("waiting", "held", "delivered", "complained", "bounced", "bounced-later", "removed", "refused")
 PAGE_MESSAGES = 100
 """How many messages are requested from the nodes at a time."""
 JSON_RECIPIENTS_MAX = 1000
@@ -235,8 +235,12 @@ def _show_outcome(outcome: pb.MailOutcome, first: pb.MailRecord) -> str:
         text += f" to {outcome.next_hop}"
     if outcome.status == "refused":
         text += f" from {first.client.partition(' ')[0]}"
-    if outcome.reply:
-        text += f": {outcome.reply}"
+    if words := outcome.report or outcome.reply:
+        text += f": {words}"
+    if outcome.unverified:
+        text += " (unverified: the report came by mail)"
+    if outcome.may_be_lost and outcome.status == "delivered":
+        text += f" (may be lost: {outcome.next_hop} lost canaries at that time)"
     if first.subject:
         text += f" (subject: {first.subject})"
     return text

@@ -25,11 +25,14 @@ QUARTER = timedelta(minutes=15)
 """The periods for which the nodes keep counts."""
 HOURLY_MAX = 2 * DAY + HOUR
 """The longest report that has a row for each hour. A longer one has a row for each day."""
+FAILING_MIN = 2
+"""An address is named from this many bounces on."""
 RANKINGS = {
     "senders": ("messages", "top senders"),
     "sender_domains": ("messages", "top sender domains"),
     "recipients": ("delivered", "top recipients"),
     "recipient_domains": ("delivered", "top recipient domains"),
+    "failing_recipients": ("bounced", "addresses that keep bouncing"),
     "bounce_reasons": ("bounced", "reason"),
     "deferral_reasons": ("deferred", "reason"),
     "refusal_reasons": ("refused", "reason"),
@@ -61,6 +64,7 @@ def report(day: Period | None, since: Period | None, until: Period | None, top: 
     step = HOUR if period.end - period.start <= HOURLY_MAX else DAY
     merged, answers = gather_report(caller, period.start, period.end, int(step.total_seconds()))
     gaps = find_gaps(caller, answers, period.start.timestamp(), period.end.timestamp())
+    del merged.failing_recipients[sum(item.count >= FAILING_MIN for item in merged.failing_recipients) :]
     for ranking in RANKINGS:
         del getattr(merged, ranking)[top:]
     answered = [answer.node for answer in answers if answer.value is not None]
@@ -110,6 +114,7 @@ def _show_report(merged: pb.GetReportResponse) -> Iterator[str]:
             ("delivered", count_of(total.delivered, "recipient")),
             ("deferred", count_of(total.deferred, "time")),
             ("bounced", count_of(total.bounced, "recipient")),
+            *_describe_feedback(total),
             ("refused", count_of(total.refused, "time")),
             ("delays", _describe_delays(merged)),
         ]
@@ -128,6 +133,16 @@ def _show_report(merged: pb.GetReportResponse) -> Iterator[str]:
         if items := getattr(merged, ranking):
             show = reword_routing if ranking.endswith("_reasons") else str
             yield table(heading, [(item.count, show(item.name)) for item in items])
+
+
+def _describe_feedback(total: pb.Volumes) -> Iterator[tuple[str, str]]:
+    """Yield the totals of the reports that came after delivery, if there were any."""
+    if total.bounced_later:
+        yield "bounced later", count_of(total.bounced_later, "delivered recipient")
+    if total.complaints:
+        yield "complained", count_of(total.complaints, "delivered recipient")
+    if total.unverified_reports:
+        yield "unverified", f"{count_of(total.unverified_reports, 'report')} by mail of a later bounce or a complaint"
 
 
 def _list_providers(merged: pb.GetReportResponse) -> list[tuple[object, ...]]:

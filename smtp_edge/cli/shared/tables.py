@@ -73,6 +73,7 @@ def _fill(start: str, text: str, indent: str) -> str:
 
 def pairs(rows: Sequence[tuple[str, str]], width: int = PAIR_WIDTH) -> str:
     """Format names and values in two columns, of which the first is `width` wide. Long values are wrapped."""
+    width = max([width, *(len(label) + 1 for label, _ in rows)])
     return "\n".join(_fill(name.ljust(width), printable(value), " " * width) for name, value in rows)
 
 

@@ -28,6 +28,7 @@ from smtp_edge.config.providers import API_KEYS
 from smtp_edge.config.routes import TRACE_ROOM_BYTES, build_policy, build_table, build_terms
 from smtp_edge.config.sections import canary as canary_settings
 from smtp_edge.config.sections import console as console_settings
+from smtp_edge.config.sections import feedback as feedback_settings
 from smtp_edge.config.sections import replies as reply_settings
 from smtp_edge.config.sections import senders as sender_settings
 from smtp_edge.config.sections.sites import find_site_problems
@@ -81,6 +82,8 @@ def find_problems(settings: Settings, *, files: bool) -> Iterator[Problem]:
     yield from reply_settings.find_problems(settings.reply)
     yield from event_route.find_problems(settings)
     yield from canary_settings.find_problems(settings.canary, len(settings.list_canary_hosts()))
+    host_names = [host.name for host in settings.smart_host]
+    yield from feedback_settings.find_problems(settings.feedback, settings.feedback_webhook, host_names)
     mail_users = [*(listener.auth_users for listener in settings.listener), *(auth.path for auth in settings.auth)]
     yield from console_settings.find_problems(settings.console, mail_users)
     yield from oauth_checks.find_problems(settings.oauth)
@@ -98,6 +101,8 @@ def find_warnings(settings: Settings) -> Iterator[str]:
     yield from route_matches.find_warnings(settings)
     yield from tier_checks.find_warnings(settings)
     yield from event_route.find_warnings(settings)
+    if settings.feedback is not None and not settings.queue.history_s:
+        yield "[feedback] can match no report, because queue.history_s is 0"
     yield from _warn_policies(settings)
     yield from _warn_sizes(settings)
     yield from _warn_operators(settings)
@@ -524,7 +529,7 @@ def _check_files(settings: Settings) -> Iterator[Problem]:
     revocations = settings.cluster.revocations
     if revocations is not None and not os.path.isdir(revocations):
         yield Problem("cluster.revocations", f"{revocations} is not a folder; create it, or remove the key")
-    for kind in ("cluster", "listener", "smart_host", "oauth", "tls", "canary", "mta_sts", "queue"):
+    for kind in ("cluster", "listener", "smart_host", "oauth", "tls", "canary", "feedback_webhook", "mta_sts", "queue"):
         remedy = "; `smtpmesh init` creates it" if kind == "cluster" else ""
         for place, section in _list_sections(settings, kind):
             for key, path in asdict(section).items():

@@ -18,7 +18,7 @@ CLIENT = "delivery events"
 """What a queue entry with events has in place of a client's address. Mail from outside can never have this value."""
 EVENTS_PER_ENTRY = 50
 """Most events that are stored, routed and settled together."""
-EventType = Literal["relayed", "delivered", "deferred", "failed", "held"]
+EventType = Literal["relayed", "delivered", "deferred", "failed", "held", "bounced", "complained"]
 
 
 class EventSettings(Section):

@@ -22,6 +22,7 @@ import structlog
 from router.decision import PEER
 from smtp_edge.base.runtime.end_of_turn import Batch
 from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.config.own_classes import OWN_CLASSES
 from smtp_edge.core.dispatch.active_set import ActiveSet
 from smtp_edge.core.dispatch.class_queues import ClassQueues
 from smtp_edge.core.dispatch.context import Context
@@ -33,9 +34,12 @@ from smtp_edge.core.dispatch.schedule.sweeper import Sweeper
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.core.dispatch.settle.settlement import MEMORY_ATTEMPTS_MAX
 from smtp_edge.core.dispatch.waiting_delivery import QueueKey, WaitingDelivery
+from smtp_edge.core.queue.classify import plan_split
 from smtp_edge.core.queue.entry import Claim, HistoryNote, Reclassification
 from smtp_edge.core.queue.fair_share import LaneKey
-from smtp_edge.sinks.api import RouteRequest
+from smtp_edge.envelope import Recipient
+from smtp_edge.reply import Reply
+from smtp_edge.sinks.api import RouteRequest, Unreachable
 from smtp_edge.sinks.engine.reports import Reports
 from smtp_edge.sinks.engine.rules import MessageFacts
 
@@ -124,7 +128,8 @@ class Dispatcher:
         """Take the delivery of a cut-through message. Its holds and its class have just been checked."""
         waiting = WaitingDelivery(claim, self._context.now())
         self._active.enter(waiting)
-        self._arrived.add(waiting)
+        if not (self._context.hooks.bar and self._divert_barred(waiting)):
+            self._arrived.add(waiting)
 
     def submit_early(self, claims: Iterable[Claim]) -> None:
         """Take deliveries whose retry time has not come yet, to hand them to other relays.
@@ -169,6 +174,8 @@ class Dispatcher:
             if hooks.hold and (holds := hooks.find_holds(waiting.claim.entry)):
                 self._committer.hold(waiting, holds)
                 continue
+            if hooks.bar and self._divert_barred(waiting):
+                continue
             try:
                 plan = self._check_class(waiting.claim) if self._check_class and not waiting.early else None
             except Exception as error:
@@ -178,6 +185,29 @@ class Dispatcher:
                 self._arrived.add(waiting)
             else:
                 self._committer.run_for(waiting, self._committer.write(waiting, plan))
+
+    def _divert_barred(self, waiting: WaitingDelivery) -> bool:
+        """Bounce a delivery whose recipients the hook `bar` names, or split it if they differ. Return True if so.
+
+        Mail that is only handed to a peer is left to that peer, and so is mail that a next hop may have already.
+        """
+        claim = waiting.claim
+        delivery = claim.delivery
+        if waiting.early or delivery.in_doubt_hop or delivery.class_id in OWN_CLASSES:
+            return False
+        bars = self._context.hooks.find_bars(claim)
+        if not bars:
+            return False
+        parts: dict[Reply | None, list[Recipient]] = {}
+        for recipient in delivery.recipients:
+            parts.setdefault(bars.get(recipient), []).append(recipient)
+        if len(parts) > 1:
+            plan = plan_split(claim, [tuple(part) for part in parts.values()])
+            self._committer.run_for(waiting, self._committer.write(waiting, plan))
+        else:
+            reply = bars[delivery.recipients[0]]
+            self._committer.park(waiting, Unreachable(reply.text, for_good=True, status=reply.status))
+        return True
 
     # -- taking mail out -----------------------------------------------------------------------------------------------
 

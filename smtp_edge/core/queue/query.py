@@ -62,6 +62,9 @@ class Status(enum.StrEnum):
     HELD = "held"
     DELIVERED = "delivered"
     BOUNCED = "bounced"
+    BOUNCED_LATER = "bounced-later"
+    """An exit has accepted the message, and a report says that it failed afterwards."""
+    COMPLAINED = "complained"
     REMOVED = "removed"
     REFUSED = "refused"
     PASSED = "passed"
@@ -174,6 +177,8 @@ class Query:
     """Selects mail that arrived at this node at or after this time."""
     until_at: datetime | None = None
     attempt: AttemptFilter | None = None
+    addresses: frozenset[str] = frozenset()
+    """Canonical addresses, of which one must be a recipient. Unlike patterns, thousands cost no more than one."""
 
     @property
     def reads_replies(self) -> bool:
@@ -181,7 +186,9 @@ class Query:
         return any(pattern.field is Field.REPLY for condition in self.conditions for pattern in condition)
 
     def matches(self, mail: Searchable) -> bool:
-        """Return True if a message meets `conditions`. The query's other fields are not checked."""
+        """Return True if a message meets `conditions` and `addresses`. The other fields are not checked."""
+        if self.addresses and self.addresses.isdisjoint(canonical_address(str(item[0])) for item in mail.recipients):
+            return False
         for condition in self.conditions:
             for pattern in condition:
                 if any(map(pattern.expression.match, list_values(pattern.field, (mail,)))):

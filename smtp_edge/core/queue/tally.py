@@ -9,9 +9,10 @@ The counts are made from events and not from the history of messages, because a 
 
 from __future__ import annotations
 
+import enum
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from itertools import groupby
 
@@ -22,6 +23,7 @@ from smtp_edge.base.monitoring.counters import OTHER
 from smtp_edge.base.monitoring.histogram import BUCKETS, Histogram
 from smtp_edge.core.queue.cut_through import CutThroughResult
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueueEntry, RecipientFate, Settlement
+from smtp_edge.core.queue.late_outcomes import LateOutcome, Later
 from smtp_edge.core.queue.selection import NULL_SENDER
 from smtp_edge.envelope import RefusedMail
 
@@ -44,6 +46,10 @@ UNSAVED_MAX = 96
 REASON_CHARACTERS_MAX = 120
 DOMAINS_OF = {"senders": "sender_domains", "recipients": "recipient_domains"}
 """The rankings of addresses, each with the ranking of domains that is derived from it."""
+FAILING = "failing_recipients"
+"""The ranking of the addresses whose mail has bounced, at once or later."""
+LATE_VOLUMES = "volumes"
+"""The key of `Counts.further` that has the numbers of late outcomes."""
 EXPIRED = "still undelivered at the end of its lifetime in the queue"
 FAILED_ATTEMPT = "attempt"
 """The event of the history line for an attempt that has delivered nothing."""
@@ -54,6 +60,31 @@ _CODES = re.compile(r"\d{3}[ -](?:\d\.\d+\.\d+ )?")
 
 Departure = tuple[str, str, bool]
 """How mail has left: the id of its class, the id of its exit, and whether it was overflow."""
+
+
+class Share(enum.StrEnum):
+    """What is counted for the shares of bounces and complaints. The values are stored."""
+
+    DELIVERED = "delivered"
+    REFUSED = "refused"
+    BOUNCED = "bounced later"
+    COMPLAINED = "complained"
+
+
+class Whose(enum.StrEnum):
+    """For whom such a share is counted. The values are stored."""
+
+    SENDER = "sender"
+    PROVIDER = "provider"
+
+
+def name_share(share: Share, whose: Whose) -> str:
+    """Return the key of a ranking in `Counts.further`."""
+    return f"{share} by {whose}"
+
+
+_DELIVERED_BY_SENDER = name_share(Share.DELIVERED, Whose.SENDER)
+_FURTHER = {FAILING, LATE_VOLUMES, *(name_share(share, whose) for share in Share for whose in Whose)}
 
 
 class Counts(msgspec.Struct):
@@ -70,6 +101,8 @@ class Counts(msgspec.Struct):
     """The part of `providers` that cheaper hosts would have kept waiting too long."""
     minutes: dict[str, dict[int, list[int]]] = {}
     """For each provider, a row of counts for each minute of the period in which it had mail. Charts show these."""
+    further: dict[str, dict[str, int]] = {}
+    """The rankings and volumes that earlier releases do not know."""
 
 
 class Quarter:
@@ -101,6 +134,11 @@ class Quarter:
             if ranking in DOMAINS_OF:  # the domains of the addresses that stay are counted by `summarise`
                 self.rank(DOMAINS_OF[ranking], _count_domains(ordered[NAMES_KEPT:]))
 
+    def rank_delivered(self, senders: Sequence[str], recipients: Sequence[str]) -> None:
+        """Count delivered recipients, and the sender of each."""
+        self.rank("recipients", recipients)
+        self.rank(_DELIVERED_BY_SENDER, senders)
+
     def summarise(self) -> Counts:
         """Return the counts with the `NAMES_STORED` most frequent names of each ranking."""
         rankings = dict(self._rankings)
@@ -121,7 +159,8 @@ class Quarter:
             totals = [sum(column) for column in zip(*rows.values(), strict=True)][:BUCKETS]
             delays.update(dict(enumerate(totals)))
             providers[name] = sum(totals)
-        return Counts(dict(self.volumes), dict(+delays), top, dict(+providers), dict(self.overflow), minutes)
+        further = {ranking: top.pop(ranking) for ranking in sorted(_FURTHER.intersection(top))}
+        return Counts(dict(self.volumes), dict(+delays), top, dict(+providers), dict(self.overflow), minutes, further)
 
 
 class Tally:
@@ -134,6 +173,8 @@ class Tally:
         """The number of messages that have arrived since the start, from clients and from peers."""
         self.delays: dict[tuple[str, str], Histogram] = {}
         """The delays of all recipients that were delivered since the start, by route and provider, for the metrics."""
+        self.on_failure: Callable[[], None] = lambda: None
+        """Called when a share of bounces or complaints has risen."""
         self._begun_count = 0
 
     def add_accepted(self, entries: Sequence[QueueEntry], at: datetime) -> None:
@@ -151,6 +192,7 @@ class Tally:
         at = relayed[-1].at
         self.add_accepted([item.new.entry for item in relayed], at)
         addresses: list[str] = []
+        senders: list[str] = []
         delays_s = defaultdict[Departure, list[float]](list)
         for item in relayed:
             end = item.settlement
@@ -161,13 +203,14 @@ class Tally:
             if end.hop[:5] == _PEER:
                 continue
             delay_s = (item.at - item.new.entry.received_at).total_seconds()
+            senders += [item.new.entry.envelope.sender] * len(delivery.recipients)
             for recipient in delivery.recipients:
                 addresses.append(recipient.address)
                 delays_s[delivery.class_id, end.hop, end.overflow].append(delay_s)
         for departure, some in delays_s.items():
             self._add_delivered(departure, some, at)
         if addresses:
-            self._touch_quarter(at).rank("recipients", addresses)
+            self._touch_quarter(at).rank_delivered(senders, addresses)
 
     def add_settled(self, claim: Claim, settlement: Settlement, at: datetime) -> None:
         """Count the recipients of a delivery that an attempt has delivered, deferred or bounced."""
@@ -183,15 +226,49 @@ class Tally:
             if fate.state is DeliveryState.DEFERRED:
                 self._add_failure("deferred", "deferral_reasons", fate.reply, count, at)
             elif fate.state in (DeliveryState.FAILED, DeliveryState.EXPIRED):
-                reason = EXPIRED if fate.state is DeliveryState.EXPIRED else fate.reply
-                self._add_failure("bounced", "bounce_reasons", reason, count, at)
-                if provider:
-                    self._touch_quarter(at).get_row(provider, at)[BOUNCED] += count
+                self._add_bounces(claim, settlement, fate, at)
             elif fate.state is DeliveryState.RELAYED and provider:
                 delay_s = (at - claim.entry.received_at).total_seconds()
                 addresses = [recipient.address for recipient in fate.recipients]
                 departure = claim.delivery.class_id, settlement.hop, settlement.overflow
-                self._add_delivered(departure, [delay_s] * count, at).rank("recipients", addresses)
+                quarter = self._add_delivered(departure, [delay_s] * count, at)
+                quarter.rank_delivered([claim.entry.envelope.sender] * count, addresses)
+
+    def add_late(self, entry: QueueEntry, outcome: LateOutcome, *, is_hard: bool) -> None:
+        """Count a later bounce or a complaint. `is_hard` is True for a bounce that providers hold against a sender."""
+        quarter = self._touch_quarter(outcome.at)
+        if not outcome.is_verified:
+            quarter.rank(LATE_VOLUMES, ["unverified_reports"])
+        elif outcome.kind is Later.COMPLAINED:
+            quarter.rank(LATE_VOLUMES, ["complaints"])
+            self._add_to_shares(Share.COMPLAINED, entry, outcome.hop, 1, quarter)
+        else:
+            quarter.rank(LATE_VOLUMES, ["bounced_later"])
+            quarter.rank("bounce_reasons", [_generalise(outcome.words)])
+            quarter.rank(FAILING, [outcome.recipient.lower()])
+            if is_hard:
+                self._add_to_shares(Share.BOUNCED, entry, outcome.hop, 1, quarter)
+
+    def _add_bounces(self, claim: Claim, settlement: Settlement, fate: RecipientFate, at: datetime) -> None:
+        """Count recipients that have failed or expired, and for the shares those whom an exit has refused."""
+        count = len(fate.recipients)
+        reason = EXPIRED if fate.state is DeliveryState.EXPIRED else fate.reply
+        self._add_failure("bounced", "bounce_reasons", reason, count, at)
+        quarter = self._touch_quarter(at)
+        quarter.rank(FAILING, [recipient.address.lower() for recipient in fate.recipients])
+        if provider := name_provider(settlement.hop):
+            quarter.get_row(provider, at)[BOUNCED] += count
+        note = claim.delivery.wait.refusal
+        refused_by = settlement.hop or (note.stay_at if note is not None else "")  # it may bounce without a repeat
+        if fate.state is DeliveryState.FAILED and name_provider(refused_by) and not settlement.delivered:
+            self._add_to_shares(Share.REFUSED, claim.entry, refused_by, count, quarter)
+
+    def _add_to_shares(self, share: Share, entry: QueueEntry, hop: str, count: int, quarter: Quarter) -> None:
+        """Count failures against a sender and a provider. A stranger's mail counts for nobody, nor does a bounce."""
+        if entry.envelope.sender and not entry.stranger:
+            quarter.rank(name_share(share, Whose.SENDER), [entry.envelope.sender] * count)
+            quarter.rank(name_share(share, Whose.PROVIDER), [name_provider(hop)] * count)
+            self.on_failure()
 
     def add_refused(self, refused: RefusedMail, at: datetime) -> None:
         """Count a negative reply to a client."""

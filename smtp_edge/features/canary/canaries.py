@@ -40,10 +40,11 @@ from smtp_edge.core.send.outbound import Outbound
 from smtp_edge.envelope import Client, ReceivedMessage
 from smtp_edge.features.canary.findings import build_command, judge_canaries
 from smtp_edge.features.canary.message import READ_BYTES_MAX, Token, build_canary, find_sighting
+from smtp_edge.features.canary.outages import update_outages
 from smtp_edge.features.canary.plan import Plan, build_plan
 from smtp_edge.features.canary.post import Post
 from smtp_edge.features.canary.reader import MailboxReader
-from smtp_edge.features.canary.record import Arrival, Canary, HostRecord, Report, parse_report
+from smtp_edge.features.canary.record import Arrival, Canary, HostRecord, Outage, Report, parse_report
 from smtp_edge.features.canary.watch import Watch
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.message.message import Content
@@ -105,6 +106,8 @@ class Canaries:
         self._refusals: dict[str, str] = {}
         self._set_aside: set[str] = set()
         self._saved: object = None
+        self.outages: tuple[Outage, ...] = ()
+        """The periods in which smart hosts have lost canaries."""
         self.round_trips: defaultdict[str, Histogram] = defaultdict(Histogram)
         """The round trips of the canaries that this relay has received or read, by the name of the smart host."""
 
@@ -121,6 +124,7 @@ class Canaries:
             saved = await asyncio.to_thread(_load, settings.node.data_dir / FILE)
             self._records = saved.hosts
             self._known_keys = saved.known_keys
+            self.outages = saved.outages
         self._settings = settings
         self._names = {host.name for host in settings.list_canary_hosts()}
         self._refusals.clear()
@@ -150,6 +154,8 @@ class Canaries:
             self._news.clear()
             self._review(self._settings)
             self._advertise()
+            kept_ms = int(1000 * self._settings.queue.history_s)
+            self.outages = update_outages(self.outages, self._records, self._wall_ms(), kept_ms)
             await self._save(self._settings.node.data_dir / FILE)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(TICK_S, canary.interval_s / 4, canary.timeout_s / 4)):
@@ -157,7 +163,7 @@ class Canaries:
 
     async def _save(self, path: Path) -> None:
         """Store the records, so that a host stays set aside and judged when all relays start again."""
-        report = Report(dict(self._records), known_keys=self._known_keys)
+        report = Report(dict(self._records), known_keys=self._known_keys, outages=self.outages)
         if report != self._saved:
             self._saved = report
             try:

@@ -7,6 +7,8 @@ host are numbered, and decisions compare these numbers instead of times, which c
 
 from __future__ import annotations
 
+import math
+from datetime import datetime
 from typing import Annotated
 
 import msgspec
@@ -139,6 +141,20 @@ class HostRecord(Struct, frozen=True, array_like=True):
         )
 
 
+class Outage(Struct, frozen=True, array_like=True):
+    """A period in which a smart host has lost canaries."""
+
+    host: Text
+    since_ms: Count
+    until_ms: Count = 0
+    """0 while the outage lasts."""
+
+    def covers(self, hop_id: str, at: datetime) -> bool:
+        """Return True if mail that a hop has accepted at a time may be lost in this outage."""
+        at_ms = 1000 * at.timestamp()
+        return hop_id == f"host:{self.host}" and self.since_ms <= at_ms < (self.until_ms or math.inf)
+
+
 class Report(Struct, frozen=True, array_like=True):
     """What one relay advertises about canaries. Later releases may add fields at the end of any of these structures."""
 
@@ -152,6 +168,8 @@ class Report(Struct, frozen=True, array_like=True):
     """Whether the relay offers to read the mailbox, and has not failed to."""
     known_keys: tuple[Text, ...] = ()
     """Only in the file: the keys of present and former processes, by which old canaries in the mailbox are known."""
+    outages: tuple[Outage, ...] = ()
+    """Only in the file: the outages of which the history may still have mail."""
 
     def encode(self) -> str:
         """Return the report as JSON, for gossip and for the file."""

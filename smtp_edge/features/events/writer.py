@@ -9,7 +9,7 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 
 import structlog
@@ -21,8 +21,19 @@ from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.config.sections.events import EVENTS_PER_ENTRY, EventSettings, EventType
 from smtp_edge.core.dispatch.dsn import Reporter, is_report
-from smtp_edge.core.queue.entry import Claim, DeliveryState, NewEntry, QueueEntry, RecipientFate, Settlement
+from smtp_edge.core.dispatch.dsn.obstacles import reword_for_sender
+from smtp_edge.core.queue.entry import (
+    Claim,
+    DeliveryState,
+    HistoryNote,
+    NewEntry,
+    QueueEntry,
+    RecipientFate,
+    Settlement,
+)
 from smtp_edge.core.queue.event_entries import enclose_events
+from smtp_edge.core.queue.late_outcomes import LateOutcome, Later
+from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.envelope import Recipient
 
 log = structlog.get_logger()
@@ -36,6 +47,15 @@ _PROVIDER_ID = re.compile(r"2\d\d\b.*?(?:\bqueued as |\bid=)<?([^\s<>;,]+)|250 O
 
 
 @value
+class LateDetails:
+    """The further members of an event about a later bounce or a complaint."""
+
+    verified: bool
+    about: str
+    provider_id: str
+
+
+@value
 class Event:
     """What has become of one recipient. `exit` is the name of the smart host, or `mx:DOMAIN`."""
 
@@ -43,6 +63,7 @@ class Event:
     recipient: str
     reply: str
     exit: str = ""
+    late: LateDetails | None = None
 
 
 def list_events(claim: Claim, settlement: Settlement) -> Iterator[Event]:
@@ -58,7 +79,8 @@ def list_events(claim: Claim, settlement: Settlement) -> Iterator[Event]:
         if fate.state is DeliveryState.RELAYED and not settlement.hop:  # aliases or lists have replaced recipients
             kept = {item.address for new in settlement.reports for item in new.entry.envelope.recipients}
             recipients = [item for item in recipients if item.address not in kept]
-        reply = f"expired in the queue; last: {fate.reply}" if fate.state is DeliveryState.EXPIRED else fate.reply
+        is_expired = fate.state is DeliveryState.EXPIRED
+        reply = f"expired in the queue; last: {reword_for_sender(fate.reply)}" if is_expired else fate.reply
         yield from (Event(kind, item.address, reply, exit_name) for item in recipients)
 
 
@@ -84,10 +106,13 @@ def _classify(state: DeliveryState, claim: Claim, settlement: Settlement, to_pee
     return None
 
 
-def encode_events(events: Iterable[Event], entry: QueueEntry, at: datetime) -> Iterator[bytes]:
-    """Yield the JSON text of each event about a message, once for each of the client's recipients that it concerns."""
+def encode_events(events: Iterable[Event], entry: QueueEntry, at: datetime, message_id: str = "") -> Iterator[bytes]:
+    """Yield the JSON text of each event about a message, once for each of the client's recipients that it concerns.
+
+    `message_id` is needed for a finished message, whose header is gone.
+    """
     original = entry.as_given
-    message_id = find_message_id(entry.received_field + entry.data.header)
+    message_id = message_id or find_message_id(entry.received_field + entry.data.header)
     sources = original.trace_back()
     about = {
         "key": original.key,
@@ -108,18 +133,26 @@ def _encode(event: Event, given: str, about: dict[str, str], origin: str, at: da
         parts.append(given)
     if event.type == "held":  # mail can be held again after a release, and endpoints drop an id that they know
         parts.append(at.isoformat())
+    if event.late is not None and not event.late.verified:  # a forged report must not use up the id of a true one
+        parts.append("unverified")
     digest = hashlib.sha256("\0".join(parts).encode("utf-8", "replace")).hexdigest()
-    provider_id = _PROVIDER_ID.match(event.reply)
-    data = {
+    data: dict[str, object] = {
         **about,
         "recipient": event.recipient,
         "original_recipient": given,
         "exit": event.exit,
         "reply": event.reply.encode("utf-8", "replace").decode(),
-        "provider_id": (provider_id[1] or provider_id[2]) if provider_id else "",
+        "provider_id": _find_provider_id(event.reply),
     }
+    if event.late is not None:
+        data |= asdict(event.late)
     timestamp = at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
     return json.dumps({"id": f"msg_{digest[:40]}", "type": event.type, "timestamp": timestamp, "data": data}).encode()
+
+
+def _find_provider_id(reply: str) -> str:
+    match = _PROVIDER_ID.match(reply)
+    return (match[1] or match[2]) if match else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +173,14 @@ class EventWriter:
         entries = self._build(claim.entry, list_events(claim, settlement), at)
         return replace(settlement, reports=(*settlement.reports, *entries)) if entries else settlement
 
-    def _build(self, entry: QueueEntry, events: Iterable[Event], at: datetime) -> list[NewEntry]:
+    def build_late(self, mail: FoundMail, taken: HistoryNote, outcome: LateOutcome, about: str) -> list[NewEntry]:
+        """Return the entries for the event about a late outcome. `taken` is the exit's acceptance of the message."""
+        kind: EventType = "bounced" if outcome.kind is Later.BOUNCED else "complained"
+        details = LateDetails(outcome.is_verified, about, _find_provider_id(taken.reply))
+        event = Event(kind, outcome.recipient, outcome.words, outcome.hop.removeprefix("host:"), details)
+        return self._build(mail.entry, [event], outcome.at, mail.facts.message_id)
+
+    def _build(self, entry: QueueEntry, events: Iterable[Event], at: datetime, message_id: str = "") -> list[NewEntry]:
         """Return the queue entries for the wanted events about a message. If too many wait already, drop the events."""
         if entry.has_events or is_report(entry):
             return []
@@ -154,7 +194,7 @@ class EventWriter:
             text = f"delivery events are dropped, because those of {waiting} attempts wait for the endpoint"
             self.problems.show(Cause.EVENTS_DROPPED, "", text, lasts_s=DROPPED_SHOWN_S)
             return []
-        lines = list(encode_events(wanted, entry, at))
+        lines = list(encode_events(wanted, entry, at, message_id))
         starts = range(0, len(lines), EVENTS_PER_ENTRY)
         return [self._enclose(lines[start : start + EVENTS_PER_ENTRY], at) for start in starts]
 

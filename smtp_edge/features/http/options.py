@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from smtp_edge.core.hooks import Webhook
 from smtp_edge.core.queue.entry import KnownRequest
 
 
@@ -18,6 +19,8 @@ class HttpOptions:
     folder: Path
     """Where large request bodies wait, in files without a name."""
     find_request: Callable[[str], Awaitable[KnownRequest | None]]
+    webhooks: Mapping[str, Webhook] = field(default_factory=dict)
+    """The receivers of providers' reports, by their paths."""
     keys_under_way: set[str] = field(default_factory=set)
     lingering: set[object] = field(default_factory=set)
     """The connections beyond a limit that are still open, so that they can get the reason of their refusal."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from importlib.resources import files
@@ -19,7 +19,9 @@ import structlog
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError, RawRequestMessage
 
+from smtp_edge.config.sections.feedback import FEEDBACK_PATH
 from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.core.hooks import WebhookRefusal
 from smtp_edge.core.receive.session.options import Acceptor, Login, SessionOptions
 from smtp_edge.core.receive.session.proxy_protocol import ProxiedClient
 from smtp_edge.core.receive.session.session import SessionRegistry, describe_client
@@ -39,6 +41,8 @@ MESSAGES_PATH = "/v1/messages"
 OPENAPI_PATH = "/v1/openapi.yaml"
 """The path of the document that describes the API."""
 METHODS = {MESSAGES_PATH: ("POST",), OPENAPI_PATH: ("GET", "HEAD")}
+WEBHOOK_BYTES_MAX = 2 * 1024 * 1024
+"""The largest body of a provider's request. SendGrid sends at most 768 KB at once, and Amazon SNS 256 KB."""
 URL_BYTES_MAX = 32 * 1024
 """The longest request line. It is generous, because the recipients of a raw message can be in the URL."""
 FIELD_BYTES_MAX = 4096
@@ -246,12 +250,12 @@ class HttpSession(web.RequestHandler):
         may_be_repeat = request.path == MESSAGES_PATH and KEY_HEADER in request.headers
         if self._refusal is not None and not may_be_repeat:
             raise Problem(503, self._refusal.line)
+        if request.path.startswith(FEEDBACK_PATH):
+            return await self._take_reports(request)
         if request.path not in METHODS:
             raise Problem(404, f"messages go to POST {MESSAGES_PATH}, which {OPENAPI_PATH} describes")
         if request.method not in METHODS[request.path]:
-            problem = Problem(405, f"use {METHODS[request.path][0]}")
-            problem.headers["Allow"] = ", ".join(METHODS[request.path])
-            raise problem
+            raise _refuse_method(METHODS[request.path])
         if request.path == OPENAPI_PATH:
             return web.Response(
                 body=(files(__package__) / "openapi.yaml").read_bytes(), content_type="application/yaml"
@@ -263,6 +267,23 @@ class HttpSession(web.RequestHandler):
             return web.json_response(answer, status=202)
         finally:
             await dialogue.close()
+
+    async def _take_reports(self, request: web.BaseRequest) -> web.Response:
+        """Pass a provider's request to its webhook. Without the secret, nobody learns which webhooks exist."""
+        if request.method != "POST":
+            raise _refuse_method(("POST",))
+        webhook = self._shared.webhooks.get(request.path)
+        if webhook is None or not webhook.admits(request.headers.get("Authorization", "")):
+            raise Problem(401, "there is no such webhook, or the request lacks its secret")
+        body = bytearray()
+        async for piece in self._read_body(request):
+            body += piece
+            if len(body) > WEBHOOK_BYTES_MAX:
+                raise Problem(413, f"the body may have at most {WEBHOOK_BYTES_MAX} bytes")
+        try:
+            return web.json_response({"reports": await webhook.take(bytes(body), request.headers)})
+        except WebhookRefusal as refusal:
+            raise Problem(refusal.status, str(refusal)) from None
 
     async def _read_body(self, request: web.BaseRequest) -> AsyncIterator[bytes]:
         """Yield the pieces of a body. A client that expects 100 Continue gets it only now (RFC 9110 10.1.1)."""
@@ -279,10 +300,16 @@ class HttpSession(web.RequestHandler):
         if self._refusal is None:  # the listener logs refused connections, at a limited rate
             client = self._client
             status = int(problem.status)
-            # Event request.refused: An HTTP submission was refused.
+            # Event request.refused: A request to an HTTP listener was refused.
             log.info("request.refused", client=client.address, status=status, listener=client.listener,
                      reason=problem.detail)  # fmt: skip
         return web.Response(status=problem.status, body=problem.encode(), headers=problem.headers)
+
+
+def _refuse_method(allowed: Sequence[str]) -> Problem:
+    problem = Problem(405, f"use {allowed[0]}")
+    problem.headers["Allow"] = ", ".join(allowed)
+    return problem
 
 
 def build_sessions(shared: HttpOptions, _settings: ListenerSettings) -> Callable[..., HttpSession]:

@@ -87,9 +87,9 @@ class HostReply:
 
 @dataclass(eq=False, kw_only=True)
 class ModelledHost(ModelledServer):
-    """A smart host. `deliver` is called for each message that it accepts."""
+    """A smart host. `deliver` is called for each message that it accepts, and returns an id for the reply, if any."""
 
-    deliver: Callable[[DeliveryJob], None]
+    deliver: Callable[[DeliveryJob], str]
     now: Callable[[], float]
     replies: Sequence[HostReply] = ()
     """The rules by which the simulated host refuses mail. The first rule that applies is used."""
@@ -144,8 +144,8 @@ class ModelledHost(ModelledServer):
         for recipient in job.envelope.recipients:
             if (refusal := self._refuse("dot", job.envelope.sender, recipient.address)) is not None:
                 return refusal
-        self.deliver(job)
-        return Reply(250, "Ok", "2.0.0")
+        provider_id = self.deliver(job)
+        return Reply(250, f"Ok: queued as {provider_id}" if provider_id else "Ok", "2.0.0")
 
     def _throttle(self, recipients: int, client: str) -> Reply | None:
         """Return the refusal of a message that exceeds a limit, or count the message and return None."""

@@ -285,7 +285,7 @@ class Story:
         for reader in self._readers:
             lines = reader.read()
             recent[reader.relay] = len(lines)
-            self._delivered.update(line["id"] for line in lines)
+            self._delivered.update(line["id"] for line in lines if not line.get("swallowed"))
         self._shown_at = now
         self._screen.show(
             DemoSnapshot(

@@ -51,6 +51,8 @@ class Arrival:
     """The name of the relay that delivered this copy."""
     entered: str = ""
     """Where the message entered the mesh, as `RELAY QUEUE_ID` from the oldest Received header of a relay."""
+    is_swallowed: bool = False
+    """True if the host has answered 250 while it delivered nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +114,7 @@ class Ledger:
     submitted: int
     accepted: int
     delivered: int
-    """The number of accepted messages that arrived at least once."""
+    """The number of accepted messages that arrived at least once, and were not swallowed."""
     lost: tuple[str, ...]
     """The ids of accepted messages that had not arrived when the ledger was built."""
     changed: tuple[str, ...]
@@ -137,6 +139,8 @@ class Ledger:
     """
     burst_share: float | None = None
     """The least time that the hosts' rates allow for a burst, divided by the time until its last message arrived."""
+    swallowed: int = 0
+    """The number of accepted messages that only a swallowing host has taken."""
 
     @property
     def balanced(self) -> bool:
@@ -180,10 +184,12 @@ def build_ledger(
     copies = [arrival for group in arrived.values() for arrival in group]
     expected = {name: group for name, group in sorted(arrived.items()) if name in sent}
     repeated = {name: group for name, group in expected.items() if len(group) > 1}
+    delivered = accepted.intersection(arrival.message_id for arrival in copies if not arrival.is_swallowed)
     return Ledger(
         submitted=len(sent),
         accepted=len(accepted),
-        delivered=len(accepted & arrived.keys()),
+        delivered=len(delivered),
+        swallowed=len((accepted & arrived.keys()) - delivered),
         lost=tuple(sorted(accepted - arrived.keys())),
         changed=tuple(name for name, group in expected.items() if _is_changed(sent[name], group)),
         strangers=tuple(sorted(arrived.keys() - sent.keys())),
@@ -297,6 +303,7 @@ def parse_arrival(line: str, host: str, relay_names: Mapping[str, str]) -> Arriv
         body_sha256=record["body_sha256"],
         relay=relay_names.get(record["client"], record["client"]),
         entered=_find_entry(record["received"], relay_names),
+        is_swallowed=record.get("swallowed", False),
     )
 
 
@@ -325,6 +332,7 @@ def to_json(ledger: Ledger) -> dict[str, object]:
         "submitted": ledger.submitted,
         "accepted": ledger.accepted,
         "delivered": ledger.delivered,
+        "swallowed": ledger.swallowed,
         "unanswered": ledger.unanswered,
         "waiting": ledger.waiting,
         "lost": list(ledger.lost),
@@ -362,6 +370,7 @@ def to_text(ledger: Ledger) -> str:
     """Format the ledger as text for the terminal."""
     lines = [
         f"submitted {ledger.submitted}   accepted {ledger.accepted}   delivered {ledger.delivered}"
+        + (f"   swallowed by a smart host {ledger.swallowed}" if ledger.swallowed else "")
         + (f"   unanswered {ledger.unanswered}" if ledger.unanswered else ""),
         f"lost      {_format_ids(ledger.lost)}{_waiting_note(ledger)}",
         f"changed   {_format_ids(ledger.changed)}",

@@ -7,8 +7,8 @@ accepted is therefore in the file, even after kill -9. As real servers do, it ke
 after the final dot, which is what causes duplicates at an exit (RFC 1047). It shares no code with the relay that it
 checks.
 
-Mail for the local part `canary` is not recorded but delivered to a port of `--mx`. SIGUSR1 makes the host swallow such
-mail, and SIGUSR2 ends that.
+Mail for the local part `canary` is not recorded but delivered to a port of `--mx`. SIGUSR1 makes the host swallow all
+mail: it drops canaries, and marks the lines of other mail. SIGUSR2 ends that.
 """
 
 from __future__ import annotations
@@ -145,7 +145,10 @@ class SmartHost:
 
     def record(self, transaction: Transaction, client: str, port: int, data: bytes) -> None:
         """Append a message's line to the ledger file, unbuffered, so that it survives a kill of this process."""
-        line = json.dumps(build_record(transaction, client, port, data, time.time()), separators=(",", ":"))
+        record = build_record(transaction, client, port, data, time.time())
+        if self.swallows:
+            record["swallowed"] = True
+        line = json.dumps(record, separators=(",", ":"))
         os.write(self._file, line.encode() + b"\n")
 
 

@@ -46,6 +46,8 @@ CALLS = {
     "StopSender": ListedCall(Reach.ANY_NODE, SENDER_S),
     "ResumeSender": ListedCall(Reach.ANY_NODE, SENDER_S),
     "ReleaseSenderMail": ListedCall(Reach.ALL_NODES, SENDER_S),
+    "Suppress": ListedCall(Reach.ANY_NODE),
+    "Unsuppress": ListedCall(Reach.ANY_NODE),
 }
 """The admin calls that a browser may make, by their names in `admin.proto`."""
 

@@ -191,6 +191,13 @@ async def read_senders(live: LivePage, _: Query) -> Json:
     return convert_message(senders) | {"missing": parse_missing(senders.missing)}
 
 
+async def read_suppressed(live: LivePage, query: Query) -> Json:
+    """Return the newest suppressed addresses that contain the text `q`."""
+    request = pb.ListSuppressedRequest(containing=query.get("q", ""), count_max=PAGE_ROWS)
+    listed = await live.nodes.ask_one(await live.choose_node(), lambda client: client.ListSuppressed(request))
+    return convert_message(listed) | {"missing": []}
+
+
 async def read_day(live: LivePage, _: Query) -> Json:
     """Return the report of the current hour and the 23 before it, from the counts that the nodes have stored."""
     end = (time.time() // HOUR_S + 1) * HOUR_S
@@ -241,6 +248,7 @@ QUERIES: Mapping[str, Callable[[LivePage, Query], Awaitable[Json]]] = {
     "shape": read_shape,
     "routes": read_routes,
     "senders": read_senders,
+    "suppressed": read_suppressed,
     "day": read_day,
     "charts": read_charts,
     "forecast": read_forecast,

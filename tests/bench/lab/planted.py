@@ -101,7 +101,9 @@ BUGS: dict[str, Sequence[Patch]] = {
     "spool_file_is_not_synced": [Patch(spool.make_durable, " sync(path)", " pass")],
     "spool_folder_is_not_synced": [Patch(spool.make_durable, "sync_directory(path.parent)", "pass")],
     "bounce_file_is_not_synced": [Patch(DatabaseStore._spool_reports, "path is not None", "path is False")],
-    "adopted_file_is_not_synced": [Patch(DatabaseStore._spool_whole, "await self._sync_file(data.path)", "pass")],
+    "adopted_file_is_not_synced": [
+        Patch(DatabaseStore._spool_whole, "await self._prepare_file(data.path, data.size_bytes)", "pass")
+    ],
     "state_file_is_not_synced": [Patch(durable_file.replace_file, "os.fsync(file.fileno())", "pass")],
     "rename_is_not_synced": [Patch(durable_file.replace_file, "sync_folder(path.parent)", "pass")],
     "new_folder_is_not_synced": [Patch(durable_file.create_folder, "sync_folder(path.parent)", "pass")],

@@ -2628,7 +2628,9 @@ class MailFilter(_message.Message):
     SLOWER_S_FIELD_NUMBER: _builtins.int
     FAILED_ATTEMPT_FIELD_NUMBER: _builtins.int
     since_unix_s: _builtins.float
-    """arrived at the node at or after this time; 0: any"""
+    """delivered includes complained, and bounced includes bounced-later
+    arrived at the node at or after this time; 0: any
+    """
     until_unix_s: _builtins.float
     """arrived at the node before this time; 0: any"""
     slower_s: _builtins.float
@@ -2669,7 +2671,7 @@ class MailFilter(_message.Message):
 
     @_builtins.property
     def statuses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """waiting, held, delivered, bounced, removed, refused"""
+        """waiting, held, delivered, complained, bounced, bounced-later, removed, refused;"""
 
     @_builtins.property
     def exits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2885,6 +2887,9 @@ class MailOutcome(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     NODE_NAME_FIELD_NUMBER: _builtins.int
     DELAY_S_FIELD_NUMBER: _builtins.int
+    REPORT_FIELD_NUMBER: _builtins.int
+    UNVERIFIED_FIELD_NUMBER: _builtins.int
+    MAY_BE_LOST_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """one of MailFilter.statuses, passed (to another relay), or expanded (by a list or an alias)"""
     next_hop: _builtins.str
@@ -2900,6 +2905,12 @@ class MailOutcome(_message.Message):
     """where it happened, which after a takeover may be the former owner"""
     delay_s: _builtins.float
     """of delivered mail: the time since the first relay accepted it"""
+    report: _builtins.str
+    """with bounced-later and complained: the words of the report"""
+    unverified: _builtins.bool
+    """that report came by mail, so anybody may have sent it"""
+    may_be_lost: _builtins.bool
+    """the exit accepted the mail in a period in which it lost canaries"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -2914,10 +2925,13 @@ class MailOutcome(_message.Message):
         state: _builtins.str = ...,
         node_name: _builtins.str = ...,
         delay_s: _builtins.float = ...,
+        report: _builtins.str = ...,
+        unverified: _builtins.bool = ...,
+        may_be_lost: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_s", b"delay_s", "hop", b"hop", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipients", b"recipients", "reply", b"reply", "state", b"state", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_s", b"delay_s", "hop", b"hop", "may_be_lost", b"may_be_lost", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipients", b"recipients", "reply", b"reply", "report", b"report", "state", b"state", "status", b"status", "unverified", b"unverified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3029,6 +3043,144 @@ class FoundMessage(_message.Message):
 Global___FoundMessage: _TypeAlias = FoundMessage  # noqa: Y015
 
 @_typing.final
+class ListSuppressedRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTAINING_FIELD_NUMBER: _builtins.int
+    COUNT_MAX_FIELD_NUMBER: _builtins.int
+    containing: _builtins.str
+    """a part of the address; empty: any"""
+    count_max: _builtins.int
+    """0 = 100, at most 1000"""
+    def __init__(
+        self,
+        *,
+        containing: _builtins.str = ...,
+        count_max: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["containing", b"containing", "count_max", b"count_max"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSuppressedRequest: _TypeAlias = ListSuppressedRequest  # noqa: Y015
+
+@_typing.final
+class ListSuppressedResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    HAS_FEEDBACK_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    """of all addresses that match"""
+    has_feedback: _builtins.bool
+    """false: the node has no section [feedback]"""
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___SuppressedAddress]: ...
+    def __init__(
+        self,
+        *,
+        addresses: _abc.Iterable[Global___SuppressedAddress] | None = ...,
+        count: _builtins.int = ...,
+        has_feedback: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "count", b"count", "has_feedback", b"has_feedback"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSuppressedResponse: _TypeAlias = ListSuppressedResponse  # noqa: Y015
+
+@_typing.final
+class SuppressedAddress(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    BY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_S_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_S_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    origin: _builtins.str
+    """bounce, refusal, complaint or operator"""
+    by: _builtins.str
+    """the name of the exit, or of the operator"""
+    reason: _builtins.str
+    since_unix_s: _builtins.float
+    until_unix_s: _builtins.float
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        origin: _builtins.str = ...,
+        by: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        since_unix_s: _builtins.float = ...,
+        until_unix_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "by", b"by", "origin", b"origin", "reason", b"reason", "since_unix_s", b"since_unix_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SuppressedAddress: _TypeAlias = SuppressedAddress  # noqa: Y015
+
+@_typing.final
+class SuppressRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    FOR_S_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    for_s: _builtins.float
+    """for Suppress; 0 = the setting feedback.suppress_s"""
+    reason: _builtins.str
+    """for Suppress"""
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """at most 1000"""
+
+    def __init__(
+        self,
+        *,
+        addresses: _abc.Iterable[_builtins.str] | None = ...,
+        for_s: _builtins.float = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "for_s", b"for_s", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SuppressRequest: _TypeAlias = SuppressRequest  # noqa: Y015
+
+@_typing.final
+class SuppressResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGED_FIELD_NUMBER: _builtins.int
+    changed: _builtins.int
+    """addresses that were added or removed"""
+    def __init__(
+        self,
+        *,
+        changed: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SuppressResponse: _TypeAlias = SuppressResponse  # noqa: Y015
+
+@_typing.final
 class GetReportRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3075,6 +3227,7 @@ class GetReportResponse(_message.Message):
     COUNTED_SINCE_FIELD_NUMBER: _builtins.int
     PROVIDERS_FIELD_NUMBER: _builtins.int
     OVERFLOW_FIELD_NUMBER: _builtins.int
+    FAILING_RECIPIENTS_FIELD_NUMBER: _builtins.int
     counted_since: _builtins.str
     """RFC 3339: the first quarter of an hour of which counts are kept; empty: none"""
     @_builtins.property
@@ -3119,6 +3272,10 @@ class GetReportResponse(_message.Message):
     def overflow(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamedCount]:
         """those of them that cheaper hosts would have kept waiting too long"""
 
+    @_builtins.property
+    def failing_recipients(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamedCount]:
+        """bounces of each address, at once or by a verified report"""
+
     def __init__(
         self,
         *,
@@ -3137,10 +3294,11 @@ class GetReportResponse(_message.Message):
         counted_since: _builtins.str = ...,
         providers: _abc.Iterable[Global___NamedCount] | None = ...,
         overflow: _abc.Iterable[Global___NamedCount] | None = ...,
+        failing_recipients: _abc.Iterable[Global___NamedCount] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounce_reasons", b"bounce_reasons", "counted_since", b"counted_since", "deferral_reasons", b"deferral_reasons", "delay_bounds_s", b"delay_bounds_s", "delay_counts", b"delay_counts", "overflow", b"overflow", "periods", b"periods", "providers", b"providers", "recipient_domains", b"recipient_domains", "recipients", b"recipients", "refusal_reasons", b"refusal_reasons", "refused_clients", b"refused_clients", "sender_domains", b"sender_domains", "senders", b"senders", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounce_reasons", b"bounce_reasons", "counted_since", b"counted_since", "deferral_reasons", b"deferral_reasons", "delay_bounds_s", b"delay_bounds_s", "delay_counts", b"delay_counts", "failing_recipients", b"failing_recipients", "overflow", b"overflow", "periods", b"periods", "providers", b"providers", "recipient_domains", b"recipient_domains", "recipients", b"recipients", "refusal_reasons", b"refusal_reasons", "refused_clients", b"refused_clients", "sender_domains", b"sender_domains", "senders", b"senders", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3181,6 +3339,9 @@ class Volumes(_message.Message):
     DEFERRED_FIELD_NUMBER: _builtins.int
     BOUNCED_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    BOUNCED_LATER_FIELD_NUMBER: _builtins.int
+    COMPLAINTS_FIELD_NUMBER: _builtins.int
+    UNVERIFIED_REPORTS_FIELD_NUMBER: _builtins.int
     accepted: _builtins.int
     """messages from clients and sinks"""
     accepted_bytes: _builtins.int
@@ -3192,6 +3353,12 @@ class Volumes(_message.Message):
     """recipients that failed or expired"""
     refused: _builtins.int
     """negative replies to clients"""
+    bounced_later: _builtins.int
+    """delivered recipients for whom a webhook has reported a bounce"""
+    complaints: _builtins.int
+    """delivered recipients for whom a webhook has reported a complaint"""
+    unverified_reports: _builtins.int
+    """bounces and complaints that came by mail"""
     def __init__(
         self,
         *,
@@ -3201,10 +3368,13 @@ class Volumes(_message.Message):
         deferred: _builtins.int = ...,
         bounced: _builtins.int = ...,
         refused: _builtins.int = ...,
+        bounced_later: _builtins.int = ...,
+        complaints: _builtins.int = ...,
+        unverified_reports: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "accepted_bytes", b"accepted_bytes", "bounced", b"bounced", "deferred", b"deferred", "delivered", b"delivered", "refused", b"refused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "accepted_bytes", b"accepted_bytes", "bounced", b"bounced", "bounced_later", b"bounced_later", "complaints", b"complaints", "deferred", b"deferred", "delivered", b"delivered", "refused", b"refused", "unverified_reports", b"unverified_reports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -99,6 +99,11 @@ class AdminStub(object):
                 request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSendersRequest.SerializeToString,
                 response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SenderList.FromString,
                 _registered_method=True)
+        self.ListSuppressed = channel.unary_unary(
+                '/smtpmesh.admin.v1.Admin/ListSuppressed',
+                request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSuppressedRequest.SerializeToString,
+                response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSuppressedResponse.FromString,
+                _registered_method=True)
         self.GetDrain = channel.unary_unary(
                 '/smtpmesh.admin.v1.Admin/GetDrain',
                 request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetDrainRequest.SerializeToString,
@@ -188,6 +193,16 @@ class AdminStub(object):
                 '/smtpmesh.admin.v1.Admin/RemoveSenderMail',
                 request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SenderOrder.SerializeToString,
                 response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SenderOrderResult.FromString,
+                _registered_method=True)
+        self.Suppress = channel.unary_unary(
+                '/smtpmesh.admin.v1.Admin/Suppress',
+                request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressRequest.SerializeToString,
+                response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressResponse.FromString,
+                _registered_method=True)
+        self.Unsuppress = channel.unary_unary(
+                '/smtpmesh.admin.v1.Admin/Unsuppress',
+                request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressRequest.SerializeToString,
+                response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressResponse.FromString,
                 _registered_method=True)
         self.Reload = channel.unary_unary(
                 '/smtpmesh.admin.v1.Admin/Reload',
@@ -291,6 +306,13 @@ class AdminServicer(object):
 
     def ListSenders(self, request, context):
         """The stopped senders, and those that have used most of a limit, in the whole cluster.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListSuppressed(self, request, context):
+        """The addresses that get no mail, newest first. All nodes with [feedback] have the same list.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -420,6 +442,19 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Suppress(self, request, context):
+        """Let no mail go to some addresses, until Unsuppress or a time ends that. The node tells the others.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Unsuppress(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Reload(self, request, context):
         """Read the configuration and its files again, as SIGHUP does. Everything is applied, or nothing.
         """
@@ -501,6 +536,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ListSenders,
                     request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSendersRequest.FromString,
                     response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SenderList.SerializeToString,
+            ),
+            'ListSuppressed': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSuppressed,
+                    request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSuppressedRequest.FromString,
+                    response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSuppressedResponse.SerializeToString,
             ),
             'GetDrain': grpc.unary_unary_rpc_method_handler(
                     servicer.GetDrain,
@@ -591,6 +631,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RemoveSenderMail,
                     request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SenderOrder.FromString,
                     response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SenderOrderResult.SerializeToString,
+            ),
+            'Suppress': grpc.unary_unary_rpc_method_handler(
+                    servicer.Suppress,
+                    request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressRequest.FromString,
+                    response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressResponse.SerializeToString,
+            ),
+            'Unsuppress': grpc.unary_unary_rpc_method_handler(
+                    servicer.Unsuppress,
+                    request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressRequest.FromString,
+                    response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressResponse.SerializeToString,
             ),
             'Reload': grpc.unary_unary_rpc_method_handler(
                     servicer.Reload,
@@ -954,6 +1004,33 @@ class Admin(object):
             '/smtpmesh.admin.v1.Admin/ListSenders',
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSendersRequest.SerializeToString,
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SenderList.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListSuppressed(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.admin.v1.Admin/ListSuppressed',
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSuppressedRequest.SerializeToString,
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSuppressedResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1440,6 +1517,60 @@ class Admin(object):
             '/smtpmesh.admin.v1.Admin/RemoveSenderMail',
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SenderOrder.SerializeToString,
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SenderOrderResult.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Suppress(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.admin.v1.Admin/Suppress',
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressRequest.SerializeToString,
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Unsuppress(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.admin.v1.Admin/Unsuppress',
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressRequest.SerializeToString,
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.SuppressResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -62,6 +62,8 @@ class AdminStub:
     """The drains and pins in effect."""
     ListSenders: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListSendersRequest, _admin_pb2.SenderList]
     """The stopped senders, and those that have used most of a limit, in the whole cluster."""
+    ListSuppressed: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListSuppressedRequest, _admin_pb2.ListSuppressedResponse]
+    """The addresses that get no mail, newest first. All nodes with [feedback] have the same list."""
     GetDrain: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetDrainRequest, _admin_pb2.GetDrainResponse]
     """The progress of this node's drain, and what keeps the remaining mail here."""
     Why: _grpc.UnaryUnaryMultiCallable[_admin_pb2.WhyRequest, _admin_pb2.WhyResponse]
@@ -97,6 +99,9 @@ class AdminStub:
     """Release the mail that this node holds because a sender was above a limit."""
     RemoveSenderMail: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SenderOrder, _admin_pb2.SenderOrderResult]
     """Remove the mail that this node holds because a sender is stopped or was above a limit."""
+    Suppress: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SuppressRequest, _admin_pb2.SuppressResponse]
+    """Let no mail go to some addresses, until Unsuppress or a time ends that. The node tells the others."""
+    Unsuppress: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SuppressRequest, _admin_pb2.SuppressResponse]
     Reload: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReloadRequest, _admin_pb2.ReloadResponse]
     """Read the configuration and its files again, as SIGHUP does. Everything is applied, or nothing."""
     ChangeQueue: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeQueueRequest, _admin_pb2.ChangeQueueResponse]
@@ -133,6 +138,8 @@ class AdminAsyncStub(AdminStub):
     """The drains and pins in effect."""
     ListSenders: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListSendersRequest, _admin_pb2.SenderList]  # type: ignore[assignment]
     """The stopped senders, and those that have used most of a limit, in the whole cluster."""
+    ListSuppressed: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListSuppressedRequest, _admin_pb2.ListSuppressedResponse]  # type: ignore[assignment]
+    """The addresses that get no mail, newest first. All nodes with [feedback] have the same list."""
     GetDrain: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetDrainRequest, _admin_pb2.GetDrainResponse]  # type: ignore[assignment]
     """The progress of this node's drain, and what keeps the remaining mail here."""
     Why: _aio.UnaryUnaryMultiCallable[_admin_pb2.WhyRequest, _admin_pb2.WhyResponse]  # type: ignore[assignment]
@@ -168,6 +175,9 @@ class AdminAsyncStub(AdminStub):
     """Release the mail that this node holds because a sender was above a limit."""
     RemoveSenderMail: _aio.UnaryUnaryMultiCallable[_admin_pb2.SenderOrder, _admin_pb2.SenderOrderResult]  # type: ignore[assignment]
     """Remove the mail that this node holds because a sender is stopped or was above a limit."""
+    Suppress: _aio.UnaryUnaryMultiCallable[_admin_pb2.SuppressRequest, _admin_pb2.SuppressResponse]  # type: ignore[assignment]
+    """Let no mail go to some addresses, until Unsuppress or a time ends that. The node tells the others."""
+    Unsuppress: _aio.UnaryUnaryMultiCallable[_admin_pb2.SuppressRequest, _admin_pb2.SuppressResponse]  # type: ignore[assignment]
     Reload: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReloadRequest, _admin_pb2.ReloadResponse]  # type: ignore[assignment]
     """Read the configuration and its files again, as SIGHUP does. Everything is applied, or nothing."""
     ChangeQueue: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeQueueRequest, _admin_pb2.ChangeQueueResponse]  # type: ignore[assignment]
@@ -279,6 +289,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SenderList, _abc.Awaitable[_admin_pb2.SenderList]]:
         """The stopped senders, and those that have used most of a limit, in the whole cluster."""
+
+    @_abc_1.abstractmethod
+    def ListSuppressed(
+        self,
+        request: _admin_pb2.ListSuppressedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListSuppressedResponse, _abc.Awaitable[_admin_pb2.ListSuppressedResponse]]:
+        """The addresses that get no mail, newest first. All nodes with [feedback] have the same list."""
 
     @_abc_1.abstractmethod
     def GetDrain(
@@ -422,6 +440,21 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SenderOrderResult, _abc.Awaitable[_admin_pb2.SenderOrderResult]]:
         """Remove the mail that this node holds because a sender is stopped or was above a limit."""
+
+    @_abc_1.abstractmethod
+    def Suppress(
+        self,
+        request: _admin_pb2.SuppressRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SuppressResponse, _abc.Awaitable[_admin_pb2.SuppressResponse]]:
+        """Let no mail go to some addresses, until Unsuppress or a time ends that. The node tells the others."""
+
+    @_abc_1.abstractmethod
+    def Unsuppress(
+        self,
+        request: _admin_pb2.SuppressRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SuppressResponse, _abc.Awaitable[_admin_pb2.SuppressResponse]]: ...
 
     @_abc_1.abstractmethod
     def Reload(

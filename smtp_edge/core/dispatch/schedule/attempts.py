@@ -232,6 +232,9 @@ class Attempts:
                 log.exception("dispatcher.bug", queue_id=waiting.queue_id)
         try:
             context.observer.ended(attempts)
+            for watch in context.hooks.attempted:
+                for attempt in attempts:
+                    watch(hop, attempt.waiting.claim, attempt.result)
         except Exception:
             log.exception("dispatcher.bug", next_hop=hop.id)
 

@@ -6,17 +6,14 @@ counts only if it is sent to that address, which is known only to those who have
 
 from __future__ import annotations
 
-import email.message
 import hmac
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
-from smtp_edge.base.smtp.bounded_parser import parse_message
+from smtp_edge.base.replies.failures import join_failure, read_failure
+from smtp_edge.base.smtp.report_mail import Failed, parse_report_mail
 from smtp_edge.features.applications.lists.addresses import MailingList
 from smtp_edge.features.applications.lists.store import Effect, State
 from smtp_edge.sinks.api import verp_tag
-
-_NOT_OF_THE_ADDRESS = ("5.2.3", "5.3.4", "5.6.", "5.7.")
-"""Prefixes of the status codes that blame the message rather than the address (RFC 3463)."""
 
 
 def find_member(tag: str, key: str, members: Iterable[str]) -> str:
@@ -30,24 +27,12 @@ def find_member(tag: str, key: str, members: Iterable[str]) -> str:
 
 def is_hard(report: bytes) -> bool:
     """Return True if a bounce message reports a permanent failure of the address. `report` may be truncated."""
-    return any(_is_hard(fields) for fields in _delivery_fields(parse_message(report)))
+    return any(map(_blames_address, parse_report_mail(report).failed))
 
 
-def _delivery_fields(report: email.message.Message) -> Iterator[email.message.Message]:
-    """Yield the blocks of fields in the first delivery status of a bounce, or nothing if it is no such report."""
-    if report.get_content_type() != "multipart/report":
-        return
-    for part in report.walk():
-        if part.get_content_type() in ("message/delivery-status", "message/global-delivery-status"):
-            blocks = part.get_payload()
-            if isinstance(blocks, list):
-                yield from (item for item in blocks if isinstance(item, email.message.Message))
-            return
-
-
-def _is_hard(fields: email.message.Message) -> bool:
-    action, status = (str(fields.get(name, "")).strip().lower() for name in ("action", "status"))
-    return action == "failed" and status.startswith("5.") and not status.startswith(_NOT_OF_THE_ADDRESS)
+def _blames_address(failed: Failed) -> bool:
+    failure = read_failure(join_failure(failed.diagnostic, failed.status), failed.recipient)
+    return failed.status.startswith("5.") and failure.may_be_of_address
 
 
 def take_bounce(state: State, of: MailingList, member: str) -> list[Effect]:

@@ -105,6 +105,23 @@ export function changeSender(order, sender) {
   });
 }
 
+/** Add an address to the list of those that get no mail, or remove it. `change` is "add" or "remove". */
+export function changeSuppression(change, address) {
+  const isAdded = change === "add";
+  ask("", async () => ({
+    question: isAdded ? `Send no more mail to ${address}?` : `Send mail to ${address} again?`,
+    content: h("p", isAdded
+      ? "Its mail bounces on all nodes, until the entry expires or you remove it."
+      : "Mail that has bounced meanwhile is not sent again. The provider may have a list of its own."),
+    verb: isAdded ? "Suppress" : "Remove",
+    asksReason: isAdded,
+    async act(reason) {
+      await call(isAdded ? "Suppress" : "Unsuppress", { addresses: [address], reason });
+      return { question: isAdded ? `${address} is suppressed` : `${address} gets mail again`, content: [] };
+    },
+  }));
+}
+
 /** Drain a relay or a smart host after a forecast, or bring it back into use. `kind` is "relay" or "host". */
 export function changeDrain(kind, { name, is_set_aside: isSetAside }, isDraining) {
   const act = async () => {

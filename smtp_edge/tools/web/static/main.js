@@ -22,9 +22,10 @@ import * as queue from "./views/queue.js";
 import * as routes from "./views/routes.js";
 import * as search from "./views/search.js";
 import * as senders from "./views/senders.js";
+import * as suppressed from "./views/suppressed.js";
 import { badge, button, empty, notice, prose } from "./widgets.js";
 
-const MENU = { overview, search, queue, senders, charts, day, routes, limits, nodes };
+const MENU = { overview, search, queue, senders, suppressed, charts, day, routes, limits, nodes };
 const VIEWS = new Map(Object.entries({ ...MENU, message }));
 const SILENCE_SECONDS = 30; // a poll takes longer than 10 seconds if a node hangs
 const RECONNECT_SECONDS = 10;

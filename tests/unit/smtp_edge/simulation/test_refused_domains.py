@@ -70,7 +70,7 @@ def test_a_domain_without_mailboxes_suspends_nobody_and_costs_few_repeats():
         mesh.load("a", 4, until=20, sender=APP)
         send_to(mesh, "reader{}@typo.test", 30, gap_s=0.6)
         mesh.run(60)
-        assert (mesh.bounced, list_causes(mesh)) == (30, [])
+        assert (mesh.bounced, list_causes(mesh)) == (30, ["bounce-share"])
         assert count_refusals(mesh) <= 36
 
 

@@ -19,6 +19,7 @@ import structlog
 
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.entry import HistoryNote
 from smtp_edge.core.queue.query import Query, Status
 from smtp_edge.core.queue.queue_ids import QueueIds, first_id_at, read_time
 from smtp_edge.core.queue.refusal_buffer import RefusalBuffer
@@ -185,6 +186,11 @@ class MailFinder:
             matches |= {item.queue_id: item for item in await self._read(messages.look_up, some)}
             matches |= {item.queue_id: item for item in await self._read(refusals.look_up, some)}
         return list(matches.values())
+
+    async def add_late_notes(self, notes: Sequence[tuple[str, HistoryNote]]) -> None:
+        """Add lines about late outcomes to the histories with these queue ids."""
+        async with self._indexing:  # a block that is being read would lack their mark
+            await self._commit(Call(index.add_late_notes, notes))
 
     async def find_reach(self) -> tuple[datetime | None, datetime | None]:
         """Return the times of the oldest finished message and of the oldest refusal that are remembered."""

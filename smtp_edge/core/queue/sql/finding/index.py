@@ -21,13 +21,14 @@ from typing import Any, NamedTuple
 import msgspec
 
 from router.policy import DIRECT_PREFIX, MX_VIA
-from smtp_edge.core.queue.entry import to_us
+from smtp_edge.core.queue.entry import HistoryNote, to_us
+from smtp_edge.core.queue.late_outcomes import Later, list_events
 from smtp_edge.core.queue.query import AttemptFilter, Field, Query, Searchable, Status, list_values
 from smtp_edge.core.queue.selection import END
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, build_containment, fetch, fetch_texts, join_words
-from smtp_edge.core.queue.sql.insert import insert_into
+from smtp_edge.core.queue.sql.insert import add_note, insert_into
 from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, DEFERRED, FINAL_STATES, HELD, QUEUED, RELAYED
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.tally import FAILED_ATTEMPT
@@ -41,6 +42,8 @@ STATES = {
     Status.HELD: (HELD, CORRUPT),
     Status.DELIVERED: (RELAYED,),
     Status.BOUNCED: ("failed", "expired"),
+    Status.BOUNCED_LATER: (),
+    Status.COMPLAINED: (),
     Status.REMOVED: ("failed",),
     Status.PASSED: (RELAYED, "failed"),
     Status.EXPANDED: (RELAYED,),
@@ -48,6 +51,12 @@ STATES = {
 """The states of the deliveries whose recipients may have each status."""
 PARTIAL = {Status.DELIVERED: "relayed", Status.BOUNCED: "failed"}
 """The history events which show that some recipients have a status, while their delivery has another state."""
+LATE = {Status.BOUNCED_LATER: list_events(Later.BOUNCED), Status.COMPLAINED: list_events(Later.COMPLAINED)}
+"""The history events of the statuses that only reports show."""
+REPORTED = "reported"
+"""Marks a block with a message whose history has such an event."""
+NEEDLES_MAX = 50
+"""A search for more addresses than this reads all blocks, since most of them would have a match."""
 SEVERAL = "several"
 """Marks a block with an undelivered message to several recipients, of which some may end before the message does."""
 _INSERT = insert_into("search_index", f"first_id, end_id, entries, undelivered, endings, {', '.join(Field)}")
@@ -120,8 +129,12 @@ def _build_block_condition(connection: Connection, query: Query, checked_to: str
                 alternatives.append(_build_later_test(_HAS_REPLY, waiting_too=only_replies))
                 values += ["%" + re.sub(r"([!%_])", r"!\1", pattern.needle) + "%"] * 2
         parts.append(f"({' OR '.join(alternatives)})")
+    if 0 < len(query.addresses) <= NEEDLES_MAX:
+        tests = [build_containment(connection, "b.recipients", f"\n{address}\n") for address in sorted(query.addresses)]
+        parts.append(f"({' OR '.join(test for test, _ in tests)})")
+        values += [value for _, value in tests]
     if query.statuses:
-        ended = [f"instr(b.endings, '{state}') > 0" for state in sorted(_list_states(query.statuses))]
+        ended = [f"instr(b.endings, '{ending}') > 0" for ending in _list_endings(query.statuses)]
         waiting_too = not query.statuses.isdisjoint({Status.WAITING, Status.HELD})
         later = _build_later_test(build_status_test(query.statuses), waiting_too=waiting_too)
         parts.append(f"({' OR '.join([*ended, later])})")
@@ -154,16 +167,28 @@ def _list_states(statuses: Collection[Status]) -> set[str]:
     return {state for status in statuses for state in STATES.get(status, ())}
 
 
+def _list_endings(statuses: Collection[Status]) -> list[str]:
+    """Return the marks of the blocks in which a recipient had one of the statuses when it was indexed."""
+    states = sorted(_list_states(statuses))
+    return states if LATE.keys().isdisjoint(statuses) else [*states, REPORTED]
+
+
 def build_status_test(statuses: Collection[Status]) -> str:
     """Build an SQL condition that holds for every delivery `d` of which a recipient may have one of the statuses."""
     states = ", ".join(f"'{state}'" for state in sorted(_list_states(statuses)))
     events = ", ".join(f"'{PARTIAL[status]}'" for status in statuses if status in PARTIAL)
     test = f"state || '' IN ({states or 'NULL'})"  # the expression keeps the planner from using the indexes of states
+    if late := ", ".join(f"'{event}'" for status in sorted(statuses) for event in LATE.get(status, ())):
+        test = f"({test} OR {_build_note_test(late)})"
     if not events:
         return test
     several = "(attempts > 1 OR instr(recipients, '],[') > 0 OR state != 'relayed' AND attempts > 0)"
-    noted = f"(SELECT count(*) FROM note n WHERE n.queue_id = d.queue_id AND event IN ({events})) > 0"
-    return f"({test} OR {several} AND {noted})"
+    return f"({test} OR {several} AND {_build_note_test(events)})"
+
+
+def _build_note_test(events: str) -> str:
+    """Build an SQL condition that the message of the delivery `d` has one of these quoted events in its history."""
+    return f"(SELECT count(*) FROM note n WHERE n.queue_id = d.queue_id AND event IN ({events})) > 0"
 
 
 def build_attempt_test(wanted: AttemptFilter) -> tuple[str, list[Any]]:
@@ -236,13 +261,25 @@ def read_block(connection: Connection, span: Span) -> ReplaceBlock | None:
     undelivered = {row[0] for row in fetch_texts(connection, "queue_id", f"body WHERE {IN_SPAN}", block)}
     mail = [decode_searchable(*row) for row in fetch_texts(connection, "queue_id, origin, document", in_span, block)]
     deliveries = fetch_texts(connection, "state, last_reply", f"delivery WHERE {IN_SPAN}", block)
-    events = fetch_texts(connection, "event", f"note WHERE {IN_SPAN} AND event IN ('relayed', 'failed')", block)
-    endings = {row[0] for row in (*deliveries, *events)}.intersection(FINAL_STATES)
+    events = {row[0] for row in fetch_texts(connection, "event", f"note WHERE {IN_SPAN}", block)}
+    endings = {*(state for state, _ in deliveries), *events.intersection(PARTIAL.values())}.intersection(FINAL_STATES)
+    if any(events.intersection(late) for late in LATE.values()):
+        endings.add(REPORTED)
     if any(len(item.recipients) > 1 and item.queue_ids[0] in undelivered for item in mail):
         endings.add(SEVERAL)
     replies = [reply.lower() for _, reply in deliveries]  # the words of a reply are parts of it, and are not repeated
     words = [replies if field is Field.REPLY else list_values(field, mail) for field in Field]
     return ReplaceBlock(block, len(mail), len(undelivered), [join_words(each) for each in (sorted(endings), *words)])
+
+
+def add_late_notes(connection: Connection, _totals: TotalsChanges, notes: Sequence[tuple[str, HistoryNote]]) -> None:
+    """Add lines about late outcomes to the histories with these queue ids, unless they were pruned meanwhile."""
+    mark = "UPDATE search_index SET endings = endings || ? WHERE instr(endings, ?) = 0 AND first_id = "
+    block = "(SELECT max(first_id) FROM search_index WHERE first_id <= ?)"
+    for queue_id, note in notes:
+        if connection.execute("SELECT 1 FROM entry WHERE queue_id = ?", (queue_id,)).fetchone() is not None:
+            add_note(connection, queue_id, note)
+            connection.execute(mark + block, (f"{REPORTED}\n", REPORTED, queue_id))
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,7 +290,7 @@ class ReplaceBlock(Change[None]):
     entries: int
     undelivered: int
     words: Sequence[str]
-    """The final states that recipients have reached (with `SEVERAL`), and then the values of each `Field`."""
+    """The final states of recipients, with `SEVERAL` and `REPORTED`, and then the values of each `Field`."""
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> None:
         connection.execute("DELETE FROM search_index WHERE first_id = ?", (self.span.first_id,))

@@ -8,7 +8,14 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from smtp_edge.core.queue.entry import EVENTS_BODY_TYPE, DeliveryState, HistoryNote, QueuedDelivery, QueueEntry
+from smtp_edge.core.queue.entry import (
+    EVENTS_BODY_TYPE,
+    DeliveryState,
+    HistoryNote,
+    MessageHistory,
+    QueuedDelivery,
+    QueueEntry,
+)
 from smtp_edge.core.queue.query import Query, Searchable
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.index import (
@@ -43,6 +50,11 @@ class FoundMail:
     deliveries: tuple[QueuedDelivery, ...]
     """The deliveries. One that is marked as corrupt appears as held, with the reason as its last reply."""
     notes: tuple[HistoryNote, ...]
+
+    @property
+    def history(self) -> MessageHistory:
+        """The message without the facts for searches."""
+        return MessageHistory(self.entry, self.deliveries, self.notes)
 
 
 def scan(connection: Connection, query: Query, span: Span, limit: int) -> tuple[list[FoundMail], str]:

@@ -3,7 +3,7 @@
 import { address, get } from "../api.js";
 import { dayChart, dayLegend } from "../drawings.js";
 import { h } from "../dom.js";
-import { bound, number, size } from "../format.js";
+import { bound, count, number, size } from "../format.js";
 import { card, link, meter, table, tile } from "../widgets.js";
 
 export const title = "Last 24 hours";
@@ -24,6 +24,8 @@ export function show({ data }) {
         data.delay_s === null ? "recipients" : `95% within ${bound(data.delay_s)}`, mail("delivered")),
       tile("Deferred", number(total.deferred), "times", address("queue", { state: "deferred" })),
       tile("Bounced", number(total.bounced), "recipients", mail("bounced")),
+      total.bounced_later + total.complaints > 0 &&
+        tile("Bounced later", number(total.bounced_later), `and ${count(total.complaints, "complaint")}`, mail("bounced-later")),
       tile("Refused", number(total.refused), "replies to clients", mail("refused"))),
     card("Mail by hour", dayLegend(), dayChart(data)),
     data.providers.length > 0 && card("Providers", "recipients", table(data.providers, row => row.name, [
@@ -37,6 +39,7 @@ export function show({ data }) {
       showTop("Top receiving domains", "Deliveries", data.recipient_domains, search("to")),
       showTop("Why mail was deferred", "Times", data.deferral_reasons),
       showTop("Why mail bounced", "Recipients", data.bounce_reasons),
+      showTop("Addresses that keep bouncing", "Bounces", data.failing_recipients.filter(row => row.count > 1), search("to")),
       showTop("Why mail was refused", "Replies", data.refusal_reasons),
       showTop("Refused clients", "Replies", data.refused_clients, search("q"))),
   ];

@@ -5,9 +5,9 @@ import { changeQueue, changeSender } from "../dialogs.js";
 import { h } from "../dom.js";
 import { count, sentence, size, time } from "../format.js";
 import {
-  badge, button, card, deliveryBadge, detail, empty, facts, link, moment, prose, table, toneOf,
+  button, card, deliveryBadge, detail, empty, facts, link, moment, prose, table, toneOf,
 } from "../widgets.js";
-import { describePath, showStatus } from "./search.js";
+import { describePath, lastWords, showOutcome, showStatus } from "./search.js";
 
 export const title = "Message";
 export const refreshSeconds = () => 4;
@@ -18,6 +18,9 @@ const FINAL_STATES = ["relayed", "failed", "expired"];
 const EVENTS = {
   accepted: ["Accepted"], received: ["Received", "from"], attempt: ["Attempted", "at"], deferred: ["Deferred", "at"],
   passed: ["Passed on", "to"], delivered: ["Delivered", "to"], failed: ["Bounced", "at"], adopted: ["Taken over"],
+  "bounced-later": ["Bounced later", "after"], complained: ["Complaint", "reported by"],
+  "bounced-later (unverified)": ["Bounced later (unverified)", "after"],
+  "complained (unverified)": ["Complaint (unverified)", "after"],
 };
 
 export function show({ cluster, query, data }) {
@@ -44,6 +47,8 @@ function showEnvelope(cluster, message) {
     ["From", first.sender !== "-" && link(first.sender || "<>", "search", { from: first.sender || "<>" })],
     ["To", first.recipients.join(", ") + (others > 0 ? ` and ${count(others, "other")}` : "")],
     ["Received", moment(first.received_at)],
+    ["Doubt", message.status === "delivered" && message.outcome.may_be_lost &&
+      `${message.outcome.next_hop} accepted it at a time when it lost canaries`],
     ["Client", first.client],
     ["Size", first.size_bytes > 0 && size(first.size_bytes)],
     ["Queue id", message.status !== "refused" && h("code", message.id)],
@@ -77,9 +82,9 @@ function showOutcomes({ records }) {
   const ends = rows.filter(row => row.status !== "passed");
   return ends.length > 1 && card("Recipients", "", table(ends, row => row.key, [
     ["To", row => row.recipients.join(", "), "text"],
-    ["Status", row => badge(row.status), "tight"],
+    ["Status", showOutcome, "tight"],
     ["Node", row => row.node_name],
-    ["Last reply", row => h("span.reply", row.reply), "text"],
+    ["Last reply", row => h("span.reply", lastWords(row)), "text"],
   ]));
 }
 

@@ -3,14 +3,17 @@
 import { get } from "../api.js";
 import { h } from "../dom.js";
 import { duration, latency, time } from "../format.js";
-import { badge, card, choiceField, detail, envelope, filters, link, moment, table, textField } from "../widgets.js";
+import {
+  badge, card, choiceField, detail, envelope, filters, link, moment, table, textField, toneOf,
+} from "../widgets.js";
 
 export const title = "Search";
 export const load = query => get("search", { ...query, zone: Intl.DateTimeFormat().resolvedOptions().timeZone });
 
 const STATUSES = [
   ["", "Any"], ["delivered", "Delivered"], ["waiting", "Waiting"], ["held", "Held"],
-  ["bounced", "Bounced"], ["refused", "Refused"], ["removed", "Removed"],
+  ["bounced", "Bounced"], ["bounced-later", "Bounced later"], ["complained", "Complained"],
+  ["refused", "Refused"], ["removed", "Removed"],
 ];
 
 export function show({ query, data }) {
@@ -34,7 +37,7 @@ export function show({ query, data }) {
         ["To", message => envelope(message.id, message.first), "address"],
         data.keeps_subjects && ["Subject", message => message.first.subject, "text"],
         ["Status", message => [showStatus(message), detail(message.mixed && "for some recipients")], "tight"],
-        ["Path", message => [describePath(message), detail(message.outcome?.reply)], "text"],
+        ["Path", message => [describePath(message), detail(lastWords(message.outcome))], "text"],
         ["Delay", message => showDelay(message.outcome?.delay_s), "number"],
         ["Received", message => moment(message.first.received_at), "number"],
       ], describeNothing(query, data)),
@@ -47,13 +50,24 @@ const showDelay = seconds => (seconds ? (seconds < 90 ? latency : duration)(seco
 
 /** Show the status of a message. One that has only been "passed" is at a relay that has not told its end. */
 export function showStatus({ status, outcome }) {
-  if (status !== "passed") return badge(status);
+  if (status !== "passed") return showOutcome(outcome ?? { status });
   return badge(`${/^(taken over|exported)/.exec(outcome.reply)?.[0] ?? "passed on"}, end unknown`, "warn");
 }
 
+/** Show what has become of some recipients, and any reason to doubt it. */
+export function showOutcome({ status, unverified, may_be_lost: mayBeLost }) {
+  if (status === "delivered" && mayBeLost) {
+    return h("span", { title: "The provider accepted it at a time when it lost canaries." }, badge("may be lost", "warn"));
+  }
+  const text = status.replace("-", " ");
+  return unverified ? badge(`${text}, unverified`, "warn") : badge(text, toneOf(status));
+}
+
+export const lastWords = outcome => outcome?.report || outcome?.reply;
+
 /** Name the relays that a message has passed, and the next hop that it has reached. */
 export function describePath({ records, status, outcome }) {
-  const end = ["delivered", "passed"].includes(status) && outcome?.next_hop;
+  const end = ["delivered", "complained", "bounced-later", "passed"].includes(status) && outcome?.next_hop;
   const relays = records.map(record => record.node_name).filter((name, index, all) => name !== all[index - 1]);
   return [...relays, end].filter(Boolean).join(" → ");
 }

@@ -48,7 +48,7 @@ def test_a_damaged_report_raises_only_value_error(record, at, text):
 
 
 def test_a_report_of_a_later_release_with_further_fields_is_read():
-    report = parse_report('[{"a":[[3,5,"new"],[],null,0,0,null,"new"]},"key",[],false,[],"new"]')
+    report = parse_report('[{"a":[[3,5,"new"],[],null,0,0,null,"new"]},"key",[],false,[],[],"new"]')
     assert report.hosts["a"].sent.number == 3
 
 

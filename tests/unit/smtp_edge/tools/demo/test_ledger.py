@@ -198,6 +198,7 @@ def test_json_keeps_its_keys() -> None:
         "unanswered": 0,
         "waiting": 0,
         "burst_share": None,
+        "swallowed": 0,
         "lost": [],
         "changed": [],
         "strangers": [],

@@ -1,0 +1,93 @@
+"""The admin calls with which an operator lists, adds and removes the addresses that get no mail."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import structlog
+
+from router.addresses import canonical_address, fold_text
+from smtp_edge.admin.calls.handler import FAILED_PRECONDITION, INVALID_ARGUMENT, changes, reads
+from smtp_edge.admin.client.answers import CallError
+from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
+from smtp_edge.config.sections.feedback import SUPPRESS_MAX_S
+from smtp_edge.features.feedback.feedback import Feedback
+from smtp_edge.features.feedback.report import strip_brackets
+from smtp_edge.features.feedback.suppression import ADDRESSES_MAX
+from smtp_edge.node.node import Node
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+log = structlog.get_logger()
+
+LISTED_DEFAULT = 100
+LISTED_MAX = 1000
+"""The most entries in one response, and the most addresses in one request."""
+
+
+@reads
+async def list_suppressed(node: Node, request: pb.ListSuppressedRequest) -> pb.ListSuppressedResponse:
+    """Return the newest suppressed addresses that contain a text."""
+    feedback = node.feedback.running
+    if feedback is None:
+        return pb.ListSuppressedResponse()
+    text = strip_brackets(request.containing)
+    text = canonical_address(text) if "@" in text else fold_text(text)
+    items, count = await feedback.list_suppressed(text, min(request.count_max or LISTED_DEFAULT, LISTED_MAX))
+    response = pb.ListSuppressedResponse(count=count, has_feedback=True)
+    for item in items:
+        response.addresses.add(
+            address=item.address,
+            origin=item.entry.origin,
+            by=item.entry.by,
+            reason=item.entry.reason,
+            since_unix_s=item.since_s,
+            until_unix_s=item.until_s,
+        )
+    return response
+
+
+@changes
+async def suppress(node: Node, request: pb.SuppressRequest, by: str) -> pb.SuppressResponse:
+    """Let no mail go to some addresses, at any node."""
+    feedback = _get_feedback(node)
+    addresses = _read_addresses(request.addresses)
+    if not 0 <= request.for_s <= SUPPRESS_MAX_S:
+        raise CallError(f"an address can be suppressed for at most {SUPPRESS_MAX_S // 86400} days", INVALID_ARGUMENT)
+    changed = await feedback.suppress(addresses, by, request.reason, request.for_s)
+    if changed < len(addresses):
+        raise CallError(f"the list is full: it has {ADDRESSES_MAX} addresses", FAILED_PRECONDITION)
+    log.warning("order", order="suppress", what=_describe(addresses), by=by)
+    return pb.SuppressResponse(changed=changed)
+
+
+@changes
+async def unsuppress(node: Node, request: pb.SuppressRequest, by: str) -> pb.SuppressResponse:
+    """Let some addresses get mail again, at all nodes."""
+    addresses = _read_addresses(request.addresses)
+    changed = await _get_feedback(node).unsuppress(addresses)
+    log.warning("order", order="unsuppress", what=_describe(addresses), by=by)
+    return pb.SuppressResponse(changed=changed)
+
+
+def _get_feedback(node: Node) -> Feedback:
+    if node.feedback.running is None:
+        raise CallError("addresses are suppressed only with a section [feedback]", FAILED_PRECONDITION)
+    return node.feedback.running
+
+
+def _read_addresses(texts: Sequence[str]) -> list[str]:
+    """Return the canonical forms of a request's addresses, each once. Raises CallError."""
+    if not 0 < len(texts) <= LISTED_MAX:
+        raise CallError(f"a request must name from 1 to {LISTED_MAX} addresses", INVALID_ARGUMENT)
+    return list(dict.fromkeys(map(_read_address, texts)))
+
+
+def _read_address(text: str) -> str:
+    try:
+        return canonical_address(parse_mailbox(strip_brackets(text), lenient=True))
+    except SyntaxFault as fault:
+        raise CallError(f"{text[:100]!r} is not an address: {fault}", INVALID_ARGUMENT) from fault
+
+
+def _describe(addresses: Sequence[str]) -> str:
+    return addresses[0] if len(addresses) == 1 else f"{addresses[0]} and {len(addresses) - 1} more"

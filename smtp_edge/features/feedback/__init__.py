@@ -1,0 +1,17 @@
+"""Learns what became of mail after an exit had accepted it, and acts on that.
+
+    report        a bounce or a complaint about one recipient, and which message it is about
+    formats       reads the reports in the requests of providers
+    webhook       checks the secret and the signature of such a request
+    journal       keeps facts on disk: reports, suppressed addresses and blocks
+    sharing       copies the facts to all nodes
+    inbox         finds the message of each waiting report in this node's history
+    traffic       counts what each exit has taken for each domain, and decides whether it is blocked there
+    steering      tells the other nodes and the router of blocks
+    suppression   the addresses that get no mail
+    feedback      connects these parts with a node
+    switch        starts and stops them with the section `[feedback]`
+
+Any node stores a report that it receives, and all nodes get it. The one whose history has the message acts on it, and
+withdraws it. Suppressed addresses and blocks then reach all nodes in the same way. The manual is `docs/feedback.md`.
+"""

@@ -1,0 +1,68 @@
+"""Starts and stops the feedback of a node as the section `[feedback]` comes and goes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from gossip.transport.local_member import Gossip
+from smtp_edge.base.monitoring.findings import Finding
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime.watched_files import Watched
+from smtp_edge.config.settings import Settings
+from smtp_edge.core.hooks import WebhookRefusal
+from smtp_edge.features.feedback.feedback import Feedback
+from smtp_edge.features.feedback.journal import Journal
+from smtp_edge.features.feedback.report import Report
+from smtp_edge.features.feedback.sharing import Sharing
+from smtp_edge.features.feedback.webhook import Credentials, ProviderWebhook
+
+
+class FeedbackSwitch:
+    """Has the node's `Feedback` while it is configured."""
+
+    def __init__(self, build: Callable[[], Feedback], gossip: Gossip, problems: Problems) -> None:
+        self._build = build
+        self._problems = problems
+        self._webhooks: Sequence[ProviderWebhook] = ()
+        self.sharing = Sharing(gossip, self._find_journal)
+        self.running: Feedback | None = None
+
+    @property
+    def watched_files(self) -> list[Watched[Credentials]]:
+        """The secrets and keys of the webhooks."""
+        return [webhook.credentials for webhook in self._webhooks]
+
+    def prepare(self, settings: Settings) -> list[ProviderWebhook]:
+        """Build the webhooks of a configuration. This blocks, and raises WebhookFileError."""
+        return [ProviderWebhook(section, self.store, self._problems) for section in settings.feedback_webhook]
+
+    async def configure(self, settings: Settings, webhooks: Sequence[ProviderWebhook]) -> None:
+        """Start, change or stop the feedback. `webhooks` are the result of `prepare`."""
+        self._webhooks = webhooks
+        if settings.feedback is None:
+            await self.stop()
+            return
+        if self.running is None:
+            self.running = self._build()
+            await self.running.start(self.sharing)
+        self.running.configure(settings, webhooks)
+
+    async def stop(self) -> None:
+        """Stop the feedback, if it runs. What it has learned stays on disk."""
+        running = self.running
+        self.running = None
+        if running is not None:
+            await running.stop()
+
+    def list_findings(self) -> list[Finding]:
+        """Return the findings of the feedback, if it runs."""
+        return self.running.list_findings() if self.running is not None else []
+
+    async def store(self, reports: Sequence[Report]) -> None:
+        """Store the reports of a webhook on disk. Raises WebhookRefusal."""
+        if self.running is None:
+            raise WebhookRefusal(503, "the node takes no reports now")
+        await self.running.store(reports)
+
+    def _find_journal(self) -> Journal | None:
+        return self.running.journal if self.running is not None else None

@@ -1,0 +1,42 @@
+"""The file with the facts: merging, positions, expiry and damage."""
+
+import itertools
+
+import pytest
+
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.features.feedback.journal import FILE, Fact, Journal, JournalError
+
+FACTS = (Fact("k", "a", 1, 100, "old"), Fact("k", "a", 2, 100, "x"), Fact("k", "a", 2, 100, "y"), Fact("k", "b", 9, 5))
+
+
+async def read(folder, wall=10.0):
+    """Return the facts that a new process finds."""
+    facts = []
+    journal = Journal(folder, lambda: wall, Problems(), facts.append)
+    await journal.replay()
+    await journal.close()
+    return facts
+
+
+async def test_all_orders_of_the_same_facts_end_alike_until_they_expire(tmp_path):
+    for number, order in enumerate(itertools.permutations(FACTS[:3])):
+        (folder := tmp_path / str(number)).mkdir()
+        journal = Journal(folder, lambda: 10.0, Problems(), lambda _: None)
+        await journal.write([*order, FACTS[3]])
+        await journal.close()
+        assert await read(folder) == [FACTS[2]]
+    assert await read(folder, wall=100.0) == []
+
+
+async def test_a_damaged_file_is_replaced_and_its_readers_miss_nothing(tmp_path):
+    problems = Problems()
+    (tmp_path / FILE).write_bytes(b"no database" * 100)
+    journal = Journal(tmp_path, lambda: 10.0, problems, lambda _: None)
+    with pytest.raises(JournalError):
+        await journal.replay()
+    await journal.write(FACTS[:1])
+    assert (await journal.read_after(99_000_000)).facts == [FACTS[0]]
+    assert [problem.cause for problem in problems.current()] == ["state-file"]
+    assert (tmp_path / FILE).stat().st_mode & 0o777 == 0o600
+    await journal.close()
