@@ -431,3 +431,49 @@ def test_an_encrypted_key_is_named(tmp_path: Path, authority: Authority) -> None
 def test_text_is_no_certificate() -> None:
     with pytest.raises(IdentityError, match="not a PEM certificate"):
         certificate_der(b"hello")
+
+
+def test_a_certificate_is_valid_up_to_the_last_second_of_its_authority(authority: Authority) -> None:
+    certificate, _ = authority.issue("n1", at=NOW, days=5000)
+    ends_at = x509.load_pem_x509_certificate(authority.certificate_pem).not_valid_after_utc
+    for at in (NOW, ends_at):
+        assert authority.trust.member(certificate_der(certificate), at=at).not_after == ends_at
+    with pytest.raises(IdentityError, match="authority is valid until"):
+        authority.trust.member(certificate_der(certificate), at=ends_at + timedelta(seconds=1))
+
+
+def test_exactly_the_extensions_that_restrict_a_key_are_critical(authority: Authority) -> None:
+    for pem, is_authority in ((authority.certificate_pem, True), (authority.issue("n1", at=NOW)[0], False)):
+        extensions = x509.load_pem_x509_certificate(pem).extensions
+        assert {type(item.value) for item in extensions if item.critical} == {x509.BasicConstraints, x509.KeyUsage}
+        constraints = extensions.get_extension_for_class(x509.BasicConstraints).value
+        assert constraints == x509.BasicConstraints(is_authority, 0 if is_authority else None)
+        assert extensions.get_extension_for_class(x509.KeyUsage).value.key_cert_sign is is_authority
+
+
+def test_a_renewal_reaches_the_contexts_that_are_in_use(authority: Authority) -> None:
+    certificate, key = authority.issue("n1", at=NOW)
+    identity = Identity(authority.certificate_pem, certificate, key)
+    context = identity.server_context()
+    both = authority.certificate_pem + Authority.create("test", at=NOW).certificate_pem
+    assert identity.renew(Identity(both, certificate, key))
+    assert context.cert_store_stats()["x509_ca"] == 2
+
+
+@pytest.mark.parametrize("is_same_key", [True, False])
+def test_a_renewal_changes_neither_the_key_nor_the_cluster(authority: Authority, is_same_key: bool) -> None:
+    certificate, key = authority.issue("n1", at=NOW)
+    identity = Identity(authority.certificate_pem, certificate, key)
+    assert not identity.renew(Identity(authority.certificate_pem, certificate, key))
+    if is_same_key:
+        fresh = Identity(Authority.create("other", at=NOW).certificate_pem, certificate, key)
+    else:
+        fresh = Identity(authority.certificate_pem, *authority.issue("n1", at=NOW))
+    with pytest.raises(IdentityError, match="needs a restart"):
+        identity.renew(fresh)
+
+
+def test_an_authority_needs_the_key_of_its_certificate(tmp_path: Path, authority: Authority) -> None:
+    write_node(tmp_path, authority)
+    with pytest.raises(IdentityError, match="is not the key of"):
+        Authority.load(tmp_path / "ca.crt", tmp_path / "node.key")

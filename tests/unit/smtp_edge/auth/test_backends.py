@@ -8,8 +8,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from smtp_edge.auth.api import Authenticator, AuthError
-from smtp_edge.auth.backends import start_authenticators, stop_authenticators
-from smtp_edge.config.sections.listeners import AuthSettings
+from smtp_edge.auth.backends import load_for, start_authenticators, stop_authenticators
+from smtp_edge.config.sections.listeners import AuthSettings, ListenerSettings
 from smtp_edge.config.values.section import parse_section
 
 HERE = f"{__name__}:Noted"
@@ -74,3 +74,9 @@ async def test_a_failure_to_stop_does_not_keep_the_others_from_stopping() -> Non
         await stop_authenticators(started)
     assert events[2:] == ["stop a", "stop b"]
     assert [(line["event"], line["auth"]) for line in lines] == [("auth.stop_failed", "a")]
+
+
+def test_a_listener_gets_the_backend_that_it_names() -> None:
+    named = {name: Noted(name) for name in "ab"}
+    assert load_for(ListenerSettings(listen="127.0.0.1:0", auth="b"), named) is named["b"]
+    assert load_for(ListenerSettings(listen="127.0.0.1:0"), named) is None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, PropertyMock
 
 import pytest
 
@@ -10,6 +10,7 @@ from smtp_edge.auth.api import Authenticator, AuthUnavailable
 from smtp_edge.auth.guard import REPEATS_PER_MINUTE, Guard
 from smtp_edge.auth.users import USER_CHARACTERS_MAX
 from smtp_edge.config.sections.listeners import LimitsSettings
+from smtp_edge.core.receive.policy.session_lists import LOOKUP_FAILED, LookupNeeded
 from smtp_edge.core.receive.session.auth import RIGHT, WRONG, AuthCommand, Credentials, PasswordCheck
 from smtp_edge.envelope import Client
 from smtp_edge.reply import Reply
@@ -111,3 +112,12 @@ async def test_only_the_failures_of_own_clients_are_reported(is_own: bool) -> No
     state = build_session(WRONG, is_own=is_own)
     await run_auth(state)
     assert state.options.own_refusals.record.called is is_own
+
+
+@pytest.mark.parametrize(("is_answered", "code"), [(True, 235), (False, LOOKUP_FAILED.code)])
+async def test_a_login_waits_for_the_table_that_says_who_the_client_is(is_answered: bool, code: int) -> None:
+    state = build_session(RIGHT)
+    needed = LookupNeeded.__new__(LookupNeeded)
+    needed.look_up = AsyncMock(return_value=is_answered)
+    type(state).takes_any_password = PropertyMock(side_effect=[needed, False])
+    assert await run_auth(state) == code

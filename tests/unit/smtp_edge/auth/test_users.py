@@ -149,6 +149,11 @@ def test_an_indented_line_of_senders_continues_the_last_unless_it_names_a_user()
     assert senders.permits("bob", "c@example.org")
 
 
+class Picky(Generous):
+    def __init__(self, word: str) -> None:
+        self.number = int(word)
+
+
 class Hasty(Authenticator):
     def verify(self, user: str, password: str, client: Client) -> None:  # type: ignore[override]
         return None
@@ -168,6 +173,7 @@ async def test_a_class_of_ones_own() -> None:
         ({"use": "pathlib:Path"}, "not a class derived"),
         ({"use": f"{__name__}:Generous"}, "it takes: word"),
         ({"use": f"{__name__}:Generous", "with": {"wrod": 1}}, "it takes: word"),
+        ({"use": f"{__name__}:Picky", "with": {"word": "x"}}, "invalid literal"),
         ({"use": "os:getcwd"}, "not a class derived"),
         ({"use": f"{__name__}:Hasty"}, "async"),
         ({"use": "file"}, "it takes: path"),

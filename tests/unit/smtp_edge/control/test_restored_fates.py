@@ -88,8 +88,9 @@ async def store(tmp_path: Path) -> AsyncIterator[SQLiteStore]:
 
 
 def recall_empty(runs: tuple[Run, ...]) -> list[Recalled]:
-    """Return the answers of a neighbour without a memo, and of one by whose memo no mail waits."""
-    return [Recalled("mx3", b""), Recalled("mx2", encode_memo(QueueMemo(runs, list_waiting([]))))]
+    """Return the answers of neighbours without a readable memo, and of one by whose memo no mail waits."""
+    useless = [Recalled("mx3", b""), Recalled("mx4", b"\xff")]
+    return [*useless, Recalled("mx2", encode_memo(QueueMemo(runs, list_waiting([]))))]
 
 
 async def read_states(store: SQLiteStore) -> list[str]:

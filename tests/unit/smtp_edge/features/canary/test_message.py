@@ -135,3 +135,8 @@ def test_no_damage_raises_or_makes_another_valid_canary(at, inserted, removed):
 def test_an_answer_is_never_the_original():
     sighting = find_sighting(b"Return-Path: <>\r\n" + CONTENT, ["from@example.org"])
     assert (sighting.is_answer, sighting.is_original) == (True, False)
+
+
+def test_a_canary_has_the_date_at_which_it_was_sent():
+    content = build_canary("ses", CANARY, "key", "from@example.org", "to@example.org")
+    assert b"\r\nDate: Fri, 15 Jan 2027 08:00:00 +0000\r\n" in content

@@ -550,8 +550,9 @@ def test_an_interrupted_takeover_goes_on_after_a_restart_and_leaves_no_mail_data
     assert kept._connection.execute("SELECT * FROM piece").fetchall() == []
 
 
-def test_a_step_of_a_takeover_never_ends_within_a_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("smtp_edge.features.copies.kept_queue.STEP_BYTES", 4)
+@pytest.mark.parametrize("step_bytes", [4, 7])
+def test_a_step_of_a_takeover_never_ends_within_a_message(tmp_path: Path, monkeypatch, step_bytes: int) -> None:
+    monkeypatch.setattr("smtp_edge.features.copies.kept_queue.STEP_BYTES", step_bytes)
     pieces = [pb.Piece(queue_id=name, number=number, content=b"ab") for name in "xy" for number in range(4)]
     kept = open_kept(tmp_path, build_opening(1), build_part("x", "y", pieces=pieces))
     assert [(item.queue_id, item.content) for item in kept.read()] == [("x", b"abababab")]
@@ -600,3 +601,14 @@ def test_a_damaged_file_counts_as_a_copy_until_it_is_set_aside(tmp_path: Path) -
 def test_a_file_that_is_removed_leaves_nothing(tmp_path: Path) -> None:
     open_kept(tmp_path, build_opening(1), build_part("x")).remove()
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_part_that_cannot_be_stored_ends_the_session_and_undoes_its_group(tmp_path: Path) -> None:
+    opening = build_opening(1)
+    kept = open_kept(tmp_path, opening, build_part("x", number=0))
+    kept._connection.execute("DROP TABLE piece")
+    with pytest.raises(sqlite3.Error):
+        kept.add(opening, build_part(ended=["y"]))
+    with pytest.raises(SessionOverError):
+        kept.add(opening, build_part())
+    assert kept.count_copies() == 0

@@ -44,7 +44,7 @@ def test_sending_pauses_while_the_keeper_does_not_learn_what_has_ended() -> None
     owner.add(end(ENDS_MAX - 1))
     assert owner.may_send(10)
     owner.add(end(1))
-    assert not owner.may_send(10)
+    assert not owner.may_send(0)
     owner.confirm(B, 1, now=10)
     assert [owner.may_send(10 + share * FRESH_S) for share in (0.9, 1, 2)] == [True, False, False]
     owner.confirm(B, 2, now=20)
@@ -224,6 +224,13 @@ def test_copies_at_another_keeper_are_no_reason_to_hold_mail(heir: NodeId, keepe
     owner.note_new("a")
     owner.open(keeper)
     assert (owner.is_spared(heir, "a"), owner.is_spared(keeper, "a")) == (True, False)
+
+
+def test_new_mail_is_spared_although_the_keeper_has_a_copy() -> None:
+    owner = build_waiting()
+    owner.open(B)
+    owner.note_new("a")
+    assert (owner.is_spared(B, "a"), owner.is_spared(B, "older")) == (True, False)
 
 
 def test_a_keeper_that_is_blank_without_a_new_past_may_have_lost_any_copy() -> None:

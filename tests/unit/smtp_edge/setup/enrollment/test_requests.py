@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from gossip.pki.identity import Identity, new_key
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.config.values.types import NAME_CHARACTERS_MAX
-from smtp_edge.setup.enrollment.authority_service import NODE, WORKERS_MAX
+from smtp_edge.setup.enrollment.authority_service import NODE, WORKERS_MAX, AuthorityError
 from smtp_edge.setup.enrollment.bounded_server import BoundedServer
 from smtp_edge.setup.enrollment.invitation import build_proof
 from smtp_edge.setup.enrollment.names import REPLACED_FILE, NodeNames
@@ -159,3 +161,22 @@ def test_the_last_whole_line_with_a_name_says_who_holds_it(tmp_path: Path, line:
     (tmp_path / REPLACED_FILE).write_text(line.format(own=MEMBER.node_id, **times))
     member = MEMBER.member(MEMBER.certificate_der, at=NOW)
     assert NodeNames(tmp_path).is_replaced(member) is is_replaced
+
+
+async def test_an_invitation_admits_exactly_its_number_of_nodes(tmp_path: Path) -> None:
+    serving = Serving(tmp_path, invitation(nodes_max=2))
+    assert [(await join(serving, name=name)).is_kept for name in ("mx4", "mx5", "mx6")] == [True, True, False]
+
+
+async def test_an_address_that_cannot_be_used_is_named_with_the_reason(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(BoundedServer, "start", AsyncMock(side_effect=OSError(errno.EACCES, "not allowed")))
+    with pytest.raises(AuthorityError, match=r"cannot listen on 127\.0\.0\.1:1: not allowed$"):
+        await Serving(tmp_path, None).service.start(Endpoint("127.0.0.1", 1))
+
+
+async def test_a_member_whose_name_has_passed_to_another_machine_gets_no_new_certificate(tmp_path: Path) -> None:
+    serving = Serving(tmp_path, None)
+    (tmp_path / REPLACED_FILE).write_text(f"mx2 {int(NOW.timestamp())} other\n")
+    assert "has replaced" in (await exchange(serving, {"request": "renew"}, MEMBER.certificate_der)).answer["refused"]
+    assert "not known here" in (await exchange(serving, {"request": "other"})).answer["refused"]
+    assert serving.signed == []

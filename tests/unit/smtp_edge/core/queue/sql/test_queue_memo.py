@@ -135,6 +135,7 @@ def test_arbitrary_bytes_raise_only_memo_error(noise: bytes) -> None:
         ([Run(44)], [FIRST], False),
         ([Run(11, 5)], [FIRST, SECOND], True),  # an older backup has run
         ([Run(11, 5)], [FIRST], False),
+        ([FIRST, Run(22, 8)], [FIRST, SECOND, THIRD], True),
         ([Run(33, 9)], [FIRST, SECOND], False),
         ([Run(5, 9)], [FIRST, SECOND], False),
     ],
@@ -154,9 +155,11 @@ def test_one_unreadable_delivery_makes_all_recipients_under_its_digest_unknown(
     assert (waiting.messages, waiting.held) == ({1: None}, frozenset())
 
 
-def test_holds_are_listed_only_while_the_memo_has_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_memo, "MESSAGES_BYTES_MAX", 2 * queue_memo.HELD_BYTES)
-    assert len(list_waiting(("a", [recipient], True) for recipient in (ANN, BOB, SUE)).held) == 2
+@pytest.mark.parametrize("room_bytes", [5, 8])
+def test_holds_are_listed_only_while_the_memo_has_room(monkeypatch: pytest.MonkeyPatch, room_bytes: int) -> None:
+    monkeypatch.setattr(queue_memo, "MESSAGES_BYTES_MAX", room_bytes)
+    waiting = list_waiting(("a", [recipient, SUE], True) for recipient in (ANN, BOB, SUE))
+    assert waiting.held == {queue_memo.digest_hold("a", recipient) for recipient in (ANN, BOB)}
 
 
 @pytest.mark.parametrize("fields", [{"messages": [1, 2], "recipients": [0]}, {"runs": [1, 2], "memos": [0]}])

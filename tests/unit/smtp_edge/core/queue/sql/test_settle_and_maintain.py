@@ -108,7 +108,14 @@ def test_an_outcome_that_comes_too_late_is_a_warning_if_mail_may_have_left(queue
     assert [line["log_level"] for line in lines] == [level]
 
 
-CHANGES = ["token = token + 1", "token = token - 1", "state = 'held'", "claimed_by = 'a'", "claimed_by = 'z'"]
+CHANGES = [
+    "token = token + 1",
+    "token = token - 1",
+    "state = 'held'",
+    "claimed_by = 'a'",
+    "claimed_by = 'z'",
+    "copy = 1",
+]
 """Each alone shows that a claim is not the one for which something was planned."""
 
 

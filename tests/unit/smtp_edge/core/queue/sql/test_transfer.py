@@ -10,6 +10,7 @@ import pytest
 from router.priority import NORMAL, Priority
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.sql.custody import read_custody, set_adoptions
 from smtp_edge.core.queue.sql.transfer import PAGE_BYTES, decode_data, list_transfers, split_pages
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from tests.unit.smtp_edge.core.queue.builders import build_end, build_new, build_note
@@ -70,3 +71,22 @@ async def test_mail_that_has_been_delivered_is_not_given_up(stores: list[SQLiteS
     (claim,) = (await owner.put(build_new())).claims
     await owner.settle([build_end(claim)])
     assert await owner.give_up({claim.entry.queue_id: 1}, build_note("moved")) == set()
+
+
+async def test_a_takeover_is_known_by_its_number_or_a_later_one(stores: list[SQLiteStore]) -> None:
+    owner, heir = stores
+    queue_id = (await owner.put(build_new())).claims[0].entry.queue_id
+    (message,) = await owner.read_messages("", 1)
+    await heir.add_message(message, build_note("adopted"))
+    found = [await heir.find_adopted({queue_id: count, "unknown": 0}) for count in range(3)]
+    assert found == [{queue_id: 0}, {queue_id: 1}, {}]
+
+
+@pytest.mark.parametrize("document", ["{", "[]", "7", "[" * 100_000], ids=["cut", "list", "number", "nested"])
+def test_a_damaged_document_has_the_lowest_custody_and_stays_as_it_is(document: str) -> None:
+    assert (read_custody(document), set_adoptions(document, 3)) == ((0, 0), document)
+
+
+def test_a_delivery_with_damaged_recipients_has_no_transfer() -> None:
+    delivery = {"transfer_token": "token", "state": "queued", "recipients": "{"}
+    assert list_transfers({"entry": {"document": "{}"}, "delivery": [delivery]}) == {}
