@@ -32,8 +32,12 @@ _UNKNOWN_USER = (
     "invalid recipient|recipients|mailbox",
     "not a valid mailbox",
 )
-_BY_STATUS = {"5.4.1": Phrase("recipient address rejected access denied"), "5.1.0": Phrase("address rejected")}
-"""How Microsoft 365 and Cisco's gateways refuse an address that is not in their directory."""
+_BY_STATUS = {
+    "5.4.1": Phrase("recipient address rejected access denied"),
+    "5.5.0": Phrase("mailbox unavailable"),
+    "5.1.0": Phrase("address rejected"),
+}
+"""How Microsoft 365, Outlook.com and Cisco's gateways refuse an address that is not in their directory."""
 _OTHER_CAUSE = (
     "full|quota|overquota|storage|space|temporar~|disabled|inactive|suspended|locked|frozen|suppress~",
     "spam|blocked|blacklist~|blocklist~|policy|preferences|sender|relaying",
