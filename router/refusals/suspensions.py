@@ -373,7 +373,7 @@ class Suspensions:
     def _adopt(self, hop: Hop, reported: ClassRefusal, now: float) -> RoutingChanges:
         """Suspend an exit because another relay reports that it refuses the account."""
         run = self._open_record(hop, reported.class_id).all
-        reading = Reading(About.ACCOUNT, Stage.MAIL, matched="reported by another relay")
+        reading = Reading(About.ACCOUNT, Stage.MAIL, matched="reported by another node")
         refusal = Refusal(message="", sender="", reading=reading, reply=reported.reply, first_at=now)
         run.suspend(refusal, now, REPORTED_PAUSE_S)
         run.since = now

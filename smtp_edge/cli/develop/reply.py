@@ -21,13 +21,13 @@ STEPS = {
     Step.WAIT: "waits, and is retried",
     Step.ELSEWHERE: "goes to another exit at once",
     Step.OBSERVE: "goes to another exit after 3 s, unless the host accepts other mail",
-    Step.THROTTLE: "waits until the relay has slowed down; it never bounces for this",
+    Step.THROTTLE: "waits until the node has slowed down; it never bounces for this",
 }
 CONSEQUENCES = {
     About.SENDER: "is suspended for this sender after 2 such messages in a row",
-    About.ACCOUNT: "is suspended on all relays after 2 such messages in a row",
-    About.ADDRESS: "is suspended on this relay after 2 such messages in a row",
-    About.HOST: "is suspended on this relay after 2 such messages in a row",
+    About.ACCOUNT: "is suspended on all nodes after 2 such messages in a row",
+    About.ADDRESS: "is suspended on this node after 2 such messages in a row",
+    About.HOST: "is suspended on this node after 2 such messages in a row",
     About.RATE: "is throttled",
     About.CONNECTIONS: "gets fewer connections",
     About.UNKNOWN: "is suspended after 3 such messages in a row: for their sender, or for all if they have 3 senders",
@@ -110,8 +110,8 @@ def _describe(reading: Reading, code: int) -> dict[str, Any]:
     host = "gets a new connection" if reading.per_session else CONSEQUENCES.get(about, "is used as before")
     ends_session = reading.stage is Stage.CONNECT or (code == 421 and about in CONSEQUENCES)
     if reading.from_destination and blames_address(reading):
-        message = "goes to a fallback host of its route, or else is offered to one other relay, and then waits"
-        host = "is avoided by this relay if that repeats"
+        message = "goes to a fallback host of its route, or else is offered to one other node, and then waits"
+        host = "is avoided by this node if that repeats"
     elif ends_session and not limited:
         message = "goes to another next hop at once, or waits; it never bounces for this"
         host = "is paused after 3 refused sessions in a row, or after a refused login"
