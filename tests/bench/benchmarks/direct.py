@@ -32,8 +32,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import uvloop
@@ -45,7 +44,6 @@ from tests.bench.lab.relays.contender import HOSTNAME, Contender, Place, RelayEr
 from tests.bench.lab.relays.ground import Ground
 from tests.bench.lab.relays.internet import Internet, draw_usual_domains, list_new_domains
 from tests.bench.lab.relays.process import PORT, Relay, write_pem
-from tests.e2e.releases import unpack_release
 
 STEP = 1000
 WARM_COUNT = 200
@@ -101,7 +99,7 @@ class Figures(NamedTuple):
     """What the name server and the MX hosts have seen."""
 
 
-def build_node(number: int = 0, workers: int = 1, more: str = "") -> Contender:
+def build_node(workers: int = 1, number: int = 0, more: str = "") -> Contender:
     """Return a node that delivers directly. Later ones join the first, whose folder must be `node0` beside theirs."""
 
     def prepare(where: Place) -> list[str]:
@@ -123,19 +121,6 @@ def build_postfix(curve: str | None) -> Contender:
     return Contender(RIVAL, postfix.missing, lambda where: postfix.prepare(where, settings), yardstick=True)
 
 
-def list_nodes(workers: Sequence[int], commit: str | None) -> list[Contender]:
-    """Return a node with each number of workers, of this checkout and of an earlier commit. Raises RelayError."""
-    root = unpack_release(commit) if commit else None
-    if commit and root is None:
-        raise RelayError(f"this checkout lacks the commit {commit}")
-    nodes = []
-    for count in workers:
-        node = build_node(workers=count)
-        versions = [node] if root is None else [node, own.run_release(node, root)]
-        nodes += [replace(it, name=f"{it.name}, {count} workers") if count > 1 else it for it in versions]
-    return nodes
-
-
 async def measure(internet: Internet, relay: Relay, domains: Iterator[str], count: int) -> Figures:
     """Time some messages. Raises RelayError."""
     counts = internet.counts.copy()
@@ -148,7 +133,7 @@ async def measure(internet: Internet, relay: Relay, domains: Iterator[str], coun
 
 async def compare(internet: Internet, place: Ground, arguments: argparse.Namespace) -> Bars:
     """Print a row for each case and relay. Its last column compares the rates within each round."""
-    relays = [*list_nodes(arguments.workers, arguments.release), build_postfix(arguments.curve)]
+    relays = [*own.list_versions(build_node, arguments.workers, arguments.release), build_postfix(arguments.curve)]
     runs: dict[tuple[str, str], list[Figures]] = {(case, it.name): [] for case in arguments.cases for it in relays}
     for _ in range(arguments.rounds):
         for case in arguments.cases:
@@ -183,7 +168,7 @@ async def count_instructions(internet: Internet, place: Ground, arguments: argpa
     out = place.memory / "callgrind"
     tracer = callgrind.build_tracer(out)
     for case in arguments.cases:
-        for node in list_nodes([1], arguments.release):
+        for node in own.list_versions(build_node, [1], arguments.release):
             domains = CASES[case]()
             with Relay(node, place.disk / "relay", tracer=tracer, start_s=callgrind.START_S) as relay:
                 await internet.send([relay.port], domains, WARM_COUNT)
@@ -233,8 +218,8 @@ async def soak(internet: Internet, place: Ground, arguments: argparse.Namespace)
     curve = []
     with (
         production.serving(place) as endpoint,
-        Relay(build_node(0, more=more), place.disk / "node0") as one,
-        Relay(build_node(1, more=more), place.disk / "node1", port=PORT + 1) as two,
+        Relay(build_node(number=0, more=more), place.disk / "node0") as one,
+        Relay(build_node(number=1, more=more), place.disk / "node1", port=PORT + 1) as two,
     ):
         for point in range(1, SOAK_POINTS + 1):
             await internet.send([one.port, two.port], domains, count, arguments.rate)

@@ -6,8 +6,8 @@
 
 Twenty clients send messages of 4 KiB. The time runs until the next hop has all of them and, where events are on, the
 endpoint has one event for each. Processor time is that of all processes of a relay. The relays take turns within each
-round, and each case is compared with the tuned Postfix of the same round. With `--release`, the last release takes part
-too. Needs root, Postfix and OpenDKIM.
+round, and each case is compared with the tuned Postfix of the same round. With `--release`, the last release or another
+commit takes part too, and `--workers 1,2` runs each with these numbers of workers. Needs root, Postfix and OpenDKIM.
 
 The body is ASCII text. With `--attachment` it is a short text in UTF-8 and a file in base64, so that the message has
 to be converted to 7 bits before it is signed.
@@ -51,6 +51,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 from smtp_edge.core.queue.classify import ROUTES_FILE
@@ -63,7 +64,7 @@ from tests.bench.lab.relays.ground import Ground
 from tests.bench.lab.relays.load import KIB, LoadError, Mix, Sink
 from tests.bench.lab.relays.process import PORT, SINK_PORT, Relay
 from tests.conftest import find_command
-from tests.e2e.releases import RELEASES, unpack_release
+from tests.e2e.releases import RELEASES
 
 MILTER_PORT, ENDPOINT_PORT, DEAD_PORT = 2527, 2528, 2529
 USER, PASSWORD = "app", "bench"
@@ -209,13 +210,11 @@ def main() -> None:
     parser.add_argument("--messages", type=int, default=3000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--folder", type=Path, help="a folder on the disk that is to hold the queues")
-    parser.add_argument("--release", action="store_true", help="run the last release too")
+    parser.add_argument("--workers", type=own.parse_workers, default=[1], help="such as 1,2")
+    parser.add_argument("--release", nargs="?", const=RELEASES[-1], metavar="COMMIT", help="run the last release too")
     parser.add_argument("--attachment", action="store_true", help="send 8-bit text with a file instead of ASCII text")
     arguments = parser.parse_args()
     cases = {name: replace(case, attachment=arguments.attachment) for name, case in arguments.cases.items()}
-    release = unpack_release(RELEASES[-1]) if arguments.release else None
-    if arguments.release and release is None:
-        sys.exit(f"this checkout lacks the commit {RELEASES[-1]}")
     ground.enter()
     if reason := load.missing() or ("" if find_command("opendkim") else "needs opendkim (apt-get install opendkim)"):
         sys.exit(reason)
@@ -224,7 +223,7 @@ def main() -> None:
             for case in cases.values():
                 if case.waiting:
                     prepare_waiting(case, place)
-            rounds = [play_round(cases, release, arguments.messages, place, endpoint) for _ in range(arguments.rounds)]
+            rounds = [play_round(cases, arguments, place, endpoint) for _ in range(arguments.rounds)]
     except (RelayError, LoadError) as error:
         sys.exit(str(error))
     print(show_rounds(rounds))
@@ -232,17 +231,17 @@ def main() -> None:
 
 def show_rounds(rounds: list[dict[str, dict[str, Figures]]]) -> str:
     """Return a table with a row for each case and relay. The last column compares rates within each round."""
-    heading = "case, relay, messages/s, processor ms, peak MiB, above idle, small p99 ms, smtpmesh times this"
+    heading = "case, relay, messages/s, processor ms, peak MiB, above idle, small p99 ms, times Postfix"
     rows = [heading.split(", ")]
     for name, relays in rounds[0].items():
-        ours = [results[name]["smtpmesh"] for results in rounds]
+        theirs = [results[name]["Postfix"] for results in rounds]
         for relay in relays:
             runs = [results[name][relay] for results in rounds]
             row = [name, relay, spread([it.rate for it in runs], digits=0 if runs[0].rate > 100 else 1)]
             row += [spread([it.processor_ms for it in runs]), spread([it.memory_mb for it in runs], digits=0)]
             row += [spread([it.memory_mb - it.idle_mb for it in runs], digits=0)]
             row += [spread([it.small_p99_ms for it in runs if it.small_p99_ms is not None], digits=0)]
-            ratios = [one.rate / other.rate for one, other in zip(ours, runs, strict=True) if one is not other]
+            ratios = [one.rate / other.rate for one, other in zip(runs, theirs, strict=True) if one is not other]
             rows.append([*row, spread(ratios)])
     return table(rows)
 
@@ -270,18 +269,17 @@ def serving(place: Ground) -> Iterator[Endpoint]:
 
 
 def play_round(
-    cases: dict[str, Case], release: Path | None, count: int, place: Ground, endpoint: Endpoint
+    cases: dict[str, Case], arguments: argparse.Namespace, place: Ground, endpoint: Endpoint
 ) -> dict[str, dict[str, Figures]]:
-    """Return the figures of each relay for each case. `release` is the root of an earlier release's source."""
+    """Return the figures of each relay for each case."""
+    count = arguments.messages
     rivals: dict[Case, Figures] = {}
     results = {}
     for name, case in cases.items():
         if case.rival not in rivals:
             rivals[case.rival] = measure(build_postfix(case, place), case.rival, count, place, endpoint)
-        results[name] = {"smtpmesh": measure(build_node(case, place), case, count, place, endpoint)}
-        if release is not None:
-            earlier = own.run_release(build_node(case, place), release)
-            results[name][release.name] = measure(earlier, case, count, place, endpoint)
+        nodes = own.list_versions(partial(build_node, case, place), arguments.workers, arguments.release)
+        results[name] = {node.name: measure(node, case, count, place, endpoint) for node in nodes}
         results[name]["Postfix"] = rivals[case.rival]
     return results
 
@@ -339,14 +337,14 @@ def time_small_message() -> float:
 # -- the relays --------------------------------------------------------------------------------------------------------
 
 
-def build_node(case: Case, place: Ground) -> Contender:
+def build_node(case: Case, place: Ground, workers: int = 1) -> Contender:
     """Return smtpmesh as a case configures it."""
     sections = "".join(case.sections).format(files=place.memory, endpoint=case.endpoint)
     no_dns = '[dns]\nservers = ["127.0.0.1:1"]\n'  # the DKIM record is looked up, and the last release lacks check_dkim
     more = f"{no_dns}[queue]\ncut_through = false\nentries_max = 10_000_000\n{sections}"
 
     def prepare(where: Place) -> list[str]:
-        command = own.prepare_node(where, more=more)
+        command = own.prepare_node(where, workers=workers, more=more)
         path = Path(command[-1])
         text = path.read_text()
         if case.mix.tls:
@@ -359,7 +357,7 @@ def build_node(case: Case, place: Ground) -> Contender:
         path.write_text(text)
         return command
 
-    return Contender("smtpmesh", lambda: "", prepare)
+    return Contender("smtpmesh", lambda: "", prepare, listeners=workers)
 
 
 def prepare_waiting(case: Case, place: Ground) -> None:

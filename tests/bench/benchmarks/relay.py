@@ -2,7 +2,7 @@
 
     python3 deploy/run.py bench relay [--mix 4k,4k1,50k,512k] [--queue disk,memory] [--rounds 5] [--seconds 6]
         [--relays smtpmesh,postfix,postfix-tuned,exim,opensmtpd,haraka,haraka-cluster] [--workers 1,2]
-        [--cut-through on,off] [--folder ON-THE-DISK] [--no-syncs] [--again 2] [--release]
+        [--cut-through on,off] [--folder ON-THE-DISK] [--no-syncs] [--again 2] [--release [COMMIT]]
         [--keep FILE]
     python3 deploy/run.py bench relay --from FILE ...    the tables of what --keep kept, of several parts
     python3 deploy/run.py bench relay --quick            one short round with the tuned Postfix, under a minute
@@ -96,7 +96,7 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--again", type=int, default=0, help="repeat a run so often if other processes were busy")
     parser.add_argument("--no-syncs", action="store_true", help="do not count sync calls")
     parser.add_argument("--folder", type=Path, help="on the disk that is meant")
-    parser.add_argument("--release", action="store_true", help="run the last release too")
+    parser.add_argument("--release", nargs="?", const=RELEASES[-1], metavar="COMMIT", help="run the last release too")
     parser.add_argument("--keep", type=Path)
     parser.add_argument("--from", type=Path, nargs="+", dest="old")
     parser.add_argument("--quick", action="store_true")
@@ -127,8 +127,8 @@ def choose(arguments: argparse.Namespace) -> Iterator[Contender]:
             else:
                 yield contender
     if arguments.release:
-        if (root := unpack_release(RELEASES[-1])) is None:
-            print(f"left out: this checkout lacks the commit {RELEASES[-1]}", flush=True)
+        if (root := unpack_release(arguments.release)) is None:
+            print(f"left out: this checkout lacks the commit {arguments.release}", flush=True)
         else:
             yield own.run_release(own.build(), root)
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from tests.bench.lab.relays.contender import HOSTNAME, Contender, Place, RelayError
-from tests.e2e.releases import from_release
+from tests.e2e.releases import from_release, unpack_release
 
 ROOT = Path(__file__).resolve().parents[4]
 COMMAND = (sys.executable, "-m", "smtp_edge.cli")
@@ -54,6 +55,21 @@ def parse_workers(text: str) -> list[int]:
 def run_release(node: Contender, root: Path) -> Contender:
     """Return the same node, run by the earlier release whose source is in `root`."""
     return replace(node, name=root.name, prepare=lambda place: from_release(root, node.prepare(place)))
+
+
+def list_versions(
+    build_node: Callable[[int], Contender], workers: Sequence[int], commit: str | None
+) -> list[Contender]:
+    """Return a node with each number of workers, of this checkout and of an earlier commit. Raises RelayError."""
+    root = unpack_release(commit) if commit else None
+    if commit and root is None:
+        raise RelayError(f"this checkout lacks the commit {commit}")
+    nodes = []
+    for count in workers:
+        node = build_node(count)
+        versions = [node] if root is None else [node, run_release(node, root)]
+        nodes += [replace(it, name=f"{it.name}, {count} workers") if count > 1 else it for it in versions]
+    return nodes
 
 
 def prepare_node(place: Place, *, workers: int = 0, more: str = "") -> list[str]:
