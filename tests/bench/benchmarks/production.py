@@ -69,6 +69,8 @@ from tests.e2e.releases import RELEASES
 MILTER_PORT, ENDPOINT_PORT, DEAD_PORT = 2527, 2528, 2529
 USER, PASSWORD = "app", "bench"
 WARM_COUNT = 200
+SETTLE_S = 2.0
+"""A node is timed no sooner than this after its start, because its first check of the DKIM record imports dnspython."""
 STALL_S = 60.0
 LOOK_S, LOOKS_MAX, IDLE_SHARE = 6.0, 150, 0.1
 HEADER = "From: sender@example.org\nTo: reader@example.net\nSubject: invoice\nDate: Mon, 2 Mar 2026 09:15:04 +0000\n\n"
@@ -291,7 +293,9 @@ def measure(contender: Contender, case: Case, count: int, place: Ground, endpoin
     (place.memory / "message").write_text(build_message(case), encoding="utf-8")
     with load.sink(SINK_PORT, place.memory) as sink, Relay(contender, place.disk / "relay", tls=case.mix.tls) as relay:
         login, idle_mb = "" if contender.yardstick else f"{USER}:{PASSWORD}", relay.memory_mb()
+        settled_at = time.monotonic() + (0 if contender.yardstick else SETTLE_S)
         send_through(case, warm_count, login, place, sink, endpoint)
+        time.sleep(max(0.0, settled_at - time.monotonic()))
         spent_s, began = relay.spent_s(), time.monotonic()
         small_s = send_through(case, count, login, place, sink, endpoint)
         rate, processor_ms = count / (time.monotonic() - began), 1000 * (relay.spent_s() - spent_s) / count
