@@ -66,6 +66,10 @@ class Recipient:
         _, at, domain = self.address.rpartition("@")
         object.__setattr__(self, "domain", domain.lower() if at else "")
 
+    def __hash__(self) -> int:
+        """Return the hash of the address, which Python caches in the string."""
+        return hash(self.address)
+
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class MailData:

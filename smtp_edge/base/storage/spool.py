@@ -224,8 +224,8 @@ def read_blocking(data: MailData, start: int = 0) -> Iterator[bytes]:
         yield from split_pieces(view[start:], COPY_BYTES)
 
 
-async def read_stored(data: MailData, chunk_bytes: int) -> AsyncGenerator[bytes, None]:
-    """Yield mail data in chunks, from memory or from its spool file, and let other tasks run in between.
+async def read_stored(data: MailData, chunk_bytes: int, start: int = 0) -> AsyncGenerator[bytes, None]:
+    """Yield mail data from the offset `start` in chunks, from memory or its file, and let other tasks run in between.
 
     Raises MailDataLost if the file is unreadable or has the wrong size. That may happen after the last chunk, so do not
     send the final dot before the generator has ended: the next hop would accept a damaged message.
@@ -233,15 +233,15 @@ async def read_stored(data: MailData, chunk_bytes: int) -> AsyncGenerator[bytes,
     turns = chunk_line(asyncio.get_running_loop())
     if (path := data.path) is None:
         inline = data.inline or b""
-        for at in range(0, len(inline), chunk_bytes):
-            if at:  # a fast receiver never makes the caller wait
+        for at in range(start, len(inline), chunk_bytes):
+            if at > start:  # a fast receiver never makes the caller wait
                 await turns.wait()
             yield inline[at : at + chunk_bytes]
         return
     try:
         with path.open("rb", buffering=0) as file:
             descriptor = file.fileno()
-            at = 0
+            at = start
             is_intact = os.fstat(descriptor).st_size == data.size_bytes
             while is_intact and at < data.size_bytes:
                 size = min(chunk_bytes, data.size_bytes - at)

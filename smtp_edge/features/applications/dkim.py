@@ -50,7 +50,6 @@ NAME = "DKIM-Signature"
 MAIL = {"own": ("data", "originate"), "submitted": ("data",), "originated": ("originate",)}
 """Maps each value of the setting `mail` to the sink events at which mail is signed. Only `own` leaves out strangers."""
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9])?)*")
-_BLANKS = re.compile(rb"[ \t]{2,}|\t")
 _WORD_END = re.compile(r"(?<=[;:]) ?")
 
 
@@ -199,8 +198,8 @@ def choose_fields(fields: Sequence[Field]) -> list[tuple[str, Field | None]]:
 def canonical_field(field: Field) -> bytes:
     """Return a header field in DKIM's relaxed canonical form (RFC 6376 section 3.4.2)."""
     name, _, value = field.raw.partition(b":")
-    value = _BLANKS.sub(b" ", value.replace(b"\r\n", b"")).strip(b" \t")
-    return name.rstrip(b" \t").lower() + b":" + value + b"\r\n"
+    words = value.replace(b"\r\n", b"").replace(b"\t", b" ").split(b" ")
+    return name.rstrip(b" \t").lower() + b":" + b" ".join(filter(None, words)) + b"\r\n"
 
 
 async def hash_body(chunks: AsyncIterable[bytes]) -> bytes:

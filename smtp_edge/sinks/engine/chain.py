@@ -404,7 +404,7 @@ class SinkChain:
             known = facts()
             selected = binding.rule.select(known)
             if selected is not None:
-                yield binding, replace(known, recipients=selected)
+                yield binding, known if selected == known.recipients else replace(known, recipients=selected)
 
     def names_of(self, event: str, facts: MessageFacts) -> tuple[str, ...]:
         """Return the names of the bindings that would be asked about an event, in order."""

@@ -26,6 +26,7 @@ from dataclasses import dataclass
 
 from router.addresses import canonical_domain
 from router.patterns import ADDRESSES, HOSTS, NULL_SENDER, TEXTS, USERS, PatternSet
+from router.value import value
 from smtp_edge.config.values.networks import Networks
 from smtp_edge.config.values.types import parse_network
 from smtp_edge.envelope import Client, Recipient
@@ -62,7 +63,7 @@ class RuleError(ValueError):
     """A sink's `rule` setting is invalid. The exception's text is a message for the operator."""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class MessageFacts:
     """What is known about the client and the message at an event. The rules of sinks are matched against it."""
 

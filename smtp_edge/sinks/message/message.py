@@ -18,11 +18,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING
 
 from router.addresses import canonical_domain, unquote
+from router.value import value
 from smtp_edge.base.runtime.content_threads import iterate_in_content_thread
 from smtp_edge.base.smtp.address import parse_mailbox
 from smtp_edge.base.smtp.conversion import CONVERTED_BYTES_MAX, SEVEN_BIT, FormCheck, convert_body
@@ -80,7 +81,7 @@ class Headers:
         return [field.value for field in self._fields if field.key == key]
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Content:
     """The stored bytes of a message, in memory or in a spool file, together with its parsed header."""
 
@@ -126,7 +127,7 @@ def _read_header(data: MailData) -> bytes:
     return bytes(header)
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Editing:
     """The state of a message's body while sinks edit it, which is passed from one sink to the next.
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
-from contextlib import aclosing
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -47,16 +46,12 @@ class NewBody:
         return BodyType.EIGHT_BIT_MIME if self.eight_bit else before
 
 
-async def read_stuffed(data: MailData, start: int = 0) -> AsyncGenerator[bytes, None]:
+def read_stuffed(data: MailData, start: int = 0) -> AsyncGenerator[bytes, None]:
     """Yield stored mail data from the offset `start` in chunks, and let other tasks run in between.
 
     Raises MailDataLost.
     """
-    async with aclosing(read_stored(data, CHUNK_BYTES)) as chunks:
-        async for chunk in chunks:
-            if start < len(chunk):
-                yield chunk[start:]
-            start = max(0, start - len(chunk))
+    return read_stored(data, CHUNK_BYTES, start)
 
 
 async def unstuffed(chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
