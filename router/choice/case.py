@@ -180,25 +180,21 @@ def _exclude_suspended(case: Case, suspended: dict[Hop, Run]) -> None:
 
 
 def _exclude_for_domains(case: Case, suspensions: Suspensions) -> None:
-    """Exclude the exits that do not get through to a recipient's domain, unless the message has no other exit."""
+    """Exclude the exits that do not get through to a recipient's domain, unless the message has no other exit.
+
+    A blocked exit would lose the message. So it stays excluded for a while if the other exits have only just failed.
+    """
     query = case.query
     if query.peers_only or case.is_ordered:
         return
-    exits = _list_reachable_exits(case).difference(query.refused_by)
+    exits = set(map(Hop.parse, case.view.destination.exits)).difference(case.view.forbidden, case.view.set_aside)
     closed = suspensions.list_closed_to(query.domains, exits, query.class_id, case.now)
-    left = [hop for hop in exits - closed if case.excluded.get(hop) not in AT_EVERY_RELAY]
-    if left:
-        case.excluded = dict.fromkeys(sorted(closed), Exclusion.DOMAIN_SUSPENDED) | case.excluded
-
-
-def _list_reachable_exits(case: Case) -> set[Hop]:
-    """Return the exits that are in service here, or at a peer that the message has not visited."""
-    view = case.view
-    exits = {link.hop for link in view.exits if link.in_service}
-    for link in view.peers:
-        if link.in_service and link.hop.name not in case.query.trace:
-            exits.update(view.remote_exits.get(link.hop.name, ()))
-    return exits.difference(view.set_aside)
+    others = {hop for hop in exits - closed if case.excluded.get(hop) not in AT_EVERY_RELAY}
+    if not others:
+        return
+    if others.isdisjoint(case.view.list_reachable_exits(query.trace).difference(query.refused_by)):
+        closed &= suspensions.list_lately_avoided(query.domains, case.now)
+    case.excluded = dict.fromkeys(sorted(closed), Exclusion.DOMAIN_SUSPENDED) | case.excluded
 
 
 def _exclude_over_quota(case: Case) -> None:

@@ -6,6 +6,7 @@ while the block lasts. The tests are therefore a small share of the domain's mai
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
@@ -15,6 +16,8 @@ DIVERTED_COUNT = 40
 """How many messages of the domain take other exits between two tests. With a higher value, the exit returns later."""
 TRIAL_PAUSE_S = 10.0
 """The shortest time between two tests by one relay."""
+PATIENCE_S = 300.0
+"""If the other exits fail, the domain's mail waits for them this long. Then it takes the blocked exit after all."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -31,6 +34,7 @@ class _Trickle:
 
     tested_at: float
     diverted_count: int = 0
+    diverted_at: float = -math.inf
 
 
 class Blocks:
@@ -56,11 +60,23 @@ class Blocks:
             if trickle.diverted_count < DIVERTED_COUNT or now < trickle.tested_at + TRIAL_PAUSE_S
         }
 
+    def list_lately_avoided(self, domains: Collection[str], now: float) -> set[Hop]:
+        """Return the exits that are blocked at one of these domains, and were avoided within `PATIENCE_S`."""
+        return {
+            hop
+            for domain in domains
+            for hop, trickle in self._by_domain.get(domain, {}).items()
+            if now < trickle.diverted_at + PATIENCE_S
+        }
+
     def note_begin(self, hop: Hop, domains: Collection[str], now: float) -> None:
         """Record that a message for these domains is being sent to a hop."""
         for domain in domains:
             trickles = self._by_domain.get(domain, {})
-            for trickle in trickles.values():
-                trickle.diverted_count += 1
-            if hop in trickles:
-                trickles[hop] = _Trickle(now)
+            for blocked, trickle in trickles.items():
+                if blocked == hop:
+                    trickle.tested_at = now
+                    trickle.diverted_count = 0
+                else:
+                    trickle.diverted_count += 1
+                    trickle.diverted_at = now

@@ -230,8 +230,10 @@ class ExitRecord:
             if own.blamed_exit_at < self.all.accepted_at:  # the exit has worked since, but only for other senders
                 refusal = replace(refusal, reading=replace(refusal.reading, about=About.SENDER))
         self._add_to_doubt(refusal, now)
-        self._add_to_all_mail(refusal, now)
-        self._add_to_sender(own, refusal, now)
+        is_explained = refusal.domain in self.domains and self.domains[refusal.domain].cause is not None
+        if not is_explained:
+            self._add_to_all_mail(refusal, now)
+            self._add_to_sender(own, refusal, now)
         if refusal.domain:
             _touch(self.domains, refusal.domain, DomainRun).add(refusal, now)
 
@@ -252,6 +254,14 @@ class ExitRecord:
             return None
         run.suspend(next(reversed(run.refused.values())), now)
         return run
+
+    def list_explained_senders(self, domain: str) -> dict[str, Run]:
+        """Return the runs of the senders for whom the exit is suspended only because of refusals of a domain."""
+        return {
+            sender: run
+            for sender, run in self.senders.items()
+            if run.cause is not None and all(refusal.domain == domain for refusal in _list_held_against(run))
+        }
 
     def take_turn(self, refusal: Refusal, now: float) -> Repeat:
         """Decide whether a message is repeated that waits after a doubted refusal, and count it if it is."""
@@ -337,10 +347,14 @@ def _refuses_everybody(run: Run) -> bool:
 
 def _refuses_sender(run: Run) -> bool:
     """Return True if the run of one sender is enough to suspend the exit for that sender."""
-    topics = [refusal.reading.about for refusal in run.refused.values()]
-    topics = [about for about in topics if about not in ABOUT_THE_MESSAGE]
+    topics = [refusal.reading.about for refusal in _list_held_against(run)]
     explained_count = len(topics) - topics.count(About.UNKNOWN)
     return run.cause is not None or explained_count >= EXPLAINED_MIN or len(topics) >= RUN_MIN
+
+
+def _list_held_against(run: Run) -> list[Refusal]:
+    """Return the refusals of a sender's run that do not blame their message."""
+    return [refusal for refusal in run.refused.values() if refusal.reading.about not in ABOUT_THE_MESSAGE]
 
 
 def _may_be_spam_verdict(reading: Reading) -> bool:

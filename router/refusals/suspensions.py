@@ -127,6 +127,10 @@ class Suspensions:
             if hop in blocked or any(not run.pause.is_over(now) for run in self._list_runs(hop, class_id, domains))
         }
 
+    def list_lately_avoided(self, domains: Collection[str], now: float) -> set[Hop]:
+        """Return the exits that are blocked at one of `domains`, whose mail has lately gone to another hop."""
+        return self._blocks.list_lately_avoided(domains, now)
+
     def _list_runs(self, hop: Hop, class_id: str, domains: Iterable[str]) -> list[Run]:
         """Return the runs because of which the exit is suspended for some of these domains."""
         record = self._records.get((hop, class_id))
@@ -249,6 +253,9 @@ class Suspensions:
                 if run is not None and run.cause is not None:
                     about = run.cause.reading.about
                     changes.append(RefusalChange(hop, class_id, run.cause.reply, True, about=about, domain=domain))
+                    for sender, of_sender in record.list_explained_senders(domain).items():
+                        changes += _report_end(hop, class_id, of_sender, now, sender or NULL_SENDER).refusals
+                        of_sender.release()
         if not changes:
             return NO_CHANGES
         self._watched_until[class_id] = now + WATCH_S

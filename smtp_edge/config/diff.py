@@ -110,7 +110,7 @@ def _compare(before: Settings, after: Settings) -> Iterator[str]:
             continue
         if section in NAMED:
             yield from _compare_named(section, old, new)
-        elif isinstance(old, Section):
+        elif isinstance(old, Section) and isinstance(new, Section):
             yield from _compare_keys(section, old, new)
         else:
             yield section

@@ -85,3 +85,8 @@ def test_a_report_is_shown_told_and_remembered_by_the_whole_cluster(folder: Path
         assert sum(ANN in kept.recipients for kept in keeper.messages) == 1
         assert smtpmesh(a, "suppression", "remove", ANN.upper()).stdout == "1 address removed from the list\n"
         wait_until(lambda: ANN not in smtpmesh(b, "suppression", "list").stdout, 60, "B knows the removal")
+
+        assert "webhooks" not in smtpmesh(b, "check-config").stderr
+        a.config.write_text(a.config.read_text().replace(settings, ""))
+        assert smtpmesh(a, "reload").returncode == 0
+        assert "there is no section [feedback]" in smtpmesh(a, "suppression", "list").stdout

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
+from router.addresses import canonical_address
 from router.reading import About, Stage
 from smtp_edge.base.replies.phrases import Phrase, extract_words
 from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyContext, ReplyReader
@@ -39,7 +40,7 @@ _BY_STATUS = {
 }
 """How Microsoft 365, Outlook.com and Cisco's gateways refuse an address that is not in their directory."""
 _OTHER_CAUSE = (
-    "full|quota|overquota|storage|space|temporar~|disabled|inactive|suspended|locked|frozen|suppress~",
+    "full|quota|overquota|storage|space|temporar~|disabled|suspended|locked|frozen|suppress~",
     "spam|blocked|blacklist~|blocklist~|policy|preferences|sender|relaying",
     "domain * exist|found",
 )
@@ -50,6 +51,8 @@ _TYPE = re.compile(r"^[\w-]{1,20} ?; ?")
 """Matches the type of a diagnostic code (RFC 3464 section 2.3.6)."""
 _CODE = re.compile(r"(?:^|said: | (?=\d{3}-'))([45][0-5]\d)(?=[ :-]|$)[ :'-]*")
 """Matches the code of a reply at the start, or after the words with which Postfix and Cisco's gateways quote it."""
+_SUBJECT = re.compile(r"<([^\s<>@]+@[^\s<>@]+)>")
+"""Matches the address with which Postfix and Sendmail begin a refusal."""
 _STATUS = re.compile(r"(?<![\w.])[45]\.\d{1,3}\.\d{1,3}(?!\.?\d)")
 
 
@@ -95,6 +98,9 @@ def names_unknown_user(reply: Reply, recipient: str) -> bool:
     words = extract_words(reply.text, (recipient,))
     if not reply.permanent or any(phrase.find(words) for phrase in _UNCLEAR):
         return False
+    subject = _SUBJECT.match(reply.text)
+    if subject and recipient and canonical_address(subject[1]) != canonical_address(recipient):
+        return False  # the recipient exists, and forwards its mail to an address that does not
     phrases = (*_CLEAR, _BY_STATUS[reply.status]) if reply.status in _BY_STATUS else _CLEAR
     return reply.status in UNKNOWN_USER_STATUSES or any(phrase.find(words) for phrase in phrases)
 

@@ -16,7 +16,8 @@ from smtp_edge.cli.mail.finding import MINUTES, show_time
 from smtp_edge.cli.shared.all_nodes import CALL, Caller, exit_on_failure
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, Duration, combine, to_json_object
 from smtp_edge.cli.shared.tables import count_of, table
-from smtp_edge.config.text_files import TextFileError, decode_text, drop_invisible
+from smtp_edge.config.tables import split_fields
+from smtp_edge.config.text_files import decode_text, drop_invisible
 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.node_client import NodeClient
@@ -25,7 +26,9 @@ CALL_ADDRESSES_MAX = 1000
 """The most addresses that a node takes in one call."""
 ADDRESSES = combine(
     click.argument("addresses", nargs=-1),
-    click.option("--file", type=click.File("rb"), help="A file with one address on each line, or - for the input."),
+    click.option(
+        "--file", type=click.File("rb"), help="A list or CSV file with an address on each line; - is the input."
+    ),
 )
 
 
@@ -79,16 +82,30 @@ def remove(addresses: Sequence[str], file: BinaryIO | None, caller: Caller) -> N
 
 
 def _collect(addresses: Sequence[str], file: BinaryIO | None) -> list[str]:
-    """Return the addresses of the command line and of a file, in which empty lines and comments are skipped."""
+    """Return the addresses of the command line and of a file."""
+    given = (drop_invisible(address)[0].strip().strip(",;") for address in addresses)
     try:
-        lines = decode_text(file.read()).splitlines() if file is not None else []
-    except TextFileError as error:
+        listed = parse_addresses(decode_text(file.read())) if file is not None else []
+    except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--file") from None
-    cleaned = (drop_invisible(line)[0].strip().strip(",;") for line in (*addresses, *lines))
-    collected = [line.encode(errors="replace").decode() for line in cleaned if line and not line.startswith("#")]
+    collected = [address.encode(errors="replace").decode() for address in (*given, *listed)]
     if not collected:
         raise click.UsageError("name an address, or a --file with addresses")
     return collected
+
+
+def parse_addresses(text: str) -> list[str]:
+    """Return the first address on each line of a list or a CSV export, which may have a title. Raises ValueError."""
+    rows = (split_fields(drop_invisible(line)[0]) for line in text.splitlines())
+    numbered = [(number, fields) for number, fields in enumerate(rows, 1) if fields]
+    addresses = []
+    for number, fields in numbered:
+        address = next((field for field in fields if "@" in field), None)
+        if address is not None:
+            addresses.append(address)
+        elif number != numbered[0][0]:
+            raise ValueError(f"line {number} has no address")
+    return addresses
 
 
 def _change(

@@ -97,7 +97,9 @@ def find_warnings(settings: Settings) -> Iterator[str]:
     """Yield a warning for each setting that works, but probably not as intended."""
     if not settings.listener:
         yield "there is no [[listener]]: this node accepts mail from peers only"
-    yield from listener_checks.find_warnings(settings.listener, settings.auth, settings.access, settings.limits)
+    yield from listener_checks.find_warnings(
+        settings.listener, settings.auth, settings.access, settings.limits, has_webhooks=bool(settings.feedback_webhook)
+    )
     yield from route_matches.find_warnings(settings)
     yield from tier_checks.find_warnings(settings)
     yield from event_route.find_warnings(settings)

@@ -45,9 +45,14 @@ def find_warnings(
     auths: Sequence[AuthSettings],
     rules: Sequence[AccessSettings],
     limits: LimitsSettings,
+    *,
+    has_webhooks: bool,
 ) -> Iterator[str]:
     """Yield a warning for each listener, AUTH or access setting that works, but probably not as intended."""
     for listener in listeners:
+        takes_reports = has_webhooks and listener.protocol == "http"
+        if not (lets_clients_relay(listener) or listener.relay_domains or takes_reports):
+            yield f"{_name(listener)} accepts no mail: set allow_networks, relay_domains or auth_users"
         yield from _warn_listener(listener, limits.overridden_by(listener.limits))
     used = {listener.auth for listener in listeners}
     for auth in auths:
@@ -119,10 +124,12 @@ def _check_trust(key: str, listener: ListenerSettings) -> Iterator[Problem]:
         yield Problem(f"{key}.limits.buffer_bytes_max", "applies to the whole node; set it in [limits]")
 
 
+def _name(listener: ListenerSettings) -> str:
+    return f"listener {listener.name} ({listener.listen})"
+
+
 def _warn_listener(listener: ListenerSettings, limits: LimitsSettings) -> Iterator[str]:
-    where = f"listener {listener.name} ({listener.listen})"
-    if not (lets_clients_relay(listener) or listener.relay_domains):
-        yield f"{where} accepts no mail: set allow_networks, relay_domains or auth_users"
+    where = _name(listener)
     endpoint = Endpoint.parse(listener.listen)
     if not endpoint.is_local and _serves_only_loopback(listener):
         yield (

@@ -77,6 +77,9 @@ class AttemptObserver(Protocol):
     def is_cut_off(self, class_id: str) -> bool:
         """Return True if every path of a class has failed. Its deferred mail is woken when one works again."""
 
+    def has_second_opinion(self, waiting: WaitingDelivery, hop: Hop) -> bool:
+        """Return True if an exit other than `hop` can say now whether it takes the delivery's recipients."""
+
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         """Return True if a usable exit other than `hop` is known to accept a message of this size."""
 

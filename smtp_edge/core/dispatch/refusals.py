@@ -50,7 +50,7 @@ def find_doubted(claim: Claim, hop_id: str, now: float, at: datetime) -> Refusal
     They cannot if several recipients were refused at RCPT, because the note has the reply to only one of them.
     """
     note = claim.delivery.wait.refusal
-    if note is None or note.stay_at != hop_id:
+    if note is None:
         return None
     refusal = build_refusal(claim, hop_id, note.reading, note.reply, now, at)
     has_one_reply = not refusal.recipient or len(claim.delivery.recipients) == 1

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from smtp_edge.base.replies.failures import join_failure
 from smtp_edge.config.sections.feedback import Format
 from smtp_edge.core.queue.late_outcomes import Later
-from smtp_edge.features.feedback.report import Report, build_report, is_usable
+from smtp_edge.features.feedback.report import Report, build_report, is_usable, strip_brackets
 
 REPORTS_MAX = 10_000
 """The most reports in one request."""
@@ -151,18 +151,26 @@ def _read_sendgrid(document: Json) -> Iterator[Report]:
     if not isinstance(document.value, list):
         raise FormatError("the body is no list of SendGrid's events")
     for event in document:
-        recipient = event.get_text("email")
-        ids = event.get_text("smtp-id"), event.get_text("sg_message_id")
         match event.get_text("event"):
             case "bounce" | "blocked" as name:
                 words = join_failure(event.get_text("reason"), event.get_text("status"))
                 is_hard = name == "bounce" and event.get_text("type") in ("", "bounce")
-                yield replace(build_report(Later.BOUNCED, recipient, words, *ids), is_hard=is_hard)
+                yield replace(_build_sendgrid(Later.BOUNCED, words, event), is_hard=is_hard)
             case "dropped":
                 words = join_failure(f"dropped by SendGrid: {event.get_text('reason')}")
-                yield build_report(Later.BOUNCED, recipient, words, *ids)
+                yield _build_sendgrid(Later.BOUNCED, words, event)
             case "spamreport":
-                yield build_report(Later.COMPLAINED, recipient, "", *ids)
+                yield _build_sendgrid(Later.COMPLAINED, "", event)
+
+
+def _build_sendgrid(kind: Later, words: str, event: Json) -> Report:
+    """Build the report of an event. A delayed bounce names no message, so only the event's id tells it from others."""
+    report = build_report(
+        kind, event.get_text("email"), words, event.get_text("smtp-id"), event.get_text("sg_message_id")
+    )
+    if report.message_id or report.provider_id:
+        return report
+    return replace(report, provider_id=strip_brackets(event.get_text("sg_event_id")), has_private_id=True)
 
 
 def _read_mailgun(document: Json) -> Iterator[Report]:

@@ -68,12 +68,14 @@ def load_credentials(settings: WebhookSettings) -> Credentials:
 
 
 def _read_lines(path: Path) -> list[str]:
+    """Return the lines of a file that are neither empty nor comments. Raises WebhookFileError."""
     try:
-        lines = [line.strip() for line in read_text(path).splitlines() if line.strip()]
+        stripped = map(str.strip, read_text(path).splitlines())
     except OSError as error:
         raise WebhookFileError(f"{path}: {error.strerror}") from None
     except TextFileError as error:
         raise WebhookFileError(f"{path} {error}") from None
+    lines = [line for line in stripped if line and not line.startswith("#")]
     if not lines:
         raise WebhookFileError(f"{path} is empty")
     return lines

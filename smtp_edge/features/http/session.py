@@ -272,7 +272,7 @@ class HttpSession(web.RequestHandler):
         """Pass a provider's request to its webhook. Without the secret, nobody learns which webhooks exist."""
         if request.method != "POST":
             raise _refuse_method(("POST",))
-        webhook = self._shared.webhooks.get(request.path)
+        webhook = self._shared.webhooks.get(request.path.removesuffix("/"))
         if webhook is None or not webhook.admits(request.headers.get("Authorization", "")):
             raise Problem(401, "there is no such webhook, or the request lacks its secret")
         body = bytearray()

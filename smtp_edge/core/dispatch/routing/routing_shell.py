@@ -292,6 +292,17 @@ class RoutingShell(AttemptObserver):
     def is_cut_off(self, class_id: str) -> bool:
         return self._engine.note_if_cut_off(class_id, self._now())
 
+    def has_second_opinion(self, waiting: WaitingDelivery, hop: Hop) -> bool:
+        engine = self._engine
+        class_id = waiting.queue_key.class_id
+        entry = waiting.claim.entry
+        view = engine.view(class_id, self._now())
+        tried = {hop, *waiting.refused_by.values(), *map(Hop.parse, waiting.unable)}
+        return any(
+            other not in tried and engine.suspensions.find(other, class_id, entry.envelope.sender) is None
+            for other in view.list_reachable_exits(entry.trace)
+        )
+
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         exits = self._engine.view(waiting.queue_key.class_id, self._now()).exits
         tried = {hop.id, *waiting.refused_by}

@@ -207,6 +207,8 @@ class Outcomes:
         observer = self._context.observer
         if reading.about is About.SIZE:
             return observer.has_larger_exit(attempt.waiting, attempt.hop)
+        if reading.about is About.RECIPIENT:
+            return observer.has_second_opinion(attempt.waiting, attempt.hop)
         return observer.has_alternative(attempt.waiting, attempt.hop, any_relay=reading.about is About.ADDRESS)
 
     def _keep_in_memory(self, attempt: Attempt, steps: Steps) -> bool:

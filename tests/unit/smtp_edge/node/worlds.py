@@ -96,6 +96,9 @@ class Observer:
     def is_cut_off(self, class_id: str) -> bool:
         return False
 
+    def has_second_opinion(self, waiting: WaitingDelivery, hop: Hop) -> bool:
+        return False
+
     def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         return False
 

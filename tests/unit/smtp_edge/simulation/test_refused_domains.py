@@ -101,3 +101,18 @@ def test_the_mail_of_a_real_fault_does_not_bounce_with_a_dead_address_among_it()
         mesh.send("a", ["ann@example.net"], at=101, sender=APP)
         mesh.run(140)
         assert (mesh.delivered, mesh.bounced, mesh.queued) == (21, 2 + 5, 0)
+
+
+@pytest.mark.parametrize("cause", [{"recipient": "*@partner.test"}, {"sender": APP}], ids=["domain", "sender"])
+def test_dead_addresses_cost_few_repeats_beside_a_suspension(cause):
+    with Mesh(seed=1, sample_s=0) as mesh:
+        dead = HostReply(NO_USER, recipient="gone*")
+        build_pair(mesh, [HostReply("554 5.7.1 Access denied", **cause), dead], [dead])
+        send_to(mesh, "reader{}@partner.test", 12, gap_s=0.2)
+        for number in range(40):
+            mesh.send("a", [f"gone{number}@domain{number % 5}.test"], at=4 + number / 20, sender=APP)
+        send_to(mesh, "reader{}@example.net", 30, since=11)
+        mesh.run(45)
+        assert mesh.bounced == 40
+        assert count_refusals(mesh) <= 80
+        assert (mesh.shares(since=10)["first"] > 0.2) == ("recipient" in cause)

@@ -70,6 +70,24 @@ def test_mail_stays_where_it_is_if_all_are_blocked_or_the_content_is_blamed(host
         assert min(mesh.shares(since=35).values()) > 0.3
 
 
+@pytest.mark.parametrize("fault", ["refuses", "dies"])
+def test_mail_waits_out_a_short_fault_of_the_provider_that_is_not_blocked(fault):
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build(mesh, "a")
+        for number in range(80):
+            mesh.send("a", [f"user{number}@big.test"], at=number / 2, sender=APP)
+        mesh.bounce_later("first", BLOCKED, recipient="*@big.test", at=0)
+        if fault == "refuses":
+            mesh.answer("second", HostReply("451 4.3.0 local error"), at=20)
+            mesh.answer("second", at=26)
+        else:
+            mesh.kill("second", at=20)
+            mesh.restart("second", at=26)
+        mesh.run(70)
+        assert mesh.queued == 0
+        assert sum(at > 24 for at in mesh.ledger.bounced_later) <= 1, "only a test may be lost"
+
+
 def test_a_report_outlasts_a_kill_and_waits_for_the_node_that_has_the_message():
     with Mesh(seed=1, sample_s=0) as mesh:
         build(mesh, "ab")

@@ -168,3 +168,15 @@ def test_a_damaged_bounce_gives_reports_that_can_be_stored(start, length, insert
     for report in list_mailed_reports(parse_report_mail(content[:start] + inserted + content[start + length :])):
         assert len(report.key) == 32
         read_failure(report.words, report.recipient)
+
+
+def test_an_address_that_forwards_to_a_dead_one_is_not_dead():
+    words = "550 5.1.1 <Ann@example.net>... User unknown"
+    assert read_failure(words, "ann@example.net").is_unknown_user
+    assert not read_failure(words, "team@example.net").is_unknown_user
+
+
+def test_a_delayed_bounce_of_sendgrid_may_fit_any_message_to_its_recipient():
+    event = {"event": "bounce", "email": "ann@example.net", "sg_event_id": "c2c0ZXZlbnQ", "reason": "550 5.1.1 unknown"}
+    (report,) = read_reports("sendgrid", "provider", Json([event]))
+    assert report.fit("<1@example.org>", "host:provider", "250 Ok: queued as dUuTxlWjQ2i") is Fit.POSSIBLE

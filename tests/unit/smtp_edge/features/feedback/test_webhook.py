@@ -23,7 +23,7 @@ from tests.unit.smtp_edge.features.feedback.samples import REQUESTS
 SECRET = "0123456789abcdef+/"
 
 
-def build(tmp_path, kind, key="", secrets=f"\ufeff{'x' * 16}\r\n{SECRET} \r\n"):
+def build(tmp_path, kind, key="", secrets=f"\ufeff{'x' * 16}\r\n{SECRET} \r\n# the secret of the provider\r\n"):
     """Return a webhook, the reports that it has stored, and its problems."""
     (tmp_path / "secret").write_text(secrets)
     (tmp_path / "key").write_text(key)
@@ -50,9 +50,10 @@ def basic(login):
         (basic(f"anybody:{SECRET[:-1]}"), False),
         (basic(f"anybody:{SECRET}").replace("Basic", "Digest"), False),
         ("Basic \udcff", False),
+        ("Bearer # the secret of the provider", False),
         ("", False),
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_only_a_secret_of_the_file_is_admitted(tmp_path, authorization, is_admitted):
     assert build(tmp_path, "ses")[0].admits(authorization) is is_admitted
