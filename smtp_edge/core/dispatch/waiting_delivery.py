@@ -183,10 +183,16 @@ class WaitingDelivery(msgspec.Struct, eq=False):
         """Return the ids of the hops from which the delivery is backing off."""
         return [hop for hop, back_off in self.back_offs.items() if now < back_off.until]
 
-    def note_refusal(self, hop: Hop, now: float) -> None:
-        """Record that a hop has refused the message for a reason that another exit may not share."""
+    def note_refusal(self, hop: Hop, now: float, *, may_pass: bool = False) -> None:
+        """Record that a hop has refused the message for a reason that another exit may not share.
+
+        If the reason `may_pass` at any moment, the message returns soon, should the other exit be out of reach.
+        """
         self.refused_by[hop.id] = hop
-        self.back_offs[hop.id] = BackOff(now + BACK_OFF_MAX_S, BACK_OFF_MAX_S)
+        if may_pass:
+            self.back_off_from(hop.id, now)
+        else:
+            self.back_offs[hop.id] = BackOff(now + BACK_OFF_MAX_S, BACK_OFF_MAX_S)
 
     def back_off_from(self, hop: str, now: float) -> None:
         """Avoid a hop that has failed for this delivery, for a time that doubles with each failure."""

@@ -18,8 +18,9 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.base.runtime.http_client import parse_retry_after
+from smtp_edge.base.smtp import report_mail
 from smtp_edge.base.smtp.subject import find_subject
-from smtp_edge.features.applications.lists import bounces, commands, posts, sink
+from smtp_edge.features.applications.lists import commands, posts, sink
 from smtp_edge.features.applications.lists.addresses import Role
 from smtp_edge.features.applications.replication import applier, table_changes
 from smtp_edge.features.canary import message as canary
@@ -83,8 +84,8 @@ PARSERS: dict[str, tuple[Callable[[bytes], object], Iterator[bytes]]] = {
         lambda value: parse_retry_after(value.decode(), datetime.now(UTC)),
         list_values(8192),
     ),
+    "base/smtp/report_mail.py": (report_mail.parse_report_mail, list_messages(report_mail.READ_BYTES_MAX)),
     "base/smtp/subject.py": (find_subject, list_messages(2**20)),
-    "features/applications/lists/bounces.py": (bounces.is_hard, list_messages(sink.READ_BYTES_MAX)),
     "features/applications/lists/commands.py": (
         lambda content: commands.read_commands(Role.REQUEST, "", content, ""),
         list_messages(sink.READ_BYTES_MAX),

@@ -232,7 +232,8 @@ class Outcomes:
             waiting.throttles += 1
             waiting.tries -= 1
         if Step.THROTTLE not in chosen:
-            waiting.note_refusal(hop, context.now())
+            is_deferred = all(reading.about is About.RECIPIENT and not reading.permanent for reading in steps)
+            waiting.note_refusal(hop, context.now(), may_pass=is_deferred)
             if not result.own_reply:  # the next refusal, or a deferral without an attempt, builds on this note
                 wait = record_attempt(waiting.claim, result, result.reply)
                 wait = replace(wait, refusal=self._build_note(attempt, steps))
