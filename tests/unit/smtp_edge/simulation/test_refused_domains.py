@@ -116,3 +116,18 @@ def test_dead_addresses_cost_few_repeats_beside_a_suspension(cause):
         assert mesh.bounced == 40
         assert count_refusals(mesh) <= 80
         assert (mesh.shares(since=10)["first"] > 0.2) == ("recipient" in cause)
+
+
+def test_a_deferred_message_returns_to_its_host_if_the_other_exit_is_out_of_reach():
+    with Mesh(seed=1, sample_s=0) as mesh:
+        mesh.host("near", replies=[HostReply("450 4.1.2 Domain not found")])
+        mesh.host("far", cost=10)
+        mesh.relay("a", exits=["near"])
+        mesh.relay("b", exits=["far"])
+        mesh.block("a", "b", at=0)
+        send_to(mesh, "ann@partner.test", 1)
+        mesh.run(1)
+        assert mesh.run_until(lambda: count_refusals(mesh) >= 2, 30)
+        mesh.answer("near")
+        mesh.run(30)
+        assert mesh.delivered == 1
