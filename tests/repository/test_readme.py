@@ -121,7 +121,8 @@ def test_the_demo_loses_nothing_and_shares_by_capacity(desk: Path) -> None:
     ledger = json.loads(done.stdout)
     assert ledger["balanced"] is True
     assert (ledger["lost"], ledger["changed"], ledger["doubled_in_mesh"]) == ([], [], 0)
-    assert ledger["submitted"] == ledger["accepted"] == ledger["delivered"]
+    assert ledger["submitted"] == ledger["accepted"] == ledger["delivered"] + ledger["swallowed"]
+    assert 0 < ledger["swallowed"] < ledger["delivered"] / 10, "one host swallows mail for a few seconds"
     assert all(double["reason"] for double in ledger["doubled"])
     assert (ledger["reroutes"][0]["last_use_s"] or 0.0) <= REROUTE_MAX_S
     assert ledger["burst_share"] is not None
