@@ -113,7 +113,7 @@ def test_a_rule_with_a_table_hides_no_later_rule():
     rules = with_rules({"sender": ["hash:/etc/senders"]}, {"sender": ["a.example"], "action": "permit"}).access
     listeners = [parse_section(ListenerSettings, {"allow_networks": ["127.0.0.1"]})]
     assert not list(listener_checks.find_problems(listeners, [], rules))
-    assert not list(listener_checks.find_warnings(listeners, [], rules, LimitsSettings()))
+    assert not list(listener_checks.find_warnings(listeners, [], rules, LimitsSettings(), has_webhooks=False))
 
 
 def test_a_new_node_relays_for_nobody_if_access_rules_with_tables_cannot_be_copied():
