@@ -177,14 +177,12 @@ def build_ledger(
     `burst` has further submissions. Their share of the optimum is measured if all of them have arrived.
     """
     sent = {submission.message_id: submission for submission in (*submissions, *burst)}
-    arrived: dict[str, list[Arrival]] = defaultdict(list)
-    for arrival in sorted(arrivals, key=lambda arrival: arrival.at):
-        arrived[arrival.message_id].append(arrival)
+    arrived = _group_by_message(arrivals)
     accepted = {name for name, submission in sent.items() if submission.accepted_at is not None}
     copies = [arrival for group in arrived.values() for arrival in group]
     expected = {name: group for name, group in sorted(arrived.items()) if name in sent}
     repeated = {name: group for name, group in expected.items() if len(group) > 1}
-    delivered = accepted.intersection(arrival.message_id for arrival in copies if not arrival.is_swallowed)
+    delivered = accepted & _list_delivered(copies)
     return Ledger(
         submitted=len(sent),
         accepted=len(accepted),
@@ -203,6 +201,19 @@ def build_ledger(
         waiting=waiting,
         burst_share=_measure_burst(burst, arrived, rates),
     )
+
+
+def _group_by_message(arrivals: Iterable[Arrival]) -> dict[str, list[Arrival]]:
+    """Return the copies of each message by its id, earliest first."""
+    arrived: dict[str, list[Arrival]] = defaultdict(list)
+    for arrival in sorted(arrivals, key=lambda arrival: arrival.at):
+        arrived[arrival.message_id].append(arrival)
+    return arrived
+
+
+def _list_delivered(copies: Iterable[Arrival]) -> set[str]:
+    """Return the ids of the messages of which some copy was not swallowed."""
+    return {arrival.message_id for arrival in copies if not arrival.is_swallowed}
 
 
 def _measure_burst(

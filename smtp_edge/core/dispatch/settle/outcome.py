@@ -100,9 +100,7 @@ class Outcomes:
             return None
         if result.kind in REFUSING and hop.kind is HopKind.SMART_HOST:
             report_loop(context.problems, waiting.queue_key.class_id, hop.name, result.reply)
-        # Mail that an operator moves can go nowhere else while it waits in memory for the peer.
-        has_move_failed = bool(waiting.only) and result.kind is not OutcomeKind.IN_DOUBT
-        has_tries_left = waiting.tries < MEMORY_ATTEMPTS_MAX and not has_move_failed
+        has_tries_left = _has_tries_left(attempt)
         awaits_exit = result.unable and self._may_find_able_exit(attempt)
         if awaits_exit and has_tries_left and context.observer.has_alternative(waiting, hop):
             self._try_elsewhere(attempt)  # the other exit may only have been busy
@@ -311,6 +309,14 @@ def _select_readings(attempt: Attempt) -> set[Reading]:
         if attempt.hop.kind is MX:
             selected.update(filter(blames_address, readings))
     return selected
+
+
+def _has_tries_left(attempt: Attempt) -> bool:
+    """Return True if the delivery may be attempted again without returning to the store."""
+    waiting = attempt.waiting
+    # Mail that an operator moves can go nowhere else while it waits in memory for the peer.
+    has_move_failed = bool(waiting.only) and attempt.result.kind is not OutcomeKind.IN_DOUBT
+    return waiting.tries < MEMORY_ATTEMPTS_MAX and not has_move_failed
 
 
 def _note_objection(note: RefusalNote, attempt: Attempt, steps: Steps) -> RefusalNote:
