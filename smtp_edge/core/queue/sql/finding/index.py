@@ -262,7 +262,7 @@ def read_block(connection: Connection, span: Span) -> ReplaceBlock | None:
     mail = [decode_searchable(*row) for row in fetch_texts(connection, "queue_id, origin, document", in_span, block)]
     deliveries = fetch_texts(connection, "state, last_reply", f"delivery WHERE {IN_SPAN}", block)
     events = {row[0] for row in fetch_texts(connection, "event", f"note WHERE {IN_SPAN}", block)}
-    endings = _list_endings({state for state, _ in deliveries}, events)
+    endings = _collect_endings({state for state, _ in deliveries}, events)
     if any(len(item.recipients) > 1 and item.queue_ids[0] in undelivered for item in mail):
         endings.add(SEVERAL)
     replies = [reply.lower() for _, reply in deliveries]  # the words of a reply are parts of it, and are not repeated
@@ -270,7 +270,7 @@ def read_block(connection: Connection, span: Span) -> ReplaceBlock | None:
     return ReplaceBlock(block, len(mail), len(undelivered), [join_words(each) for each in (sorted(endings), *words)])
 
 
-def _list_endings(states: set[str], events: set[str]) -> set[str]:
+def _collect_endings(states: set[str], events: set[str]) -> set[str]:
     """Return how recipients have ended, given the states of some deliveries and the events of their histories."""
     endings = states.union(events.intersection(PARTIAL.values())).intersection(FINAL_STATES)
     if any(events.intersection(late) for late in LATE.values()):
