@@ -16,7 +16,6 @@ from smtp_edge.cli.mail.finding import MINUTES, show_time
 from smtp_edge.cli.shared.all_nodes import CALL, Caller, exit_on_failure
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, Duration, combine, to_json_object
 from smtp_edge.cli.shared.tables import count_of, table
-from smtp_edge.config.tables import split_fields
 from smtp_edge.config.text_files import decode_text, drop_invisible
 
 if TYPE_CHECKING:
@@ -96,6 +95,8 @@ def _collect(addresses: Sequence[str], file: BinaryIO | None) -> list[str]:
 
 def parse_addresses(text: str) -> list[str]:
     """Return the first address on each line of a list or a CSV export, which may have a title. Raises ValueError."""
+    from smtp_edge.config.tables import split_fields
+
     rows = (split_fields(drop_invisible(line)[0]) for line in text.splitlines())
     numbered = [(number, fields) for number, fields in enumerate(rows, 1) if fields]
     addresses = []
