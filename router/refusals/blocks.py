@@ -17,7 +17,7 @@ DIVERTED_COUNT = 40
 TRIAL_PAUSE_S = 10.0
 """The shortest time between two tests by one relay."""
 PATIENCE_S = 300.0
-"""If the other exits fail, the domain's mail waits for them this long. Then it takes the blocked exit after all."""
+"""Mail waits for failing exits until this long after the last attempt at one, and then takes the blocked exit."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -41,22 +41,23 @@ class Blocks:
     """The blocks that one node knows. They apply to all routes."""
 
     def __init__(self) -> None:
-        self._by_domain: dict[str, dict[Hop, _Trickle]] = {}
+        self.by_domain: dict[str, dict[Hop, _Trickle]] = {}
+        """The blocked exits of each domain, to be read only."""
 
     def replace(self, blocks: Iterable[Block], now: float) -> None:
         """Use these blocks from now on. Those that were known before keep their counts."""
-        before = self._by_domain
-        self._by_domain = {}
+        before = self.by_domain
+        self.by_domain = {}
         for block in blocks:
             trickle = before.get(block.domain, {}).get(block.hop) or _Trickle(now)
-            self._by_domain.setdefault(block.domain, {})[block.hop] = trickle
+            self.by_domain.setdefault(block.domain, {})[block.hop] = trickle
 
     def list_closed(self, domains: Collection[str], now: float) -> set[Hop]:
         """Return the exits that are blocked at one of these domains, and are not due to be tested."""
         return {
             hop
             for domain in domains
-            for hop, trickle in self._by_domain.get(domain, {}).items()
+            for hop, trickle in self.by_domain.get(domain, {}).items()
             if trickle.diverted_count < DIVERTED_COUNT or now < trickle.tested_at + TRIAL_PAUSE_S
         }
 
@@ -65,14 +66,14 @@ class Blocks:
         return {
             hop
             for domain in domains
-            for hop, trickle in self._by_domain.get(domain, {}).items()
+            for hop, trickle in self.by_domain.get(domain, {}).items()
             if now < trickle.diverted_at + PATIENCE_S
         }
 
     def note_begin(self, hop: Hop, domains: Collection[str], now: float) -> None:
         """Record that a message for these domains is being sent to a hop."""
         for domain in domains:
-            trickles = self._by_domain.get(domain, {})
+            trickles = self.by_domain.get(domain, {})
             for blocked, trickle in trickles.items():
                 if blocked == hop:
                     trickle.tested_at = now

@@ -86,10 +86,9 @@ class Suspensions:
         self._watched_until: dict[str, float] = {}
         """For each class id, the time until which a suspension for some sender or domain may affect its mail."""
         self._reported: dict[Report, ClassRefusal] = {}
-        self._watched: set[str] = set()
+        self._refused_classes: set[str] = set()
         """The ids of the classes of which some exit has refused mail."""
         self._blocks = Blocks()
-        self._has_blocks = False
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
@@ -100,12 +99,12 @@ class Suspensions:
 
     def watches(self, class_id: str) -> bool:
         """Return True if an exit has ever refused mail of the class, so that acceptances must be reported."""
-        return class_id in self._watched
+        return class_id in self._refused_classes
 
     def restricts(self, class_id: str, now: float) -> bool:
         """Return True if a suspension may affect a class, so that each of its messages must be routed by itself."""
         is_watched = class_id in self._watched_until and now < self._watched_until[class_id]
-        return is_watched or class_id in self._phases or self._has_blocks
+        return is_watched or class_id in self._phases or bool(self._blocks.by_domain)
 
     def refuses(self, hop: Hop, class_id: str) -> bool:
         """Return True if the exit is suspended for all mail of the class."""
@@ -238,9 +237,9 @@ class Suspensions:
 
     def note_refuted(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> None:
         """Record that an exit has accepted a message which has waited after the doubted `refusal` there."""
-        for record in self._list_records([hop], class_id).values():
-            if (doubt := record.doubts.get(refusal.reading.matched)) is not None:
-                doubt.refute(now)
+        record = self._records.get((hop, class_id))
+        if record is not None and refusal.reading.matched in record.doubts:
+            record.doubts[refusal.reading.matched].refute(now)
 
     def note_taken_elsewhere(
         self, refused_by: Collection[Hop], class_id: str, mail: Addressing, now: float
@@ -262,7 +261,7 @@ class Suspensions:
         return RoutingChanges(refusals=tuple(changes), woken=(class_id,))  # earlier mail has stayed with the exit
 
     def _open_record(self, hop: Hop, class_id: str) -> ExitRecord:
-        self._watched.add(class_id)
+        self._refused_classes.add(class_id)
         return self._records.setdefault((hop, class_id), ExitRecord())
 
     def _list_records(self, hops: Iterable[Hop], class_id: str) -> dict[Hop, ExitRecord]:
@@ -288,7 +287,6 @@ class Suspensions:
     def set_blocks(self, blocks: Collection[Block], now: float) -> None:
         """Keep the mail of each of these domains from the exit that is blocked there, and end all other blocks."""
         self._blocks.replace(blocks, now)
-        self._has_blocks = bool(blocks)
 
     def on_timer(self, now: float) -> tuple[list[str], bool]:
         """Move the suspended exits whose pause is over to their next phase.
