@@ -22,7 +22,8 @@ import secrets
 import time
 from collections import OrderedDict, deque
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from typing import NamedTuple
 
 import dns.exception
 import dns.flags
@@ -36,7 +37,7 @@ from dns.rdtypes.ANY.TLSA import TLSA
 from dns.rdtypes.ANY.TXT import TXT
 
 from smtp_edge.base.dns.answer import DOUBTFUL, BadName, DnsAnswer, LookupFailed, MxRecord, Tlsa
-from smtp_edge.base.dns.exchange import Question, ask
+from smtp_edge.base.dns.exchange import Exchange, Question
 from smtp_edge.base.dns.resolv_conf import NameServers, read_resolv_conf
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.monitoring.findings import DNS_SUBJECT
@@ -58,6 +59,14 @@ ROOTLESS_S = 30
 ALIASES_MAX = 8
 READ_AGAIN_S = 1.0
 """The shortest time between two readings of /etc/resolv.conf, which would otherwise cost 4 % of direct delivery."""
+
+
+class _Usable(NamedTuple):
+    """A response that is neither an error nor a referral, with its server and its chain of aliases."""
+
+    server: Endpoint
+    response: dns.message.Message
+    chain: dns.message.ChainingResult
 
 
 class DnsClient:
@@ -123,7 +132,7 @@ class DnsClient:
         ttl_s = TTL_MAX_S
         async with within(timeout_s):
             for _ in range(ALIASES_MAX):
-                server, response, chain = await self._ask_in_turn(target, kind, turn_s)
+                server, response, chain = await self._ask_servers(target, kind, turn_s)
                 target = chain.canonical_name
                 ttl_s = min(ttl_s, chain.minimum_ttl)
                 secure = secure and bool(response.flags & dns.flags.AD)
@@ -150,26 +159,33 @@ class DnsClient:
             self._servers = servers
             self._cache.clear()
 
-    async def _ask_in_turn(
-        self, name: dns.name.Name, kind: str, turn_s: float
-    ) -> tuple[Endpoint, dns.message.Message, dns.message.ChainingResult]:
+    async def _ask_servers(self, name: dns.name.Name, kind: str, turn_s: float) -> _Usable:
+        """Return the first usable response of any server. Raises ServerOut."""
+        exchanges = [self._begin_exchange(server, name, kind) for server in self._order_servers()]
+        try:
+            return await self._ask_in_turn(deque(exchanges), turn_s)
+        finally:
+            for exchange in exchanges:
+                exchange.close()
+
+    async def _ask_in_turn(self, exchanges: deque[Exchange], turn_s: float) -> _Usable:
         """Return the first usable response. Silent servers are asked again until the caller's time limit ends."""
-        servers = self._order_servers()
         faults: list[str] = []
         silent: set[Endpoint] = set()
-        while servers:
-            server = servers.popleft()
+        while exchanges:
+            exchange = exchanges.popleft()
+            server = exchange.server
             try:
-                response, chain = await self._ask(server, name, kind, turn_s)
+                usable = _judge(server, await exchange.ask(turn_s))
             except dns.exception.Timeout:
-                servers.append(server)
+                exchanges.append(exchange)
                 silent.add(server)
             except (ServerOut, dns.exception.DNSException, OSError, EOFError) as error:
                 faults.append(str(error) if isinstance(error, ServerOut) else f"{server.host}: {describe_error(error)}")
             else:
                 for other in silent - {server}:
                     self._suspect(other, turn_s)
-                return server, response, chain
+                return usable
         raise ServerOut(", ".join(dict.fromkeys(faults)))
 
     def _order_servers(self) -> deque[Endpoint]:
@@ -191,35 +207,24 @@ class DnsClient:
             self._silent[server] = OutsideServer(
                 f"the name server {server}",
                 timeout_s,
-                probe=lambda: self._ask(server, dns.name.root, "NS", 2 * timeout_s),
+                probe=lambda: self._ask_for_root(server, 2 * timeout_s),
             )
         self._silent[server].suspect("no answer in time")
 
-    async def _ask(
-        self, server: Endpoint, name: dns.name.Name, kind: str, timeout_s: float
-    ) -> tuple[dns.message.Message, dns.message.ChainingResult]:
-        """Send one query to one server, and return the response with its chain of aliases.
-
-        Raises ServerOut if the response is an error or a referral.
-        """
+    def _begin_exchange(self, server: Endpoint, name: dns.name.Name, kind: str) -> Exchange:
         question = Question(name, RdataType[kind], wants_dnssec=self._trust_ad)
-        response = await ask(server, question, timeout_s, use_tcp=self._servers.use_tcp)
-        code = response.rcode()
-        if code == dns.rcode.SERVFAIL:
-            raise ServerOut("the resolver could not find out (SERVFAIL)")
-        if code not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
-            raise ServerOut(f"{server.host} answers {dns.rcode.to_text(code)}")
-        if _is_referral(response):
-            raise ServerOut(f"{server.host} does not recurse")
-        assert isinstance(response, dns.message.QueryMessage)
-        return response, response.resolve_chaining()
+        return Exchange(server, question, use_tcp=self._servers.use_tcp)
+
+    async def _ask_for_root(self, server: Endpoint, timeout_s: float) -> _Usable:
+        """Ask one server once for the root servers."""
+        with closing(self._begin_exchange(server, dns.name.root, "NS")) as exchange:
+            return _judge(server, await exchange.ask(timeout_s))
 
     async def _knows_the_root(self, server: Endpoint, timeout_s: float) -> bool:
         """Return True if a server can name the root servers now. A broken one may deny every name."""
         if time.monotonic() >= self._rootless_until.get(server, 0.0):
             with suppress(ServerOut, dns.exception.DNSException, OSError, EOFError):
-                _, chain = await self._ask(server, dns.name.root, "NS", timeout_s)
-                if chain.answer:
+                if (await self._ask_for_root(server, timeout_s)).chain.answer:
                     return True
             self._rootless_until[server] = time.monotonic() + ROOTLESS_S
         return False
@@ -248,6 +253,19 @@ def parse_name(text: str) -> dns.name.Name:
         return dns.name.from_text(text, dns.name.root, codec)
     except (dns.exception.DNSException, UnicodeError) as error:
         raise BadName(f"DNS: {text!r} is no domain name") from error
+
+
+def _judge(server: Endpoint, response: dns.message.Message) -> _Usable:
+    """Return a response with its chain of aliases. Raises ServerOut if it is an error or a referral."""
+    code = response.rcode()
+    if code == dns.rcode.SERVFAIL:
+        raise ServerOut("the resolver could not find out (SERVFAIL)")
+    if code not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
+        raise ServerOut(f"{server.host} answers {dns.rcode.to_text(code)}")
+    if _is_referral(response):
+        raise ServerOut(f"{server.host} does not recurse")
+    assert isinstance(response, dns.message.QueryMessage)
+    return _Usable(server, response, response.resolve_chaining())
 
 
 def _read_record(record: Rdata) -> MxRecord | Tlsa | str:

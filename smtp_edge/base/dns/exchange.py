@@ -1,6 +1,6 @@
-"""Sends one query to one name server, and returns its response.
+"""Asks one name server one question, repeatedly if necessary, and returns its response.
 
-Each query has a random id and a socket of its own with a random port, so that a response is hard to forge (RFC 5452
+Each question has a random id and a socket of its own with a random port, so that a response is hard to forge (RFC 5452
 section 9). dnspython parses the response. Its `udp` and `make_query` are not used, because their task, queue and
 message objects cost more than that parsing, and direct delivery makes three or four queries for a new domain.
 """
@@ -11,8 +11,7 @@ import asyncio
 import secrets
 import socket
 import struct
-from collections.abc import Callable
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import dns.asyncquery
@@ -35,7 +34,6 @@ MAY_LACK_QUESTION = (FORMERR, SERVFAIL, NOTIMP, REFUSED)
 
 Address = tuple[Any, ...]
 """A socket address, which begins with the host and the port."""
-Reader = Callable[[bytes], dns.message.Message | None]
 
 
 class Question(NamedTuple):
@@ -57,7 +55,7 @@ def build_query(question: Question, query_id: int) -> bytes:
 def read_response(question: Question, query_id: int, datagram: bytes) -> dns.message.Message | None:
     """Return the response to a query, which may be truncated. Return None for a damaged or an unrelated datagram."""
     try:
-        response = dns.message.from_wire(datagram, raise_on_truncation=True)
+        response = dns.message.from_wire(datagram, raise_on_truncation=True, ignore_trailing=True)
     except dns.message.Truncated as error:
         response = error.kwargs["message"]
     except Exception:  # dnspython raises more than its own exceptions for damaged records
@@ -66,58 +64,81 @@ def read_response(question: Question, query_id: int, datagram: bytes) -> dns.mes
     if response.id != query_id or not is_response:
         return None
     asked = [(item.name, item.rdtype, item.rdclass) for item in response.question]
-    is_related = asked == [(question.name, question.kind, IN)] if asked else response.rcode() in MAY_LACK_QUESTION
+    may_lack_question = response.flags & TC or response.rcode() in MAY_LACK_QUESTION
+    is_related = asked == [(question.name, question.kind, IN)] if asked else may_lack_question
     return response if is_related else None
 
 
-async def ask(server: Endpoint, question: Question, timeout_s: float, *, use_tcp: bool = False) -> dns.message.Message:
-    """Return a server's response. One that is truncated is asked for again by TCP, with the same time limit.
+class Exchange(asyncio.DatagramProtocol):
+    """One question to one server. Until `close` is called, a late response to an earlier `ask` still counts.
 
-    Raises dnspython's Timeout or another DNSException, OSError or EOFError.
+    The socket is not connected, so that no ICMP message from anybody ends the wait.
     """
-    query_id = secrets.randbits(16)
-    query = build_query(question, query_id)
-    if not use_tcp:
-        response = await _ask_by_udp(server, query, partial(read_response, question, query_id), timeout_s)
-        if not response.flags & TC:
-            return response
-    return await dns.asyncquery.tcp(dns.message.from_wire(query), server.host, timeout_s, server.port)
 
+    def __init__(self, server: Endpoint, question: Question, *, use_tcp: bool = False) -> None:
+        self.server = server
+        self._question = question
+        self._use_tcp = use_tcp
+        self._query_id = secrets.randbits(16)
+        self._query = build_query(question, self._query_id)
+        self._transport: asyncio.DatagramTransport | None = None
+        self._outcome: dns.message.Message | Exception | None = None
+        """The first response that has arrived by UDP, or the error of the socket."""
+        self._wait_over = asyncio.Event()
 
-async def _ask_by_udp(server: Endpoint, query: bytes, read: Reader, timeout_s: float) -> dns.message.Message:
-    """Send a query, and return the first datagram of the server that `read` accepts. Raises Timeout or OSError."""
-    loop = asyncio.get_running_loop()
-    family, address = _locate(server)
-    receiver = _Receiver(address, read, loop.create_future())
-    transport, _ = await loop.create_datagram_endpoint(lambda: receiver, family=family)
-    timer = loop.call_later(timeout_s, receiver.time_out)
-    try:
-        transport.sendto(query, address)
-        return await receiver.response
-    finally:
-        timer.cancel()
-        transport.close()
+    async def ask(self, timeout_s: float) -> dns.message.Message:
+        """Return the server's response. One that is truncated is asked for again by TCP, with the same time limit.
 
+        Raises dnspython's Timeout or another DNSException, OSError or EOFError.
+        """
+        if not self._use_tcp:
+            response = await self._ask_by_udp(timeout_s)
+            if not response.flags & TC:
+                return response
+        query = dns.message.from_wire(self._query)
+        return await dns.asyncquery.tcp(query, self.server.host, timeout_s, self.server.port)
 
-class _Receiver(asyncio.DatagramProtocol):
-    """Waits for one response. Its socket is not connected, so that no ICMP message from anybody ends the wait."""
+    def close(self) -> None:
+        """Close the socket, if one was opened."""
+        if self._transport is not None:
+            self._transport.close()
 
-    def __init__(self, server: Address, read: Reader, response: asyncio.Future[dns.message.Message]) -> None:
-        self._server = server
-        self._read = read
-        self.response = response
+    async def _ask_by_udp(self, timeout_s: float) -> dns.message.Message:
+        if self._outcome is None:
+            await self._send_and_wait(timeout_s)
+        if self._outcome is None:
+            raise dns.exception.Timeout
+        if isinstance(self._outcome, Exception):
+            raise self._outcome
+        return self._outcome
+
+    async def _send_and_wait(self, timeout_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        family, address = _locate(self.server)
+        if self._transport is None:
+            self._transport, _ = await loop.create_datagram_endpoint(lambda: self, family=family)
+        self._wait_over.clear()
+        timer = loop.call_later(timeout_s, self._wait_over.set)
+        try:
+            self._transport.sendto(self._query, address)
+            await self._wait_over.wait()
+        finally:
+            timer.cancel()
 
     def datagram_received(self, data: bytes, addr: Address) -> None:
-        is_awaited = addr[:2] == self._server[:2] and not self.response.done()
-        if is_awaited and (response := self._read(data)) is not None:
-            self.response.set_result(response)
+        """Take the server's response, and ignore any other datagram."""
+        _, address = _locate(self.server)
+        if addr[:2] == address[:2] and (response := read_response(self._question, self._query_id, data)) is not None:
+            self._conclude(response)
 
     def error_received(self, exc: Exception) -> None:
-        if not self.response.done():
-            self.response.set_exception(exc)
+        """End the wait with the socket's error."""
+        self._conclude(exc)
 
-    def time_out(self) -> None:
-        self.error_received(dns.exception.Timeout())  # type: ignore[no-untyped-call]
+    def _conclude(self, outcome: dns.message.Message | Exception) -> None:
+        if self._outcome is None:
+            self._outcome = outcome
+            self._wait_over.set()
 
 
 @lru_cache(maxsize=16)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 
 import dns.flags
@@ -108,15 +108,22 @@ async def test_a_silent_server_is_asked_last_and_named_until_it_is_back(
     assert "gone.test" in first.names
 
 
-async def test_a_longer_time_limit_lets_a_slow_server_answer() -> None:
+async def test_an_answer_counts_although_it_comes_after_the_turn_of_its_server(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class Slow(Faulty):
-        def datagram_received(self, *arguments: object) -> None:
-            asyncio.get_running_loop().call_later(2.2, super().datagram_received, *arguments)
+        """Answers each query when the next one arrives."""
 
-    transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: Slow(""), ("127.0.0.1", 0))
-    with closing(transport):
-        client = DnsClient([f"127.0.0.1:{transport.get_extra_info('sockname')[1]}"], 15)
-        assert (await client.lookup("good.test", "MX")).records == MX
+        earlier: tuple[object, ...] = ()
+
+        def datagram_received(self, *arguments: object) -> None:
+            if self.earlier:
+                super().datagram_received(*self.earlier)
+            self.earlier = arguments
+
+    monkeypatch.setattr(client_module, "TURN_SHARE", 0.01)
+    client = DnsClient([await serve(Slow(""))], 10)
+    assert (await client.lookup("good.test", "MX")).records == MX
 
 
 async def test_a_broken_domain_is_not_blamed_on_the_resolver(serve: Serve) -> None:

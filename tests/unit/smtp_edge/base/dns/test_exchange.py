@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable, Iterator
+from contextlib import closing
 
 import dns.exception
 import dns.flags
@@ -16,7 +17,7 @@ from dns.rdatatype import RdataType
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.base.dns.exchange import Question, ask, build_query, read_response
+from smtp_edge.base.dns.exchange import Exchange, Question, build_query, read_response
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.tools.demo.cluster import find_port
 
@@ -42,6 +43,11 @@ def server() -> Iterator[socket.socket]:
         yield bound
 
 
+async def ask(server: Endpoint, question: Question, timeout_s: float) -> dns.message.Message:
+    with closing(Exchange(server, question)) as exchange:
+        return await exchange.ask(timeout_s)
+
+
 async def receive(server: socket.socket) -> tuple[bytes, tuple[str, int]]:
     return await asyncio.get_running_loop().sock_recvfrom(server, 512)
 
@@ -61,6 +67,8 @@ def test_a_query_is_the_one_that_dnspython_builds(name: dns.name.Name, kind: Rda
         pytest.param(respond(build_query(QUESTION, 7)).to_wire(), True, id="the response"),
         pytest.param(respond(build_query(QUESTION, 7).replace(b"good", b"GOOD")).to_wire(), True, id="capitals"),
         pytest.param(b"\0\7\x81\x85" + bytes(8), True, id="REFUSED without a question"),
+        pytest.param(b"\0\7\x83\x80" + bytes(8), True, id="truncated without a question"),
+        pytest.param(respond(build_query(QUESTION, 7)).to_wire() + bytes(3), True, id="trailing bytes"),
         pytest.param(b"\0\7\x81\x83" + bytes(8), False, id="NXDOMAIN without a question"),
         pytest.param(respond(build_query(QUESTION, 8)).to_wire(), False, id="another id"),
         pytest.param(respond(build_query(QUESTION, 7).replace(b"good", b"evil")).to_wire(), False, id="another name"),
