@@ -470,7 +470,7 @@ class DeliveryClient:
         failed_addresses = self._address_finder.failed_addresses
         outcome: SmtpConnection | AttemptResult
         try:
-            async with self._pool.reserving_slot(target):
+            async with self._pool.reserving_slot(target, server):
                 outcome = await self._connector.open(target, server)
         except ConnectFailed as error:
             used = error.server or server

@@ -11,7 +11,8 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
+from itertools import islice
 from typing import NamedTuple
 
 from router.decision import MX, Hop
@@ -30,7 +31,7 @@ SWEEP_S = 5.0
 LEARNED_S = 600.0
 """For how long a limit on connections applies after a site has revealed it by refusing one."""
 QUIT_S = 1.0
-"""How long a new connection waits for the reply to QUIT on an idle connection to its site that it replaces."""
+"""How long a new connection waits for the reply to QUIT on an idle one to its site or address that it replaces."""
 
 
 class _LearnedLimit(NamedTuple):
@@ -126,7 +127,7 @@ class ConnectionPool:
         return None
 
     @contextlib.asynccontextmanager
-    async def reserving_slot(self, target: DeliveryTarget) -> AsyncIterator[None]:
+    async def reserving_slot(self, target: DeliveryTarget, server: ServerAddress) -> AsyncIterator[None]:
         """Close idle connections to MX hosts until the limits allow a new one, and count it until the context ends."""
         if target.hop.kind is not MX:
             yield
@@ -134,10 +135,14 @@ class ConnectionPool:
         site = _site_of(target)
         self._opening[site] += 1
         try:
-            surplus = self._take_surplus(site, self._get_limit(target))
-            self._close_oldest()
-            if surplus:
-                await _quit(surplus)
+            counted = []  # those that the new connection's host may count against a limit of its own
+            for connection in self._take_surplus(site, self._get_limit(target)):
+                if _site_of(connection.target) == site or connection.server.address in server.addresses:
+                    counted.append(connection)
+                else:
+                    connection.close()
+            if counted:
+                await _quit(counted)
             yield
         finally:
             count_down(self._opening, site)
@@ -207,20 +212,17 @@ class ConnectionPool:
             self.drop(hop)
 
     def _take_surplus(self, site: str, site_max: int) -> list[SmtpConnection]:
-        """Remove and return the oldest idle connections by which a site exceeds its limit."""
-        idle = self._idle_mx.at(site)
-        surplus = idle[: max(0, self._count_busy(site) + len(idle) - site_max)]
-        for connection in surplus:
-            self._remove(connection)
-        return surplus
+        """Remove and return the oldest idle connections by which a site, and then the node, exceeds its limit."""
+        at_site = self._take_oldest(self._idle_mx.at(site), site_max - self._count_busy(site))
+        busy = len(self._busy_mx.all) + self._opening.total()
+        return at_site + self._take_oldest(self._idle_mx.all, self.mx_connections_max - busy)
 
-    def _close_oldest(self) -> None:
-        """Close the idle connections by which the node exceeds its limit, without waiting for their replies to QUIT."""
-        idle_max = max(0, self.mx_connections_max - len(self._busy_mx.all) - self._opening.total())
-        while len(self._idle_mx.all) > idle_max:
-            oldest = next(iter(self._idle_mx.all))
-            self._remove(oldest)
-            oldest.close()
+    def _take_oldest(self, idle: Collection[SmtpConnection], room: int) -> list[SmtpConnection]:
+        """Remove and return the first of some idle connections, so that at most `room` of them remain."""
+        oldest = list(islice(idle, max(0, len(idle) - room)))
+        for connection in oldest:
+            self._remove(connection)
+        return oldest
 
     def _remove(self, connection: SmtpConnection) -> None:
         self._idle[connection.target.hop.id].remove(connection)

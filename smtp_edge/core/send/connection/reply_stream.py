@@ -29,6 +29,8 @@ REPLIES_WAITING_MAX = 2000
 """Most replies that may have arrived without being read. No group of pipelined commands causes so many."""
 HELLO_TEXT_MAX = 16 * 1024
 """Most characters that are kept of the reply to EHLO. Other replies are cut shorter, but this one must be parsed."""
+TLS_SHUTDOWN_S = 2.0
+"""How long a closed connection waits for the server to end TLS too. No limit on connections counts it meanwhile."""
 WITHHELD = "another relay may have taken over the message"
 OUT_OF_TURN = "the remote answered what was not asked yet"
 
@@ -254,7 +256,9 @@ class ReplyStream(asyncio.Protocol):
         if not self.usable:
             self._fail("something was sent in the clear after the reply to STARTTLS")
             raise ConnectionLost(self.lost or "")
-        secured = await asyncio.get_running_loop().start_tls(self._transport, self, context, server_hostname=host)
+        secured = await self._loop.start_tls(
+            self._transport, self, context, server_hostname=host, ssl_shutdown_timeout=TLS_SHUTDOWN_S
+        )
         if secured is None:
             raise ConnectionLost("the connection ended in the handshake")
         self._transport = secured

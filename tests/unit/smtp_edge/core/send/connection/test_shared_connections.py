@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections.abc import Sequence
 from dataclasses import replace
@@ -13,8 +14,9 @@ import pytest
 from router.decision import OutcomeKind
 from smtp_edge.config.settings import MxSettings, TlsSettings
 from smtp_edge.core.send.attempt import AttemptResult
-from smtp_edge.core.send.connection import pool
+from smtp_edge.core.send.connection import pool, reply_stream
 from smtp_edge.core.send.tls.mta_sts import Mode, MtaStsPolicy
+from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.send.certificates import issue, row, server_context, tlsa
 from tests.unit.smtp_edge.core.send.jobs import job
 from tests.unit.smtp_edge.core.send.mx_lab import ACCEPTED, PROMISES, Keys, Lab, Policies, bodies, lab
@@ -82,6 +84,33 @@ async def test_a_new_connection_does_not_wait_for_another_site_to_answer_quit(mo
         async with asyncio.timeout(20):
             assert (await made.send("two.test")).kind is ACCEPTED
         assert "QUIT" in servers[0].seen.commands
+
+
+async def test_a_new_connection_waits_for_its_own_address_to_answer_quit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "QUIT_S", 3600)
+    records = HOSTS | {"one.test MX": ["10 a.test."], "two.test MX": ["10 same.test."], "same.test A": ["127.0.0.1"]}
+    mx = MxSettings(total_connections_max=1)
+    async with smtp_servers(Script(quit=HANG)) as (server,), lab(records, server.port, mx=mx) as made:
+        await made.send("one.test")
+        sending = asyncio.create_task(made.send("two.test"))
+        await until(lambda: "QUIT" in server.seen.commands, limit_s=20)
+        await asyncio.wait([sending], timeout=0.1)
+        sending.cancel()
+        assert server.seen.connections == 1
+
+
+async def test_a_closed_connection_is_released_although_its_host_never_ends_tls(
+    keys: Keys, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reply_stream, "TLS_SHUTDOWN_S", 0.01)
+    ours, theirs = socket.socketpair()
+    with keys.context.wrap_socket(theirs, server_side=True, do_handshake_on_connect=False) as host:
+        transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, sock=ours)
+        stream = reply_stream.ReplyStream(transport)
+        context = ssl.create_default_context(cafile=keys.ca)
+        await asyncio.gather(stream.secure(context, "a.test"), asyncio.to_thread(host.do_handshake))
+        stream.close()
+        await until(lambda: ours.fileno() < 0, limit_s=20)
 
 
 @pytest.mark.parametrize("policy", ["mta-sts", "mta-sts for another host", "dane", "verified", "other name"])
