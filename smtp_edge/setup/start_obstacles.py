@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from smtp_edge.base.monitoring.findings import Cause
@@ -67,8 +68,11 @@ def list_written_paths(data_dir: Path) -> list[Path]:
     """Return the existing folders and files that a start writes to, or the folder in which it creates `data_dir`."""
     if not os.path.exists(data_dir):
         return [next(folder for folder in data_dir.parents if os.path.exists(folder))]
+    folders = [data_dir]
+    with suppress(OSError):  # such as a lack of file descriptors, which says nothing about the next start
+        folders += find_folders(data_dir).values()
     paths = []
-    for folder in (data_dir, *find_folders(data_dir).values()):
+    for folder in folders:
         queue = folder / "queue"
         paths += [folder, queue, queue / LOCK, *(queue / f"{DATABASE}{part}" for part in PARTS)]
     return [path for path in paths if os.path.exists(path)]

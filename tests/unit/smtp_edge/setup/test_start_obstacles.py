@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 from collections.abc import Iterator
@@ -78,3 +79,13 @@ async def test_an_obstacle_is_shown_from_the_second_check_until_it_is_gone(
     taken.close()
     await watch.check()
     assert problems.current() == []
+
+
+def test_a_lack_of_file_descriptors_is_no_obstacle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    (tmp_path / "data").mkdir()
+    settings = load(tmp_path, 'data_dir = "data"')
+    monkeypatch.setattr(Path, "glob", fail)
+    assert find_obstacles(settings, settings) == []
