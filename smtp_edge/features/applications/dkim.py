@@ -8,12 +8,12 @@ Manual: docs/builtin-sinks.md.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import hashlib
 import re
 import time
 from collections.abc import AsyncIterable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from router.addresses import canonical_domain
+from smtp_edge.base.runtime.batched_calls import run_batched
 from smtp_edge.config.text_files import explain_pem
 from smtp_edge.features.applications.authres.body_hash import BodyHash, BodyHashParameters
 from smtp_edge.sinks.api import Message, Sink
@@ -124,7 +125,7 @@ class DKIM(Sink):
         value = fold(value)
         signed = b"".join([canonical_field(field) for _, field in chosen if field is not None])
         signed += canonical_field(Field(f"{NAME}: {value}\r\n".encode())).removesuffix(b"\r\n")
-        signature = base64.b64encode(await asyncio.to_thread(sign, key, signed)).decode()
+        signature = base64.b64encode(await run_batched(partial(sign, key, signed))).decode()
         message.add_header(NAME, value + fold_tail(signature))
 
 

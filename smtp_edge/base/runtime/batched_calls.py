@@ -1,0 +1,75 @@
+"""Runs short calls that release the GIL, such as signatures, in a thread, several at a time.
+
+The trip to a thread and back costs a tenth of a millisecond, which a batch pays only once. Its callers also resume
+together, so that they take their next steps together (see `end_of_turn`) and share a commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextvars import Context
+from functools import lru_cache, partial
+from typing import Any, NamedTuple, TypeVar
+
+from smtp_edge.base.runtime.end_of_turn import Batch
+
+T = TypeVar("T")
+
+CALLS_MAX = 8
+"""The most calls that one thread makes in a row. Further ones go to other threads, and so to other cores."""
+
+
+class _Call(NamedTuple):
+    """A function to call, and the future that its caller waits for."""
+
+    work: Callable[[], Any]
+    answer: asyncio.Future[Any]
+
+
+class _Outcome(NamedTuple):
+    """What a call has returned, or what it has raised."""
+
+    result: Any = None
+    error: Exception | None = None
+
+
+async def run_batched(work: Callable[[], T]) -> T:
+    """Call `work` in a thread once the event loop has a lull, and return its result. It must not wait for anything."""
+    loop = asyncio.get_running_loop()
+    answer: asyncio.Future[T] = loop.create_future()
+    _get_batch(loop).add(_Call(work, answer))
+    return await answer
+
+
+@lru_cache(maxsize=8)
+def _get_batch(loop: asyncio.AbstractEventLoop) -> Batch[_Call]:
+    return Batch(partial(_hand_over, loop))
+
+
+def _hand_over(loop: asyncio.AbstractEventLoop, calls: Sequence[_Call]) -> None:
+    for start in range(0, len(calls), CALLS_MAX):
+        group = calls[start : start + CALLS_MAX]
+        # In an empty context the thread works for no message, so `breadcrumbs` cannot blame the wrong one for a crash.
+        running = Context().run(loop.run_in_executor, None, _call_all, group)
+        running.add_done_callback(partial(_answer_all, group))
+
+
+def _call_all(calls: Sequence[_Call]) -> list[_Outcome]:
+    outcomes = []
+    for call in calls:
+        try:
+            outcomes.append(_Outcome(call.work()))
+        except Exception as error:
+            outcomes.append(_Outcome(error=error))
+    return outcomes
+
+
+def _answer_all(calls: Sequence[_Call], running: asyncio.Future[list[_Outcome]]) -> None:
+    for call, outcome in zip(calls, running.result(), strict=True):
+        if call.answer.cancelled():
+            continue
+        if outcome.error is None:
+            call.answer.set_result(outcome.result)
+        else:
+            call.answer.set_exception(outcome.error)

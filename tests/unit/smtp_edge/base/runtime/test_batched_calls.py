@@ -1,0 +1,36 @@
+"""Calls that are made together share a trip to a thread, and each caller still gets its own outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from unittest import mock
+
+from smtp_edge.base.runtime.batched_calls import CALLS_MAX, run_batched
+
+
+async def test_calls_share_jobs_of_a_bounded_size_and_keep_their_results() -> None:
+    executor = ThreadPoolExecutor(2)
+    asyncio.get_running_loop().set_default_executor(executor)
+    numbers = range(2 * CALLS_MAX + 1)
+    with mock.patch.object(executor, "submit", wraps=executor.submit) as submit:
+        results = await asyncio.gather(*(run_batched(partial(str, number)) for number in numbers))
+    assert results == list(map(str, numbers))
+    assert submit.call_count == 3
+
+
+async def test_a_call_does_not_run_on_the_event_loop() -> None:
+    assert await run_batched(threading.get_ident) != threading.get_ident()
+
+
+async def test_a_call_that_fails_or_is_cancelled_does_not_affect_the_others() -> None:
+    calls = [asyncio.create_task(run_batched(partial(int, text))) for text in ("1", "x", "3")]
+    await asyncio.sleep(0)
+    calls[0].cancel()
+    async with asyncio.timeout(20):
+        cancelled, failed, result = await asyncio.gather(*calls, return_exceptions=True)
+    assert isinstance(cancelled, asyncio.CancelledError)
+    assert isinstance(failed, ValueError)
+    assert result == 3
