@@ -20,6 +20,7 @@ import structlog
 from gossip.durable_file import write_all
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime.end_of_turn import end_of_turn
 from smtp_edge.base.storage.spool import sync, sync_directory
 from smtp_edge.features.senders.ledger import Ledger, Row
 
@@ -49,6 +50,7 @@ class Journal:
         self._rewritten_bytes = 0
         self._failed = False
         self._unsynced = False
+        self._unwritten: list[Row] = []
 
     def load(self) -> None:
         """Read the counts into the ledger. This blocks."""
@@ -77,7 +79,17 @@ class Journal:
             log.warning("sender.counts_damaged", path=str(self._path), lines=damaged)
 
     def append(self, rows: Sequence[Row]) -> None:
-        """Write counts. A failure is reported and not raised, so that mail goes on."""
+        """Write counts at the end of this iteration of the event loop. No message has its reply by then."""
+        if not self._unwritten:
+            end_of_turn(asyncio.get_running_loop()).call(self._flush)
+        self._unwritten += rows
+
+    def _flush(self) -> None:
+        """Write the counts that were appended. A failure is reported and not raised, so that mail goes on."""
+        rows = self._unwritten
+        if not rows:
+            return
+        self._unwritten = []
         try:
             if self._descriptor is None:
                 self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -91,6 +103,7 @@ class Journal:
 
     async def sync(self) -> None:
         """Make the counts that were appended since the last call durable. A failure is reported and not raised."""
+        self._flush()
         if self._unsynced:
             self._unsynced = False
             try:
@@ -121,6 +134,7 @@ class Journal:
 
     def close(self) -> None:
         """Close the file. The next count opens it again."""
+        self._flush()
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None

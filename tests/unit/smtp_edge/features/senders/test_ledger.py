@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import time
 from collections import Counter
@@ -168,10 +169,20 @@ async def test_counts_survive_restarts_a_damaged_line_and_a_rewrite(
     assert open_journal(tmp_path, "fourth")[0].find_used(KEY, time.time()) == 40
 
 
+async def test_counts_are_in_the_file_when_the_iteration_of_the_loop_ends(tmp_path: Path) -> None:
+    ledger, opened = open_journal(tmp_path, "killed")
+    for _ in range(3):
+        ledger.take([Demand(KEY, 2, 1000)], 0, time.time())
+    await asyncio.sleep(0)
+    assert open_journal(tmp_path, "next")[0].find_used(KEY, time.time()) == 6
+    opened.close()
+
+
 async def test_a_folder_that_cannot_be_written_stops_no_mail_and_is_caught_up_later(tmp_path: Path) -> None:
     problems = Problems()
     ledger, opened = open_journal(tmp_path / "missing", "run", problems)
     assert ledger.take([Demand(KEY, 2, 1000)], 0, time.time()) is Answer.TAKEN
+    await asyncio.sleep(0)
     assert "cannot be written" in problems.current()[0].text
     (tmp_path / "missing").mkdir()
     await opened.tidy()
