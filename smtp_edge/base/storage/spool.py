@@ -92,9 +92,19 @@ class SpoolWriter:
         Raises StoreFull, StoreError, or what `rest` raises.
         """
         try:
-            await run_in_disk_thread(self._commit, rest)
-        except BaseException:
+            return await run_in_disk_thread(self.commit_blocking, header, rest)
+        except asyncio.CancelledError:
             await self.abort()
+            raise
+
+    def commit_blocking(self, header: bytes, rest: Iterable[bytes]) -> MailData:
+        """Do what `commit` does, in the calling thread."""
+        try:
+            for chunk in rest:
+                self.write(chunk)
+            self._complete()
+        except BaseException:
+            self._abort()
             raise
         return MailData(self.size_bytes, path=self._final, header=header[:HEADER_KEPT_MAX])
 
@@ -102,9 +112,7 @@ class SpoolWriter:
         """Remove the file. A second call does nothing."""
         await run_in_disk_thread(self._abort)
 
-    def _commit(self, rest: Iterable[bytes]) -> None:
-        for chunk in rest:
-            self.write(chunk)
+    def _complete(self) -> None:
         try:
             self._file.close()
             self._incoming.rename(self._final)
@@ -120,7 +128,11 @@ class SpoolWriter:
 
 async def write_whole(directory: Path, data: MailData) -> MailData:
     """Write inline mail data to a spool file. Raises StoreFull or StoreError, and then leaves no file."""
-    return await Spool(directory).begin().commit(data.header, [data.inline or b""])
+
+    def write() -> MailData:
+        return Spool(directory).begin().commit_blocking(data.header, [data.inline or b""])
+
+    return await run_in_disk_thread(write)
 
 
 def read_whole(data: MailData, bytes_max: int) -> bytes | None:
