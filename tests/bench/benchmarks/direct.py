@@ -51,8 +51,6 @@ COUNTED = 200
 """The messages whose instructions are counted."""
 COUNTED_AT_ONCE = 10
 """Under callgrind a node is so slow that more messages at once would make it miss its time limits."""
-COUNTED_IDLE_S = 10.0
-"""For how long an idle node is counted. Callgrind slows down its messages, but not its timers."""
 IDLE_WATCH_S = 30.0
 IDLE_SHARE_MAX = 0.01
 GROWTH_MIB_MAX = 10.0
@@ -172,14 +170,12 @@ async def count_instructions(internet: Internet, place: Ground, arguments: argpa
             domains = CASES[case]()
             with Relay(node, place.disk / "relay", tracer=tracer, start_s=callgrind.START_S) as relay:
                 await internet.send([relay.port], domains, WARM_COUNT)
+                await asyncio.sleep(callgrind.SETTLE_S)
                 with callgrind.counting(relay.pid, out) as busy:
                     for _ in range(COUNTED // COUNTED_AT_ONCE):
                         await internet.send([relay.port], domains, COUNTED_AT_ONCE)
-                with callgrind.counting(relay.pid, out) as idle:
-                    await asyncio.sleep(COUNTED_IDLE_S)
-            whole = busy.instructions / COUNTED / 1000
-            of_timers = idle.instructions * busy.seconds / idle.seconds / COUNTED / 1000
-            print(f"{case}, {node.name}: {whole - of_timers:.0f} thousand instructions, {whole:.0f} with the timers")
+                figures = await asyncio.to_thread(callgrind.describe, relay.pid, out, busy, COUNTED)
+            print(f"{case}, {node.name}: {figures}")
     return {}
 
 

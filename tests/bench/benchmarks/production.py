@@ -3,11 +3,13 @@
     python3 deploy/run.py bench production [--cases stored,dkim,all] [--messages 3000] [--rounds 3] [--folder FOLDER]
     python3 deploy/run.py bench production --cases large,huge,largest --release [--attachment]
     python3 deploy/run.py bench production --cases waiting:100000,waiting:1000000
+    python3 deploy/run.py bench production --cases all,large --counts --release
 
 Twenty clients send messages of 4 KiB. The time runs until the next hop has all of them and, where events are on, the
 endpoint has one event for each. Processor time is that of all processes of a relay. The relays take turns within each
 round, and each case is compared with the tuned Postfix of the same round. With `--release`, the last release or another
 commit takes part too, and `--workers 1,2` runs each with these numbers of workers. Needs root, Postfix and OpenDKIM.
+With `--counts` nothing is timed: callgrind counts the instructions of one worker, to which one client sends.
 
 The body is ASCII text. With `--attachment` it is a short text in UTF-8 and a file in base64, so that the message has
 to be converted to 7 bits before it is signed.
@@ -58,7 +60,7 @@ from smtp_edge.core.queue.classify import ROUTES_FILE
 from smtp_edge.core.queue.entry import DeliveryState
 from tests.bench.benchmarks import queue
 from tests.bench.lab.figures import percentile, spread, table
-from tests.bench.lab.relays import ground, load, own, postfix
+from tests.bench.lab.relays import callgrind, ground, load, own, postfix
 from tests.bench.lab.relays.contender import Contender, Place, RelayError
 from tests.bench.lab.relays.ground import Ground
 from tests.bench.lab.relays.load import KIB, LoadError, Mix, Sink
@@ -72,6 +74,8 @@ WARM_COUNT = 200
 SETTLE_S = 2.0
 """A node is timed no sooner than this after its start, because its first check of the DKIM record imports dnspython."""
 STALL_S = 60.0
+COUNTED = 200
+"""The messages of 4 KiB whose instructions are counted."""
 LOOK_S, LOOKS_MAX, IDLE_SHARE = 6.0, 150, 0.1
 HEADER = "From: sender@example.org\nTo: reader@example.net\nSubject: invoice\nDate: Mon, 2 Mar 2026 09:15:04 +0000\n\n"
 LINE = "A line of the invoice, with its amount and with some more words.\n"
@@ -142,6 +146,7 @@ class Case:
     small_mail: bool = False
     """Whether a further client sends small messages meanwhile."""
     attachment: bool = False
+    sessions: int = load.SESSIONS
 
     @property
     def rival(self) -> Case:
@@ -215,6 +220,7 @@ def main() -> None:
     parser.add_argument("--workers", type=own.parse_workers, default=[1], help="such as 1,2")
     parser.add_argument("--release", nargs="?", const=RELEASES[-1], metavar="COMMIT", help="run the last release too")
     parser.add_argument("--attachment", action="store_true", help="send 8-bit text with a file instead of ASCII text")
+    parser.add_argument("--counts", action="store_true", help="count instructions instead of time; needs valgrind")
     arguments = parser.parse_args()
     cases = {name: replace(case, attachment=arguments.attachment) for name, case in arguments.cases.items()}
     ground.enter()
@@ -225,6 +231,9 @@ def main() -> None:
             for case in cases.values():
                 if case.waiting:
                     prepare_waiting(case, place)
+            if arguments.counts:
+                count_instructions(cases, arguments.release, place, endpoint)
+                return
             rounds = [play_round(cases, arguments, place, endpoint) for _ in range(arguments.rounds)]
     except (RelayError, LoadError) as error:
         sys.exit(str(error))
@@ -303,6 +312,26 @@ def measure(contender: Contender, case: Case, count: int, place: Ground, endpoin
         return Figures(rate, processor_ms, relay.peak_mb(), idle_mb, small_p99_ms)
 
 
+def count_instructions(cases: dict[str, Case], release: str | None, place: Ground, endpoint: Endpoint) -> None:
+    """Print the instructions of all threads of a node for a message of each case."""
+    out = place.memory / "callgrind"
+    tracer = callgrind.build_tracer(out)
+    login = f"{USER}:{PASSWORD}"
+    for name, timed in cases.items():
+        case = replace(timed, sessions=1, small_mail=False)  # with more, the sizes of batches would vary
+        count = max(1, COUNTED // case.divisor)
+        (place.memory / "message").write_text(build_message(case), encoding="utf-8")
+        for node in own.list_versions(partial(build_node, case, place), [1], release):
+            endpoint.ids.clear()
+            relay = Relay(node, place.disk / "relay", tracer=tracer, tls=case.mix.tls, start_s=callgrind.START_S)
+            with load.sink(SINK_PORT, place.memory) as sink, relay:
+                send_through(case, count, login, place, sink, endpoint)
+                time.sleep(callgrind.SETTLE_S)
+                with callgrind.counting(relay.pid, out) as busy:
+                    send_through(case, count, login, place, sink, endpoint)
+                print(f"{name}, {node.name}: {callgrind.describe(relay.pid, out, busy, count)}", flush=True)
+
+
 def build_message(case: Case) -> str:
     """Return the message that the clients of a case send."""
     if not case.attachment:
@@ -318,7 +347,7 @@ def send_through(case: Case, count: int, login: str, place: Ground, sink: Sink, 
     """
     before, more = sink.count(), ["--login", login] if case.mix.tls else ["-F", str(place.memory / "message")]
     with ThreadPoolExecutor(1) as pool:
-        sending, small_s = pool.submit(load.send, PORT, case.mix, count, more=more), []
+        sending, small_s = pool.submit(load.send, PORT, case.mix, count, case.sessions, more), []
         while case.small_mail and not wait([sending], SMALL_PAUSE_S).done:
             small_s.append(time_small_message())
         sending.result()

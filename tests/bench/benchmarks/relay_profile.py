@@ -79,6 +79,7 @@ def main() -> int:
     parser.add_argument("--top", type=int, default=25)
     parser.add_argument("--flame", type=Path, help="a file for the flame graph")
     parser.add_argument("--counts", action="store_true", help="only calls and instructions for each message")
+    parser.add_argument("--release", metavar="COMMIT", help="count the instructions of an earlier commit too")
     parser.add_argument("--stored", action="store_true", help="store each message instead of passing it through")
     parser.add_argument("--folder", type=Path, help="on the disk that is meant")
     arguments = parser.parse_args()
@@ -103,8 +104,8 @@ def main() -> int:
             if not arguments.counts or shutil.which("valgrind") is None:
                 print("instructions a message: with --counts and valgrind (apt-get install valgrind)")
             else:
-                thousands = count_instructions(node, arguments.mix, place) / 1000
-                print(f"instructions a message: {thousands:.0f} thousand")
+                for version in own.list_versions(lambda _: node, [1], arguments.release):
+                    print(f"a message, {version.name}: {count_instructions(version, arguments.mix, place)}")
     except (RelayError, LoadError, OSError, subprocess.CalledProcessError) as error:
         sys.exit(str(error))
     return 0
@@ -222,7 +223,7 @@ def show_functions(functions: Sequence[Function], top: int) -> str:
 # -- instructions ------------------------------------------------------------------------------------------------------
 
 
-def count_instructions(node: Contender, mix: Mix, place: Ground) -> float:
+def count_instructions(node: Contender, mix: Mix, place: Ground) -> str:
     """For each message, one after the other: the node is so slow that several at once would miss their times."""
     out = place.memory / "callgrind"
     with (
@@ -230,9 +231,10 @@ def count_instructions(node: Contender, mix: Mix, place: Ground) -> float:
         Relay(node, place.disk / "counted", tracer=callgrind.build_tracer(out), start_s=callgrind.START_S) as relay,
     ):
         send_through(mix, COUNTED // 2, sink, sessions=1)
+        time.sleep(callgrind.SETTLE_S)
         with callgrind.counting(relay.pid, out) as count:
             send_through(mix, COUNTED, sink, sessions=1)
-    return count.instructions / COUNTED
+        return callgrind.describe(relay.pid, out, count, COUNTED)
 
 
 # -- mail --------------------------------------------------------------------------------------------------------------
