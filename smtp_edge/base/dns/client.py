@@ -161,19 +161,21 @@ class DnsClient:
 
     async def _ask_servers(self, name: dns.name.Name, kind: str, turn_s: float) -> _Usable:
         """Return the first usable response of any server. Raises ServerOut."""
-        exchanges = [self._begin_exchange(server, name, kind) for server in self._order_servers()]
+        wait_over = asyncio.Event()
+        exchanges = [self._begin_exchange(server, name, kind, wait_over) for server in self._order_servers()]
         try:
-            return await self._ask_in_turn(deque(exchanges), turn_s)
+            return await self._ask_in_turn(exchanges.copy(), turn_s)
         finally:
             for exchange in exchanges:
                 exchange.close()
 
-    async def _ask_in_turn(self, exchanges: deque[Exchange], turn_s: float) -> _Usable:
+    async def _ask_in_turn(self, exchanges: list[Exchange], turn_s: float) -> _Usable:
         """Return the first usable response. Silent servers are asked again until the caller's time limit ends."""
         faults: list[str] = []
         silent: set[Endpoint] = set()
         while exchanges:
-            exchange = exchanges.popleft()
+            exchange = next((late for late in exchanges if late.has_news), exchanges[0])
+            exchanges.remove(exchange)
             server = exchange.server
             try:
                 usable = _judge(server, await exchange.ask(turn_s))
@@ -211,13 +213,13 @@ class DnsClient:
             )
         self._silent[server].suspect("no answer in time")
 
-    def _begin_exchange(self, server: Endpoint, name: dns.name.Name, kind: str) -> Exchange:
+    def _begin_exchange(self, server: Endpoint, name: dns.name.Name, kind: str, wait_over: asyncio.Event) -> Exchange:
         question = Question(name, RdataType[kind], wants_dnssec=self._trust_ad)
-        return Exchange(server, question, use_tcp=self._servers.use_tcp)
+        return Exchange(server, question, wait_over, use_tcp=self._servers.use_tcp)
 
     async def _ask_for_root(self, server: Endpoint, timeout_s: float) -> _Usable:
         """Ask one server once for the root servers."""
-        with closing(self._begin_exchange(server, dns.name.root, "NS")) as exchange:
+        with closing(self._begin_exchange(server, dns.name.root, "NS", asyncio.Event())) as exchange:
             return _judge(server, await exchange.ask(timeout_s))
 
     async def _knows_the_root(self, server: Endpoint, timeout_s: float) -> bool:

@@ -72,10 +72,13 @@ def read_response(question: Question, query_id: int, datagram: bytes) -> dns.mes
 class Exchange(asyncio.DatagramProtocol):
     """One question to one server. Until `close` is called, a late response to an earlier `ask` still counts.
 
+    Exchanges that share `wait_over` end each other's wait with their outcome, as a timeout would.
     The socket is not connected, so that no ICMP message from anybody ends the wait.
     """
 
-    def __init__(self, server: Endpoint, question: Question, *, use_tcp: bool = False) -> None:
+    def __init__(
+        self, server: Endpoint, question: Question, wait_over: asyncio.Event, *, use_tcp: bool = False
+    ) -> None:
         self.server = server
         self._question = question
         self._use_tcp = use_tcp
@@ -84,7 +87,12 @@ class Exchange(asyncio.DatagramProtocol):
         self._transport: asyncio.DatagramTransport | None = None
         self._outcome: dns.message.Message | Exception | None = None
         """The first response that has arrived by UDP, or the error of the socket."""
-        self._wait_over = asyncio.Event()
+        self._wait_over = wait_over
+
+    @property
+    def has_news(self) -> bool:
+        """True if a response or an error has arrived, and `ask` has not dealt with it yet."""
+        return self._outcome is not None
 
     async def ask(self, timeout_s: float) -> dns.message.Message:
         """Return the server's response. One that is truncated is asked for again by TCP, with the same time limit.
@@ -106,11 +114,13 @@ class Exchange(asyncio.DatagramProtocol):
     async def _ask_by_udp(self, timeout_s: float) -> dns.message.Message:
         if self._outcome is None:
             await self._send_and_wait(timeout_s)
-        if self._outcome is None:
+        outcome = self._outcome
+        self._outcome = None
+        if outcome is None:
             raise dns.exception.Timeout
-        if isinstance(self._outcome, Exception):
-            raise self._outcome
-        return self._outcome
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
     async def _send_and_wait(self, timeout_s: float) -> None:
         loop = asyncio.get_running_loop()

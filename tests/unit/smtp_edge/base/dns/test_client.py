@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import dns.flags
@@ -19,6 +20,7 @@ from smtp_edge.base.dns import client as client_module
 from smtp_edge.base.dns import resolv_conf
 from smtp_edge.base.dns.answer import LookupFailed, MxRecord
 from smtp_edge.base.dns.client import DnsClient
+from smtp_edge.base.dns.exchange import Exchange
 from smtp_edge.base.dns.resolv_conf import NameServers, parse_resolv_conf
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime import outside_server
@@ -124,6 +126,24 @@ async def test_an_answer_counts_although_it_comes_after_the_turn_of_its_server(
     monkeypatch.setattr(client_module, "TURN_SHARE", 0.01)
     client = DnsClient([await serve(Slow(""))], 10)
     assert (await client.lookup("good.test", "MX")).records == MX
+
+
+async def test_a_late_answer_ends_the_turn_of_a_silent_server(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    held: list[Callable[[], None]] = []
+
+    class Slow(Faulty):
+        def datagram_received(self, *arguments: object) -> None:
+            held.append(partial(super().datagram_received, *arguments))
+
+    silent = Faulty("silent")
+    client = DnsClient([await serve(Slow("")), await serve(silent)], 3600)
+    turns_s = iter([0.01, 3600, 3600])
+    ask = Exchange.ask
+    monkeypatch.setattr(Exchange, "ask", lambda exchange, _: ask(exchange, next(turns_s, 3600)))
+    lookup = asyncio.create_task(client.lookup("good.test", "MX"))
+    await until(lambda: bool(held and silent.names), limit_s=20)
+    held[0]()
+    assert (await asyncio.wait_for(lookup, 5)).records == MX
 
 
 async def test_a_broken_domain_is_not_blamed_on_the_resolver(serve: Serve) -> None:

@@ -44,7 +44,7 @@ def server() -> Iterator[socket.socket]:
 
 
 async def ask(server: Endpoint, question: Question, timeout_s: float) -> dns.message.Message:
-    with closing(Exchange(server, question)) as exchange:
+    with closing(Exchange(server, question, asyncio.Event())) as exchange:
         return await exchange.ask(timeout_s)
 
 
