@@ -450,7 +450,8 @@ class DeliveryClient:
             if isinstance(outcome, SmtpConnection):
                 break
             outcome = add_readings(outcome, target, job)
-            if not (may_repeat and _is_crowded(target, outcome) and self._pool.learn_limit(target)):
+            is_crowded = may_repeat and _is_crowded(target, outcome)
+            if not (is_crowded and isinstance(server, ServerAddress) and self._pool.learn_limit(target, server)):
                 break
         return server, outcome
 

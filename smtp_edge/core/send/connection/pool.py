@@ -1,17 +1,19 @@
 """Keeps idle SMTP connections open for further messages, and closes those that stay unused.
 
 A connection to an MX host may be borrowed by any domain that has this host, if it meets that domain's TLS policy.
-Receivers count idle connections too. So before a new connection would exceed the limit of its site (the MX hosts that
-several domains share) or of the node, the oldest idle one is closed.
+Receivers count idle connections too. So before a new connection would exceed a limit, the oldest idle one is closed.
+The node has a limit, and so has each *place* of a connection: its site (the MX hosts that several domains share) and
+its IP address. An address has one only after it has refused a connection.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -29,41 +31,41 @@ IDLE_S = 30.0
 SWEEP_S = 5.0
 """The time between two searches for connections that have been idle for too long."""
 LEARNED_S = 600.0
-"""For how long a limit on connections applies after a site has revealed it by refusing one."""
+"""For how long a limit on connections applies after a place has revealed it by refusing one."""
 QUIT_S = 1.0
-"""How long a new connection waits for the reply to QUIT on an idle one to its site or address that it replaces."""
+"""How long a new connection waits for the reply to QUIT on an idle one that it replaces at one of its places."""
 
 
 class _LearnedLimit(NamedTuple):
-    """How many connections a site had when it refused another, and until when (monotonic) that is its limit."""
+    """How many connections a place had when it refused another, and until when (monotonic) that is its limit."""
 
     connections_max: int
     until: float
 
 
 class _MxConnections:
-    """Some connections to MX hosts, in the order in which they were added, that can also be listed by site."""
+    """Some connections to MX hosts, in the order in which they were added, that can also be listed by place."""
 
     def __init__(self) -> None:
-        self.all: dict[SmtpConnection, str] = {}
-        """Each connection with the name of its site."""
-        self._by_site: dict[str, list[SmtpConnection]] = {}
+        self.all: dict[SmtpConnection, Sequence[str]] = {}
+        """Each connection with its places."""
+        self._by_place: dict[str, list[SmtpConnection]] = {}
 
     def add(self, connection: SmtpConnection) -> None:
         if connection not in self.all:
-            site = _site_of(connection.target)
-            self.all[connection] = site
-            self._by_site.setdefault(site, []).append(connection)
+            self.all[connection] = _list_places(connection.target, [connection.server.address])
+            for place in self.all[connection]:
+                self._by_place.setdefault(place, []).append(connection)
 
     def discard(self, connection: SmtpConnection) -> None:
-        if (site := self.all.pop(connection, None)) is not None:
-            self._by_site[site].remove(connection)
-            if not self._by_site[site]:
-                del self._by_site[site]
+        for place in self.all.pop(connection, ()):
+            self._by_place[place].remove(connection)
+            if not self._by_place[place]:
+                del self._by_place[place]
 
-    def at(self, site: str) -> list[SmtpConnection]:
-        """Return the connections to a site, to be read only."""
-        return self._by_site.get(site, [])
+    def at(self, place: str) -> list[SmtpConnection]:
+        """Return the connections at a place, to be read only."""
+        return self._by_place.get(place, [])
 
 
 class ConnectionPool:
@@ -77,9 +79,10 @@ class ConnectionPool:
         """The idle connections to MX hosts, the most recently used one last."""
         self._busy_mx = _MxConnections()
         self._opening: Counter[str] = Counter()
-        """The number of connections to MX hosts that are being opened, by site."""
+        """The number of connections to MX hosts that are being opened, by place."""
+        self._opening_count = 0
         self._learned: dict[str, _LearnedLimit] = {}
-        """The limit of each site that has refused a connection while others were idle."""
+        """The limit of each place that has refused a connection while others were idle."""
         self.idle_hosts: Counter[str] = Counter()
         """The number of idle connections to each MX host that has any, by its name."""
         self.mx_connections_max = MxSettings().total_connections_max
@@ -132,40 +135,44 @@ class ConnectionPool:
         if target.hop.kind is not MX:
             yield
             return
-        site = _site_of(target)
-        self._opening[site] += 1
+        places = _list_places(target, server.addresses)
+        self._opening.update(places)
+        self._opening_count += 1
         try:
             counted = []  # those that the new connection's host may count against a limit of its own
-            for connection in self._take_surplus(site, self._get_limit(target)):
-                if _site_of(connection.target) == site or connection.server.address in server.addresses:
-                    counted.append(connection)
-                else:
+            for connection in self._take_surplus(target, places):
+                if set(places).isdisjoint(_list_places(connection.target, [connection.server.address])):
                     connection.close()
+                else:
+                    counted.append(connection)
             if counted:
                 await _quit(counted)
             yield
         finally:
-            count_down(self._opening, site)
+            self._opening_count -= 1
+            for place in places:
+                count_down(self._opening, place)
 
-    def learn_limit(self, target: DeliveryTarget) -> bool:
-        """Record that a site has refused one more connection. Return True if an idle one can be closed for it."""
-        site = _site_of(target)
-        idle = len(self._idle_mx.at(site))
-        if idle:
-            now = time.monotonic()
-            self._learned = {name: limit for name, limit in self._learned.items() if now < limit.until}
-            self._learned[site] = _LearnedLimit(idle + self._count_busy(site), now + LEARNED_S)
-        return idle > 0
+    def learn_limit(self, target: DeliveryTarget, server: ServerAddress) -> bool:
+        """Record that a server has refused one more connection. Return True if an idle one can be closed for it."""
+        now = time.monotonic()
+        self._learned = {place: limit for place, limit in self._learned.items() if now < limit.until}
+        places = [place for place in _list_places(target, [server.address]) if self._idle_mx.at(place)]
+        for place in places:
+            count = len(self._idle_mx.at(place)) + self._count_busy(place)
+            self._learned[place] = _LearnedLimit(count, now + LEARNED_S)
+        return bool(places)
 
-    def _get_limit(self, target: DeliveryTarget) -> int:
-        """Return the most connections that the target's site may have: the configured number, or a learned one."""
-        learned = self._learned.get(_site_of(target))
+    def _get_limit(self, target: DeliveryTarget, place: str) -> int:
+        """Return the most connections that a place of the target may have: the configured number, or a learned one."""
+        configured = target.site_connections_max if place == _site_of(target) else sys.maxsize
+        learned = self._learned.get(place)
         if learned is None or time.monotonic() >= learned.until:
-            return target.site_connections_max
-        return min(learned.connections_max, target.site_connections_max)
+            return configured
+        return min(learned.connections_max, configured)
 
-    def _count_busy(self, site: str) -> int:
-        return self._opening[site] + len(self._busy_mx.at(site))
+    def _count_busy(self, place: str) -> int:
+        return self._opening[place] + len(self._busy_mx.at(place))
 
     def note_busy(self, connection: SmtpConnection) -> None:
         """Count a connection against the limits while it carries a transaction, until `give_back` is called."""
@@ -211,11 +218,14 @@ class ConnectionPool:
         for hop in self.hops():
             self.drop(hop)
 
-    def _take_surplus(self, site: str, site_max: int) -> list[SmtpConnection]:
-        """Remove and return the oldest idle connections by which a site, and then the node, exceeds its limit."""
-        at_site = self._take_oldest(self._idle_mx.at(site), site_max - self._count_busy(site))
-        busy = len(self._busy_mx.all) + self._opening.total()
-        return at_site + self._take_oldest(self._idle_mx.all, self.mx_connections_max - busy)
+    def _take_surplus(self, target: DeliveryTarget, places: Sequence[str]) -> list[SmtpConnection]:
+        """Remove and return the oldest idle connections by which places, and then the node, exceed their limits."""
+        surplus = []
+        for place in places:
+            room = self._get_limit(target, place) - self._count_busy(place)
+            surplus += self._take_oldest(self._idle_mx.at(place), room)
+        room = self.mx_connections_max - len(self._busy_mx.all) - self._opening_count
+        return surplus + self._take_oldest(self._idle_mx.all, room)
 
     def _take_oldest(self, idle: Collection[SmtpConnection], room: int) -> list[SmtpConnection]:
         """Remove and return the first of some idle connections, so that at most `room` of them remain."""
@@ -269,6 +279,11 @@ def suits(connection: SmtpConnection, job: DeliveryJob, *, verified: bool) -> bo
 
 def _site_of(target: DeliveryTarget) -> str:
     return target.site or target.hop.id
+
+
+def _list_places(target: DeliveryTarget, addresses: Iterable[str]) -> list[str]:
+    """Return the target's site and some IP addresses of its host. The brackets keep the two kinds of name apart."""
+    return [_site_of(target), *(f"<{address}>" for address in addresses)]
 
 
 def _same_ends(one: DeliveryTarget, other: DeliveryTarget) -> bool:

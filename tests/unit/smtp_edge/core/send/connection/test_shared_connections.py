@@ -219,6 +219,16 @@ async def test_a_throttle_or_a_block_is_not_repeated_at_the_next_mx_host(script:
         assert made.client.find_source(made.target("one.test").hop) == ("127.0.0.1" if "554" in script.greeting else "")
 
 
+async def test_idle_connections_give_way_when_their_address_refuses_one_for_another_site() -> None:
+    records = HOSTS | {"one.test MX": ["10 a.test."], "two.test MX": ["10 same.test."], "same.test A": ["127.0.0.1"]}
+    script = Script()
+    async with smtp_servers(script) as (server,), lab(records, server.port) as made:
+        await made.send("one.test")
+        script.greeting = "421 4.7.0 Too many connections from your address"
+        await made.send("two.test")
+        assert (server.seen.said("QUIT"), server.seen.connections) == (["QUIT"], 3)
+
+
 async def test_idle_connections_give_way_when_a_site_refuses_a_new_one() -> None:
     records = HOSTS | {"one.test MX": ["10 a.test."], "two.test MX": ["10 b.test."]}
     crowded = Script(greeting="421 4.7.0 Too many connections from your address")
