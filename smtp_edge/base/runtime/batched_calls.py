@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextvars import Context
+from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -18,6 +18,8 @@ T = TypeVar("T")
 
 CALLS_MAX = 8
 """The most calls that one thread makes in a row. Further ones go to other threads, and so to other cores."""
+_threads = ThreadPoolExecutor(thread_name_prefix="batched")
+"""They are not asyncio's default threads, all of which may be waiting for something slow."""
 
 
 class _Call(NamedTuple):
@@ -50,8 +52,7 @@ def _get_batch(loop: asyncio.AbstractEventLoop) -> Batch[_Call]:
 def _hand_over(loop: asyncio.AbstractEventLoop, calls: Sequence[_Call]) -> None:
     for start in range(0, len(calls), CALLS_MAX):
         group = calls[start : start + CALLS_MAX]
-        # In an empty context the thread works for no message, so `breadcrumbs` cannot blame the wrong one for a crash.
-        running = Context().run(loop.run_in_executor, None, _call_all, group)
+        running = loop.run_in_executor(_threads, _call_all, group)
         running.add_done_callback(partial(_answer_all, group))
 
 

@@ -12,10 +12,9 @@ from smtp_edge.base.runtime.batched_calls import CALLS_MAX, run_batched
 
 
 async def test_calls_share_jobs_of_a_bounded_size_and_keep_their_results() -> None:
-    executor = ThreadPoolExecutor(2)
-    asyncio.get_running_loop().set_default_executor(executor)
+    loop = asyncio.get_running_loop()
     numbers = range(2 * CALLS_MAX + 1)
-    with mock.patch.object(executor, "submit", wraps=executor.submit) as submit:
+    with mock.patch.object(loop, "run_in_executor", wraps=loop.run_in_executor) as submit:
         results = await asyncio.gather(*(run_batched(partial(str, number)) for number in numbers))
     assert results == list(map(str, numbers))
     assert submit.call_count == 3
@@ -23,6 +22,15 @@ async def test_calls_share_jobs_of_a_bounded_size_and_keep_their_results() -> No
 
 async def test_a_call_does_not_run_on_the_event_loop() -> None:
     assert await run_batched(threading.get_ident) != threading.get_ident()
+
+
+async def test_a_call_does_not_wait_for_the_default_threads() -> None:
+    loop = asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    released = threading.Event()
+    blocking = loop.run_in_executor(None, released.wait, 5)
+    await run_batched(released.set)
+    assert await blocking
 
 
 async def test_a_call_that_fails_or_is_cancelled_does_not_affect_the_others() -> None:
