@@ -60,11 +60,6 @@ class Spool:
         except OSError as error:
             raise translate_os_error(error, self._incoming) from error
 
-    async def discard(self, data: MailData) -> None:
-        """Remove the file of mail data that was not stored, if there is one."""
-        if data.path is not None:
-            await run_in_disk_thread(_unlink, data.path)
-
 
 class SpoolWriter:
     """Writes the mail data of one incoming message to a spool file.
@@ -133,6 +128,12 @@ async def write_whole(directory: Path, data: MailData) -> MailData:
         return Spool(directory).begin().commit_blocking(data.header, [data.inline or b""])
 
     return await run_in_disk_thread(write)
+
+
+async def discard(data: MailData) -> None:
+    """Remove the file of mail data that was not stored, if there is one. If that fails, the next start removes it."""
+    if data.path is not None:
+        await run_in_disk_thread(_unlink, data.path)
 
 
 def read_whole(data: MailData, bytes_max: int) -> bytes | None:

@@ -29,7 +29,7 @@ import structlog
 from smtp_edge.base.runtime.timeouts import within
 from smtp_edge.base.smtp.address import build_orcpt
 from smtp_edge.base.storage.errors import StoreError, StoreFull
-from smtp_edge.base.storage.spool import MailDataLost, SpoolWriter
+from smtp_edge.base.storage.spool import MailDataLost, SpoolWriter, discard
 from smtp_edge.envelope import Client, Envelope, Original, ReceivedMessage, Recipient
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Goodbye, Reply
 from smtp_edge.sinks.api import Accept, Discard, Disconnect, Quarantine, Reject, Sink, TempFail, Verdict
@@ -38,7 +38,7 @@ from smtp_edge.sinks.engine.chain import ACCEPT, QUARANTINE, Binding, SinkChain,
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field, join_header
 from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, narrowed, read, rewrite
-from smtp_edge.sinks.message.new_body import Scratch, remove
+from smtp_edge.sinks.message.new_body import Scratch
 from smtp_edge.sinks.message.protection import detect, find_broken
 
 log = structlog.get_logger()
@@ -254,10 +254,10 @@ class SessionHooks:
         try:
             result = await self._screen(message, begin_file)
         except BaseException:
-            await remove(message.data)
+            await discard(message.data)
             raise
         if isinstance(result, Reply) or result.data is not message.data:
-            await remove(message.data)
+            await discard(message.data)
         return result
 
     async def _screen(self, message: ReceivedMessage, begin_file: Callable[[], SpoolWriter]) -> ReceivedMessage | Reply:

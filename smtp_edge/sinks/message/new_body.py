@@ -9,13 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, replace
-from functools import partial
 
-from smtp_edge.base.runtime.content_threads import run_in_disk_thread
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
 from smtp_edge.base.smtp.line_ends import TextChunks, has_bare
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.base.storage.spool import SpoolWriter, read_stored
+from smtp_edge.base.storage.spool import SpoolWriter, discard, read_stored
 from smtp_edge.envelope import BodyType, MailData
 
 CHUNK_BYTES = 256 * 1024
@@ -159,10 +157,4 @@ class Scratch:
         """Remove all files, and refuse further bodies."""
         self._closed = True
         for data in self._kept:
-            await remove(data)
-
-
-async def remove(data: MailData) -> None:
-    """Delete the spool file of mail data that will not be queued, if the data has such a file."""
-    if data.path is not None:
-        await run_in_disk_thread(partial(data.path.unlink, missing_ok=True))
+            await discard(data)

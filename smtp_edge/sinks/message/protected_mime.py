@@ -21,11 +21,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from smtp_edge.base.smtp.transfer_encoding import encode_base64
+from smtp_edge.base.storage.spool import discard
 from smtp_edge.envelope import MailData
 from smtp_edge.sinks.message.cms import read_signed_content
 from smtp_edge.sinks.message.fields import Field, join_header, split_header
 from smtp_edge.sinks.message.mime import MediaType, PieceKind, Walker, content_of, find_value, with_content
-from smtp_edge.sinks.message.new_body import NewBody, Scratch, read_stuffed, remove, unstuffed
+from smtp_edge.sinks.message.new_body import NewBody, Scratch, read_stuffed, unstuffed
 from smtp_edge.sinks.message.protection import ProtectedError
 
 if TYPE_CHECKING:  # it imports the library for cryptography, which is large
@@ -121,7 +122,7 @@ async def sign(
     try:
         signature = await asyncio.to_thread(_sign, plain, key)
     finally:
-        await remove(plain)
+        await discard(plain)
     boundary = f"smtpmesh-{secrets.token_hex(16)}"
 
     async def wrapped() -> AsyncIterator[bytes]:
@@ -135,7 +136,7 @@ async def sign(
         f' micalg=sha-256; boundary="{boundary}"\r\n'
     )
     signed = await scratch.keep(wrapped())
-    await remove(body.data)
+    await discard(body.data)
     return with_content(fields, [Field(value.encode())]), signed
 
 

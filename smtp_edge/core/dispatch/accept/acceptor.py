@@ -20,7 +20,7 @@ from router.policy import NO_SENDER, DestinationClass, Submission
 from router.priority import NORMAL, Priority
 from smtp_edge.base.smtp.peer_extension import describe_credit
 from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreFull
-from smtp_edge.base.storage.spool import SpoolWriter
+from smtp_edge.base.storage.spool import SpoolWriter, discard
 from smtp_edge.config.own_classes import OWN_CLASSES
 from smtp_edge.core.dispatch.accept.new_entry import build_entry
 from smtp_edge.core.dispatch.context import Context
@@ -313,7 +313,7 @@ class QueueAcceptor:
         """Give back the reservations and the file of a message that is not kept, and return `reply`."""
         for undo in ticket.undo:
             undo()
-        await self._context.spool.discard(message.data)
+        await discard(message.data)
         return reply
 
     async def _refuse_for(self, error: Exception, message: ReceivedMessage, ticket: Ticket) -> Reply:
@@ -367,7 +367,7 @@ class QueueAcceptor:
             stored = await self._store.put(new, claim=at_once)
         except StoreError as error:
             if not isinstance(error, StoreDoubt):
-                await self._context.spool.discard(new.entry.data)
+                await discard(new.entry.data)
             raise
         self._context.counters.accepted += 1
         with answering(0):  # the tasks that start now would inherit the generation

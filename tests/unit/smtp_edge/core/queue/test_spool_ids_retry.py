@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.base.storage.errors import StoreError, StoreFull
-from smtp_edge.base.storage.spool import Spool, make_durable
+from smtp_edge.base.storage.spool import Spool, discard, make_durable
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
@@ -55,10 +55,16 @@ async def test_discard_removes_the_file_once_and_ignores_inline(tmp_path: Path) 
     spool = Spool(tmp_path)
     data = await spool.begin().commit(b"")
     assert data.path is not None
-    await spool.discard(data)
-    await spool.discard(data)
-    await spool.discard(MailData(1, b"x"))
+    await discard(data)
+    await discard(data)
+    await discard(MailData(1, b"x"))
     assert not data.path.exists()
+
+
+async def test_discard_ignores_a_file_that_cannot_be_removed(tmp_path: Path) -> None:
+    data = await Spool(tmp_path).begin().commit(b"")
+    await discard(MailData(1, path=tmp_path / "spool"))
+    assert list_files(tmp_path) == [data.path]
 
 
 @pytest.mark.parametrize(
