@@ -162,6 +162,8 @@ def main() -> None:
         signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
     if (words := LINK_NAMES.get(os.path.basename(sys.argv[0]))) is not None:
         sys.argv[1:1] = words
+    # gRPC would restart its threads after each fork, and sometimes abort the child before that has run its program.
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     if sys.argv[1:2] != ["run"]:  # a running node needs gRPC's log lines about refused handshakes
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
         os.environ.setdefault("GRPC_DNS_RESOLVER", "native")  # gRPC then finds a peer by name as the SMTP client does
