@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import NamedTuple
 
@@ -34,6 +35,7 @@ class Sender(NamedTuple):
     client: str = ""
 
 
+@lru_cache(maxsize=256)  # it is asked for each recipient, and again for the message
 def identify(user: str, reverse_path: str, address: str) -> Sender:
     """Return who has sent a message, given the login, the envelope sender and the client's IP address."""
     sender = _fold_address(reverse_path) if reverse_path else NULL_SENDER
