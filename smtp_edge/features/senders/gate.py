@@ -59,9 +59,9 @@ class Rule:
 
     def covers(self, sender: Sender) -> bool:
         """Return True if the section's `only` and `except` let the limit apply to the sender."""
-        if self.only and not self.only.find(sender):
+        if self.exceptions and self.exceptions.find(sender):
             return False
-        return not (self.exceptions and self.exceptions.find(sender))
+        return not self.only or bool(self.only.find(sender))
 
 
 @dataclass(frozen=True, slots=True)

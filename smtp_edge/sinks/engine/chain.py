@@ -19,7 +19,6 @@ import structlog
 
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.outside_server import OutsideServer, find_server
-from smtp_edge.base.runtime.timeouts import within
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.tables.table import BadEntry
@@ -231,7 +230,7 @@ class Binding:
         try:
             work = steps(question, self._on_blocked)
             if not work.begin():
-                async with within(self.limit_s(event)):
+                async with asyncio.timeout(self.limit_s(event)):
                     await work
             answer = work.result
             if answer is not None and not isinstance(answer, wanted):

@@ -195,10 +195,9 @@ class SQLiteWriter(GroupCommitWriter):
     def recover(self) -> None:
         """Test a failing disk, at most every `TRIAL_S`."""
         fault = self.fault
-        now = self.now()
-        if fault is None or fault.kind is StoreFaultKind.DAMAGED or now - self._tested_at < TRIAL_S:
+        if fault is None or fault.kind is StoreFaultKind.DAMAGED or self.now() - self._tested_at < TRIAL_S:
             return
-        self._tested_at = now
+        self._tested_at = self.now()
         if not self._empty_log() and fault.kind is StoreFaultKind.SUSPECT:
             return
         try:
