@@ -141,6 +141,7 @@ def start_cluster(folder: Path, image: Path) -> None:
         "kind": "KubeletConfiguration",
         "protectKernelDefaults": True,
         "cgroupsPerQOS": False,
+        "featureGates": {"InPlacePodVerticalScaling": False},  # the kubelet 1.34 can crash in it without those groups
         "enforceNodeAllocatable": [],
         "failSwapOn": False,
         "failCgroupV1": False,
