@@ -86,7 +86,7 @@ class Exchange(asyncio.DatagramProtocol):
         self._query = build_query(question, self._query_id)
         self._transport: asyncio.DatagramTransport | None = None
         self._outcome: dns.message.Message | Exception | None = None
-        """The first response that has arrived by UDP, or the error of the socket."""
+        """A response that has arrived by UDP, or an error of the socket, until `ask` takes it."""
         self._wait_over = wait_over
 
     @property

@@ -19,7 +19,7 @@ T = TypeVar("T")
 CALLS_MAX = 8
 """The most calls that one thread makes in a row. Further ones go to other threads, and so to other cores."""
 _threads = ThreadPoolExecutor(thread_name_prefix="batched")
-"""They are not asyncio's default threads, all of which may be waiting for something slow."""
+"""Batches have threads of their own, because all of asyncio's default threads may be waiting for something slow."""
 
 
 class _Call(NamedTuple):
@@ -37,7 +37,10 @@ class _Outcome(NamedTuple):
 
 
 async def run_batched(work: Callable[[], T]) -> T:
-    """Call `work` in a thread once the event loop has a lull, and return its result. It must not wait for anything."""
+    """Call `work` in a thread once the event loop has a lull, and return its result.
+
+    `work` must not wait for I/O, because that would delay the other calls of its batch.
+    """
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[T] = loop.create_future()
     _get_batch(loop).add(_Call(work, answer))

@@ -53,7 +53,7 @@ class _MxConnections:
 
     def add(self, connection: SmtpConnection) -> None:
         if connection not in self.all:
-            self.all[connection] = _list_places(connection.target, [connection.server.address])
+            self.all[connection] = _places_of(connection)
             for place in self.all[connection]:
                 self._by_place.setdefault(place, []).append(connection)
 
@@ -141,7 +141,7 @@ class ConnectionPool:
         try:
             counted = []  # those that the new connection's host may count against a limit of its own
             for connection in self._take_surplus(target, places):
-                if set(places).isdisjoint(_list_places(connection.target, [connection.server.address])):
+                if set(places).isdisjoint(_places_of(connection)):
                     connection.close()
                 else:
                     counted.append(connection)
@@ -282,8 +282,12 @@ def _site_of(target: DeliveryTarget) -> str:
 
 
 def _list_places(target: DeliveryTarget, addresses: Iterable[str]) -> list[str]:
-    """Return the target's site and some IP addresses of its host. The brackets keep the two kinds of name apart."""
+    """Return the target's site and some IP addresses of its host, in brackets so that none equals a site's name."""
     return [_site_of(target), *(f"<{address}>" for address in addresses)]
+
+
+def _places_of(connection: SmtpConnection) -> list[str]:
+    return _list_places(connection.target, [connection.server.address])
 
 
 def _same_ends(one: DeliveryTarget, other: DeliveryTarget) -> bool:
