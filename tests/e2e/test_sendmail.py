@@ -105,8 +105,12 @@ def test_a_refusal_becomes_a_bounce(machine: Machine, header: bytes, reason: byt
 
 def test_one_refused_recipient_is_bounced(machine: Machine) -> None:
     machine.call("sendmail", "-fsue@demo.test", "ann@demo.test", "bob@192.0.2.1", given=b"Subject: two\n\nfor both\n")
-    assert machine.wait_for(b"for both").recipients == ["ann@demo.test"]
-    assert machine.wait_for(b"Final-Recipient: rfc822; bob@192.0.2.1").recipients == ["sue@demo.test"]
+    # The bounce quotes the message, so both contain its words. They arrive in either order.
+    wait_until(lambda: len(machine.keeper.named(b"for both")) >= 2, 30, "the message and its bounce")
+    bounce, message = sorted(machine.keeper.named(b"for both"), key=lambda kept: kept.sender)
+    assert (message.sender, message.recipients) == ("sue@demo.test", ["ann@demo.test"])
+    assert (bounce.sender, bounce.recipients) == ("", ["sue@demo.test"])
+    assert b"Final-Recipient: rfc822; bob@192.0.2.1" in bounce.body
 
 
 def test_deferred_mail_stays_and_is_shown(machine: Machine) -> None:
