@@ -1,4 +1,4 @@
-"""Asks the name servers in turn, judges their responses, and caches a bounded number of answers for their TTL.
+"""Asks the name servers in turn, and caches a bounded number of answers for their TTL.
 
     the response                                          what happens
     has records                                           they are the answer
@@ -26,18 +26,13 @@ from contextlib import closing, suppress
 from typing import NamedTuple
 
 import dns.exception
-import dns.flags
-import dns.message
 import dns.name
-import dns.rcode
-from dns.rdata import Rdata
 from dns.rdatatype import RdataType
-from dns.rdtypes.ANY.MX import MX
-from dns.rdtypes.ANY.TLSA import TLSA
-from dns.rdtypes.ANY.TXT import TXT
 
-from smtp_edge.base.dns.answer import DOUBTFUL, BadName, DnsAnswer, LookupFailed, MxRecord, Tlsa
-from smtp_edge.base.dns.exchange import Exchange, Question
+from smtp_edge.base.dns.answer import DOUBTFUL, BadName, DnsAnswer, LookupFailed
+from smtp_edge.base.dns.exchange import Exchange
+from smtp_edge.base.dns.message import Question
+from smtp_edge.base.dns.reading import Reading, read_answer
 from smtp_edge.base.dns.resolv_conf import NameServers, read_resolv_conf
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.monitoring.findings import DNS_SUBJECT
@@ -56,17 +51,17 @@ TTL_MAX_S = 86400
 NEGATIVE_TTL_MAX_S = 3600
 ROOTLESS_S = 30
 """How long a server that could not name the root servers is not asked for them again."""
+ROOT_SERVERS = Question(dns.name.root, RdataType.NS)
 ALIASES_MAX = 8
 READ_AGAIN_S = 1.0
 """The shortest time between two readings of /etc/resolv.conf, which would otherwise cost 4 % of direct delivery."""
 
 
 class _Usable(NamedTuple):
-    """A response that is neither an error nor a referral, with its server and its chain of aliases."""
+    """A response that is neither an error nor a referral, with its server."""
 
     server: Endpoint
-    response: dns.message.Message
-    chain: dns.message.ChainingResult
+    reading: Reading
 
 
 class DnsClient:
@@ -132,18 +127,15 @@ class DnsClient:
         ttl_s = TTL_MAX_S
         async with within(timeout_s):
             for _ in range(ALIASES_MAX):
-                server, response, chain = await self._ask_servers(target, kind, turn_s)
-                target = chain.canonical_name
-                ttl_s = min(ttl_s, chain.minimum_ttl)
-                secure = secure and bool(response.flags & dns.flags.AD)
-                records = tuple(map(_read_record, chain.answer or ()))
-                exists = response.rcode() != dns.rcode.NXDOMAIN
-                certain = bool(records) or _has_authority(response, RdataType.SOA)
-                if certain or not chain.cnames:
-                    certain = certain or await self._knows_the_root(server, turn_s / 2)
+                server, reading = await self._ask_servers(Question(target, RdataType[kind]), turn_s)
+                target = reading.canonical
+                ttl_s = min(ttl_s, reading.ttl_s)
+                secure = secure and reading.is_authentic
+                if reading.is_conclusive or not reading.is_alias:
+                    certain = reading.is_conclusive or await self._knows_the_root(server, turn_s / 2)
                     asked = _text(name)
                     canonical = asked if target.labels == name.labels else _text(target)
-                    return DnsAnswer(asked, canonical, records, secure, exists, certain), ttl_s
+                    return DnsAnswer(asked, canonical, reading.records, secure, reading.exists, certain), ttl_s
         raise ServerOut("too many aliases")
 
     def _follow_system(self) -> None:
@@ -159,10 +151,10 @@ class DnsClient:
             self._servers = servers
             self._cache.clear()
 
-    async def _ask_servers(self, name: dns.name.Name, kind: str, turn_s: float) -> _Usable:
+    async def _ask_servers(self, question: Question, turn_s: float) -> _Usable:
         """Return the first usable response of any server. Raises ServerOut."""
         wait_over = asyncio.Event()
-        exchanges = [self._begin_exchange(server, name, kind, wait_over) for server in self._order_servers()]
+        exchanges = [self._begin_exchange(server, question, wait_over) for server in self._order_servers()]
         try:
             return await self._ask_in_turn(exchanges.copy(), turn_s)
         finally:
@@ -178,7 +170,7 @@ class DnsClient:
             exchanges.remove(exchange)
             server = exchange.server
             try:
-                usable = _judge(server, await exchange.ask(turn_s))
+                reading = await _ask(exchange, turn_s)
             except dns.exception.Timeout:
                 exchanges.append(exchange)
                 silent.add(server)
@@ -187,7 +179,7 @@ class DnsClient:
             else:
                 for other in silent - {server}:
                     self._suspect(other, turn_s)
-                return usable
+                return _Usable(server, reading)
         raise ServerOut(", ".join(dict.fromkeys(faults)))
 
     def _order_servers(self) -> deque[Endpoint]:
@@ -213,20 +205,19 @@ class DnsClient:
             )
         self._silent[server].suspect("no answer in time")
 
-    def _begin_exchange(self, server: Endpoint, name: dns.name.Name, kind: str, wait_over: asyncio.Event) -> Exchange:
-        question = Question(name, RdataType[kind], wants_dnssec=self._trust_ad)
-        return Exchange(server, question, wait_over, use_tcp=self._servers.use_tcp)
+    def _begin_exchange(self, server: Endpoint, question: Question, wait_over: asyncio.Event) -> Exchange:
+        return Exchange(server, question, wait_over, wants_dnssec=self._trust_ad, use_tcp=self._servers.use_tcp)
 
-    async def _ask_for_root(self, server: Endpoint, timeout_s: float) -> _Usable:
+    async def _ask_for_root(self, server: Endpoint, timeout_s: float) -> Reading:
         """Ask one server once for the root servers."""
-        with closing(self._begin_exchange(server, dns.name.root, "NS", asyncio.Event())) as exchange:
-            return _judge(server, await exchange.ask(timeout_s))
+        with closing(self._begin_exchange(server, ROOT_SERVERS, asyncio.Event())) as exchange:
+            return await _ask(exchange, timeout_s)
 
     async def _knows_the_root(self, server: Endpoint, timeout_s: float) -> bool:
         """Return True if a server can name the root servers now. A broken one may deny every name."""
         if time.monotonic() >= self._rootless_until.get(server, 0.0):
             with suppress(ServerOut, dns.exception.DNSException, OSError, EOFError):
-                if (await self._ask_for_root(server, timeout_s)).chain.answer:
+                if (await self._ask_for_root(server, timeout_s)).records:
                     return True
             self._rootless_until[server] = time.monotonic() + ROOTLESS_S
         return False
@@ -257,41 +248,9 @@ def parse_name(text: str) -> dns.name.Name:
         raise BadName(f"DNS: {text!r} is no domain name") from error
 
 
-def _judge(server: Endpoint, response: dns.message.Message) -> _Usable:
-    """Return a response with its chain of aliases. Raises ServerOut if it is an error or a referral."""
-    code = response.rcode()
-    if code == dns.rcode.SERVFAIL:
-        raise ServerOut("the resolver could not find out (SERVFAIL)")
-    if code not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
-        raise ServerOut(f"{server.host} answers {dns.rcode.to_text(code)}")
-    if _is_referral(response):
-        raise ServerOut(f"{server.host} does not recurse")
-    assert isinstance(response, dns.message.QueryMessage)
-    return _Usable(server, response, response.resolve_chaining())
-
-
-def _read_record(record: Rdata) -> MxRecord | Tlsa | str:
-    match record:
-        case MX():
-            return MxRecord(record.preference, record.exchange.to_text())
-        case TLSA():
-            return Tlsa(int(record.usage), int(record.selector), int(record.mtype), record.cert)
-        case TXT():
-            return b"".join(record.strings).decode("utf-8", "replace")
-        case _:
-            return record.to_text()
-
-
-def _is_referral(response: dns.message.Message) -> bool:
-    """Return True if a response says nothing about the name (RFC 2308 section 2.2)."""
-    if response.answer or _has_authority(response, RdataType.SOA):
-        return False
-    refers = response.rcode() == dns.rcode.NOERROR and _has_authority(response, RdataType.NS)
-    return refers or not response.flags & (dns.flags.AA | dns.flags.RA)
-
-
-def _has_authority(response: dns.message.Message, kind: RdataType) -> bool:
-    return any(rrset.rdtype == kind for rrset in response.authority)
+async def _ask(exchange: Exchange, timeout_s: float) -> Reading:
+    """Ask one server once. Raises ServerOut if its response is unusable, and whatever `Exchange.ask` raises."""
+    return read_answer(await exchange.ask(timeout_s), exchange.question, exchange.server.host)
 
 
 def _text(name: dns.name.Name) -> str:

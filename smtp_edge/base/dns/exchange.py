@@ -1,8 +1,7 @@
 """Asks one name server one question, repeatedly if necessary, and returns its response.
 
 Each question has a random id and a socket of its own with a random port, so that a response is hard to forge (RFC 5452
-section 9). dnspython parses the response. Its `udp` and `make_query` are not used, because their task, queue and
-message objects cost more than that parsing, and direct delivery makes three or four queries for a new domain.
+section 9). dnspython's `udp` is not used, because its task and queue cost more than the parsing of the response.
 """
 
 from __future__ import annotations
@@ -10,25 +9,26 @@ from __future__ import annotations
 import asyncio
 import secrets
 import socket
-import struct
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any
 
 import dns.asyncquery
 import dns.exception
 import dns.message
-import dns.name
-from dns.flags import AD, DO, QR, RD, TC
 from dns.rcode import FORMERR, NOTIMP, REFUSED, SERVFAIL
-from dns.rdataclass import IN
-from dns.rdatatype import OPT, RdataType
 
+from smtp_edge.base.dns.message import (
+    OPCODE_BITS,
+    RESPONSE,
+    TRUNCATED,
+    Question,
+    Response,
+    build_query,
+    parse_header,
+    parse_response,
+)
 from smtp_edge.config.values.endpoints import Endpoint
 
-EDNS_PAYLOAD_BYTES = 1232
-"""A UDP payload size that avoids IP fragmentation (DNS flag day 2020)."""
-DNSSEC_RECORD = struct.pack("!BHHIH", 0, OPT, EDNS_PAYLOAD_BYTES, DO, 0)
-"""The OPT record that asks for DNSSEC (RFC 6891 section 6.1.2, RFC 3225)."""
 MAY_LACK_QUESTION = (FORMERR, SERVFAIL, NOTIMP, REFUSED)
 """The response codes with which some servers do not repeat the question."""
 
@@ -36,36 +36,22 @@ Address = tuple[Any, ...]
 """A socket address, which begins with the host and the port."""
 
 
-class Question(NamedTuple):
-    """What a name server is asked."""
+def read_response(question: Question, query_id: int, datagram: bytes) -> Response | None:
+    """Return the response to a query, or None for a damaged or an unrelated datagram.
 
-    name: dns.name.Name
-    kind: RdataType
-    wants_dnssec: bool = False
-
-
-def build_query(question: Question, query_id: int) -> bytes:
-    """Return a query that asks for recursion, as it is sent (RFC 1035 section 4.1)."""
-    flags = RD | AD if question.wants_dnssec else RD
-    additional = [DNSSEC_RECORD] if question.wants_dnssec else []
-    header = struct.pack("!6H", query_id, flags, 1, 0, 0, len(additional))
-    return b"".join((header, question.name.to_wire() or b"", struct.pack("!HH", question.kind, IN), *additional))
-
-
-def read_response(question: Question, query_id: int, datagram: bytes) -> dns.message.Message | None:
-    """Return the response to a query, which may be truncated. Return None for a damaged or an unrelated datagram."""
+    Of a truncated response, only the flags are returned, because the rest may be cut off anywhere.
+    """
     try:
-        response = dns.message.from_wire(datagram, raise_on_truncation=True, ignore_trailing=True)
-    except dns.message.Truncated as error:
-        response = error.kwargs["message"]
-    except Exception:  # dnspython raises more than its own exceptions for damaged records
+        header = parse_header(datagram)
+        is_response = header.flags & RESPONSE and not header.flags & OPCODE_BITS
+        if header.query_id != query_id or not is_response:
+            return None
+        if header.flags & TRUNCATED:
+            return Response(header.flags)
+        response = parse_response(datagram)
+    except dns.exception.DNSException:
         return None
-    is_response = isinstance(response, dns.message.QueryMessage) and response.flags & QR
-    if response.id != query_id or not is_response:
-        return None
-    asked = [(item.name, item.rdtype, item.rdclass) for item in response.question]
-    may_lack_question = response.flags & TC or response.rcode() in MAY_LACK_QUESTION
-    is_related = asked == [(question.name, question.kind, IN)] if asked else may_lack_question
+    is_related = response.questions == (question,) if response.questions else response.code in MAY_LACK_QUESTION
     return response if is_related else None
 
 
@@ -77,15 +63,21 @@ class Exchange(asyncio.DatagramProtocol):
     """
 
     def __init__(
-        self, server: Endpoint, question: Question, wait_over: asyncio.Event, *, use_tcp: bool = False
+        self,
+        server: Endpoint,
+        question: Question,
+        wait_over: asyncio.Event,
+        *,
+        wants_dnssec: bool = False,
+        use_tcp: bool = False,
     ) -> None:
         self.server = server
-        self._question = question
+        self.question = question
         self._use_tcp = use_tcp
         self._query_id = secrets.randbits(16)
-        self._query = build_query(question, self._query_id)
+        self._query = build_query(question, self._query_id, wants_dnssec=wants_dnssec)
         self._transport: asyncio.DatagramTransport | None = None
-        self._outcome: dns.message.Message | Exception | None = None
+        self._outcome: Response | Exception | None = None
         """A response that has arrived by UDP, or an error of the socket, until `ask` takes it."""
         self._wait_over = wait_over
 
@@ -94,24 +86,25 @@ class Exchange(asyncio.DatagramProtocol):
         """True if a response or an error has arrived, and `ask` has not dealt with it yet."""
         return self._outcome is not None
 
-    async def ask(self, timeout_s: float) -> dns.message.Message:
+    async def ask(self, timeout_s: float) -> Response:
         """Return the server's response. One that is truncated is asked for again by TCP, with the same time limit.
 
         Raises dnspython's Timeout or another DNSException, OSError or EOFError.
         """
         if not self._use_tcp:
             response = await self._ask_by_udp(timeout_s)
-            if not response.flags & TC:
+            if not response.flags & TRUNCATED:
                 return response
         query = dns.message.from_wire(self._query)
-        return await dns.asyncquery.tcp(query, self.server.host, timeout_s, self.server.port)
+        whole = await dns.asyncquery.tcp(query, self.server.host, timeout_s, self.server.port)
+        return parse_response(whole.wire or b"")
 
     def close(self) -> None:
         """Close the socket, if one was opened."""
         if self._transport is not None:
             self._transport.close()
 
-    async def _ask_by_udp(self, timeout_s: float) -> dns.message.Message:
+    async def _ask_by_udp(self, timeout_s: float) -> Response:
         if self._outcome is None:
             await self._send_and_wait(timeout_s)
         outcome = self._outcome
@@ -138,14 +131,14 @@ class Exchange(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, addr: Address) -> None:
         """Take the server's response, and ignore any other datagram."""
         _, address = _locate(self.server)
-        if addr[:2] == address[:2] and (response := read_response(self._question, self._query_id, data)) is not None:
+        if addr[:2] == address[:2] and (response := read_response(self.question, self._query_id, data)) is not None:
             self._conclude(response)
 
     def error_received(self, exc: Exception) -> None:
         """End the wait with the socket's error."""
         self._conclude(exc)
 
-    def _conclude(self, outcome: dns.message.Message | Exception) -> None:
+    def _conclude(self, outcome: Response | Exception) -> None:
         if self._outcome is None:
             self._outcome = outcome
             self._wait_over.set()

@@ -17,7 +17,8 @@ from dns.rdatatype import RdataType
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.base.dns.exchange import Exchange, Question, build_query, read_response
+from smtp_edge.base.dns.exchange import Exchange, read_response
+from smtp_edge.base.dns.message import Question, Response, build_query
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.tools.demo.cluster import find_port
 
@@ -31,8 +32,8 @@ def respond(query: bytes, address: str = "192.0.2.1") -> dns.message.Message:
     return response
 
 
-def read_address(response: dns.message.Message) -> str:
-    return response.answer[0][0].to_text()
+def read_address(response: Response) -> str:
+    return response.answer[0].data.to_text()
 
 
 @pytest.fixture
@@ -43,7 +44,7 @@ def server() -> Iterator[socket.socket]:
         yield bound
 
 
-async def ask(server: Endpoint, question: Question, timeout_s: float) -> dns.message.Message:
+async def ask(server: Endpoint, question: Question, timeout_s: float) -> Response:
     with closing(Exchange(server, question, asyncio.Event())) as exchange:
         return await exchange.ask(timeout_s)
 
@@ -58,7 +59,7 @@ def test_a_query_is_the_one_that_dnspython_builds(name: dns.name.Name, kind: Rda
     if dnssec:
         expected.use_edns(0, dns.flags.DO, 1232)
         expected.flags |= dns.flags.AD
-    assert build_query(Question(name, kind, dnssec), key) == expected.to_wire()
+    assert build_query(Question(name, kind), key, wants_dnssec=dnssec) == expected.to_wire()
 
 
 @pytest.mark.parametrize(
@@ -87,7 +88,7 @@ def test_only_the_response_to_the_query_is_taken(datagram: bytes, is_taken: bool
 def test_no_damage_to_a_response_raises(place: int, damage: bytes) -> None:
     whole = respond(build_query(QUESTION, 7)).to_wire()
     response = read_response(QUESTION, 7, whole[:place] + damage + whole[place + len(damage) :])
-    assert response is None or response.id == 7
+    assert response is None or response.questions in ((), (QUESTION,))
 
 
 async def test_junk_and_other_senders_do_not_end_the_wait(server: socket.socket) -> None:
@@ -107,7 +108,8 @@ async def test_queries_differ_in_their_ids_and_ports(server: socket.socket) -> N
         asking = asyncio.create_task(ask(Endpoint(*server.getsockname()), QUESTION, 60))
         query, client = await receive(server)
         server.sendto(respond(query).to_wire(), client)
-        ids.add((await asking).id)
+        await asking
+        ids.add(query[:2])
         ports.add(client)
     assert min(len(ids), len(ports)) > 5
 
