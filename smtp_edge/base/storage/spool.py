@@ -117,8 +117,8 @@ class SpoolWriter:
     def _abort(self) -> None:
         with contextlib.suppress(OSError):  # closing flushes, which can fail again on a full disk
             self._file.close()
-        _unlink(self._incoming)
-        _unlink(self._final)
+        remove_file(self._incoming)
+        remove_file(self._final)
 
 
 async def write_whole(directory: Path, data: MailData) -> MailData:
@@ -133,7 +133,7 @@ async def write_whole(directory: Path, data: MailData) -> MailData:
 async def discard(data: MailData) -> None:
     """Remove the file of mail data that was not stored, if there is one. If that fails, the next start removes it."""
     if data.path is not None:
-        await run_in_disk_thread(_unlink, data.path)
+        await run_in_disk_thread(remove_file, data.path)
 
 
 def read_whole(data: MailData, bytes_max: int) -> bytes | None:
@@ -174,7 +174,7 @@ def try_disk(directory: Path) -> None:
             file.flush()
             os.fsync(file.fileno())
     finally:
-        _unlink(path)
+        remove_file(path)
 
 
 def make_durable(path: Path) -> None:
@@ -206,9 +206,10 @@ def translate_os_error(error: OSError, path: Path) -> StoreError:
     return kind(f"{path}: {error.strerror or error}")
 
 
-def _unlink(path: Path) -> None:
+def remove_file(path: Path) -> None:
+    """Remove a spool file if that is possible. If it stays, the next start removes it."""
     with contextlib.suppress(OSError):
-        path.unlink(missing_ok=True)
+        path.unlink()
 
 
 # -- reading for an attempt --------------------------------------------------------------------------------------------

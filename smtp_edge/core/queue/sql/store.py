@@ -26,7 +26,7 @@ import structlog
 from router.waiting import WaitReason
 from smtp_edge.base.smtp.subject import find_subject
 from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFault, StoreFaultKind, StoreFull
-from smtp_edge.base.storage.spool import SPOOL, write_whole
+from smtp_edge.base.storage.spool import SPOOL, remove_file, write_whole
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.age_histogram import AgeHistogram, ShapeBy
 from smtp_edge.core.queue.cut_through import CutThrough, CutThroughMessage, CutThroughResult, RecentTransfers
@@ -151,8 +151,7 @@ class DatabaseStore:
 
     def _remove_file(self, name: str) -> None:
         """Remove a spool file. Thread-safe."""
-        with contextlib.suppress(OSError):  # if it stays, the next start removes it
-            (self._spool / name).unlink()
+        remove_file(self._spool / name)
 
     async def _start(self, writer: GroupCommitWriter, count: Callable[[], TotalsChanges]) -> None:
         """Start the writer, and run `count` in a thread to get the totals from before the writer's first change.
