@@ -272,7 +272,7 @@ class SmartHostSettings(Explicit):
     share: Annotated[float, Meta(ge=0, le=1)] = 0.0
     """The part of the mail of each of its routes that the host gets at least while it works, whatever its tier.
 
-    0.05 keeps a standby warm.
+    0.05 keeps a spare warm.
     """
     messages_per_minute: Annotated[int, Meta(ge=0)] = 0
     """Short for `limits = ["N/minute"]`. 0 = no limit."""
