@@ -65,7 +65,8 @@ def test_a_report_is_shown_told_and_remembered_by_the_whole_cluster(folder: Path
             wait_for_events(1)
             send("", [APP], bounce_mail())
             wait_for_events(2)
-            assert "unverified" in smtpmesh(a, "find", "--to", ANN).stdout
+            # The event is stored before the line of the history.
+            wait_until(lambda: "unverified" in smtpmesh(a, "find", "--to", ANN).stdout, 60, "A shows the report")
             assert smtpmesh(a, "suppression", "list").stdout == "no address is suppressed\n"
 
             assert (post(port, report, secret="x" * 16), post(port, report, "/v1/feedback/other")) == (401, 401)
@@ -74,6 +75,7 @@ def test_a_report_is_shown_told_and_remembered_by_the_whole_cluster(folder: Path
             mesh.kill("relay B")
             mesh.restart("relay B")
             wait_until(lambda: ANN in smtpmesh(b, "suppression", "list").stdout, 60, "B knows the dead address")
+            wait_for_events(3)  # or the next event could overtake that of the report
             send(APP, [ANN], b"Subject: again\r\n\r\nhello\r\n")
             assert wait_for_events(4) == [("relayed", None), ("bounced", False), ("bounced", True), ("failed", None)]
         finally:
