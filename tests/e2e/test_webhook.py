@@ -31,7 +31,7 @@ retry_max_s = 0.5
 [[sink]]
 name = "hook"
 use = "webhook"
-with = {{ url = "http://127.0.0.1:{port}/{path}", secret_file = "{secret}", timeout_s = 1 }}
+with = {{ url = "http://127.0.0.1:{port}/{path}", secret_file = "{secret}", timeout_s = {timeout_s} }}
 [[smart_host]]
 name = "hook"
 sink = "hook"
@@ -69,9 +69,9 @@ class Endpoint:
 
 
 @contextlib.contextmanager
-def scene(folder: Path, path: str = "ok") -> Iterator[tuple[Endpoint, Relay, Keeper, Cluster]]:
+def scene(folder: Path, path: str = "ok", timeout_s: int = 30) -> Iterator[tuple[Endpoint, Relay, Keeper, Cluster]]:
     endpoint = Endpoint(folder)
-    settings = SETTINGS.format(port=endpoint.port, path=path, secret=endpoint.secret)
+    settings = SETTINGS.format(port=endpoint.port, path=path, secret=endpoint.secret, timeout_s=timeout_s)
     try:
         with (
             Keeper() as keeper,
@@ -144,7 +144,7 @@ def lie(listening: socket.socket) -> None:
 
 
 def test_an_endpoint_that_is_stopped_down_or_mad_slows_only_itself_and_loses_nothing(folder: Path) -> None:
-    with scene(folder) as (endpoint, relay, keeper, cluster):
+    with scene(folder, timeout_s=1) as (endpoint, relay, keeper, cluster):
         calls = admin_calls(cluster)
 
         def others_arrive(name: str) -> None:
