@@ -84,7 +84,8 @@ def test_a_copy_of_a_relay_is_refused_and_changes_no_session(cluster: Cluster, f
         wait_until(lambda log=relay.server.log: len(events(log, "gossip.session")) >= 2, WAIT_S, "sessions are logged")
     before = {name: len(events(relay.server.log, "gossip.session")) for name, relay in cluster.relays.items()}
     copy = folder / "copy"
-    shutil.copytree(original.folder, copy, ignore=shutil.ignore_patterns("*.sock", "*.log"))
+    drafts = ".*.new"  # the running relay renames these, so they can vanish while the folder is copied
+    shutil.copytree(original.folder, copy, ignore=shutil.ignore_patterns("*.sock", "*.log", drafts))
     text, taken = (copy / "node.toml").read_text(), set[int]()
     text = text.replace(str(original.folder), str(copy))
     for port in original.ports.values():
