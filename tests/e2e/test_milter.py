@@ -5,6 +5,7 @@ smtplib -> relay A (sink milter) -> smart host K, which keeps what comes;  each 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import os
@@ -400,6 +401,7 @@ def test_a_filter_that_fails_while_it_replaces_a_body_has_changed_nothing(folder
         with half_a_body((host, int(port))):
             replies.append(send(relay, b"rewrite, mad"))
         filter_.start()
+        asyncio.run(ask(milter(address), HEADER))  # rspamd listens before its workers have started
         assert send(relay, b"rewrite, well")[0] == 250
         expected = (451, "4.3.0 local error in processing") if policy == "tempfail" else None
         assert [reply if expected else reply[0] for reply in replies] == [expected or 250] * 3
