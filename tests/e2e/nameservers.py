@@ -107,6 +107,7 @@ class Nameservers:
         self.port, self._knot_port = find_port(set()), 0
         self._records: dict[str, list[str]] = {zone: [] for zone in ZONES}
         self._serial = 1
+        self._key = ""
         self._knot: subprocess.Popen[bytes] | None = None
         self._unbound: subprocess.Popen[bytes] | None = None
 
@@ -123,8 +124,8 @@ class Nameservers:
             text = HEAD.format(zone=zone, serial=self._serial) + "\n".join(records) + "\n"
             (self.folder / f"{zone}.zone").write_text(text)
         self._knot = self._run("knotd", "knot.conf")
-        wait_until(lambda: self._key(), START_TIMEOUT_S, f"a signed zone; see {self.folder}/knot.log")
-        text = UNBOUND.format(folder=self.folder, port=self.port, key=self._key(), wrong=WRONG_KEY)
+        wait_until(self._fetch_key, START_TIMEOUT_S, f"a signed zone; see {self.folder}/knot.log")
+        text = UNBOUND.format(folder=self.folder, port=self.port, key=self._key, wrong=WRONG_KEY)
         text += "".join(STUB.format(zone=zone, knot_port=self._knot_port) for zone in ZONES)
         (self.folder / "unbound.conf").write_text(text)
         self._unbound = self._run("unbound", "unbound.conf", "-d")
@@ -147,10 +148,12 @@ class Nameservers:
         with (self.folder / f"{command}.out").open("wb") as out:
             return subprocess.Popen(words, stdout=out, stderr=subprocess.STDOUT)
 
-    def _key(self) -> str:
+    def _fetch_key(self) -> bool:
+        """Ask for the key of the signed zone and keep it. Return False if there is no answer with a key yet."""
         answer = self._ask("signed.test", "DNSKEY", self._knot_port)
         found = [rrset for rrset in answer.answer if rrset.rdtype == 48] if answer is not None else []
-        return found[0][0].to_text() if found else ""
+        self._key = found[0][0].to_text() if found else ""
+        return bool(found)
 
     def _resolves(self) -> bool:
         answer = self._ask("signed.test", "SOA", self.port)
