@@ -111,7 +111,7 @@ def test_a_full_disk_and_a_store_that_is_away_let_mail_wait(folder: Path) -> Non
         relay, calls = cluster.relays["relay A"], admin_calls(cluster)
         fill(disk / "ballast")
         submit(relay, 1)
-        wait_until(lambda: b"452" in relay.server.log.read_bytes(), 20, "an attempt that failed")
+        wait_until(lambda: b"452 4.3.1" in relay.server.log.read_bytes(), 20, "an attempt that failed")
         assert calls.waiting("relay A") > 0
         (disk / "ballast").unlink()
         wait_until(lambda: calls.waiting("relay A") == 0, 30, "an empty queue")

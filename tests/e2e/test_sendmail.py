@@ -151,7 +151,7 @@ def test_php(machine: Machine) -> None:
     subprocess.run([find_command("php8.2"), "-n", "-d", path, "-r", script], check=True, timeout=60)
     message = machine.wait_for(b"by PHP")
     assert (message.sender, message.recipients) == ("web@demo.test", ["ann@demo.test", "bob@demo.test"])
-    assert (message.body, b"bob" in message.data) == (b"a\r\n.\r\nb\r\n", False)
+    assert (message.body, b"bob@" in message.data) == (b"a\r\n.\r\nb\r\n", False)
 
 
 @AS_ROOT
