@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import smtplib
-import socket
 from pathlib import Path
 from typing import Any
 
 from aiosmtpd.controller import Controller
 
 from smtp_edge.config.load import load_configuration
+from smtp_edge.tools.demo.cluster import find_port
 from tests.e2e.forked import Fork
 from tests.e2e.machines import Machines
 from tests.e2e.scene import wait_until
@@ -42,9 +42,7 @@ class JoinedCluster:
     def __init__(self, folder: Path) -> None:
         self.machines, self.host = Machines(folder), SmartHost()
         self.nodes: dict[str, Fork] = {}
-        with socket.create_server(("127.0.0.1", 0)) as probe:  # Controller cannot choose a port itself
-            port = probe.getsockname()[1]
-        self._server = Controller(self.host, "127.0.0.1", port)
+        self._server = Controller(self.host, "127.0.0.1", find_port(set()))  # Controller cannot choose a port itself
 
     def start(self) -> None:
         machines = self.machines

@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from gossip.pki.identity import Authority, certificate_der, node_id_of, write_new
+from smtp_edge.tools.demo.cluster import find_port
 from tests.faults.fork_server import ForkServer
 from tests.faults.strace import Call, Point, read_calls
 from tests.faults.trial import Scenario, Trial, check_promises, read_disk, submit_until_accepted, wait_for
@@ -75,9 +76,11 @@ class Pair:
         self._fork_server, self._folder, self._shared = fork_server, folder, shared
         self.host = SmartHost()
         self.relays: dict[Role, Process] = {}
+        self._port = find_port(set())
+        """The receiver's port for peers. It is reserved, so that nobody takes it while the receiver is dead."""
 
     async def start(self, tracers: Mapping[Role, list[str]]) -> None:
-        """Start the receiver, and if it serves, the sender: that needs its port."""
+        """Start the receiver, and if it serves, the sender."""
         self._shared.prepare(self._folder)
         await self.host.start()
         await self._start(Role.RECEIVER, "a", tracers.get(Role.RECEIVER, []))
@@ -91,17 +94,15 @@ class Pair:
                 await self._start(role, "b", [])
 
     async def _start(self, role: Role, names: str, tracer: list[str]) -> None:
-        receiver = self.relays.get(Role.RECEIVER)
-        port = receiver.mesh_port if receiver is not None else 0
         sends = role is Role.SENDER
         self.relays[role] = await Process.start(
             self._fork_server,
             self._folder / role / "queue",
-            port if sends else self.host,
+            self._port if sends else self.host,
             names=names,
             tracer=tracer,
             errors=self._folder / role / "errors",
-            mesh=self._shared.mesh(role, 0 if sends else port),
+            mesh=self._shared.mesh(role, 0 if sends else self._port),
         )
 
     async def send_all(self, victim: Role, replies: dict[str, str]) -> None:

@@ -4,7 +4,7 @@ Listener, acceptor, store, dispatcher and outbound client are the product's; onl
 hop: a smart host, or a peer. Names of spool files are counted instead of random, so that a tracer can be told of them
 beforehand.
 
-It says `port N M` once it serves (M: for peers), or `cannot start`, obeys lines, and answers each with a line:
+It says `port N` once it serves, or `cannot start`, obeys lines, and answers each with a line:
 
     empty    when nothing is left in the queue        prune    forget what is finished
     stop     stop in the order of a node, and end
@@ -121,13 +121,14 @@ class Relay(NodeWithFakes):
         world = build_world(identity, rng=random.Random, router=lambda *_: OneHop(target.hop))
         super().__init__(settings, world, observer=Observer(sys.maxsize), target_of=lambda hop: target)
 
-    async def serve(self) -> tuple[str, str]:
-        """Start in the order of a node; returns the ports for clients and for peers."""
+    async def serve(self) -> str:
+        """Start in the order of a node; returns the port for clients."""
         await self.store.open()
         await self.dispatcher.start()
-        peers = await self.inbound.start_mesh() if self._has_peers else ""
+        if self._has_peers:
+            await self.inbound.start_mesh()
         await self.inbound.start(self.settings, self.table, hostname=self.hostname)
-        return self.inbound.bound["smtp"].rpartition(":")[2], peers.rpartition(":")[2]
+        return self.inbound.bound["smtp"].rpartition(":")[2]
 
     async def end(self) -> None:
         """Stop in the order of a node."""
@@ -149,11 +150,11 @@ async def run(
 
     try:
         relay = Relay(directory, host_port, mesh, cut_through=cut_through)
-        ports = await relay.serve()
+        port = await relay.serve()
     except (NodeError, StoreError) as error:
         print(f"cannot start: {error}", file=sys.stderr)
         return EXIT_CANNOT_START
-    say(f"port {' '.join(ports)}")
+    say(f"port {port}")
     while True:
         match (await commands.readline()).decode().strip():
             case "empty":

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.closed_port import closed_port
 from tests.faults.fork_server import ForkServer
 from tests.faults.trial import Trial, find_consequences, submit_until_accepted
 from tests.faults.world import MESSAGES, Process, SmartHost, submit
@@ -78,10 +79,8 @@ async def test_a_file_system_that_turns_read_only_costs_4yz_answers_and_no_mail(
     fork_server: ForkServer, tmp_path: Path, disk: Disk
 ) -> None:
     trial, errors = Trial(None), tmp_path / "errors"
-    away, host = SmartHost(), SmartHost()
-    await away.start()
-    away.close()
-    relay = await Process.start(fork_server, disk.path / "queue", away, names="a", errors=errors)
+    host = SmartHost()
+    relay = await Process.start(fork_server, disk.path / "queue", closed_port(), names="a", errors=errors)
     try:
         for message in (INLINE, SPOOLED):
             trial.replies[message.name] = await submit(relay.port, message)

@@ -133,7 +133,7 @@ class Process:
         self._ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._lines: asyncio.Queue[str] = asyncio.Queue()
         self._listening: asyncio.Task[None] | None = None
-        self.port = self.mesh_port = 0
+        self.port = 0
 
     @classmethod
     async def start(
@@ -164,9 +164,9 @@ class Process:
         if tracer:
             await relay._attach(tracer)
         relay._listening = asyncio.get_running_loop().create_task(relay._listen())
-        word, *ports = (await relay.ask("begin")).split(" ")
+        word, _, bound = (await relay.ask("begin")).partition(" ")
         if word == "port":
-            relay.port, relay.mesh_port = (int(port or "0") for port in (*ports, "")[:2])
+            relay.port = int(bound)
         return relay
 
     async def _attach(self, tracer: Sequence[str]) -> None:

@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.setup.new_node.provision import PORT_STEP
+from smtp_edge.tools.demo.cluster import PORT_TRIES_MAX, _reserve, find_port
 from tests.e2e.scene import wait_until
 from tests.repository.pages import ROOT, list_blocks
 
@@ -24,7 +25,8 @@ README = (ROOT / "README.md").read_text("utf-8")
 BLOCKS = [block.text for block in list_blocks(ROOT / "README.md")]
 _DIAGRAM, FIRST, SET_UP, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST = BLOCKS
 """The blocks of the README. A further one needs a name here, and a test."""
-PORTS = ("2525", "8025", "8026", "8027")
+SMTP_PORT = "2525"
+PORTS = (SMTP_PORT, "8025", "8026", "8027")
 """The README's ports. The test puts ports of its own in their place."""
 WAIT_S = 120
 REROUTE_MAX_S = 1.0
@@ -73,6 +75,12 @@ def open_shell(script: str, desk: Path) -> Iterator[subprocess.Popen[bytes]]:
                 os.killpg(shell.pid, signal.SIGKILL)
 
 
+def find_smtp_port() -> int:
+    """Reserve a port for the first node, and the one above it that `init` gives to the second node."""
+    ports = (find_port(set()) for _ in range(PORT_TRIES_MAX))
+    return next(port for port in ports if _reserve(port + PORT_STEP))
+
+
 def describe_table(text: str) -> list[list[str]]:
     """Return the headings of the routing table in a text, and the cells of its rows that are not measurements."""
     headings, *rows = text[text.index("next hop  ") :].partition("\n\n")[0].splitlines()
@@ -85,7 +93,7 @@ def test_the_readme_names_the_two_commands_first() -> None:
 
 @pytest.mark.slow
 def test_the_cluster_sends_a_message_and_shows_its_routing_table_by_command_and_by_grpc(desk: Path) -> None:
-    ports = {port: str(find_port(set())) for port in PORTS}
+    ports = {port: str(find_port(set())) for port in PORTS} | {SMTP_PORT: str(find_smtp_port())}
     cluster = re.sub("|".join(PORTS), lambda found: ports[found[0]], CLUSTER)
     script = f"{SET_UP}{cluster}echo PAUSED\nread -r\n{CALL}wait\n"
     output = desk / "output"
