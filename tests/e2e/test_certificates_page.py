@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import subprocess
@@ -22,7 +23,9 @@ BLOCKS = re.findall(r"^```sh\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
 NAMES = ("mx1", "mx2", "mx3")
 ENVIRONMENT = dict(os.environ, PATH=f"{Path(sys.prefix) / 'bin'}{os.pathsep}{os.environ['PATH']}")
 WAIT_S = 120.0
-SERVES_S = 15
+LISTENS = "Members renew their certificates"
+SERVES_S = 2
+"""How long the authority must stay once it listens."""
 
 
 class Nodes:
@@ -46,6 +49,21 @@ class Nodes:
         )
         assert done.returncode == 0, f"{script}\n{done.stdout}\n{done.stderr}"
         return done.stdout
+
+    def serve_briefly(self, command: str) -> None:
+        """Run the command of an authority until it listens, and check that it goes on until it is stopped."""
+        log = self.folder / "authority.log"
+        with log.open("wb") as output:
+            words = ["bash", "-c", f"exec {command}"]
+            process = subprocess.Popen(words, cwd=self.folder, env=ENVIRONMENT, stdout=output, stderr=output)
+        with process:
+            try:
+                wait_until(lambda: LISTENS in log.read_text() or process.poll() is not None, WAIT_S, "the authority")
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(SERVES_S)
+                assert process.poll() is None, log.read_text()
+            finally:
+                process.kill()
 
     def start(self, name: str) -> None:
         command = ["smtpmesh", "run", "--config", f"{name}/node.toml"]
@@ -104,7 +122,7 @@ def test_the_commands_of_the_page_renew_revoke_and_replace_the_authority(nodes: 
     nodes.wait_members(*NAMES)
 
     serve = serve.strip().replace("7900", str(find_port(set())))
-    nodes.run(f"timeout {SERVES_S} {serve} || test $? = 124")  # 124: it ran until it was stopped
+    nodes.serve_briefly(serve)
 
     nodes.run(revoke)
     nodes.wait_members("mx1", "mx2")

@@ -237,7 +237,11 @@ def test_a_reload_of_listeners_and_certificates_applies_to_all_workers_or_none(c
     assert [dial(port, patience_s=20) for _ in range(40)] == ["220"] * 40
     os.kill(pid_of(relay, 1), signal.SIGSTOP)  # each has its own socket: who dials the stopped one gets no greeting
     try:
-        answers = {dial(port) for _ in range(40)}
+        answers = set[str]()
+        for _ in range(40):
+            answers.add(dial(port))
+            if len(answers) > 1:
+                break
     finally:
         os.kill(pid_of(relay, 1), signal.SIGCONT)
     assert answers == {"220", ""}
