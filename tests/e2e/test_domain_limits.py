@@ -35,7 +35,7 @@ async def test_a_domain_gets_no_more_than_it_takes_and_others_do_not_wait(folder
                 await submit(relay, [(f"{relay.letter}{n}@a.test", "ann@slow.test") for n in range(5)], 1)
             async with connect(relay) as client:
                 await client.sendmail("sue@a.test", [f"r{n}@few.test" for n in range(5)], "Subject: x\r\n\r\nx\r\n")
-            await until(lambda: host.copies >= 4 + 3, 30)
+            assert await until(lambda: host.copies >= 4 + 3, 30)
 
             def is_used_up() -> bool:
                 return "its quota of 4/hour is used up" in smtpmesh(relay, "explain", "ann@slow.test").stdout

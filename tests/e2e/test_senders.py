@@ -55,7 +55,7 @@ async def test_one_user_at_three_relays_stays_within_the_limit_also_after_a_cras
         a, b, c = cluster.relays.values()
         flood = [send(relay, user, 15, 20) for relay in (a, b, c) for user in ("alice", "Alice")]
         await asyncio.gather(*flood, send(a, "bob", 10))
-        await until(lambda: host.recipients.total() >= 1010, 60)
+        assert await until(lambda: host.recipients.total() >= 1010, 60)
         listed = await call(b, "ListSenders")
         assert dict(listed.above_limit) == {"user:alice": 40}
         assert (listed.uses[0].name, listed.uses[0].used, listed.uses[0].over) == ("user:alice", 1000, True)
@@ -71,7 +71,7 @@ async def test_one_user_at_three_relays_stays_within_the_limit_also_after_a_cras
         assert (await call(a, "ListSenders")).uses[0].used == 1000
         held = (await call(a, "ReleaseSenderMail", name="ALICE", dry_run=True)).deliveries
         assert (await call(a, "ReleaseSenderMail", name="alice")).deliveries == held >= 1
-        await until(lambda: host.recipients["alice.test"] >= 1000 + 20 * (held - 1) + 1, 60)
+        assert await until(lambda: host.recipients["alice.test"] >= 1000 + 20 * (held - 1) + 1, 60)
 
 
 async def test_a_stop_holds_mail_everywhere_and_resume_releases_only_that(folder: Path) -> None:
@@ -79,7 +79,7 @@ async def test_a_stop_holds_mail_everywhere_and_resume_releases_only_that(folder
     async with three_relays(folder, host, "", exits_at="BC") as cluster:
         a, b, c = cluster.relays.values()
         await send(a, "bob")
-        await until(lambda: host.recipients["bob.test"] == 1, 60)
+        assert await until(lambda: host.recipients["bob.test"] == 1, 60)
         host.busy = True
         await asyncio.gather(send(a, "alice", 3), send(b, "alice", 2), send(c, "alice", 2))
         await wait_stored(cluster, "deferred", 7)
@@ -93,7 +93,7 @@ async def test_a_stop_holds_mail_everywhere_and_resume_releases_only_that(folder
         host.busy = False
         await restart(cluster, c)
         await asyncio.gather(send(c, "alice"), send(c, "bob"))
-        await until(lambda: host.recipients["bob.test"] == 2, 60)
+        assert await until(lambda: host.recipients["bob.test"] == 2, 60)
         await asyncio.to_thread(wait_members, cluster, admin_calls(cluster), 60)
         assert (await call(c, "StopSender", name="alice")).deliveries == 8
         listed = await run(b, "sender", "list")
@@ -102,7 +102,7 @@ async def test_a_stop_holds_mail_everywhere_and_resume_releases_only_that(folder
         assert host.recipients["alice.test"] == 0
 
         assert await run(b, "sender", "resume", "alice") == f"user:alice is resumed; 7 deliveries released; 1 {STAY}\n"
-        await until(lambda: host.recipients["alice.test"] >= 7, 60)
+        assert await until(lambda: host.recipients["alice.test"] >= 7, 60)
         assert (await call(b, "GetQueue")).held == 1
         assert "B0@alice.test" not in host.taken
 
@@ -121,7 +121,7 @@ async def test_commands_count_only_what_leaves_and_no_stop_is_forgotten_with_its
         await send(b, "alice", 2)
         await call(a, "StopSender", name="B0@alice.test")
         assert await run(a, "sender", "resume", "alice") == f"user:alice is resumed; 1 delivery released; 1 {STAY}\n"
-        await until(lambda: host.recipients == {"alice.test": 1, "bob.test": 1}, 60)
+        assert await until(lambda: host.recipients == {"alice.test": 1, "bob.test": 1}, 60)
         await wait_stored(cluster, "claimed", 0)  # or the crash would repeat a delivery
 
         for relay in (a, b, c):
@@ -131,7 +131,7 @@ async def test_commands_count_only_what_leaves_and_no_stop_is_forgotten_with_its
         await call(b, "ListSenders")  # waits for the first review of the queue
         assert "1 held here by a stop that this node does not know: b0@alice.test" in await run(b, "health")
         assert "1 delivery released" in await run(b, "sender", "resume", "B0@alice.test")
-        await until(lambda: host.recipients["alice.test"] == 2, 60)
+        assert await until(lambda: host.recipients["alice.test"] == 2, 60)
 
 
 async def test_the_workers_of_a_machine_take_each_others_stops_without_admin_peers(folder: Path) -> None:
@@ -139,6 +139,6 @@ async def test_the_workers_of_a_machine_take_each_others_stops_without_admin_pee
         await asyncio.to_thread(cluster.start)
         (relay,) = cluster.relays.values()
         calls = admin_calls(cluster)
-        await until(lambda: calls.members(relay.name) == 2, 60)
+        assert await until(lambda: calls.members(relay.name) == 2, 60)
         assert (await call(relay, "StopSender", name="alice")).missing == []
-        await until(lambda: len(events(relay.server.log, "sender.stopped")) == 2, 60)
+        assert await until(lambda: len(events(relay.server.log, "sender.stopped")) == 2, 60)
