@@ -72,7 +72,7 @@ def run_node(settings: Settings, config_path: Path, worker: Worker = ONLY_WORKER
 def _run_loop(main: Coroutine[None, None, int]) -> int:
     """Run `main` on uvloop if that is installed, and on asyncio's own loop otherwise."""
     try:
-        from uvloop import new_event_loop
+        from smtp_edge.base.runtime.fast_loop import FastLoop as new_event_loop
     except ImportError:
         from asyncio import new_event_loop  # type: ignore[assignment]
     with asyncio.Runner(loop_factory=new_event_loop) as runner:

@@ -8,7 +8,12 @@ from smtp_edge.cli.operate.run import _import_structlog
 
 gc.disable()
 _import_structlog()
-for name in ("smtp_edge.daemon.process", "smtp_edge.daemon.supervisor", "smtp_edge.tools.demo.cluster", "uvloop"):
+for name in (
+    "smtp_edge.daemon.process",
+    "smtp_edge.daemon.supervisor",
+    "smtp_edge.tools.demo.cluster",
+    "smtp_edge.base.runtime.fast_loop",
+):
     import_module(name)
 for name in cli.commands:
     cli.commands[name]

@@ -1,11 +1,18 @@
-"""The process of a node: its end."""
+"""The process of a node: its event loop and its end."""
 
 from __future__ import annotations
 
+import asyncio
+import socket
+import ssl
+import struct
 import subprocess
 import sys
+from contextlib import suppress
 
 import pytest
+
+from smtp_edge.daemon import process
 
 HANGING = """
 import asyncio, os, signal
@@ -28,3 +35,55 @@ def test_a_stop_that_hangs_is_cut_off_and_says_where() -> None:
     done = subprocess.run([sys.executable, "-c", HANGING], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 1
     assert "most recent call first" in done.stderr
+
+
+def connect_and_reset() -> socket.socket:
+    """Return a TCP socket whose peer has reset the connection."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        client = socket.create_connection(server.getsockname())
+        with server.accept()[0] as accepted:
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    with suppress(ConnectionResetError):
+        client.recv(1)  # waits for the reset
+    return client
+
+
+def connect_and_close() -> socket.socket:
+    """Return a Unix socket whose peer is closed."""
+    client, other = socket.socketpair()
+    other.close()
+    return client
+
+
+class SpeaksFirst(asyncio.Protocol):
+    def connection_made(self, transport: asyncio.Transport) -> None:
+        transport.write(b"hello")
+
+
+@pytest.mark.parametrize("has_tls", [True, False], ids=["TLS", "plain"])
+@pytest.mark.parametrize(
+    ("method", "connect"), [("create_connection", connect_and_reset), ("create_unix_connection", connect_and_close)]
+)
+def test_a_connection_that_breaks_at_its_first_write_closes_no_other_file(method: str, connect, has_tls: bool) -> None:
+    tls = {"ssl": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "server_hostname": "host.test"} if has_tls else {}
+
+    async def open_broken_connection() -> int:
+        client = connect()
+        with suppress(OSError):
+            await getattr(asyncio.get_running_loop(), method)(SpeaksFirst, sock=client, **tls)
+        await asyncio.sleep(0)
+        return client.detach()  # a garbage collection would close this, whichever file has the number by then
+
+    assert process._run_loop(open_broken_connection()) == -1
+
+
+def test_the_socket_of_an_open_connection_stays_usable() -> None:
+    async def open_connection() -> int:
+        client, other = socket.socketpair()
+        with other:
+            transport, _ = await asyncio.get_running_loop().create_connection(SpeaksFirst, sock=client)
+            assert (other.recv(5), client.getsockname()) == (b"hello", "")
+            transport.close()
+        return 0
+
+    process._run_loop(open_connection())
