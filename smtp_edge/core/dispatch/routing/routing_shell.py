@@ -42,6 +42,7 @@ from router.refusals.doubt import Repeat
 from router.refusals.runs import Refusal
 from router.refusals.table import Evidence
 from router.waiting import NoHop
+from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.core.dispatch.context import AttemptObserver
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.refusals import describe_addressing
@@ -413,7 +414,11 @@ class RoutingShell(AttemptObserver):
         elif target.sink:  # the next message will show whether it works
             result = AttemptResult(OutcomeKind.ACCEPTED)
         else:
-            result = await self._client.probe(self._omit_needless_login(target))
+            try:
+                result = await self._client.probe(self._omit_needless_login(target))
+            except Exception as error:  # without an outcome, the hop would never be probed again
+                log.exception("dispatcher.bug", next_hop=hop.id)
+                result = AttemptResult(OutcomeKind.CONNECT_FAILED, reason=f"internal error: {describe_error(error)}")
         # Event probe: A next hop was tested without mail.
         log.debug("probe", next_hop=hop.id, outcome=result.kind.value, reason=result.reason)
         outcome = AttemptOutcome(hop, result.kind, began, result.latency_s, probe=True, reason=result.reason)

@@ -89,3 +89,22 @@ async def test_probes_of_a_working_host_log_in_once_an_hour_and_those_of_a_faile
     await shell._probe(hop)
     await shell._probe(hop)
     assert users[5:] == ["", "ann"]
+
+
+async def test_a_probe_that_raises_counts_as_failed_so_that_the_next_one_follows() -> None:
+    engine = build_engine(1)
+    hop = host("a")
+
+    async def probe(_target: DeliveryTarget) -> AttemptResult:
+        raise RuntimeError("planted")
+
+    targets = SimpleNamespace(find=lambda _hop_id: DeliveryTarget(hop, "smtp.example.net", 587))
+    client = SimpleNamespace(probe=probe, forget=lambda _hop: None)
+    shell = RoutingShell(engine, targets, client, backlogs=dict, classes_of=lambda _hop: (), now=lambda: 1000.0)
+    assert hop in engine.probes_due(1000.0)
+    await shell._probe(hop)
+    probed = []
+    for now in range(1001, 1060):
+        engine.on_timer(now)
+        probed += engine.probes_due(now)
+    assert probed == [hop]
