@@ -21,7 +21,7 @@ from router.priority import NORMAL
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.runtime.breadcrumbs import working_on
-from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.dispatch.active_set import ActiveSet
 from smtp_edge.core.dispatch.blocked import Pause, describe_wait
@@ -345,7 +345,8 @@ class ClaimCommitter:
                 await context.store.regroup([ending])
                 return Settled()
             except Exception as error:
-                refusals = refusals + 1 if context.store.trouble is None else 0
+                is_healthy = context.store.trouble is None and not isinstance(error, StoreFull)
+                refusals = refusals + 1 if is_healthy else 0
                 if not insist and (refusals >= REFUSALS_MAX or not isinstance(error, StoreError)):
                     raise
                 # Event queue.settle_failed: The outcome of an attempt could not be stored.

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from router.decision import OutcomeKind
-from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.base.storage.spool import MailDataLost
 from smtp_edge.core.dispatch import fetch
 from smtp_edge.core.dispatch.settle import commit
@@ -61,6 +61,24 @@ async def test_an_end_that_cannot_be_recorded_is_offered_again_and_not_attempted
         assert failed
         assert len(bench.client.attempts) == 1
         assert bench.store.backlog_counts() == {}
+
+
+async def test_a_full_database_is_waited_for_and_is_no_internal_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Bench(tmp_path, Ordered("host:a")) as bench:
+        settle = bench.store.settle
+        errors = [StoreFull("no space")] * 2 * commit.REFUSALS_MAX
+
+        async def refuse(*args: Any, **named: Any) -> Any:
+            if errors:
+                raise errors.pop()
+            return await settle(*args, **named)
+
+        monkeypatch.setattr(bench.store, "settle", refuse)
+        await bench.acceptor.accept(message())
+        await until(lambda: bench.counters.relayed == 1)
+        assert {problem.cause for problem in bench.context.problems.current()} <= {"queue-fails"}
 
 
 async def test_a_wake_that_fails_leaves_the_mail_to_its_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
