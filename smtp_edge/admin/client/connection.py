@@ -163,7 +163,8 @@ def _explain_silence(address: str) -> str:
         with contextlib.suppress(OSError):
             path = Path(address.removeprefix("unix:") + WAITING_SUFFIX)
             if time.time() - path.stat().st_mtime < WAITING_FRESH_S:
-                return f"the node has not started yet, and is {path.read_text('utf-8', 'replace')}"
+                reason = path.read_text("utf-8", "replace") or "waiting; its log says for what"  # the disk may be full
+                return f"the node has not started yet, and is {reason}"
         return f"no answer from {address}: is the node running, and may this user open its socket?"
     refused = ", was the certificate refused" if needs_certificates(address) else ""
     return f"no answer from {address}: is the node running, is this its admin.listen{refused}?"

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.admin.client.connection import _explain_silence
 from smtp_edge.base.storage.errors import StoreAway, StoreError
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import Settings
@@ -55,6 +56,11 @@ async def test_address_and_database_are_waited_for(monkeypatch) -> None:
         "waiting: listener smtp: this machine does not have the address 127.0.0.2:25",
         "waiting: no database",
     ]
+
+
+def test_a_reason_that_a_full_disk_has_not_taken_is_looked_for_in_the_log(tmp_path: Path) -> None:
+    (tmp_path / "admin.sock.waiting").touch()
+    assert _explain_silence(f"unix:{tmp_path}/admin.sock").endswith("and is waiting; its log says for what")
 
 
 async def test_other_errors_of_the_store_end_the_start() -> None:
