@@ -6,6 +6,7 @@ The rules are in the module `overload`. Memory is measured only on Linux.
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,6 +23,7 @@ from smtp_edge.base.monitoring.overload import (
     OverloadLimits,
     Readings,
 )
+from smtp_edge.base.storage.spool import INCOMING, SPOOL
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.reply import NO_SPACE, Reply
 
@@ -114,7 +116,15 @@ class OverloadMonitor:
 
 
 def read_machine(data_dir: Path) -> tuple[int, int]:
-    """Return the free bytes on the disk of `data_dir`, and the resident memory. Blocks, and raises OSError."""
+    """Return the free bytes on the disk of `data_dir`, and the resident memory. Blocks.
+
+    Raises OSError if the disk cannot be examined, or if the spool cannot be written. The queue's own commits would not
+    reveal that, because only large mail needs the spool.
+    """
+    spool = data_dir / "queue" / SPOOL
+    for folder in (spool, spool / INCOMING):
+        if not os.access(folder, os.W_OK) and folder.exists():
+            raise OSError(errno.EACCES, f"{folder} cannot be written")
     disk = os.statvfs(data_dir)
     return disk.f_bavail * disk.f_frsize, read_memory()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -65,6 +66,21 @@ async def test_a_full_queue_refuses_mail_and_reports_overload_once(tmp_path: Pat
     await room.measure()
     assert room.refuse(0) is None
     assert around.told[1:] == [Overload()]
+
+
+@pytest.mark.parametrize("name", ["queue/spool", "queue/spool/incoming"])
+async def test_a_spool_that_cannot_be_written_is_trouble_until_it_can(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    (tmp_path / "queue/spool/incoming").mkdir(parents=True)
+    room = Surroundings().build(tmp_path)
+    with monkeypatch.context() as patch:  # a mode would not do, because tests may run as root
+        patch.setattr(os, "access", lambda path, _mode: path != tmp_path / name)
+        await room.measure()
+    assert room.readings.trouble == f"node.data_dir: {tmp_path / name} cannot be written"
+    assert room.refuse(1000) == NO_SPACE
+    await room.measure()
+    assert room.readings.trouble == ""
 
 
 async def test_a_store_in_trouble_refuses(tmp_path: Path) -> None:
