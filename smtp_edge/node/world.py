@@ -20,6 +20,7 @@ from gossip.pki.identity import Identity, IdentityError, certificate_der, node_i
 from gossip.transport.service import GossipService
 from router.engine import RoutingEngine
 from smtp_edge.base.monitoring.overload_monitor import read_machine
+from smtp_edge.base.storage.spool import check_writable
 from smtp_edge.core.queue.entry import utc_now
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.receive.inbound import Inbound
@@ -34,6 +35,16 @@ def read_node_ids(certificates: Iterable[Path]) -> Iterator[NodeId]:
     for path in certificates:
         with contextlib.suppress(OSError, IdentityError):
             yield node_id_of(certificate_der(path.read_bytes()))
+
+
+def examine_machine(data_dir: Path) -> tuple[int, int]:
+    """Return the free bytes on the disk of `data_dir`, and the resident memory. Blocks.
+
+    Raises OSError if the disk cannot be examined, or if the spool cannot be written. The queue's own commits would not
+    reveal that, because only large mail needs the spool.
+    """
+    check_writable(data_dir / "queue")
+    return read_machine(data_dir)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +65,7 @@ class World:
     load_identity: Callable[[Path, Path, Path], Identity] = Identity.load
     read_node_ids: Callable[[Iterable[Path]], Iterable[NodeId]] = read_node_ids
     create_store: Callable[..., DatabaseStore] = create_store
-    read_machine: Callable[[Path], tuple[int, int]] = read_machine
+    read_machine: Callable[[Path], tuple[int, int]] = examine_machine
     """Returns the free space on the disk of a folder, and the memory in use."""
 
     inbound: type[Inbound] = Inbound

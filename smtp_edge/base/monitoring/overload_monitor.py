@@ -6,7 +6,6 @@ The rules are in the module `overload`. Memory is measured only on Linux.
 from __future__ import annotations
 
 import asyncio
-import errno
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,7 +22,6 @@ from smtp_edge.base.monitoring.overload import (
     OverloadLimits,
     Readings,
 )
-from smtp_edge.base.storage.spool import INCOMING, SPOOL
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.reply import NO_SPACE, Reply
 
@@ -116,15 +114,7 @@ class OverloadMonitor:
 
 
 def read_machine(data_dir: Path) -> tuple[int, int]:
-    """Return the free bytes on the disk of `data_dir`, and the resident memory. Blocks.
-
-    Raises OSError if the disk cannot be examined, or if the spool cannot be written. The queue's own commits would not
-    reveal that, because only large mail needs the spool.
-    """
-    spool = data_dir / "queue" / SPOOL
-    for folder in (spool, spool / INCOMING):
-        if not os.access(folder, os.W_OK) and folder.exists():
-            raise OSError(errno.EACCES, f"{folder} cannot be written")
+    """Return the free bytes on the disk of `data_dir`, and the resident memory. Blocks, and raises OSError."""
     disk = os.statvfs(data_dir)
     return disk.f_bavail * disk.f_frsize, read_memory()
 

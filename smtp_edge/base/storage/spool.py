@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import uuid
 from collections.abc import AsyncGenerator, Iterable, Iterator
@@ -163,6 +164,13 @@ def remove_orphans(directory: Path, known: set[str]) -> int:
     for file in orphans:
         file.unlink(missing_ok=True)
     return len(orphans)
+
+
+def check_writable(directory: Path) -> None:
+    """Raise OSError if a queue directory has a spool folder that cannot be written."""
+    for folder in (directory / SPOOL, directory / SPOOL / INCOMING):
+        if not os.access(folder, os.W_OK) and folder.exists():
+            raise OSError(errno.EACCES, f"{folder} cannot be written")
 
 
 def try_disk(directory: Path) -> None:

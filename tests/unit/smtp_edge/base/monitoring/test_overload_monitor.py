@@ -11,6 +11,7 @@ from smtp_edge.base.monitoring import overload_monitor as room_module
 from smtp_edge.base.monitoring.overload import Overload
 from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor, read_memory, read_memory_limit
 from smtp_edge.config.settings import QueueSettings
+from smtp_edge.node.world import World
 from smtp_edge.reply import NO_SPACE
 
 
@@ -22,7 +23,7 @@ class Surroundings:
     def build(self, folder: Path, **settings: int) -> OverloadMonitor:
         return OverloadMonitor(
             QueueSettings(**settings),
-            lambda: room_module.read_machine(folder),
+            lambda: World().read_machine(folder),
             entries=lambda: self.entries,
             trouble=lambda: self.trouble,
             refusing=lambda: self.refusing,
