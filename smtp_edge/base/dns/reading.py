@@ -53,7 +53,7 @@ def read_answer(response: Response, question: Question, host: str) -> Reading:
     return Reading(
         canonical,
         is_alias=bool(aliases),
-        records=tuple(dict.fromkeys(_convert(record.data) for record in found)),
+        records=tuple(dict.fromkeys(convert_record(record.data) for record in found)),
         ttl_s=min(ttls_s),
         exists=exists,
         is_authentic=bool(response.flags & AUTHENTIC),
@@ -110,7 +110,8 @@ def _find_negative_ttl(response: Response, name: dns.name.Name) -> int:
     return min(ttls_s, default=TTL_WITHOUT_SOA_S)
 
 
-def _convert(data: Rdata) -> MxRecord | Tlsa | str:
+def convert_record(data: Rdata) -> MxRecord | Tlsa | str:
+    """Return the data of a record in the form that lookups return."""
     match data:
         case MX():
             return MxRecord(data.preference, data.exchange.to_text())

@@ -11,7 +11,7 @@ from dns.rdataclass import IN
 from dns.rdatatype import RdataType
 
 from smtp_edge.base.dns.message import parse_response
-from smtp_edge.base.dns.reading import Reading, _convert, read_answer
+from smtp_edge.base.dns.reading import Reading, convert_record, read_answer
 from smtp_edge.base.runtime.outside_server import ServerOut
 
 SOA = "test. 600 IN SOA ns.test. host.test. 1 2 3 4 50"
@@ -60,7 +60,7 @@ def compare(wire: bytes) -> Reading | None:
         assert ours.is_alias == bool(chain.cnames)
         assert ours.is_authentic == bool(theirs.flags & dns.flags.AD)
         # dnspython keeps only the last record of a type that allows one, and only the closest SOA record.
-        assert set(ours.records) >= set(map(_convert, chain.answer or ()))
+        assert set(ours.records) >= set(map(convert_record, chain.answer or ()))
         assert bool(ours.records) == bool(chain.answer)
         assert ours.ttl_s <= chain.minimum_ttl
     return ours

@@ -8,7 +8,7 @@ import dns.rdata
 import pytest
 
 from smtp_edge.base.dns.answer import LookupFailed, Records
-from smtp_edge.base.dns.client import _read_record
+from smtp_edge.base.dns.reading import convert_record
 from smtp_edge.features.applications.authres.lookups import Lookups
 from smtp_edge.features.applications.authres.spf_check import check_spf
 
@@ -48,7 +48,7 @@ class Zone:
         if name == "broken.test":
             raise LookupFailed("SERVFAIL")
         texts = [text for owner, its_kind, text in RECORDS if (owner, its_kind) == (name.lower(), kind)]
-        return tuple(_read_record(dns.rdata.from_text("IN", kind, text)) for text in texts)
+        return tuple(convert_record(dns.rdata.from_text("IN", kind, text)) for text in texts)
 
 
 @pytest.mark.parametrize(
