@@ -52,6 +52,8 @@ CONNECT = "connect"
 """The stage of opening a session that lasts until the TCP connection is established."""
 GREETING = "greeting"
 """The stage of opening a session that lasts until the server has sent its greeting."""
+REUSE_S = 300.0
+"""A connection is not kept beyond this age, so that steady mail follows changes of DNS and of TLS policies."""
 SIZE_DIGITS_MAX = 20
 """Most digits in the argument of SIZE (RFC 1870 section 4)."""
 PROBED_GREETING_MAX_S = 60.0
@@ -153,6 +155,7 @@ class SmtpConnection:
     limits: PeerLimits = NO_LIMITS
     domains: set[str] = field(default_factory=set)
     """The recipient domains that were named in this session. Tracked only if the remote limits them."""
+    opened_at: float = 0.0
     idle_since: float = 0.0
     busy_since: float = 0.0
     """When the latest transaction on this connection began."""
@@ -166,6 +169,12 @@ class SmtpConnection:
     def __post_init__(self) -> None:
         size = self.extensions.get("size", "").strip()
         self.size_max = int(size) if size.isascii() and size.isdigit() and len(size) <= SIZE_DIGITS_MAX else 0
+
+    def may_carry(self, count: int, now: float) -> bool:
+        """Return True if the connection is fit for this many further messages."""
+        most = min(self.target.messages_per_connection_max, self.limits.mail_max or math.inf)
+        is_used_up = self.used_count + count > most or now - self.opened_at >= REUSE_S
+        return self.pooled and not is_used_up and self.stream.usable
 
     def close(self) -> None:
         """Send QUIT without waiting for the reply, and close the connection."""
@@ -517,6 +526,7 @@ def _build_connection(
     server = opening.server
     tls = stream.info("ssl_object")
     peer = stream.info("peername")
+    now = time.monotonic()
     return SmtpConnection(
         target,
         stream,
@@ -527,7 +537,8 @@ def _build_connection(
         demand=opening.demand,
         verified=bool(checked) or target.tls == "mesh",
         limits=read_limits(extensions, target.recipients_max),
-        idle_since=time.monotonic(),
+        opened_at=now,
+        idle_since=now,
     )
 
 

@@ -185,14 +185,12 @@ class ConnectionPool:
         if target.hop.kind is MX:
             self._busy_mx.discard(connection)
         kept = self._idle.setdefault(target.hop.id, [])
-        count = connection.used_count
-        used_up = count >= target.messages_per_connection_max or 0 < connection.limits.mail_max <= count
         full = len(kept) >= target.connections_max
-        is_reusable = connection.pooled and not used_up and connection.stream.usable
-        if self._closed or full or not is_reusable:
+        now = time.monotonic()
+        if self._closed or full or not connection.may_carry(1, now):
             connection.close()
             return
-        connection.idle_since = time.monotonic()
+        connection.idle_since = now
         kept.append(connection)
         if target.hop.kind is MX:
             self._idle_mx.add(connection)

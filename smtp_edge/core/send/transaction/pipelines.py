@@ -179,13 +179,11 @@ class Pipelines:
             return False
         if not progress.all_accepted or len(progress.recipients) < len(ahead.job.envelope.recipients):
             return False  # its remaining recipients may need this connection
-        most = min(connection.target.messages_per_connection_max, connection.limits.mail_max or math.inf)
+        now = time.monotonic()
         return (
-            connection.pooled
-            and connection.used_count + 2 <= most
-            and connection.stream.usable
+            connection.may_carry(2, now)
             and not connection.stream.full
-            and time.monotonic() - progress.dot_at < WAIT_MAX_S / 2
+            and now - progress.dot_at < WAIT_MAX_S / 2
             and self._may_pipeline(connection)
             and suits(connection, waiting.job, verified=connection.verified)
         )

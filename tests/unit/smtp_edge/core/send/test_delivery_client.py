@@ -65,6 +65,17 @@ async def test_a_used_up_connection_is_replaced(client: DeliveryClient) -> None:
         assert server.seen.connections == 2
 
 
+async def test_an_old_connection_is_replaced(client: DeliveryClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with smtp_server() as server:
+        for _ in range(2):
+            await send_and_wait(client, target(server), job())
+        assert server.seen.connections == 1
+        monkeypatch.setattr("smtp_edge.core.send.connection.connector.REUSE_S", 0.0)
+        for _ in range(3):  # the first of them still takes the idle connection
+            await send_and_wait(client, target(server), job())
+        assert server.seen.connections == 3
+
+
 async def test_a_stale_connection_is_replaced_without_anyone_noticing(client: DeliveryClient) -> None:
     async with smtp_server(Script(drop_after_messages=1)) as server:
         results = [await send_and_wait(client, target(server), job()) for _ in range(3)]
