@@ -233,13 +233,15 @@ class Supervisor:
             words = {"worker": item.worker.number, "pid": process.pid, **_describe(code)}
             if item.is_refused(code) and not item.worker.retiring:
                 refused = True
-            again = item.note_end(code, time.monotonic())
+            now = time.monotonic()
+            again = item.note_end(code, now)
             if item.worker.retiring and code == EXIT_DONE:
                 # Event worker.retired: A retiring worker has ended.
                 log.info("worker.retired", **words)
             elif again and not refused:
+                starts_in_s = round((item.due_at or now) - now, 1)
                 # Event worker.died: A worker has ended unexpectedly, and will be started again.
-                log.error("worker.died", starts_in_s=round((item.due_at or 0.0) - time.monotonic(), 1), **words)
+                log.error("worker.died", starts_in_s=starts_in_s, **words)
             else:
                 # Event worker.refused: A worker has ended, for example with a configuration error, and is not started
                 #   again.

@@ -12,7 +12,10 @@ from urllib.parse import quote_plus
 
 SECRET_CHARACTERS_MIN = 6
 """A shorter secret is not looked for in a text, because it would match ordinary words."""
-_PYTHON_PARTS = re.compile(r"\[Errno -?\d+\] |\[(?:SSL|X509)(?:: \w+)?\] (?=\S)| \(_ssl\.c:\d+\)|_ssl\.c:\d+: ")
+_PYTHON_PARTS = re.compile(
+    r"\[Errno -?\d+\] |\[(?:SSL|X509)(?:: \w+)?\] (?=\S)| \(_ssl\.c:\d+\)|_ssl\.c:\d+: "
+    r"| ssl:(?:default|True|False|<[\w.]{1,100} object at 0x[0-9a-f]+>)(?: \[None\])?"  # aiohttp's connection errors
+)
 """Matches what Python adds to the texts of the operating system and of OpenSSL."""
 _SECRET = re.compile(
     r"""(?: ( ://[^\s:/]{0,200}: ) \S{1,500} (?=@)                      # the password of a URL (RFC 3986 3.2.1)

@@ -176,7 +176,13 @@ class Transport:
 def _explain(error: Exception, exchange: _Exchange) -> NoResponse:
     """Translate an exception of the HTTP library into the outcome of the attempt."""
     timed_out = isinstance(error, TimeoutError)
-    detail = f"{error.status} {error.message}" if isinstance(error, aiohttp.ClientResponseError) else str(error)
+    match error:
+        case aiohttp.ClientResponseError():
+            detail = f"{error.status} {error.message}"
+        case aiohttp.ClientConnectorError():
+            detail = describe_error(error)
+        case _:
+            detail = str(error)
     reason = exchange.broken_off or detail or ("timed out" if timed_out else describe_error(error))
     if exchange.sent:
         return NoResponse(OutcomeKind.IN_DOUBT, f"no response to the message: {reason}")

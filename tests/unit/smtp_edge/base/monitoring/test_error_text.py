@@ -16,6 +16,14 @@ from smtp_edge.base.monitoring.problems import tidy_line
     [
         (FileNotFoundError(2, "No such file or directory", "a.pem"), "No such file or directory: 'a.pem'"),
         (ssl.SSLError(1, "[SSL: WRONG_VERSION_NUMBER] wrong version number (_ssl.c:992)"), "wrong version number"),
+        (
+            OSError("Cannot connect to a:1 ssl:<ssl.SSLContext object at 0x7eff0106d2e0> [None]"),
+            "Cannot connect to a:1",
+        ),
+        (
+            OSError("Cannot connect to a:1 ssl:default [Connection refused]"),
+            "Cannot connect to a:1 [Connection refused]",
+        ),
         (ConnectionResetError(), "connection reset"),
         (EOFError(), "EOF error"),
         (TimeoutError(), "no answer in time"),
