@@ -260,7 +260,7 @@ class Origination:
             return []
         load = self._local[Kind.LOAD]
         latest = load.latest()[0] if load.latest() else None
-        last_load, _ = fit(replace(latest if isinstance(latest, Load) else Load(), waiting=waiting))
+        last_load, _ = fit(_correct_load(latest if isinstance(latest, Load) else Load(), waiting))
         return [
             *self._issue(Kind.NODE, node, (replace(info, left=True),), Urgency.WITHDRAW, now, wall),
             *self._issue(Kind.LOAD, load, (last_load,), Urgency.WITHDRAW, now, wall),
@@ -389,6 +389,13 @@ def _urgency(before: tuple[Payload, ...], after: tuple[Payload, ...]) -> Urgency
             worse = known is not None and (info.draining, info.overloaded) > (known.draining, known.overloaded)
             return Urgency.DEGRADE if worse else Urgency.RECOVER
     return Urgency.RECOVER
+
+
+def _correct_load(load: Load, waiting: tuple[WaitingMail, ...]) -> Load:
+    """Return a load with exactly this waiting mail. Backlogs are counted earlier, and some may have left since."""
+    class_ids = {mail.class_id for mail in waiting}
+    classes = tuple(item for item in load.classes if item.class_id in class_ids)
+    return replace(load, classes=classes, waiting=waiting)
 
 
 def _refuses_mail(payloads: tuple[Payload, ...]) -> bool:

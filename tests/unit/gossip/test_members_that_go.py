@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from gossip.linkstate import Load, WaitingMail
+from gossip.linkstate import ClassLoad, Load, WaitingMail
 from gossip.pki.identity import Authority
 from gossip.protocol.effects import Effects
 from gossip.protocol.member_view import ForgetError
@@ -66,7 +66,7 @@ async def test_a_stopped_node_has_left_and_is_not_missed(nodes: list[Node]) -> N
 async def test_a_node_that_was_drained_before_it_stopped_leaves_no_mail_behind(nodes: list[Node]) -> None:
     first, _, gone = nodes
     gone.service._find_waiting = lambda: MAIL
-    gone.service.publish_load(Load())
+    gone.service.publish_load(Load(classes=(ClassLoad("default", 21, 5),)))
     await until(lambda: (member := seen(first, "n3")) is not None and member.waiting == MAIL)
     gone.service._find_waiting = tuple
     await gone.service.stop()
