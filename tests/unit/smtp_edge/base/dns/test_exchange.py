@@ -87,7 +87,9 @@ def test_only_the_response_to_the_query_is_taken(datagram: bytes, is_taken: bool
 @given(st.integers(0, 42), st.binary(max_size=8))
 def test_no_damage_to_a_response_raises(place: int, damage: bytes) -> None:
     whole = respond(build_query(QUESTION, 7)).to_wire()
-    response = read_response(QUESTION, 7, whole[:place] + damage + whole[place + len(damage) :])
+    datagram = whole[:place] + damage + whole[place + len(damage) :]
+    response = read_response(QUESTION, 7, datagram)
+    assert response is None or int.from_bytes(datagram[:2]) == 7
     assert response is None or response.questions in ((), (QUESTION,))
 
 

@@ -50,6 +50,11 @@ def test_only_the_records_at_the_end_of_the_aliases_count_and_each_counts_once()
     assert (str(reading.canonical), reading.records, reading.ttl_s) == ("b.test.", (MxRecord(10, "mx.test."),), 30)
 
 
+def test_a_record_of_another_class_is_no_answer() -> None:
+    reading = compare(build(['a.test. 60 CH TXT "other"', 'a.test. 60 IN TXT "wanted"'], kind="TXT"))
+    assert reading.records == ("wanted",)
+
+
 @pytest.mark.parametrize(
     ("wire", "ttl_s"),
     [
