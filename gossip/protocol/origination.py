@@ -392,7 +392,7 @@ def _urgency(before: tuple[Payload, ...], after: tuple[Payload, ...]) -> Urgency
 
 
 def _correct_load(load: Load, waiting: tuple[WaitingMail, ...]) -> Load:
-    """Return a load with exactly this waiting mail. Backlogs are counted earlier, and some may have left since."""
+    """Return `load` with this waiting mail, and without the backlogs of classes whose mail has left meanwhile."""
     class_ids = {mail.class_id for mail in waiting}
     classes = tuple(item for item in load.classes if item.class_id in class_ids)
     return replace(load, classes=classes, waiting=waiting)

@@ -25,7 +25,7 @@ TTL_WITHOUT_SOA_S = 300
 
 
 class Reading(NamedTuple):
-    """What one response says."""
+    """What one DNS response says about the name and the type that were asked for."""
 
     canonical: dns.name.Name
     """The name at which the response's chain of aliases ends."""

@@ -16,7 +16,7 @@ _PYTHON_PARTS = re.compile(
     r"\[Errno -?\d+\] |\[(?:SSL|X509)(?:: \w+)?\] (?=\S)| \(_ssl\.c:\d+\)|_ssl\.c:\d+: "
     r"| ssl:(?:default|True|False|<[\w.]{1,100} object at 0x[0-9a-f]+>)(?: \[None\])?"  # aiohttp's connection errors
 )
-"""Matches what Python adds to the texts of the operating system and of OpenSSL."""
+"""Matches what Python and aiohttp add to the texts of the operating system and of OpenSSL."""
 _SECRET = re.compile(
     r"""(?: ( ://[^\s:/]{0,200}: ) \S{1,500} (?=@)                      # the password of a URL (RFC 3986 3.2.1)
           | ( (?:url=(?:URL\()?'?|to\ host\ ) https?://[^\s/?'@]{1,300}[/?] ) [^\s']+  # aiohttp: a path can be a token

@@ -30,6 +30,7 @@ class FastLoop(uvloop.Loop):
 
 
 async def _hand_over(given: socket.socket | None, opening: Awaitable[Connection]) -> Connection:
+    """Return the connection that is being opened, and detach the given socket if that has failed or is closing."""
     is_open = False
     try:
         transport, protocol = await opening
