@@ -1,4 +1,4 @@
-"""Defines `Reading`, which says what a negative SMTP reply is about.
+"""Defines `Reading`, which says what a negative SMTP reply is about, and `Silence`, which says that none came.
 
 `smtp_edge.base.replies` derives a reading from the text of a reply, and `router.refusals` decides what follows from it.
 """
@@ -53,6 +53,40 @@ class Stage(enum.StrEnum):
     """The DATA command, before the server has seen the message."""
     DOT = "dot"
     """The end of the message, or an early reply while the message was being sent."""
+
+
+class Step(enum.StrEnum):
+    """A step of an attempt at which a next hop can be silent. Each value completes the words "hangs at"."""
+
+    CONNECT = "connect"
+    GREETING = "the greeting"
+    EHLO = "EHLO"
+    STARTTLS = "STARTTLS"
+    AUTH = "AUTH"
+    MAIL = "MAIL"
+    RCPT = "RCPT"
+    DATA = "DATA"
+    MAIL_DATA = "the mail data"
+    DOT = "the final dot"
+    TRANSFER = "a transfer"
+    """A peer has been sent a whole message."""
+    REQUEST = "a request to its API"
+    """A provider's API has been sent a whole message."""
+
+
+@dataclass(frozen=True, slots=True)
+class Silence:
+    """A report that a smart host or peer has been silent in an attempt for much longer than it usually is."""
+
+    step: Step
+    silent_s: float
+    patience_s: float
+    """How long the hop may be silent at this step before that is reported."""
+    can_leave: bool
+    """True if the hop cannot have the message yet, so that sending it elsewhere causes no duplicate."""
+
+    def __str__(self) -> str:
+        return f"silent at {self.step} for {self.silent_s:.1f} s"
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Literal, Protocol
 
 from router.decision import Credit, Hop, OutcomeKind
-from router.reading import Reading, Stage
+from router.reading import Reading, Silence, Stage
 from router.value import value
 from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyReader
 from smtp_edge.config.settings import OAuthSettings, SmartHostSettings
@@ -102,6 +102,12 @@ class DeliveryJob:
     """Whether every exit of the route, including those that are down, is known to be unable to take the message."""
     stranger: bool = False
     """Whether the message is from a client that may not relay."""
+    on_silence: Callable[[Silence], bool] = lambda _silence: False
+    """Is told that a smart host or peer is silent beyond its `patience`, and returns whether the message should leave.
+
+    It is called again about every second while the silence lasts. If it returns True and the message can leave, the
+    attempt ends as TIMEOUT.
+    """
 
 
 class SoftenedRefusal(Reply):

@@ -1,0 +1,121 @@
+"""Learns how long each smart host and peer usually takes for a step, and says how long it may be silent there.
+
+That time is the *patience*. It is no timeout: a longer silence is reported to `DeliveryJob.on_silence`, which decides
+whether the message leaves. This module does no I/O, and the simulator's client uses it too.
+
+    step                               least patience        while the usual time is unknown
+    each step of opening a session     OPENING_MIN_S         the least, doubled by each message that leaves
+    MAIL, RCPT, DATA, the mail data    TRANSACTION_MIN_S     the least, doubled by each message that leaves
+    the final dot, a request           TRANSACTION_MIN_S     FIRST_VERDICT_S
+    a peer's transaction or transfer   PEER_MIN_S            the least, doubled by each message that leaves
+
+The steps from MAIL to the mail data share one usual time, because pipelined commands are often answered together.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from statistics import median_low
+
+from router.decision import PEER, Hop
+from router.reading import Step
+
+USUAL_FACTOR = 10.0
+"""The patience is this many times the usual time. With a higher value, a slow host that hangs is noticed later."""
+OPENING_MIN_S = 2.5
+"""The least patience for a step of opening a session. It allows for a lost packet."""
+TRANSACTION_MIN_S = 5.5
+"""The least patience from MAIL on. Many hosts delay their refusal of an unknown recipient by 5 seconds."""
+PEER_MIN_S = 3.0
+"""The least patience with a peer from MAIL on. A peer delays no reply on purpose."""
+FIRST_VERDICT_S = 20.0
+"""The patience after the end of a message with a smart host that has not yet answered any."""
+PATIENCE_MAX_S = 60.0
+"""The most patience for a small message, unless that is less than `SLOW_HOST_FACTOR` times the usual time."""
+SLOW_HOST_FACTOR = 3.0
+BYTES_PER_S = 250_000
+"""A message gets one more second for this many bytes, which may wait in the network and which the host may scan."""
+REPEAT_S = 1.0
+"""The time between two reports of one silence."""
+TIMES_MAX = 9
+"""The usual time is the median of this many of the latest times, so five slow replies in a row change it."""
+QUICK_COUNT = 3
+"""This many quick replies in a row are enough to lower the usual time."""
+HOPS_MAX = 10_000
+"""Most hops whose times are kept. The table is cleared when full."""
+
+OPENING_STEPS = (Step.CONNECT, Step.GREETING, Step.EHLO, Step.STARTTLS, Step.AUTH)
+TRANSACTION_STEPS = (Step.MAIL, Step.RCPT, Step.DATA, Step.MAIL_DATA)
+VERDICT_STEPS = (Step.DOT, Step.TRANSFER, Step.REQUEST)
+"""The steps at which the hop may have the message, which therefore cannot leave."""
+
+
+class _Times:
+    """The latest times of one hop for a step, or for a group of steps."""
+
+    def __init__(self, least_s: float, first_s: float = 0.0) -> None:
+        self.least_s = least_s
+        self.first_s = first_s or least_s
+        """The patience while no time is known."""
+        self.latest_s: deque[float] = deque(maxlen=TIMES_MAX)
+
+
+class Patience:
+    """The usual times of one smart host or peer."""
+
+    def __init__(self, *, is_peer: bool = False) -> None:
+        self._envelope = _Times(PEER_MIN_S if is_peer else TRANSACTION_MIN_S)
+        self._verdict = _Times(PEER_MIN_S) if is_peer else _Times(TRANSACTION_MIN_S, FIRST_VERDICT_S)
+        self._times = {step: _Times(OPENING_MIN_S) for step in OPENING_STEPS}
+        self._times |= dict.fromkeys(TRANSACTION_STEPS, self._envelope)
+        self._times |= dict.fromkeys(VERDICT_STEPS, self._verdict)
+
+    def allow(self, step: Step, size_bytes: int = 0) -> float:
+        """Return for how many seconds the hop may be silent at a step of a message of this size."""
+        times = self._times[step]
+        follows_data = step is Step.MAIL_DATA or step in VERDICT_STEPS
+        allowance_s = size_bytes / BYTES_PER_S if follows_data else 0.0
+        if not times.latest_s:
+            return times.first_s + allowance_s
+        usual_s = _compute_usual(list(times.latest_s))
+        most_s = max(PATIENCE_MAX_S, SLOW_HOST_FACTOR * usual_s)
+        return min(most_s, max(times.least_s, USUAL_FACTOR * usual_s)) + allowance_s
+
+    def note_reply(self, step: Step, took_s: float) -> None:
+        """Record how long a step took. For the steps from MAIL to the mail data, record one time for all."""
+        self._times[step].latest_s.append(took_s)
+
+    def note_message(self, envelope_s: float, verdict_s: float) -> None:
+        """Record how long the hop took to answer the whole envelope of a message, and then its end."""
+        self._envelope.latest_s.append(envelope_s)
+        self._verdict.latest_s.append(verdict_s)
+
+    def note_departure(self, step: Step, patience_s: float) -> None:
+        """Record that a message has left after this patience, so that a hop that is always slow is heard in the end.
+
+        Messages that had the same patience double it once, instead of once each.
+        """
+        times = self._times[step]
+        times.first_s = min(PATIENCE_MAX_S, max(times.first_s, 2 * patience_s))
+
+
+class PatienceTable:
+    """The `Patience` with each smart host and peer."""
+
+    def __init__(self) -> None:
+        self._by_hop: dict[Hop, Patience] = {}
+
+    def get(self, hop: Hop) -> Patience:
+        """Return the patience with a hop, which is new if nothing is known of the hop."""
+        if hop not in self._by_hop:
+            if len(self._by_hop) >= HOPS_MAX:
+                self._by_hop.clear()
+            self._by_hop[hop] = Patience(is_peer=hop.kind is PEER)
+        return self._by_hop[hop]
+
+
+def _compute_usual(times_s: Sequence[float]) -> float:
+    """Return the usual time, given the latest ones in order. The first stands in for those that are still missing."""
+    missing_s = [times_s[0]] * (TIMES_MAX - len(times_s))
+    return min(median_low([*missing_s, *times_s]), max(times_s[-QUICK_COUNT:]))

@@ -1,0 +1,56 @@
+"""The patience with a hop follows the times that the hop usually takes."""
+
+from __future__ import annotations
+
+import pytest
+
+from router.decision import Hop, HopKind
+from router.reading import Step
+from smtp_edge.core.send.patience import OPENING_STEPS, Patience, PatienceTable
+
+
+@pytest.mark.parametrize(
+    ("times_s", "expected_s"),
+    [
+        ([], 20),
+        ([0.1], 5.5),
+        ([2], 20),
+        ([10], 60),
+        ([30], 90),
+        ([0.1] + [30] * 4, 5.5),
+        ([0.1] * 20 + [30] * 5, 90),
+        ([30] * 20 + [0.1], 90),
+        ([30] * 20 + [0.1] * 3, 5.5),
+    ],
+)
+def test_patience_follows_lasting_changes_only(times_s: list[float], expected_s: float) -> None:
+    patience = Patience()
+    for took_s in times_s:
+        patience.note_message(0.1, took_s)
+    assert patience.allow(Step.DOT) == expected_s
+    assert patience.allow(Step.RCPT) == 5.5
+
+
+@pytest.mark.parametrize("step", Step)
+@pytest.mark.parametrize(("kind", "floor_s"), [(HopKind.SMART_HOST, 5.5), (HopKind.PEER, 3)])
+def test_quick_hop_gets_the_floor(step: Step, kind: HopKind, floor_s: float) -> None:
+    table = PatienceTable()
+    table.get(Hop(kind, "a")).note_reply(step, 0.01)
+    assert table.get(Hop(kind, "a")).allow(step) == (2.5 if step in OPENING_STEPS else floor_s)
+
+
+def test_size_counts_from_the_mail_data_on() -> None:
+    assert [Patience().allow(step, 1_000_000) for step in (Step.RCPT, Step.MAIL_DATA, Step.DOT)] == [5.5, 9.5, 24]
+
+
+def test_departures_double_the_patience_until_a_time_is_known() -> None:
+    patience = Patience()
+    allowed_s = []
+    for _ in range(5):
+        allowed_s.append(patience.allow(Step.RCPT))
+        for _together in range(3):
+            patience.note_departure(Step.RCPT, allowed_s[-1])
+    assert allowed_s == [5.5, 11, 22, 44, 60]
+    patience.note_reply(Step.RCPT, 0.1)
+    patience.note_departure(Step.RCPT, 5.5)
+    assert patience.allow(Step.RCPT) == 5.5
