@@ -269,11 +269,11 @@ class Dispatcher:
         """Try again to find next hops for the waiting deliveries of one class."""
         self._scheduler.serve(*self._queues.of_class(class_id))
 
-    async def wake(self, class_ids: Sequence[str]) -> None:
-        """Make the deferred mail of these classes due now, because a hop that serves them is up again."""
+    async def wake(self, class_ids: Sequence[str], returned: Collection[str] = ()) -> None:
+        """Make the deferred mail of these classes due now: all of it, or that which the `returned` hops can help."""
         self._committer.note_wake(class_ids)
         try:
-            woken = await self._context.store.wake(class_ids, self._context.clock())
+            woken = await self._context.store.wake(class_ids, self._context.clock(), returned)
         except StoreError as error:  # the mail is still retried at its old time
             # Event queue.wake_failed: Deferred mail could not be made due early. It is retried at its usual time.
             log.error("queue.wake_failed", classes=list(class_ids), reason=str(error))

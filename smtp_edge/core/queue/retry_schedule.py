@@ -1,7 +1,7 @@
 """The retry schedule of deferred mail (RFC 5321 section 4.5.4.1).
 
-The pause grows by a factor with each attempt, up to a maximum. Jitter shortens it by up to a quarter, so that mail
-deferred together is not retried together and nothing waits longer than configured.
+The pause grows with the age of the message, up to a maximum, so early retries do not lengthen it. Jitter shortens it by
+up to a quarter, so that mail deferred together is not retried together and nothing waits longer than configured.
 """
 
 from __future__ import annotations
@@ -57,6 +57,10 @@ class RetryPolicy:
         """
         return min(self.max_s, max(self.first_s + max(0.0, age_s) * (self.factor - 1), waiting / LOOKS_PER_S))
 
-    def next_attempt_at(self, attempts: int, at: datetime, rng: random.Random) -> datetime:
-        """Return the time of the retry after attempt number `attempts` has ended at `at`."""
-        return at + timedelta(seconds=self.pause_s(attempts) * (1 - JITTER * rng.random()))
+    def next_attempt_at(self, attempts: int, received_at: datetime, at: datetime, rng: random.Random) -> datetime:
+        """Return the time of the retry after attempt number `attempts` has ended at `at`.
+
+        The count only shortens the pause, for a message that has grown old without attempts, as in an outage.
+        """
+        pause_s = min(self.pause_at_age_s((at - received_at).total_seconds()), self.pause_s(attempts))
+        return at + timedelta(seconds=pause_s * (1 - JITTER * rng.random()))

@@ -265,4 +265,5 @@ def postpone(claim: Claim, reason: str, policy: RetryPolicy, at: datetime, rng: 
     if attempts >= SINK_FAILURES_MAX:
         return replace(plan_failure_hold(claim, wait, reason, attempts, at), attempted=True)
     deferral = plan_state(claim, DeliveryState.DEFERRED, HistoryNote(at, "attempt", detail=reason), wait)
-    return replace(deferral, attempted=True, next_attempt_at=policy.next_attempt_at(attempts, at, rng))
+    next_at = policy.next_attempt_at(attempts, claim.entry.received_at, at, rng)
+    return replace(deferral, attempted=True, next_attempt_at=next_at)

@@ -497,7 +497,9 @@ class RoutingShell(AttemptObserver):
         self._dispatcher.ask_again(links_changed=True, recovered=[hop.id for hop in changes.recovered])
         class_ids = set(changes.woken).union(*map(self._classes_of, changes.recovered))
         if class_ids:
-            self._spawn(self._dispatcher.wake(sorted(class_ids)))
+            # A change that names no hop, such as a pin or a reload, wakes all mail of its classes.
+            hops = (*changes.recovered, *(refusal.hop for refusal in changes.refusals))
+            self._spawn(self._dispatcher.wake(sorted(class_ids), {hop.id for hop in hops}))
 
 
 def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> AttemptOutcome:

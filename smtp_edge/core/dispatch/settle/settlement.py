@@ -460,7 +460,7 @@ def _next_state(
         return NextState(DeliveryState.DEFERRED, left, at + timedelta(seconds=IN_DOUBT_RETRY_S))
     if claim.entry.has_events and relayed:  # the router cannot retry them, because the attempt counts as a success
         return NextState(DeliveryState.DEFERRED, left, at + timedelta(seconds=EVENTS_RETRY_S))
-    next_at = reporting.policy.next_attempt_at(claim.delivery.attempts + 1, at, rng)
+    next_at = reporting.policy.next_attempt_at(claim.delivery.attempts + 1, claim.entry.received_at, at, rng)
     next_at = reporting.limit_retry(claim.entry, claim.delivery, next_at)
     return NextState(DeliveryState.DEFERRED, left, next_at, _delay_due(claim, reporting, at))
 

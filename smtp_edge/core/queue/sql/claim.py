@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -19,6 +19,7 @@ from smtp_edge.core.queue.sql.rows import (
     CORRUPT,
     DEFERRED,
     DELIVERY_COLUMNS,
+    DELIVERY_NAMES,
     ENTRY_COLUMNS,
     ENTRY_WIDTH,
     GIVEN_BACK,
@@ -35,6 +36,7 @@ from smtp_edge.core.queue.sql.rows import (
 )
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sql.wait_rows import decode_delivery
+from smtp_edge.core.queue.waking import is_helped
 
 log = structlog.get_logger()
 
@@ -221,10 +223,35 @@ def void_claims(connection: Connection, at: datetime, offers: Mapping[Key, str])
     ).rowcount
 
 
-def wake(connection: Connection, _totals: TotalsChanges, class_id: str, at: datetime, limit: int) -> int:
-    """Make up to `limit` deferred deliveries of a class due at `at`, soonest first."""
-    return connection.execute(
-        "UPDATE delivery SET due_at = :at WHERE (queue_id, copy) IN (SELECT queue_id, copy FROM delivery"
-        f" WHERE state = '{DEFERRED}' AND class_id = :class_id AND due_at > :at ORDER BY due_at LIMIT :limit)",
-        {"at": to_us(at), "class_id": class_id, "limit": limit},
-    ).rowcount
+def wake(
+    connection: Connection,
+    _totals: TotalsChanges,
+    class_id: str,
+    at: datetime,
+    returned: Collection[str],
+    limit: int,
+    after: DeliveryRow | None,
+) -> tuple[int, DeliveryRow | None]:
+    """Examine up to `limit` deferred deliveries of a class, soonest first, for `DatabaseStore.wake`.
+
+    Returns how many were made due at `at`, and the `after` for the next step, or None if this step was the last.
+    """
+    start = (to_us(at) + 1, "", 0) if after is None else (after.due_at, after.queue_id, after.copy)
+    found = connection.execute(
+        f"SELECT {DELIVERY_NAMES} FROM delivery WHERE state = '{DEFERRED}' AND class_id = ?"
+        " AND (due_at, queue_id, copy) > (?, ?, ?) ORDER BY due_at, queue_id, copy LIMIT ?",
+        (class_id, *start, limit),
+    )
+    rows = [DeliveryRow(*columns) for columns in found]
+    keys = [(row.queue_id, row.copy) for row in rows if not returned or _is_helped(row, returned)]
+    for part in split_rows(keys):
+        condition, values = match_keys(part)
+        connection.execute(f"UPDATE delivery SET due_at = ? WHERE {condition}", (to_us(at), *values))
+    return len(keys), rows[-1] if len(rows) == limit else None
+
+
+def _is_helped(row: DeliveryRow, returned: Collection[str]) -> bool:
+    try:
+        return is_helped(decode_delivery(row), returned)
+    except CorruptRow:  # counted and logged when it is claimed
+        return True

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from abc import abstractmethod
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -469,14 +469,20 @@ class DatabaseStore:
             await self._cut.store(item.queue_id for item in items)
         return await self._commit(Call(maintain.regroup, items, self._incarnation, self._clock()))
 
-    async def wake(self, class_ids: Sequence[str], now_at: datetime) -> int:
-        """Make deferred deliveries of these classes due now (a next hop came back). Returns how many."""
+    async def wake(self, class_ids: Sequence[str], now_at: datetime, returned: Collection[str] = ()) -> int:
+        """Make deferred deliveries of these classes due now, and return how many.
+
+        If `returned` has the ids of hops that work again, only the mail that those can help is woken (waking.py).
+        """
         woken = 0
         for class_id in class_ids:
-            step = STEP_COUNT_MAX
-            while step == STEP_COUNT_MAX:
-                step = await self._commit(Call(sql_claim.wake, class_id, now_at, STEP_COUNT_MAX))
-                woken += step
+            after = None
+            while True:
+                step = Call(sql_claim.wake, class_id, now_at, returned, STEP_COUNT_MAX, after)
+                count, after = await self._commit(step)
+                woken += count
+                if after is None:
+                    break
         return woken
 
     async def change(self, decided: Sequence[OperatorDecision]) -> list[bool]:

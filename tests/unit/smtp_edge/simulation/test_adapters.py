@@ -108,7 +108,7 @@ class SilentDispatcher:
     def ask_again(self, *, links_changed: bool, recovered: object = ()) -> None:
         pass
 
-    async def wake(self, classes: object) -> None:
+    async def wake(self, classes: object, returned: object) -> None:
         pass
 
 

@@ -385,6 +385,18 @@ class StoreContract:
         (claim,) = await store.claim(10, AT)
         assert claim.delivery.class_id == "one"
 
+    async def test_a_hop_wakes_only_the_mail_that_it_can_help(
+        self, store: DatabaseStore, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("smtp_edge.core.queue.sql.store.STEP_COUNT_MAX", 2)
+        for reason in (*[WaitReason.SINK_FAILED] * 3, WaitReason.OWN_FAULT, WaitReason.NO_PATH):
+            claim = (await store.put(build_new())).claims[0]
+            await store.settle([replace(build_deferral(claim, 60), hop="host:a", wait=Wait(reason))])
+        assert await store.wake(["default"], AT, ["peer:b"]) == 1
+        assert [claim.delivery.wait.reason for claim in await store.claim(10, AT)] == [WaitReason.NO_PATH]
+        assert await store.wake(["default"], AT, ["host:a"]) == 3
+        assert await store.wake(["default"], AT) == 1
+
     async def test_held_mail_rests_until_it_is_released(self, store: DatabaseStore) -> None:
         new = build_new()
         await store.put(new, claim=False)

@@ -144,7 +144,7 @@ def test_ceiling_below_the_first_pause_wins() -> None:
 
 def test_jitter_shortens_by_a_quarter_at_most() -> None:
     rng = random.Random(1)
-    pauses = [(POLICY.next_attempt_at(3, AT, rng) - AT).total_seconds() for _ in range(1000)]
+    pauses = [(POLICY.next_attempt_at(3, AT.replace(year=2000), AT, rng) - AT).total_seconds() for _ in range(1000)]
     assert 30 <= min(pauses) < 30.5
     assert 39.5 < max(pauses) <= 40
 

@@ -1,0 +1,77 @@
+"""Says in one table which deferred mail is retried early when a next hop works again. This module does no I/O.
+
+A retry that cannot succeed is not harmless. It burdens a host that has asked for patience, and it counts towards the
+failures after which a message is held.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Mapping
+
+from router.decision import MX, PEER
+from router.reading import ABOUT_THE_MESSAGE, blames_address
+from router.waiting import WAIT_REASONS, WaitReason
+from smtp_edge.config.own_classes import EXPANSION
+from smtp_edge.core.queue.entry import QueuedDelivery
+
+
+class WokenBy(enum.Enum):
+    """The next hops whose return can help a deferred delivery, among those that its class may use."""
+
+    ANY_HOP = enum.auto()
+    ANY_EXIT = enum.auto()
+    """An exit of this node, but no peer."""
+    SAME_HOP = enum.auto()
+    """Only the hop that has deferred the delivery."""
+    NO_HOP = enum.auto()
+
+
+BY_REASON: Mapping[WaitReason, WokenBy] = {
+    **dict.fromkeys(WAIT_REASONS.values(), WokenBy.ANY_HOP),
+    WaitReason.NONE: WokenBy.ANY_HOP,
+    WaitReason.ATTEMPT_FAILED: WokenBy.ANY_HOP,
+    WaitReason.TLS_REFUSED: WokenBy.ANY_HOP,
+    WaitReason.ENDPOINT_REFUSED: WokenBy.SAME_HOP,
+    WaitReason.SINK_FAILED: WokenBy.SAME_HOP,
+    WaitReason.OWN_FAULT: WokenBy.NO_HOP,
+    WaitReason.REFUSED_HERE: WokenBy.NO_HOP,
+}
+"""What wakes a delivery, for each reason but `DEFERRED`. The first line has all the reasons of the router."""
+
+
+def is_helped(delivery: QueuedDelivery, returned: Collection[str]) -> bool:
+    """Return True if a deferred delivery may be able to leave because the hops with these ids work again."""
+    match _find_waker(delivery):
+        case WokenBy.ANY_HOP:
+            return True
+        case WokenBy.ANY_EXIT:
+            return not all(hop.startswith(PEER) for hop in returned)
+        case WokenBy.SAME_HOP:
+            return delivery.last_hop in returned
+        case WokenBy.NO_HOP:
+            return False
+
+
+def _find_waker(delivery: QueuedDelivery) -> WokenBy:
+    wait = delivery.wait
+    if wait.route_failures or delivery.class_id == EXPANSION:  # a sink has failed before any hop was chosen
+        return WokenBy.NO_HOP
+    if wait.reason is WaitReason.DEFERRED:
+        return _read_deferral(delivery)
+    return BY_REASON.get(wait.reason, WokenBy.ANY_HOP)
+
+
+def _read_deferral(delivery: QueuedDelivery) -> WokenBy:
+    """Return what wakes a delivery after a 4yz reply, by what that reply was about."""
+    note = delivery.wait.refusal
+    if delivery.last_hop.startswith(PEER):  # a peer defers mail only for trouble of its own
+        return WokenBy.ANY_HOP
+    if note is None:  # the reply is that of a sink
+        return WokenBy.ANY_EXIT
+    reading = note.reading
+    if reading.is_greylisting or note.about in ABOUT_THE_MESSAGE:
+        return WokenBy.SAME_HOP
+    if delivery.last_hop.startswith(MX) and not blames_address(reading):  # a peer would get the same reply
+        return WokenBy.ANY_EXIT
+    return WokenBy.ANY_HOP
