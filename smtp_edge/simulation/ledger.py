@@ -42,7 +42,7 @@ class Ledger:
     destroyed: set[str] = field(default_factory=set)
     """The names of the messages that were on a simulated disk when the test destroyed it."""
     removed: set[str] = field(default_factory=set)
-    """The messages that a simulated operator has ordered to be removed, as one of the random faults."""
+    """The messages that a sink has discarded, or that the operator has removed as one of the random faults."""
     unanswered: Counter[str] = field(default_factory=Counter)
     """How many replies of smart hosts to each message were lost. Each loss makes a relay send the message again."""
     delays_s: list[float] = field(default_factory=list)

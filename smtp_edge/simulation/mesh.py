@@ -55,7 +55,9 @@ from smtp_edge.config.settings import (
     RouterSection,
     RouteSettings,
     Settings,
+    SinkSettings,
     SmartHostSettings,
+    sink_names,
 )
 from smtp_edge.config.values.section import SectionError, parse_section
 from smtp_edge.control.overrides import Overrides
@@ -79,8 +81,9 @@ from smtp_edge.simulation.health import check_health
 from smtp_edge.simulation.ledger import Endpoint, Ledger
 from smtp_edge.simulation.machine.disk import COMMIT_S, Disk
 from smtp_edge.simulation.relay import OPERATOR, SimulatedRelay
+from smtp_edge.simulation.route_sinks import name_sink, simulate_sink
 from smtp_edge.simulation.runner import Runner
-from smtp_edge.simulation.settings import QUEUE, adapt
+from smtp_edge.simulation.settings import QUEUE, adapt, adapt_file
 from smtp_edge.simulation.smtp.host import HostReply, ModelledHost
 from smtp_edge.simulation.smtp.late_bounces import LateBounce, LateBounces, Post
 from smtp_edge.simulation.smtp.message import build_data, build_message, is_report, read_name, reports_failure
@@ -89,6 +92,8 @@ from smtp_edge.simulation.smtp.onward import Accept, Onward
 from smtp_edge.simulation.smtp.server import REPLY_SPREAD
 from smtp_edge.simulation.topology import MeshError, Topology, check_number
 from smtp_edge.simulation.world import Environment, Strategy
+from smtp_edge.sinks.api import Sink
+from smtp_edge.sinks.engine.chain import SinkError
 
 WARM_UP_S = 3.0
 """The time before the first mail, in which the relays measure their sessions and probe their next hops."""
@@ -189,6 +194,8 @@ class Mesh:
         """The relays that have no configuration file."""
         self._only_at: dict[str, tuple[str, ...]] = {}
         """For each route that not all relays have, the relays that have it."""
+        self._sinks: list[tuple[SinkSettings, tuple[str, ...]]] = []
+        """Each declared sink, with the relays that have it, or with none if all have it."""
         self._loads: list[ClientLoad] = []
         self._checks: list[Callable[[], object]] = []
         """Checks that have to wait for the first run, because they concern names that may be declared later."""
@@ -372,9 +379,10 @@ class Mesh:
         """
         self._check_not_built()
         try:
-            settings = adapt(load_configuration(Path(path), files=False)[0], self._endpoint)
+            settings = load_configuration(Path(path), files=False)[0]
         except ConfigurationError as error:
             raise MeshError(str(error)) from error
+        settings = adapt_file(settings, self._endpoint, self._audit.record_direction)
         hosts = [host for host in settings.smart_host if not (host.elsewhere or host.sink)]
         for host in hosts:
             if host.name not in self._topology.hosts:
@@ -412,6 +420,24 @@ class Mesh:
             self._only_at[name] = _names(relays)
             self._check_when_built(lambda: list(map(self._topology.check_relay, self._only_at[name])))
         self._add("route", replace(route, require_tags=tuple(require_tags), forbid_tags=tuple(forbid_tags)))
+
+    def sink(
+        self, use: str | Sink | type[Sink], /, *, rule: str = "", relays: Sequence[str] = (), **settings: Any
+    ) -> None:
+        """Add a `route` sink to all relays, or to those in `relays`. Sinks are asked in the order of these calls.
+
+        `use` is a name as in `[[sink]]`, such as "transport", or a class. Each start of a relay creates a sink of it
+        with `settings`. An object is shared by all relays instead, so that the test can look at it and change it.
+        """
+        self._check_not_built()
+        section = SinkSettings(name_sink(use), rule=rule, with_=settings)
+        name = sink_names([*(earlier for earlier, _ in self._sinks), section])[-1]
+        try:
+            section, _ = simulate_sink(use, replace(section, name=name), self._audit.record_direction)
+        except SinkError as error:
+            raise MeshError(f"the sink {name} cannot be simulated: {error}") from None
+        self._sinks.append((section, _names(relays)))
+        self._check_when_built(partial(self._check_sink, name, _names(relays)))
 
     def sender_limit(self, limits: Sequence[str], **keys: Any) -> None:
         """Add a `[[sender_limit]]` section to the relays, such as `sender_limit("5/hour", by="sender")`."""
@@ -1068,6 +1094,11 @@ class Mesh:
         else:
             self._checks.append(check)
 
+    def _check_sink(self, name: str, relays: Sequence[str]) -> None:
+        declared = [settings.node.name for settings in self._declared]
+        if not declared or not set(relays) <= set(declared):
+            raise MeshError(f"the sink {name} needs relays of `relay`; there are: {', '.join(declared) or 'none'}")
+
     def _check_load(self, load: ClientLoad) -> None:
         """Raise MeshError unless each relay of a load has a route for its mail, with an exit that some relay has."""
         for name in load.relays:
@@ -1108,7 +1139,8 @@ class Mesh:
             settings = add_event_route(
                 replace(self._shared, node=own.node, mesh=own.mesh, route=here, smart_host=known)
             )
-            topology.configure(adapt(settings, self._endpoint, warn=False))
+            sinks = [section for section, relays in self._sinks if name in relays or not relays]
+            topology.configure(adapt(settings, self._endpoint, sinks))
 
     def _complete_routes(self) -> tuple[RouteSettings, ...]:
         """Return the declared routes or a default one, with all hosts in each empty `via`. Raises MeshError."""

@@ -132,7 +132,7 @@ class Runner:
             raise structlog.DropEvent
         error = event.get("exc_info")
         if event["event"] == "sink.wrong_answer":
-            self._fail(MeshError(f"the strategy gave {event.get('answer') or event.get('reason')} for an answer"))
+            self._fail(MeshError(f"a sink or strategy gave {event.get('answer') or event.get('reason')} for an answer"))
         if isinstance(error, BaseException):
             self._fail(error)
         elif error:  # `exc_info=True` stands for the exception that is being handled

@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.config.sections.listeners import ListenerSettings
-from smtp_edge.config.settings import MtaStsSettings, QueueSettings, Settings, SinkSettings, SmartHostSettings
+from smtp_edge.config.settings import (
+    MtaStsSettings,
+    QueueSettings,
+    Settings,
+    SinkSettings,
+    SmartHostSettings,
+    sink_names,
+)
 from smtp_edge.simulation.ledger import Endpoint
+from smtp_edge.simulation.route_sinks import ROUTING_EVENTS, OnAnswer, simulate_sink
+from smtp_edge.sinks.api import EVENTS
+from smtp_edge.sinks.engine.chain import SinkError
 
 QUEUE = QueueSettings(connect_timeout_s=1.0)
 """The default of `Mesh(queue=)`. A real node waits 10 s for a connection, and so for longer at a silent host."""
@@ -20,12 +30,31 @@ LEFT_OUT = ("[limits]", "[[access]]", "[[auth]]", "[[oauth]]", "[[tls]]", "[dns]
 PLAIN_TLS = ("none", "opportunistic")
 
 
-def adapt(settings: Settings, endpoint: Endpoint, *, warn: bool = True) -> Settings:
-    """Return settings that need no file, socket or other program, with a warning if that leaves something out."""
+def adapt_file(settings: Settings, endpoint: Endpoint, on_answer: OnAnswer) -> Settings:
+    """Adapt the settings of a node.toml, with a warning if that leaves something out."""
+    left_out = list(find_left_out(settings))
+    route_sinks = []
+    for section, name in zip(settings.sink, sink_names(settings.sink), strict=True):
+        if name == EVENTS_CLASS:
+            continue
+        try:
+            simulated, sample = simulate_sink(section.use, replace(section, name=name), on_answer)
+        except SinkError as error:
+            left_out.append(f"[[sink]] {name} ({error})")
+            continue
+        route_sinks.append(simulated)
+        unused = [event for event in EVENTS if sample.handles(event) and event not in ROUTING_EVENTS]
+        if unused and section.use != "transport":  # its `route` bounces the mail that its `rcpt` would refuse
+            left_out.append(f"the events {', '.join(unused)} of [[sink]] {name}")
+    if left_out:
+        warnings.warn(f"the simulation of {settings.node.name} leaves out {'; '.join(left_out)}", stacklevel=3)
+    return adapt(settings, endpoint, route_sinks)
+
+
+def adapt(settings: Settings, endpoint: Endpoint, route_sinks: Sequence[SinkSettings]) -> Settings:
+    """Return settings that need no socket or other program, and have `route_sinks` in place of their own sinks."""
     node = settings.node
     defaults = Settings(settings.node)
-    if warn and (left_out := list(find_left_out(settings))):
-        warnings.warn(f"the simulation of {node.name} leaves out {'; '.join(left_out)}", stacklevel=3)
     names = (*(section.strip("[]") for section in LEFT_OUT), "cluster", "gossip", "metrics", "log")
     options = {"endpoint": endpoint, "connections_max": settings.events.connections_max}
     sink = SinkSettings(use=EVENT_SINK, name=EVENTS_CLASS, with_=options)
@@ -38,12 +67,12 @@ def adapt(settings: Settings, endpoint: Endpoint, *, warn: bool = True) -> Setti
         mta_sts=MtaStsSettings(enabled=False),
         queue=replace(settings.queue, store="", store_password_file=None),
         smart_host=tuple(host if _is_endpoint(host) else _make_plain(host) for host in settings.smart_host),
-        sink=(sink,) if settings.events.url else (),
+        sink=(*route_sinks, sink) if settings.events.url else tuple(route_sinks),
     )
 
 
 def find_left_out(settings: Settings) -> Iterator[str]:
-    """Yield the name of each part of a configuration that can change what happens to mail, and is not simulated."""
+    """Yield the name of each part besides sinks that can change what happens to mail, and is not simulated."""
     defaults = Settings(settings.node)
     for section in LEFT_OUT:
         key = section.strip("[]")
@@ -61,7 +90,6 @@ def find_left_out(settings: Settings) -> Iterator[str]:
 def _list_inbound_parts(settings: Settings) -> dict[str, list[str]]:
     """Return the names of the sections that depend on a client's session, each list under a text that describes it."""
     return {
-        "[[sink]] {}": [sink.name or sink.use for sink in settings.sink if sink.name != EVENTS_CLASS],
         "the rules of [[listener]] {}": [listener.name for listener in settings.listener if _has_rules(listener)],
         "the listeners or headers of [[route]] {}": [
             route.name for route in settings.route if route.listeners or route.headers

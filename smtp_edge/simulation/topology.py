@@ -184,6 +184,8 @@ class Topology:
     def link_to(self, here: str, hop_id: str) -> ModelledLink:
         """Return the link from a relay to the next hop with this id."""
         server = self.find_server(hop_id)
+        if server is None and hop_id.startswith(DIRECT_PREFIX):
+            raise MeshError(f"a sink at {here} sends mail to {hop_id}: declare the MX hosts of that domain with `mx`")
         return self.link(here, server.hop.name if isinstance(server, ModelledMx) else self._names[hop_id])
 
     def blocked_links(self) -> list[tuple[str, str]]:

@@ -303,6 +303,10 @@ class Dispatcher:
         """Return the names of the sinks that may choose the next hop of a message with these facts."""
         return self._context.configuration.sinks.name_routers(facts)
 
+    def find_claim(self, queue_id: str) -> Claim | None:
+        """Return any delivery of a message that is in memory, for the simulator. This searches all of them."""
+        return next((waiting.claim for waiting in self._active if waiting.claim.entry.queue_id == queue_id), None)
+
     def standing(self, queue_id: str, copy: int) -> QueuePosition | None:
         """Return where a delivery is and why it waits, or None if it is not in memory."""
         waiting = self._active.find((queue_id, copy))

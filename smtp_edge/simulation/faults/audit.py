@@ -34,8 +34,10 @@ from smtp_edge.simulation.faults.rules import Offer, Rules
 from smtp_edge.simulation.ledger import Endpoint, Ledger
 from smtp_edge.simulation.machine.contents import FINAL_EVENTS, Content, StoredParcel, find_unsynced
 from smtp_edge.simulation.relay import SimulatedRelay
+from smtp_edge.simulation.route_sinks import RouteAnswer
 from smtp_edge.simulation.smtp.message import Parcel, is_report, read_bounced, read_content, read_parcels
 from smtp_edge.simulation.topology import Topology
+from smtp_edge.sinks.api import RouteRequest, Unreachable
 
 REPEAT = "already have it"
 """The words in a peer's reply with which it says that it has stored a transfer before."""
@@ -111,7 +113,7 @@ class Audit:
         self.clock_steps_s = 0.0
         """The sum of the steps by which faults have set wall clocks, which can make mail expire early or late."""
         self._refused: dict[str, set[Parcel]] = defaultdict(set)
-        """For each enhanced status code, the parcels that a smart host has refused with it."""
+        """For each enhanced status code, the parcels that a smart host or a sink has refused with it."""
         self._by_id: dict[str, SimulatedRelay] = {}
         self._offered: set[Parcel] = set()
         self._accepted: set[Parcel] = set()
@@ -183,6 +185,25 @@ class Audit:
             self._end(Ending(relay, item.queue_id, self._now()), [item.parcel])
             if (item.queue_id, item.copy) in confirmed:
                 self._unwanted[item.parcel] = "an operator had removed it"
+
+    def record_direction(self, sink: str, node_id: str, request: RouteRequest, answer: RouteAnswer) -> None:
+        """Record the answer of a `route` sink, which may bounce or discard mail."""
+        self.rules.directions.record(sink, node_id, request, answer)
+        if not (isinstance(answer, Unreachable) and answer.for_good):
+            return
+        relay = self._get_relay(node_id)
+        claim = relay.node.dispatcher.find_claim(request.queue_id)  # mail that cuts through is on no disk
+        if claim is None:
+            return
+        if request.sender:
+            parcels = [Parcel(claim.entry.envelope.envid, recipient.address) for recipient in request.recipients]
+        else:
+            parcels = [item.parcel for item in relay.read_queue() if item.queue_id == request.queue_id]
+        if answer.status.startswith("2") or not request.sender:  # a bounce that bounces is dropped
+            self.ledger.removed.update(parcel.name for parcel in parcels)
+            self._end(Ending(relay, request.queue_id, self._now()), parcels)
+        else:
+            self._refused[answer.status].update(parcels)
 
     # -- what next hops see --------------------------------------------------------------------------------------------
 

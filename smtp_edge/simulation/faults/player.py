@@ -88,7 +88,7 @@ class FaultPlayer:
         self._now = history.now
         self._note = note
         self._operator = Operator(relays.values(), audit, history.now)
-        self._strands = StrandWatch(topology, relays, audit.ledger.by_host)
+        self._strands = StrandWatch(topology, relays, audit.ledger.by_host, audit.rules.directions)
         self._active: Counter[tuple[object, ...]] = Counter()
         """For each condition, such as a certain relay being down, the number of overlapping faults that cause it."""
         self._originals: dict[tuple[object, ...], Callable[[], None]] = {}

@@ -18,6 +18,7 @@ from router.policy import ANY_WAY, DestinationClass, RoutePolicy, RouteTable, Su
 from smtp_edge.config.routes import PROMISED
 from smtp_edge.envelope import ReceivedMessage
 from smtp_edge.reply import Reply
+from smtp_edge.simulation.faults.directions import Directions
 from smtp_edge.simulation.faults.history import FaultHistory, Trouble
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.smtp.message import Parcel
@@ -75,6 +76,7 @@ class Rules:
         """The mail that an operator has tried to give another class or relay, which overrides its route."""
         self.moved: dict[tuple[SimulatedRelay, str, Parcel], DestinationClass] = {}
         """For a relay, queue id and parcel, the class to which an operator has moved it."""
+        self.directions = Directions()
         self.limits_apply = True
         """False once the test itself has released mail, which a limit may have held."""
 
@@ -135,7 +137,8 @@ class Rules:
         if parcel not in self.redirected and not _may_leave(relay, host, policies):
             return f"goes from {relay.name} to {host}, which the tags or the tls_min of its route exclude"
         moved = self.moved.get((relay, queue_id, parcel))
-        if moved and hop.id not in moved.exits:
+        named = self.directions.find_named(relay.node_id, queue_id, parcel.recipient) or ()
+        if moved and hop.id not in (*moved.exits, *named):
             return f"goes from {relay.name} to {host}, although an operator has moved it to a class without that host"
         if stopped := self._find_known_stop(relay, parcel):
             return f"goes from {relay.name} to {host}, although {stopped} is stopped"

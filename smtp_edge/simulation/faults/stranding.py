@@ -15,6 +15,7 @@ from smtp_edge.config.routes import build_terms
 from smtp_edge.core.queue.entry import Claim, DeliveryState
 from smtp_edge.core.queue.wait import PUT_OFF
 from smtp_edge.simulation.faults.audit import InvariantError
+from smtp_edge.simulation.faults.directions import Directions
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.topology import Topology
 
@@ -27,7 +28,14 @@ RETRIED = PUT_OFF | {WaitReason.ATTEMPT_FAILED, WaitReason.TOO_MANY_HOPS}
 class StrandWatch:
     """Times each pair of a due message and an idle host that it can reach. Transfers do not restart the time."""
 
-    def __init__(self, topology: Topology, relays: Mapping[str, SimulatedRelay], arrivals: Mapping[str, list[float]]):
+    def __init__(
+        self,
+        topology: Topology,
+        relays: Mapping[str, SimulatedRelay],
+        arrivals: Mapping[str, list[float]],
+        directions: Directions,
+    ) -> None:
+        self._directions = directions
         self._topology = topology
         self._relays = relays
         self._arrivals = arrivals
@@ -97,7 +105,16 @@ class StrandWatch:
         wanted = relay.node.table.find_class(claim.delivery.class_id)
         if wanted is None:
             return []
-        exits = self._topology.find_exits(relay.name, wanted, partial(self._is_usable, claim))
+        key = relay.node_id, claim.delivery.queue_id, claim.delivery.recipients[0].address
+        hop_id = self._topology.hop_id
+        is_usable = partial(self._is_usable, claim)
+        if (named := self._directions.find_named(*key)) is not None:
+            exits = [name for name in relay.exits if hop_id(name) in named and is_usable(relay.name, name)]
+        else:
+            avoided = self._directions.find_avoided(*key)
+            exits = self._topology.find_exits(
+                relay.name, wanted, lambda here, there: hop_id(there) not in avoided and is_usable(here, there)
+            )
         backups = [host.name for host in relay.settings.smart_host if host.backup or host.cost >= BACKUP_COST]
         return [name for name in exits if name not in backups] or exits
 

@@ -17,8 +17,8 @@ PLUGIN = "smtp_edge.pytest_plugin"
 OTHER_NAME = "smtp_edge.simulation.pytest_plugin"
 
 
-def test_there_are_eight_examples() -> None:
-    assert len(EXAMPLES) == 8
+def test_there_are_nine_examples() -> None:
+    assert len(EXAMPLES) == 9
 
 
 @pytest.mark.slow
