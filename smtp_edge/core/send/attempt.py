@@ -176,6 +176,8 @@ class AttemptResult:
     """Whether the server reported a problem of its own, so that another MX host of the domain may work."""
     retry_after_s: float = 0.0
     """The pause that a provider's API or token endpoint has asked for, in seconds."""
+    silence: Silence | None = None
+    """The silence because of which the message has left the hop, if it has."""
 
 
 OnResult = Callable[[AttemptResult | Exception], None]

@@ -14,6 +14,8 @@ if it fails before the server has answered anything, or gets 421 before the fina
     an MX host fails or reports its own fault (421, 4yz)     the next MX host, unless the first may have the message
     an MX host throttles this relay or refuses its address   nothing: the other MX hosts would say the same
     an MX host lacks an extension that the message needs     the next MX host
+    the first of several addresses is silent before MAIL     the next address, and the first again if all others fail
+    the message leaves a silent smart host or peer           nothing: it is routed again
     a login is refused                                       nothing: more tries could lock the account
     there are more recipients than the server takes          another transaction for the rest
 """
@@ -52,6 +54,7 @@ from smtp_edge.core.send.connection.pool import ConnectionPool
 from smtp_edge.core.send.connection.reply_stream import ConnectionLost
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.dns.mx import NoExchanger
+from smtp_edge.core.send.patience import PatienceTable
 from smtp_edge.core.send.readings import add_readings
 from smtp_edge.core.send.tls.policy import RequestedTls, wish_of
 from smtp_edge.core.send.transaction.downgrade import FORMS_MAX, convert_job, needs_other_form
@@ -140,6 +143,7 @@ class DeliveryClient:
         self._files = files
         self._exits = exits
         self._pool = ConnectionPool()
+        self._patience = PatienceTable()
         self._streams = PeerStreams()
         self._refused_at: dict[Hop, tuple[str, tuple[str, ...]]] = {}
         """For each domain that has refused this relay's address, the MX host that did, and the setting `source`."""
@@ -316,7 +320,7 @@ class DeliveryClient:
         if pooled is None and (connection := self._pool.take(target, job)) is not None:
             pooled = await self._transact(connection, target, job)
         if isinstance(pooled, AttemptResult):
-            if self._is_turned_away(target, pooled):
+            if pooled.silence or self._is_turned_away(target, pooled):
                 return pooled
             unable = pooled.unable and target.hop.kind is HopKind.MX
             if not (self._leave_address(target, pooled) or _ends_session(pooled) or unable):
@@ -328,10 +332,11 @@ class DeliveryClient:
                 return add_readings(await other.attempt(target, job), target, job)
         return await self._try_servers(target, job)
 
-    async def _try_servers(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
+    async def _try_servers(self, target: DeliveryTarget, job: DeliveryJob, *, may_skip: bool = True) -> AttemptResult:
         """Try the target's addresses in turn until one takes the message, or return the worst failure.
 
-        The table in the module's docstring says after which failures the next address or host is tried.
+        The table in the module's docstring says after which failures the next address or host is tried. With
+        `may_skip`, the silence of one of several addresses is not yet reported as that of the smart host.
         """
         wish = wish_of(job.envelope, job.data.header)
         faults: list[Fault] = []
@@ -349,16 +354,18 @@ class DeliveryClient:
                         faults.append((server, result))
                         used_host = server.host
                         continue
-                    reached, result, is_host_used = await self._send_on_new(target, server, job, wish, tried)
+                    skips = may_skip and not faults and target.hop.id in self._address_finder.with_several
+                    reached, result, is_host_used = await self._send_on_new(target, server, job, wish, tried, skips)
                     if self._is_turned_away(target, result) or result.kind is OutcomeKind.LOGIN_REFUSED:
                         return result
-                    if is_host_used:
-                        if not _may_go_elsewhere(target, result):
-                            return result
-                        used_host = server.host
+                    if is_host_used and not _may_go_elsewhere(target, result):
+                        return result
+                    used_host = server.host if is_host_used else used_host
                     faults.append((reached, result))
         except NoExchanger as error:
             return _no_exchanger(error, job)
+        if any(result.silence for _, result in faults):  # the address that was skipped may be merely slow
+            return await self._try_servers(target, job, may_skip=False)
         fault = _sum_up(faults)
         if wish is RequestedTls.REQUIRE and fault.kind is OutcomeKind.TLS_FAILED:
             return replace(_refused(NO_TLS if fault.remote else NO_REQUIRETLS, job, fault.reason), unable=True)
@@ -371,22 +378,25 @@ class DeliveryClient:
         job: DeliveryJob,
         wish: RequestedTls,
         tried: Tried,
+        skips: bool,
     ) -> tuple[ServerAddress | Unresolved, AttemptResult, bool]:
         """Open a session with a server, and send the message on it.
 
         Return the address that was used, the result, and whether that result stands for the whole host. It does not
-        if no session was opened, or if only this address of a smart host is in trouble.
+        if no session was opened, or if only this address of a smart host is in trouble. With `skips`, a server that is
+        silent before MAIL is left without telling the job.
         """
         connector = self._connector
-        reached, connection = await self._reach_for(job, target, server, tried)
+        opener = replace(job, on_silence=lambda _silence: True) if skips else job
+        reached, connection = await self._reach_for(opener, target, server, tried)
         if not isinstance(connection, SmtpConnection):
-            return reached, connection, False
+            return reached, connection, connection.silence is not None and not skips
         if wish is RequestedTls.RELAX or connector is not self._connector:  # relaxed policies, or outdated settings
             connection.pooled = False
         outcome = await self._transact(connection, target, job)
         if isinstance(outcome, Exception):
             raise outcome
-        if self._leave_address(target, outcome):
+        if not outcome.silence and self._leave_address(target, outcome):
             self._address_finder.failed_addresses.note_failure(connection.server.address, time.monotonic())
             return reached, outcome, False
         return reached, outcome, True
@@ -446,7 +456,7 @@ class DeliveryClient:
     ) -> tuple[ServerAddress | Unresolved, SmtpConnection | AttemptResult]:
         """Open a session as `_reach` does. If an MX host has too many, try again in the place of an idle connection."""
         for may_repeat in (True, False):
-            server, outcome = await self._reach(target, server, tried)
+            server, outcome = await self._reach(target, server, tried, job)
             if isinstance(outcome, SmtpConnection):
                 break
             outcome = add_readings(outcome, target, job)
@@ -456,7 +466,7 @@ class DeliveryClient:
         return server, outcome
 
     async def _reach(
-        self, target: DeliveryTarget, server: ServerAddress | Unresolved, tried: Tried
+        self, target: DeliveryTarget, server: ServerAddress | Unresolved, tried: Tried, job: DeliveryJob | None = None
     ) -> tuple[ServerAddress | Unresolved, SmtpConnection | AttemptResult]:
         """Open a session with a server. Return the address that was used, and the session or the failure.
 
@@ -469,10 +479,11 @@ class DeliveryClient:
                 return server, AttemptResult(OutcomeKind.TLS_FAILED, reply=reply, reason=reason, own_reply=True)
             return server, AttemptResult(OutcomeKind.CONNECT_FAILED, reason=server.reason)
         failed_addresses = self._address_finder.failed_addresses
+        patience = None if target.hop.kind is HopKind.MX else self._patience.get(target.hop)
         outcome: SmtpConnection | AttemptResult
         try:
             async with self._pool.reserving_slot(target, server):
-                outcome = await self._connector.open(target, server)
+                outcome = await self._connector.open(target, server, patience, job)
         except ConnectFailed as error:
             used = error.server or server
             outcome = _describe_failure(error, used, target.port)
@@ -528,6 +539,9 @@ class DeliveryClient:
         A busy connection to a peer may instead be switched to the streaming protocol between relays.
         """
         del self._transactions[transaction]
+        if transaction.has_left:  # the idle connections may lead to the same machine
+            self._pool.drop(transaction.connection.target.hop)
+            self._address_finder.failed_addresses.note_failure(transaction.connection.server.address, time.monotonic())
         if transaction.mishandled:
             self._pipelines.pause(transaction.connection.target.hop)
         if transaction.ahead is not None or transaction.behind is not None:
@@ -644,6 +658,7 @@ def _describe_failure(error: ConnectFailed, server: ServerAddress, port: int) ->
         remote=f"{server.host}[{server.address}]:{port}" if server.address else server.host,
         own_reply=error.own,
         retry_after_s=error.retry_after_s,
+        silence=error.silence,
     )
 
 

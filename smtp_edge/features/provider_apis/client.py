@@ -107,7 +107,9 @@ class ApiClient(Transport):
         if obstacle := _find_obstacle(job):
             return results.build_unable(obstacle, len(job.envelope.recipients))
         if APIS[target.settings.protocol].account and time.monotonic() >= self._account_due_at.get(target.hop, 0.0):
-            await self.probe(target)
+            checked = await self.probe(target, job)
+            if checked.silence:
+                return checked
         turn = self._large if job.data.size_bytes > LARGE_BYTES else nullcontext()
         async with turn:
             result = await self._send_message(target, job)
@@ -172,7 +174,7 @@ class ApiClient(Transport):
         try:
             credentials = await self._get_credentials(target, refused_token)
             request = await _compute(job, partial(api.build_request, host, mail, credentials, datetime.now(UTC)))
-            response, took_s = await self.fetch(target, request, job.is_own)
+            response, took_s = await self.fetch(target, request, job)
         except (TokenFault, NoResponse) as error:
             return _describe_failure(error)
         answer = results.read_answer(api, response, job.data.header)
@@ -185,8 +187,11 @@ class ApiClient(Transport):
         result = results.build_result(answer, description, wait_s, mail.recipients, job.reader, context)
         return replace(result, latency_s=took_s if result.kind is ACCEPTED else 0.0)
 
-    async def probe(self, target: DeliveryTarget) -> AttemptResult:
-        """Check that an exit has credentials, and that its service responds. Read the account if the API allows it."""
+    async def probe(self, target: DeliveryTarget, job: DeliveryJob | None = None) -> AttemptResult:
+        """Check that an exit has credentials, and that its service responds. Read the account if the API allows it.
+
+        `job` is a message that waits for the result, and may leave if the service is silent.
+        """
         host = target.settings
         api = APIS[host.protocol]
         try:
@@ -198,7 +203,7 @@ class ApiClient(Transport):
                 if target.oauth is not None or target.password_file is not None:  # most probes come without a login
                     await self._get_credentials(target)
                 request = Request("HEAD", f"{host.url}/")
-            response, took_s = await self.fetch(target, request)
+            response, took_s = await self.fetch(target, request, job)
         except (TokenFault, NoResponse) as error:
             return _describe_failure(error)
         if response.status in GATEWAY_FAULTS:
@@ -251,6 +256,6 @@ async def _compute(job: DeliveryJob, work: Callable[[], T]) -> T:
 
 def _describe_failure(error: TokenFault | NoResponse) -> AttemptResult:
     if isinstance(error, NoResponse):
-        return AttemptResult(error.kind, reason=str(error))
+        return AttemptResult(error.kind, reason=str(error), silence=error.silence)
     reason = clean_text(f"no credentials: {error}")
     return AttemptResult(error.kind, reason=reason, retry_after_s=error.retry_after_s)

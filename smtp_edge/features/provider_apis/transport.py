@@ -9,20 +9,24 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import aiohttp
 from yarl import URL
 
 from router.decision import Hop, OutcomeKind
+from router.reading import Silence, Step
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.http_client import ProxyFailed, open_session, use_proxy
 from smtp_edge.config.settings import Settings
-from smtp_edge.core.send.attempt import DeliveryTarget
+from smtp_edge.core.send.attempt import DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.credential_files import CredentialFiles
+from smtp_edge.core.send.patience import PatienceTable
+from smtp_edge.core.send.silence import StepWatch
 from smtp_edge.core.send.tls.contexts import apply_bounds
 from smtp_edge.features.provider_apis.provider import Request, Response
 from smtp_edge.reply import clean_text
@@ -35,9 +39,11 @@ RESPONSE_BYTES_MAX = 64 * 1024
 class NoResponse(Exception):
     """A request has ended without a response. `kind` is IN_DOUBT if the provider may have got all of it."""
 
-    def __init__(self, kind: OutcomeKind, reason: str) -> None:
+    def __init__(self, kind: OutcomeKind, reason: str, silence: Silence | None = None) -> None:
         super().__init__(clean_text(reason))
         self.kind = kind
+        self.silence = silence
+        """The silence because of which the message has left, if it has."""
 
 
 @dataclass(slots=True, eq=False)
@@ -45,6 +51,8 @@ class _Exchange:
     """A request that is under way."""
 
     hop: Hop
+    job: DeliveryJob | None
+    """The message that waits for this request; None in a probe."""
     timeout: asyncio.Timeout
     sent: bool = False
     """Whether the last byte of a message has been handed to the connection."""
@@ -71,6 +79,7 @@ class Transport:
         self._files = files
         self._session: aiohttp.ClientSession | None = None
         self._exchanges: set[_Exchange] = set()
+        self._patience = PatienceTable()
         self.configure_requests(settings)
 
     def configure_requests(self, settings: Settings) -> None:
@@ -80,16 +89,24 @@ class Transport:
         self._contexts: dict[tuple[Path | None, str | None], ssl.SSLContext] = {}
 
     async def fetch(
-        self, target: DeliveryTarget, request: Request, is_own: Callable[[], bool] = lambda: True
+        self, target: DeliveryTarget, request: Request, job: DeliveryJob | None = None
     ) -> tuple[Response, float]:
-        """Make a request, and return the response and the seconds that it took. Raises NoResponse."""
+        """Make a request, and return the response and the seconds that it took. Raises NoResponse.
+
+        `job` is told of a silence. A request without a body only checks the account, and counts as the step AUTH.
+        """
         began = time.monotonic()
-        exchange = _Exchange(target.hop, asyncio.timeout(self._queue.connect_timeout_s + self._queue.attempt_timeout_s))
+        timeout = asyncio.timeout(self._queue.connect_timeout_s + self._queue.attempt_timeout_s)
+        exchange = _Exchange(target.hop, job, timeout)
+        watch = StepWatch(self._patience.get(target.hop), job, partial(exchange.break_off, "the provider is silent"))
         self._exchanges.add(exchange)
         try:
             async with exchange.timeout:
-                response = await self._send(target, request, exchange, is_own)
+                with watch.during(Step.CONNECT if request.body else Step.AUTH):
+                    response = await self._send(target, request, exchange, watch)
         except (aiohttp.ClientError, OSError) as error:  # a TimeoutError is an OSError
+            if watch.left is not None:
+                raise NoResponse(OutcomeKind.TIMEOUT, str(watch.left), watch.left) from error
             raise _explain(error, exchange) from error
         finally:
             self._exchanges.discard(exchange)
@@ -97,9 +114,7 @@ class Transport:
             raise NoResponse(OutcomeKind.HOP_TEMPFAIL, f"HTTP {response.status} before the end of the message")
         return response, time.monotonic() - began
 
-    async def _send(
-        self, target: DeliveryTarget, request: Request, exchange: _Exchange, is_own: Callable[[], bool]
-    ) -> Response:
+    async def _send(self, target: DeliveryTarget, request: Request, exchange: _Exchange, watch: StepWatch) -> Response:
         """Send a request, and read the response up to `RESPONSE_BYTES_MAX`. Raises aiohttp's errors or OSError."""
         self._session = self._session or open_session()
         secure = target.tls != "none"
@@ -110,7 +125,7 @@ class Transport:
                 request.method,
                 url,
                 headers={**request.headers, **length},
-                data=self._stream(request.body, exchange, is_own) if request.body else None,
+                data=self._stream(request.body, exchange, watch) if request.body else None,
                 allow_redirects=False,
                 auto_decompress=True,  # an unreadable success would cause a duplicate
                 ssl=self._get_context(target) if secure else True,
@@ -124,16 +139,18 @@ class Transport:
                 headers = {name.lower(): value for name, value in response.headers.items()}
                 return Response(response.status, headers, body[:RESPONSE_BYTES_MAX])
 
-    async def _stream(self, body: bytes, exchange: _Exchange, is_own: Callable[[], bool]) -> AsyncIterator[bytes]:
+    async def _stream(self, body: bytes, exchange: _Exchange, watch: StepWatch) -> AsyncIterator[bytes]:
         """Yield the body of a request in pieces, with the last byte alone. Each piece renews the timeout."""
         last = len(body) - 1
         for start in range(0, last, CHUNK_BYTES):
             exchange.allow(self._queue.attempt_timeout_s)
+            watch.advance(Step.MAIL_DATA)
             yield body[start : min(start + CHUNK_BYTES, last)]
-        exchange.withheld = not is_own()
+        exchange.withheld = exchange.job is not None and not exchange.job.is_own()
         if exchange.withheld or exchange.broken_off:
             raise ConnectionAbortedError
         exchange.sent = True
+        watch.advance(Step.REQUEST)
         exchange.allow(max(self._queue.attempt_timeout_s, self._queue.final_timeout_s))
         yield body[last:]
 

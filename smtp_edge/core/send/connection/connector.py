@@ -6,6 +6,7 @@ and a password is sent unencrypted only to a smart host for which the operator a
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import encodings.idna  # noqa: F401  # a later import would fail when no file descriptor is free
 import enum
@@ -15,7 +16,6 @@ import socket
 import ssl
 import time
 from collections import Counter, defaultdict
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import ip_address
@@ -26,13 +26,14 @@ import structlog
 
 from gossip.pki.identity import Identity
 from router.decision import Hop, HopKind, OutcomeKind
+from router.reading import Silence, Step
 from router.value import value
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.timeouts import within
 from smtp_edge.base.runtime.tls_context import describe_session
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import TextFileError
-from smtp_edge.core.send.attempt import DeliveryTarget
+from smtp_edge.core.send.attempt import DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.access_tokens import AccessTokens, TokenFault
 from smtp_edge.core.send.connection.handshake import Handshake, HandshakeRefused
 from smtp_edge.core.send.connection.limits_extension import NO_LIMITS, PeerLimits, read_limits
@@ -40,6 +41,8 @@ from smtp_edge.core.send.connection.login_gate import LoginGate
 from smtp_edge.core.send.connection.reply_stream import OUT_OF_TURN, ConnectionLost, ReplyStream
 from smtp_edge.core.send.connection.sockets import HEAD_START_S, connect_first
 from smtp_edge.core.send.credential_files import CredentialFiles, Login
+from smtp_edge.core.send.patience import Patience
+from smtp_edge.core.send.silence import StepWatch
 from smtp_edge.core.send.tls.contexts import TlsContexts, TlsRefused, judge_session
 from smtp_edge.core.send.tls.policy import CLEAR, Level, TlsDemand
 from smtp_edge.core.send.tls.sessions import TlsEndpoint, TlsSessions, offering
@@ -100,6 +103,8 @@ class ConnectFailed(Exception):
         self.retry_after_s = retry_after_s
         self.server: ServerAddress | None = None
         """The address that failed, if one of several had accepted the connection."""
+        self.silence: Silence | None = None
+        """The silence because of which the message has left, if it has."""
 
 
 @value
@@ -152,6 +157,8 @@ class SmtpConnection:
     """Whether the server's certificate was verified: by a certificate authority, by DANE, or as a cluster member's."""
     pooled: bool = True
     """Whether the connection may return to the pool and be used for further messages."""
+    patience: Patience | None = None
+    """The usual times of the smart host or peer; None for an MX host."""
     limits: PeerLimits = NO_LIMITS
     domains: set[str] = field(default_factory=set)
     """The recipient domains that were named in this session. Tracked only if the remote limits them."""
@@ -193,6 +200,7 @@ class _Opening:
     login: Login
     """The password or access token to log in with."""
     began: float
+    watch: StepWatch
     stage: str = CONNECT
     connected: socket.socket | None = None
     """The TCP connection that won the race between the server's addresses, until a session takes it over."""
@@ -257,17 +265,32 @@ class Connector:
         self._under_way: Counter[Endpoint] = Counter()
         self._logins: defaultdict[Hop, LoginGate] = defaultdict(LoginGate)
 
-    async def open(self, target: DeliveryTarget, server: ServerAddress) -> SmtpConnection:
+    async def open(
+        self,
+        target: DeliveryTarget,
+        server: ServerAddress,
+        patience: Patience | None = None,
+        job: DeliveryJob | None = None,
+    ) -> SmtpConnection:
         """Open a session with a server. Raises ConnectFailed.
 
         The password or access token is obtained first, so that the server sees no session that cannot log in.
+        `patience` learns the time of each step, and `job` is told of a silence beyond it.
         """
-        opening = _Opening(target, server, server.demands[0], await self._get_login(target), time.monotonic())
-        if server.others:
-            opening.connected, address = await self._connect(target, server.addresses)
-            opening.server = replace(server, address=address, others=())
+        departure = asyncio.timeout(None)
+        watch = StepWatch(patience, job, partial(departure.reschedule, 0))
+        opening = _Opening(target, server, server.demands[0], await self._get_login(target), time.monotonic(), watch)
         try:
-            return await self._open_with_fresh_token(opening)
+            async with departure:
+                if server.others:
+                    opening.connected, address = await self._connect(opening)
+                    opening.server = replace(server, address=address, others=())
+                return await self._open_with_fresh_token(opening)
+        except TimeoutError:
+            failure = ConnectFailed(OutcomeKind.TIMEOUT, str(watch.left))
+            failure.server = opening.server
+            failure.silence = watch.left
+            raise failure from None
         except ConnectFailed as error:
             error.server = opening.server
             raise
@@ -275,14 +298,17 @@ class Connector:
             if opening.connected is not None:
                 opening.connected.close()
 
-    async def _connect(self, target: DeliveryTarget, addresses: Sequence[str]) -> tuple[socket.socket, str]:
-        """Open a TCP connection to the first of the addresses that accepts it. Raises ConnectFailed."""
+    async def _connect(self, opening: _Opening) -> tuple[socket.socket, str]:
+        """Open a TCP connection to the first of the server's addresses that accepts it. Raises ConnectFailed."""
+        target = opening.target
+        addresses = opening.server.addresses
         endpoints = [(address, target.port) for address in addresses]
         timeouts = self._timeouts
         allowed_s = min(timeouts.first_s, max(map(timeouts.allow, endpoints))) + HEAD_START_S * (len(addresses) - 1)
         try:
             async with within(allowed_s):
-                return await connect_first(addresses, target.port, target.source)
+                with opening.watch.during(Step.CONNECT):
+                    return await connect_first(addresses, target.port, target.source)
         except OSError as error:
             if isinstance(error, TimeoutError):
                 for endpoint in endpoints:
@@ -395,7 +421,8 @@ class Connector:
         handshake = None
         try:
             handshake = await self._greet(opening, allowed_s)
-            return await self._prepare(handshake, opening)
+            with opening.watch.during(Step.EHLO):
+                return await self._prepare(handshake, opening)
         except BaseException as error:
             if handshake is not None:
                 handshake.stream.abort()
@@ -418,7 +445,7 @@ class Connector:
         if not target.settings.socket:
             connected = opening.connected
             if connected is None:
-                connected, _ = await self._connect(target, server.addresses)
+                connected, _ = await self._connect(opening)
             opening.connected = None
             opening.stage = GREETING
         handshake = Handshake(
@@ -432,7 +459,8 @@ class Connector:
             tls_context=context,
         )
         async with within(allowed_s):
-            greeting = await handshake.open()
+            with opening.watch.during(Step.GREETING):
+                greeting = await handshake.open()
         name = greeting.partition(" ")[0].lower()
         is_own = name == self._hostname.lower() or (name in server.own_names and _is_qualified(name))
         if target.hop.kind is HopKind.MX and is_own:
@@ -461,15 +489,18 @@ class Connector:
         if target.tls not in ("mesh", "implicit") and demand.level > Level.NONE:
             if "starttls" in extensions:
                 opening.stage = "STARTTLS"
+                opening.watch.advance(Step.STARTTLS)
                 await handshake.ask_for_tls()
                 await stream.secure(self._contexts.get(demand), demand.host)
                 checked = judge_session(stream.info("ssl_object"), demand)
                 opening.stage = "EHLO"
+                opening.watch.advance(Step.EHLO)
                 extensions = await handshake.say_hello(name, lmtp=lmtp)
             elif demand.level > Level.OPPORTUNISTIC:
                 raise TlsRefused("STARTTLS is not offered, and TLS is demanded for this host")
         if target.user:
             opening.stage = "AUTH"
+            opening.watch.advance(Step.AUTH)  # a wait at the gate is a wait for the reply to another AUTH
             log_in = partial(_log_in, handshake, target, opening.login)
             await self._logins[target.hop].enter(log_in, opening.login.password, opening.began)
         if not stream.usable:  # an extra reply would be taken for the answer to MAIL
@@ -536,6 +567,7 @@ def _build_connection(
         server=server,
         demand=opening.demand,
         verified=bool(checked) or target.tls == "mesh",
+        patience=opening.watch.patience,
         limits=read_limits(extensions, target.recipients_max),
         opened_at=now,
         idle_since=now,

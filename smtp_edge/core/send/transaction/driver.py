@@ -6,6 +6,8 @@ being read.
 A transaction times out when the remote is silent, not when it is slow (RFC 5321 section 4.5.3.2): each reply and each
 piece of data that the remote takes restarts the timeout. The timeout after the final dot is longer, because the remote
 may deliver the message before it replies, and a retry would then send a second copy.
+
+Long before these timeouts, the job is told of the silence of a smart host or peer, and may leave (`silence`).
 """
 
 from __future__ import annotations
@@ -18,17 +20,20 @@ from contextlib import aclosing
 
 import msgspec
 
-from router.decision import ACCEPTED
+from router import reading
+from router.decision import ACCEPTED, PEER
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, OnResult
 from smtp_edge.core.send.connection.connector import SmtpConnection
 from smtp_edge.core.send.connection.limits_extension import NO_LIMITS, choose_recipients
 from smtp_edge.core.send.connection.reply_stream import WITHHELD, ConnectionLost, Withheld
 from smtp_edge.core.send.connection.unread_refusal import UnreadRefusal
+from smtp_edge.core.send.silence import UNWATCHED_S, Departure, SilenceWatch
 from smtp_edge.core.send.transaction.dialogue import NOTHING, Dialogue, LargeBody, MessageEnd, Step, dialogue
 from smtp_edge.core.send.transaction.fallback import soften_refusals
 from smtp_edge.core.send.transaction.mail_data import CHUNK_BYTES, read_chunks, read_stuffed
 from smtp_edge.core.send.transaction.parameters import find_obstacle, needs_scan, scan
 from smtp_edge.core.send.transaction.result import (
+    STAGES,
     TransactionProgress,
     build_broken,
     build_cancelled,
@@ -48,11 +53,12 @@ A server that is merely slow still acknowledges packets, so this is far quicker 
 """
 
 FIRST_REPLY_S = 5.0
-"""The least time that a connection from the pool gets for its first reply."""
+"""The least time that a pooled connection to an MX host gets for its first reply."""
 SLOWER_MAX = 4.0
-"""A connection from the pool is replaced if its first reply takes this many times as long as its last transaction.
+"""A pooled connection to an MX host is replaced if its first reply takes this many times as long as its last message.
 
 It gets at least `FIRST_REPLY_S`. Firewalls and load balancers forget idle connections without telling either end.
+A pooled connection to a smart host or peer is replaced at the end of the patience, unless the message leaves then.
 """
 
 
@@ -90,10 +96,15 @@ class OutboundTransaction(msgspec.Struct, eq=False):
     mishandled: bool = False
     """Whether the server seems unable to handle an envelope that follows a final dot without waiting for the reply."""
     deadline: float = math.inf
-    """The earliest monotonic time at which the transaction can time out. Call `check_timeout` from then on."""
+    """The earliest monotonic time at which the transaction can be late. Call `check_timeout` from then on."""
+    has_left: bool = False
+    """Whether the message has left because the server was silent."""
     _followed: bool = False
     _stale_at: float = math.inf
-    """When a connection from the pool is given up if it has not replied to anything."""
+    """When a pooled connection to an MX host is given up if it has not replied to anything."""
+    _watch: SilenceWatch | None = None
+    _large_at: float = 0.0
+    """When large mail data began to be sent; 0 for a small message."""
     _dialogue: Dialogue | None = None
     _task: asyncio.Task[None] | None = None
     _chunk_wanted: asyncio.Event | None = None
@@ -138,11 +149,11 @@ class OutboundTransaction(msgspec.Struct, eq=False):
             self._end(build_unable(connection, job, obstacle))
             return
         now = time.monotonic()
-        last_took_s = connection.idle_since - connection.busy_since
-        if connection.used_count and last_took_s >= 0 and not self.early:
+        if connection.patience is None and connection.used_count:
+            last_took_s = connection.idle_since - connection.busy_since
             self._stale_at = now + max(FIRST_REPLY_S, SLOWER_MAX * last_took_s)
         connection.busy_since = now
-        self.deadline = min(now + self.timeout_s, self._stale_at)
+        self.deadline = now + min(self.timeout_s, UNWATCHED_S)
         if self.ahead is None:
             connection.stream.follower = self._advance
             self._advance(first)
@@ -150,13 +161,43 @@ class OutboundTransaction(msgspec.Struct, eq=False):
     def check_timeout(self, now: float) -> None:
         """End the transaction if the server has been silent for too long, or else set `deadline` to the next check."""
         progress = self.progress
-        if self._stale_at <= now and not (progress.answered or progress.dot_sent):
-            self._end(StaleConnection())
+        if self.on_result is None:  # a callback of another transaction has just ended this one
             return
         silent_since = max(progress.began, progress.dot_at, self.connection.stream.moved_at())
-        self.deadline = silent_since + (self.final_timeout_s if progress.dot_sent else self.timeout_s)
-        if self.deadline <= now:
+        timeout_at = silent_since + (self.final_timeout_s if progress.dot_sent else self.timeout_s)
+        self.deadline = now if self.connection.patience or not progress.answered else timeout_at
+        if silence := self._check_silence(silent_since, now):
+            self.has_left = True
+            self._end(Departure(silence))
+        elif self._is_stale(now):
+            self._end(StaleConnection())
+        elif timeout_at <= now:
             self.time_out()
+
+    def _check_silence(self, silent_since: float, now: float) -> reading.Silence | None:
+        """Tell the job if a smart host or peer is silent. Return the silence if the message is to leave."""
+        connection = self.connection
+        if connection.patience is None or self.ahead is not None:  # the silence is that of the message ahead
+            return None
+        self._watch = self._watch or SilenceWatch(connection.patience, self.job, now)
+        step = self._find_step()
+        awaits_own_disk = step is reading.Step.MAIL_DATA and not (connection.stream.full or self.progress.chunk_sent)
+        return self._watch.check(step, now if awaits_own_disk else silent_since, now)
+
+    def _find_step(self) -> reading.Step:
+        progress = self.progress
+        if progress.dot_sent:
+            return reading.Step.TRANSFER if self.connection.target.hop.kind is PEER else reading.Step.DOT
+        return reading.Step[progress.stage] if progress.stage in STAGES else reading.Step.MAIL_DATA
+
+    def _is_stale(self, now: float) -> bool:
+        """Return True if a connection from the pool has answered nothing for so long that a new one is to be tried."""
+        is_from_pool = self.connection.used_count and not self.early
+        if not is_from_pool or self.progress.answered or self.progress.dot_sent:
+            return False
+        if self._watch is None:
+            return self._stale_at <= now
+        return self._watch.has_reported or (self.connection.target.hop.kind is PEER and self.has_vanished(now))
 
     def has_vanished(self, now: float) -> bool:
         """Return True if the server has not acknowledged the packets of the envelope, so that it is probably gone."""
@@ -284,14 +325,18 @@ class OutboundTransaction(msgspec.Struct, eq=False):
         """Update the connection after the reply that has ended the transaction, and build the result."""
         connection = self.connection
         progress = self.progress
+        now = time.monotonic()
         connection.used_count += 1
+        if progress.final and connection.patience is not None:
+            envelope_s = (self._large_at or progress.dot_at) - progress.began
+            connection.patience.note_message(envelope_s, now - progress.dot_at)
         if progress.dot_sent and not self.early and progress.dot_at - progress.began < connection.round_trip_s:
             connection.round_trip_s = progress.dot_at - progress.began
         if reply.code == 421:
             connection.stream.close()
         if connection.fallback is not None:
             reply = soften_refusals(connection.fallback, progress, reply)
-        return build_result(connection, self.job, progress, reply, time.monotonic())
+        return build_result(connection, self.job, progress, reply, now)
 
     def _take_turn(self) -> None:
         """Begin to read the replies to an early envelope, because the transaction ahead of this one has ended."""
@@ -352,6 +397,7 @@ class OutboundTransaction(msgspec.Struct, eq=False):
             return
         if step is LargeBody.NEXT_CHUNK:
             self._chunk_wanted = asyncio.Event()
+        self._large_at = time.monotonic()
         self._unread = UnreadRefusal(self.connection.stream)
         self._spawn(self._pump())
 

@@ -23,6 +23,7 @@ from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.core.send.connection.connector import SmtpConnection
 from smtp_edge.core.send.connection.reply_stream import Withheld
 from smtp_edge.core.send.readings import find_widest
+from smtp_edge.core.send.silence import Departure
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
 
@@ -141,6 +142,7 @@ def build_broken(
     connection: SmtpConnection, job: DeliveryJob, progress: TransactionProgress, error: BaseException
 ) -> AttemptResult:
     """Build the result of a transaction that timed out or lost its connection."""
+    silence = error.silence if isinstance(error, Departure) else None
     timed_out = isinstance(error, TimeoutError)
     kind = OutcomeKind.TIMEOUT if timed_out else OutcomeKind.DISCONNECTED
     if progress.dot_sent:
@@ -153,11 +155,12 @@ def build_broken(
     return AttemptResult(
         kind,
         replies,
-        reason=f"{progress.stage}: {'timeout' if timed_out else error}",
+        reason=str(silence) if silence else f"{progress.stage}: {'timeout' if timed_out else error}",
         remote=connection.remote,
         tls=connection.tls,
         new_connection=not connection.used_count,
         delivered=connection.target.protocol == "lmtp",
+        silence=silence,
     )
 
 

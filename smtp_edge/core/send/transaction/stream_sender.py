@@ -15,15 +15,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from itertools import takewhile
 
 import msgspec
 
 from router.decision import ACCEPTED, Hop, OutcomeKind
+from router.reading import Step
 from smtp_edge.base.smtp.peer_extension import parse_credit
 from smtp_edge.base.smtp.peer_stream import COMMAND, GO_AHEAD, build_frame, fits, parse_number, parse_offer
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.connector import SmtpConnection
 from smtp_edge.core.send.connection.reply_stream import OUT_OF_TURN
+from smtp_edge.core.send.silence import UNWATCHED_S, SilenceWatch
 from smtp_edge.reply import Reply
 
 LIFETIME_S = 30.0
@@ -50,6 +53,7 @@ class StreamedJob(msgspec.Struct, eq=False):
     job: DeliveryJob
     on_end: OnEnd
     began: float
+    watch: SilenceWatch | None = None
 
 
 class StreamSender:
@@ -75,6 +79,8 @@ class StreamSender:
         self.open: dict[int, StreamedJob] = {}
         """The messages that are waiting for a reply, by frame number."""
         self._count = 0
+        self._took_s = 0.0
+        """The time for the latest message that was accepted since the last check, or 0 if there was none."""
 
     def send(self, job: DeliveryJob, on_end: OnEnd) -> bool:
         """Send a message as a frame. Return False if it has to be sent in a transaction instead."""
@@ -133,11 +139,12 @@ class StreamSender:
     def _accepted(self, streamed: StreamedJob, reply: Reply) -> AttemptResult:
         now = time.monotonic()
         self.accepted_at = now
+        self._took_s = now - streamed.began
         return AttemptResult(
             ACCEPTED,
             (reply,) * len(streamed.job.envelope.recipients),
             reply,
-            latency_s=now - streamed.began,
+            latency_s=self._took_s,
             remote=self.connection.remote,
             tls=self.connection.tls,
             credit=parse_credit(reply.text),
@@ -150,11 +157,26 @@ class StreamSender:
 
         A stream that is older than `LIFETIME_S` takes no more messages, and closes when all have their replies.
         """
+        self._check_silence(now)
         oldest = next(iter(self.open.values()), None)
         if oldest is not None and now - oldest.began >= self._timeout_s:
             self.break_off("timeout")
         elif now - self._began >= LIFETIME_S or self.retired:
             self.retire()
+
+    def _check_silence(self, now: float) -> None:
+        """Learn the peer's usual time from one message, and tell the jobs whose replies are late. None can leave."""
+        patience = self.connection.patience
+        assert patience is not None
+        if self._took_s:
+            patience.note_reply(Step.TRANSFER, self._took_s)
+            self._took_s = 0.0
+        late = list(takewhile(lambda streamed: now - streamed.began >= UNWATCHED_S, self.open.values()))
+        for streamed in late:
+            if self._closed:  # by the callback of an earlier job
+                return
+            streamed.watch = streamed.watch or SilenceWatch(patience, streamed.job, now)
+            streamed.watch.check(Step.TRANSFER, streamed.began, now)
 
     def _close(self, result: AttemptResult | None) -> None:
         """Close the connection, and pass `result` to every message that has no reply."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import socket
 import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from router.decision import OutcomeKind
-from router.reading import About
+from router.reading import About, Step
 from smtp_edge.base.replies.reader import ReplyReader
 from smtp_edge.config.sections.replies import ReplySettings, parse_phrase
 from smtp_edge.features.provider_apis.provider import Response
@@ -21,6 +22,7 @@ from smtp_edge.tools.demo.cluster import find_port
 from tests.bench.fuzzers import api_fuzz
 from tests.e2e.api_provider import Call, Fault, Provider
 from tests.unit.smtp_edge.core.send.certificates import issue, server_context
+from tests.unit.smtp_edge.core.send.silences import Listener, shorten_patience
 from tests.unit.smtp_edge.features.provider_apis.exits import open_exit
 
 ANN, BOB, CAT = "ann@example.net", "bob@example.net", "cat@example.net"
@@ -302,3 +304,26 @@ async def test_a_probe_of_ses_reads_the_account(
     async with open_exit(tmp_path, provider.configure("ses", tmp_path)) as api:
         assert (await api.client.probe(api.target)).kind == kind
     assert [str(limit) for reported in api.limits for limit in reported] == limits
+
+
+@pytest.mark.usefixtures("steady_monotonic")
+@pytest.mark.parametrize(
+    ("protocol", "scheme", "step"),
+    [("mailgun", "https", Step.CONNECT), ("ses", "http", Step.AUTH), ("mailgun", "http", Step.REQUEST)],
+)
+async def test_a_message_leaves_a_silent_api_only_before_its_last_byte(
+    tmp_path: Path, provider: Provider, monkeypatch: pytest.MonkeyPatch, protocol: str, scheme: str, step: Step
+) -> None:
+    shorten_patience(monkeypatch)
+    listener = Listener()
+    can_leave = step is not Step.REQUEST
+    with socket.create_server(("127.0.0.1", 0)) as deaf:
+        url = f"{scheme}://127.0.0.1:{deaf.getsockname()[1]}"
+        async with open_exit(tmp_path, provider.configure(protocol, tmp_path).replace(provider.url, url)) as api:
+            attempt = asyncio.create_task(api.send(MAIL, ANN, on_silence=listener))
+            await listener.wait(1 if can_leave else 2)
+            api.client.give_up_verdicts("stopped")
+            result = await attempt
+    assert listener.steps == {(step, can_leave)}
+    assert result.kind is (OutcomeKind.TIMEOUT if can_leave else OutcomeKind.IN_DOUBT)
+    assert bool(result.silence) is can_leave

@@ -13,7 +13,6 @@ import pytest
 from router.decision import OutcomeKind
 from smtp_edge.core.send.connection import sockets
 from smtp_edge.core.send.delivery_client import DeliveryClient
-from smtp_edge.core.send.transaction import driver
 from tests.unit.smtp_edge.core.send.certificates import issue, server_context
 from tests.unit.smtp_edge.core.send.clients import build_client, build_target
 from tests.unit.smtp_edge.core.send.jobs import HOST, codes, job, target
@@ -21,6 +20,7 @@ from tests.unit.smtp_edge.core.send.mx_lab import DOMAIN, TWO, bodies, lab
 from tests.unit.smtp_edge.core.send.names import SERVFAIL
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, HANG, RESET, Script, smtp_server, smtp_servers
+from tests.unit.smtp_edge.core.send.silences import shorten_patience
 
 FULL = "452 4.3.1 insufficient system storage"
 
@@ -136,7 +136,7 @@ async def test_an_unconfirmed_mx_record_does_not_choose_the_name_in_the_certific
 async def test_a_pooled_connection_that_stays_silent_is_replaced(
     client: DeliveryClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "FIRST_REPLY_S", 0.05)
+    shorten_patience(monkeypatch)
     script = Script()
     async with smtp_server(script) as server:
         await send_and_wait(client, target(server), job())

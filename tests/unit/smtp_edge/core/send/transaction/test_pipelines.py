@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from router.decision import OutcomeKind
+from router.reading import Step
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.reply_stream import ReplyStream
 from smtp_edge.core.send.delivery_client import DeliveryClient
@@ -18,6 +19,7 @@ from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import BODY, HOST, PREFIX, job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server
+from tests.unit.smtp_edge.core.send.silences import Listener, shorten_patience
 
 ACCEPTED, CANCELLED, REFUSED = OutcomeKind.ACCEPTED, OutcomeKind.CANCELLED, OutcomeKind.MESSAGE_REFUSED
 MESSAGE, ENVELOPE_OK = PREFIX + BODY + b".\r\n", "250 sender\r\n250 recipient\r\n354 go on"
@@ -217,3 +219,21 @@ async def test_a_host_without_pipelining_is_not_offered_to_the_router() -> None:
         assert client.find_round_trips() == {}
         handle.cancel()
     await client.close()
+
+
+async def test_a_message_behind_another_reports_only_its_own_silence(
+    talk: Talk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shorten_patience(monkeypatch)
+    monkeypatch.setattr("smtp_edge.core.send.patience.Patience.allow", lambda *_: 0.05)
+    ahead = Listener()
+    behind = Listener()
+    await talk.follow(replace(NEXT, on_silence=ahead))
+    talk.say("250 A")
+    await talk.take_message()
+    talk.send("c", replace(NEXT, on_silence=behind))
+    await ahead.wait(5)
+    assert not behind.steps
+    talk.say("250 B\r\n250 sender")
+    assert await talk.kinds("a", "b", "c") == [ACCEPTED, ACCEPTED, OutcomeKind.TIMEOUT]
+    assert behind.steps == {(Step.RCPT, True)}

@@ -13,6 +13,7 @@ import pytest
 
 from gossip.pki.identity import Authority, Identity
 from router.decision import Credit, Hop, OutcomeKind
+from router.reading import Step
 from smtp_edge.base.smtp.peer_stream import build_frame
 from smtp_edge.core.receive.session import protocol, stream_receiver
 from smtp_edge.core.send import delivery_client
@@ -24,6 +25,7 @@ from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.receive.listening import OpenListener, RawClient, build_identity, open_peer_listener
 from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import BODY, PREFIX, job
+from tests.unit.smtp_edge.core.send.silences import Listener, shorten_patience
 
 QUEUED = Reply(250, "Ok: queued as Q1; backlog default=3", "2.0.0")
 
@@ -250,3 +252,19 @@ async def test_an_error_of_this_program_is_a_temporary_refusal(link: Link) -> No
     raw = await link.dial_stream()
     raw.write(link.frame())
     assert await raw.reply() == "451 4.3.0 #0 local error in processing"
+
+
+@pytest.mark.parametrize("streamed", [False, True])
+async def test_a_silent_transfer_is_reported_and_stays(
+    link: Link, monkeypatch: pytest.MonkeyPatch, streamed: bool
+) -> None:
+    shorten_patience(monkeypatch)
+    await (link.open_stream() if streamed else link.send())
+    link.acceptor.receive = lambda _message, on_reply: link.held.append(on_reply)
+    listener = Listener()
+    attempt = link.send(replace(job(), on_silence=listener))
+    await listener.wait(2)
+    link.held[0](QUEUED)
+    result = await attempt
+    assert (result.kind, is_streamed(result)) == (OutcomeKind.ACCEPTED, streamed)
+    assert listener.steps == {(Step.TRANSFER, False)}
