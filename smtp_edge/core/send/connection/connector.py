@@ -63,6 +63,8 @@ PROBED_GREETING_MAX_S = 60.0
 """Longest wait for the greeting of a smart host."""
 ALLOWED_MIN_S = 1.0
 """The shortest timeout for one step of opening a session, however fast the host usually is."""
+SESSION_STEPS = 3
+"""Opening a whole session may take this many times the timeout for one step."""
 IN_LINE_S = 0.2
 """A handshake may take this much longer for each that is under way at its address. Hosts may serve them in turn."""
 USUAL_FACTOR = 4.0
@@ -229,6 +231,24 @@ class ConnectTimeouts:
             return self.first_s
         return min(self.most_s, max(ALLOWED_MIN_S, USUAL_FACTOR * usual_s))
 
+    def allow_step(self, endpoint: Endpoint, kind: HopKind) -> float:
+        """Return the result of `allow`, within the limit for this kind of hop."""
+        return min(self.allow(endpoint), self._select_most_s(kind))
+
+    def _select_most_s(self, kind: HopKind) -> float:
+        """Return the longest timeout for one step of opening a session with a hop of this kind, in seconds.
+
+        It is shorter for smart hosts and peers than for MX hosts. They are probed while they are down, and a probe that
+        hangs would delay noticing that they are back.
+        """
+        match kind:
+            case HopKind.MX:
+                return self.most_s
+            case HopKind.SMART_HOST:
+                return max(self.first_s, PROBED_GREETING_MAX_S)
+            case HopKind.PEER:
+                return self.first_s
+
     def note_session(self, endpoint: Endpoint, took_s: float) -> None:
         """Record how long it took to open a session."""
         usual_s = self._usual_s.get(endpoint, took_s)
@@ -384,11 +404,11 @@ class Connector:
         opening.stage = CONNECT
         endpoint = (opening.server.address or str(target.settings.socket), target.port)
         began = time.monotonic()
-        allowed_s = min(self._timeouts.allow(endpoint), self._most_s(target))
+        allowed_s = self._timeouts.allow_step(endpoint, target.hop.kind)
         ahead = self._under_way[endpoint]
         self._under_way[endpoint] += 1
         try:
-            async with within(allowed_s * 3 + IN_LINE_S * ahead):
+            async with within(allowed_s * SESSION_STEPS + IN_LINE_S * ahead):
                 connection = await self._open(opening, allowed_s)
         except TimeoutError:
             self._timeouts.note_timeout(endpoint, allowed_s, accepted=True)
@@ -401,20 +421,6 @@ class Connector:
             count_down(self._under_way, endpoint)
         self._timeouts.note_session(endpoint, time.monotonic() - began)
         return connection
-
-    def _most_s(self, target: DeliveryTarget) -> float:
-        """Return the longest timeout for one step of opening a session with the target, in seconds.
-
-        It is shorter for smart hosts and peers than for MX hosts. They are probed while they are down, and a probe that
-        hangs would delay noticing that they are back.
-        """
-        match target.hop.kind:
-            case HopKind.MX:
-                return self._timeouts.most_s
-            case HopKind.SMART_HOST:
-                return max(self._timeouts.first_s, PROBED_GREETING_MAX_S)
-            case HopKind.PEER:
-                return self._timeouts.first_s
 
     async def _open(self, opening: _Opening, allowed_s: float) -> SmtpConnection:
         """Open a session, and translate errors into ConnectFailed."""
