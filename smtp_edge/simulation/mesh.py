@@ -69,6 +69,7 @@ from smtp_edge.features.canary.post import CANARY_ID
 from smtp_edge.node.node import Node
 from smtp_edge.simulation.clients import DOMAIN, ClientLoad, LoadGenerator, Rate, submit
 from smtp_edge.simulation.faults.audit import Audit, Tally
+from smtp_edge.simulation.faults.effects import check_hang, check_slowdown
 from smtp_edge.simulation.faults.history import FaultHistory
 from smtp_edge.simulation.faults.injector import FaultInjector
 from smtp_edge.simulation.faults.player import FaultPlayer
@@ -84,6 +85,7 @@ from smtp_edge.simulation.relay import OPERATOR, SimulatedRelay
 from smtp_edge.simulation.route_sinks import name_sink, simulate_sink
 from smtp_edge.simulation.runner import Runner
 from smtp_edge.simulation.settings import QUEUE, adapt, adapt_file
+from smtp_edge.simulation.smtp.hang import Hang, HangStage
 from smtp_edge.simulation.smtp.host import HostReply, ModelledHost
 from smtp_edge.simulation.smtp.late_bounces import LateBounce, LateBounces, Post
 from smtp_edge.simulation.smtp.message import build_data, build_message, is_report, read_name, reports_failure
@@ -616,8 +618,62 @@ class Mesh:
             raise MeshError(f"what has no speed is silent: use {'block' if to else 'silence'}")
         check_number(speed, "speed", high=100)
         check_number(error_rate, "error_rate", high=1)
+        if speed < 1 and not error_rate:
+            self._check_when_built(partial(check_slowdown, self._topology, name, to))
         text = f"degrade {name}{f' -> {to}' if to else ''} to {speed:.0%}, {error_rate:.0%} errors"
         self._at(at, lambda: self._faults.degrade(name, to, speed, error_rate), text, fails=speed < 1 or error_rate > 0)
+
+    def hang(
+        self,
+        name: str,
+        at: HangStage = "rcpt",
+        *,
+        share: float = 1.0,
+        sender: str = "*",
+        recipient: str = "*",
+        relays: Sequence[str] = (),
+        delay_s: float = math.inf,
+        keeps: bool = True,
+        since: float | None = None,
+        until: float = math.inf,
+    ) -> None:
+        """Make a host, or a relay towards its peers, fall silent at the stage `at` of a `share` of its sessions.
+
+        The hang begins at the time `since` or now, and ends at `until` or with `recover`. A session is answered after
+        `delay_s` if that is given, and otherwise when the hang ends. `sender` and `recipient` are patterns with `*`
+        that select the mail, and `relays` select the clients. With `keeps=False`, a server that hangs at "dot" has the
+        message only once it answers. It is an error if no session ever meets the hang.
+        """
+        topology = self._topology
+        for relay in _names(relays):
+            topology.check_link(relay, name)
+        hang = Hang(at=at, share=share, sender=sender, recipient=recipient, delay_s=delay_s, keeps=keeps, until=until)
+        hang.clients = {topology.relays[each].node_id for relay in _names(relays) for each in topology.expand(relay)}
+        check_hang(topology, name, hang, self.now if since is None else since)
+        text = f"{name} hangs {hang}" + (f" for {', '.join(_names(relays))}" if relays else "")
+        planned = f"a session in which {text}"
+        hang.on_met = partial(self._note_happened, planned)
+        self._at_each(name, since, lambda each: self._faults.hang(each, hang), text, fails=True)
+        self.failures_to_come.append(planned)
+        if until < math.inf:
+            self._at_each(name, until, lambda each: self._faults.end_hang(each, hang), f"{name} answers at {at} again")
+
+    def hang_disk(self, relay: str, *, at: float | None = None) -> None:
+        """Make all work on the disk of a relay wait, without an error, until `recover`."""
+        self._topology.check_relay(relay)
+        self._at_each(relay, at, lambda each: self._faults.hang_disk(each), f"the disk of {relay} hangs", fails=True)
+
+    def recover(self, name: str, *, at: float | None = None) -> None:
+        """End all hangs of a host or relay, including that of its disk."""
+        self._at_each(name, at, lambda each: self._faults.recover(each), f"{name} recovers")
+
+    def delay_replies(self, host: str, delay_s: float, *, at: float | None = None) -> None:
+        """Change the `reply_delay_s` of a host, which is its mean time from the final dot to the reply."""
+        if host not in self._topology.hosts:
+            raise MeshError(f"{host!r} is no host: slow a relay down with `hang` and its delay_s")
+        check_number(delay_s, "delay_s", high=1e9)
+        change = partial(setattr, self._topology.hosts[host], "reply_delay_s", delay_s)
+        self._at(at, change, f"{host} replies after {delay_s:g} s", fails=delay_s > 0)
 
     def answer(self, host: str, *replies: HostReply, at: float | None = None) -> None:
         """Set the rules by which a smart host refuses mail, replacing its earlier ones.
@@ -1209,7 +1265,14 @@ class Mesh:
         world.keeps_events = False
         self._clock = WorldClock(world)
         environment = Environment(
-            self._clock, self._topology, self._audit, self._strategy, self._router, self._records, self._capacity_noise
+            self._clock,
+            self._topology,
+            self._audit,
+            self._strategy,
+            self._router,
+            self._records,
+            self._capacity_noise,
+            self._seed,
         )
         for plan in plans:
             disk = Disk(self._runner.syncs, self._commit_s)
@@ -1276,6 +1339,10 @@ class Mesh:
             self.samples.append(MeshSample(self.now, self.bound_mps(), sum(queues.values()), queues))
             await asyncio.sleep(self._sample_s)
 
+    def _note_happened(self, planned: str) -> None:
+        if planned in self.failures_to_come:
+            self.failures_to_come.remove(planned)
+
     def _note_event(self, text: str) -> None:
         self.events.append((self.now, text))
         self._bound = None
@@ -1292,8 +1359,7 @@ class Mesh:
         planned = f"{text} at {now if at is None else at:g} s"
 
         def act_and_note() -> None:
-            if planned in self.failures_to_come:
-                self.failures_to_come.remove(planned)
+            self._note_happened(planned)
             self._note_event(text)
             act()
 

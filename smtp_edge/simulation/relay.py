@@ -108,7 +108,7 @@ class SimulatedRelay:
         """The recorded calls of the routing engine, one recording for each start of the relay, if the mesh has
         `records` set.
         """
-        self.server = PeerListener(self)
+        self.server = PeerListener(self, random.Random(f"listener {environment.seed} {plan.name}"))
         self.alive = False
         """True while the relay's process has finished starting and has not begun to stop."""
         self.silent = False
@@ -290,7 +290,7 @@ class SimulatedRelay:
             await node.store.open()
             await node.start()
         except (NodeError, StoreError):
-            if self.disk.fault is None and node.store.trouble is None:
+            if self.disk.works and node.store.trouble is None:
                 raise
             await asyncio.sleep(RESTART_S)
             self.kill()
@@ -354,7 +354,7 @@ class SimulatedRelay:
             except (OrderError, OrdersError, QueueOrderError, StopError, StoreError) as error:
                 if self._stopping:
                     return
-                if self.disk.fault is not None:
+                if not self.disk.works:
                     await asyncio.sleep(RESTART_S)
                     continue
                 raise MeshError(f"{self.name} has refused an order: {error}") from error
@@ -469,8 +469,8 @@ class SimulatedRelay:
 class PeerListener(ModelledServer):
     """The listener on which a relay accepts mail from other relays."""
 
-    def __init__(self, relay: SimulatedRelay) -> None:
-        super().__init__(Hop(HopKind.PEER, relay.node_id), refusing=True)
+    def __init__(self, relay: SimulatedRelay, rng: random.Random) -> None:
+        super().__init__(Hop(HopKind.PEER, relay.node_id), refusing=True, rng=rng)
         self._relay = relay
 
     async def accept(self, job: DeliveryJob, client: str) -> Reply | None:

@@ -28,9 +28,12 @@ from smtp_edge.config.values.section import Section, SectionError, parse_section
 from smtp_edge.config.values.types import Name, Seconds, Tags
 from smtp_edge.simulation.clients import DOMAIN
 from smtp_edge.simulation.mesh import Mesh
+from smtp_edge.simulation.smtp.hang import HangStage
 from smtp_edge.simulation.smtp.host import HostReply, Stage
 from smtp_edge.simulation.smtp.server import REPLY_SPREAD
 from smtp_edge.simulation.topology import MeshError
+
+HOUR_S = 3600.0
 
 Rate = Annotated[float, Meta(gt=0, le=1_000_000)]
 Share = Annotated[float, Meta(ge=0, le=1)]
@@ -205,6 +208,10 @@ class EventSection(Section):
         "stop",
         "freeze",
         "degrade",
+        "hang",
+        "hang_disk",
+        "recover",
+        "delay_replies",
         "answer",
         "swallow",
         "deliver_late",
@@ -224,13 +231,20 @@ class EventSection(Section):
     """The name of the next hop, for the events `block`, `unblock` and `pin`, and for `degrade` of a link."""
     class_id: str = "default"
     """For the event `pin`, the name of the route whose mail is pinned."""
-    for_s: Annotated[float, Meta(gt=0)] = 3600.0
-    """How long a pin or a freeze lasts."""
+    for_s: Annotated[float, Meta(gt=0)] | None = None
+    """How long a pin or a freeze lasts (by default an hour), or a hang (by default until `recover`)."""
     speed: Share = 0.2
     error_rate: Share = 0.5
     share: Share = 1.0
-    """For the events `swallow` and `deliver_late`, the part of the host's mail that is affected."""
-    delay_s: Seconds = 3600.0
+    """For the events `hang`, `swallow` and `deliver_late`, the part of the host's mail that is affected."""
+    delay_s: Seconds | None = None
+    """The delay of `delay_replies`, of `deliver_late` (by default an hour), or of `hang` (by default without end)."""
+    stage: HangStage = "rcpt"
+    """Where the event `hang` makes sessions hang. The next four keys are further arguments of `Mesh.hang`."""
+    sender: str = "*"
+    recipient: str = "*"
+    relays: tuple[Name, ...] = ()
+    keeps: bool = True
     every_s: Annotated[float, Meta(gt=0)] | None = None
     """The time between repetitions of the event, if `times` is more than 1."""
     times: Annotated[int, Meta(ge=1, le=100_000)] = 1
@@ -325,20 +339,37 @@ def plan(mesh: Mesh, scenario: ScenarioFile) -> None:
                 del mesh.failures_to_come[planned:]
 
 
-def _plan(mesh: Mesh, event: EventSection) -> None:
+def _plan(mesh: Mesh, event: EventSection) -> None:  # noqa: C901
     match event.do:
         case "kill" | "restart" | "silence" | "destroy" | "stop" | "drain" | "undrain" | "hold" | "release":
             getattr(mesh, event.do)(event.what, at=event.at)
         case "freeze":
-            mesh.freeze(event.what, event.for_s, at=event.at)
+            mesh.freeze(event.what, event.for_s or HOUR_S, at=event.at)
         case "degrade":
             mesh.degrade(event.what, to=event.to, speed=event.speed, error_rate=event.error_rate, at=event.at)
+        case "hang":
+            keys = {key: getattr(event, key) for key in ("share", "sender", "recipient", "relays", "keeps")}
+            delay_s = math.inf if event.delay_s is None else event.delay_s
+            until = event.at + (event.for_s or math.inf)
+            mesh.hang(event.what, event.stage, delay_s=delay_s, since=event.at, until=until, **keys)
+        case "hang_disk":
+            mesh.hang_disk(event.what, at=event.at)
+            if event.for_s:
+                mesh.recover(event.what, at=event.at + event.for_s)
+        case "recover":
+            mesh.recover(event.what, at=event.at)
+        case "delay_replies":
+            if event.delay_s is None:
+                raise MeshError(f"the event at {event.at:g} s (delay_replies) does not say delay_s")
+            mesh.delay_replies(event.what, event.delay_s, at=event.at)
         case "answer":
             mesh.answer(event.what, *_read_replies(event.replies), at=event.at)
         case "swallow":
             mesh.swallow(event.what, share=event.share, at=event.at)
         case "deliver_late":
-            mesh.deliver_late(event.what, event.delay_s, share=event.share, at=event.at)
+            mesh.deliver_late(
+                event.what, HOUR_S if event.delay_s is None else event.delay_s, share=event.share, at=event.at
+            )
         case "partition":
             mesh.partition(event.one, event.other, at=event.at)
         case "heal":
@@ -348,7 +379,7 @@ def _plan(mesh: Mesh, event: EventSection) -> None:
         case "unblock":
             mesh.unblock(event.what, event.to, at=event.at)
         case "pin":
-            mesh.pin(event.what, event.class_id, event.to, for_s=event.for_s, at=event.at)
+            mesh.pin(event.what, event.class_id, event.to, for_s=event.for_s or HOUR_S, at=event.at)
 
 
 def _read_replies(sections: Sequence[ReplySection]) -> list[HostReply]:

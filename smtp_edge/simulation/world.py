@@ -51,6 +51,7 @@ class Environment:
     router: RouterSettings | None
     records: bool
     capacity_noise: float
+    seed: int
     machines: dict[NodeId, Machine] = field(default_factory=dict)
 
 

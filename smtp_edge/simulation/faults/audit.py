@@ -35,6 +35,7 @@ from smtp_edge.simulation.ledger import Endpoint, Ledger
 from smtp_edge.simulation.machine.contents import FINAL_EVENTS, Content, StoredParcel, find_unsynced
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.route_sinks import RouteAnswer
+from smtp_edge.simulation.smtp.hang import Hang
 from smtp_edge.simulation.smtp.message import Parcel, is_report, read_bounced, read_content, read_parcels
 from smtp_edge.simulation.topology import Topology
 from smtp_edge.sinks.api import RouteRequest, Unreachable
@@ -219,12 +220,13 @@ class Audit:
                 text = self.rules.check_attempt(self._get_relay(client), hop, job.queue_id, parcel)
                 self._report("rule", text, [parcel])
 
-    def record_reply(self, client: str, hop: Hop, job: DeliveryJob, reply: Reply) -> None:
+    def record_reply(self, client: str, hop: Hop, job: DeliveryJob, reply: Reply, hang: Hang | None) -> None:
         """Record that a next hop has accepted a message. A relay is still sending it until a slow host has replied."""
         parcels = read_parcels(job.envelope, job.data)
         sender = self._get_relay(client)
         host = self._topology.hosts.get(hop.name) if hop.kind is not HopKind.PEER else None
-        ending = Ending(sender, job.queue_id, self._now() + (host.reply_delay_s if host else 0.0))
+        silence_s = min(hang.compute_silence_s(self._now()), sender.settings.queue.final_timeout_s) if hang else 0.0
+        ending = Ending(sender, job.queue_id, self._now() + silence_s + (host.reply_delay_s if host else 0.0))
         if self.is_watching:
             self._check_content(job, parcels)
         if job.transfer is not None:

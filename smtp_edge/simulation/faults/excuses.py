@@ -292,7 +292,7 @@ class Excuses:
         for (_, peer, parcel), doubt in self._doubts.items():
             until = doubt.at + doubt.sender.settings.queue.in_doubt_hold_s
             if not doubt.answered and self._now() >= until:
-                spells = self._history.between(doubt.sender, peer, others=CLOSED)
+                spells = self._history.between(doubt.sender, peer, others=CLOSED | {Trouble.HANGS})
                 if doubt.is_lossy or not self._history.was_quiet(spells, doubt.at, ANSWER_S, until):
                     self.grant(Excuse.PEER_REPLY, [parcel], (peer, doubt.at))
 

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 
 from smtp_edge.simulation.relay import SimulatedRelay
 
+OVERLOAD_S = 5.0
+"""How long a relay goes on refusing mail after its disk has recovered."""
 RECOVERY_S = 5.0
 """A fault still counts for this long after its end, because relays need time to start, connect and catch up."""
 
@@ -24,7 +26,9 @@ class Trouble(enum.Enum):
     STOPPED = enum.auto()
     FROZEN = enum.auto()
     BAD_DISK = enum.auto()
-    """The disk is full, failing or slow."""
+    """The disk is full, failing, slow or hung."""
+    HANGS = enum.auto()
+    """The relay leaves SMTP sessions of its peers unanswered. Its gossip and its second copies work."""
     NEW_DISK = enum.auto()
     """The disk is replaced with an empty one or with a backup. This takes no time."""
     CUT = enum.auto()

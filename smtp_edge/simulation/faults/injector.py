@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from smtp_edge.simulation.faults.audit import Audit
-from smtp_edge.simulation.faults.history import FaultHistory, Trouble
+from smtp_edge.simulation.faults.history import OVERLOAD_S, FaultHistory, Trouble
 from smtp_edge.simulation.faults.rerouting import RerouteTimer
 from smtp_edge.simulation.gossip.adapters import WorldClock
 from smtp_edge.simulation.machine.disk import Backup
 from smtp_edge.simulation.relay import SimulatedRelay
+from smtp_edge.simulation.smtp.hang import Hang
 from smtp_edge.simulation.smtp.host import HostReply
+from smtp_edge.simulation.smtp.server import finish
 from smtp_edge.simulation.topology import Topology
 
 
@@ -133,6 +135,35 @@ class FaultInjector:
             host = self._topology.hosts[name]
             host.speed = speed
             host.error_rate = error_rate
+
+    def hang(self, name: str, hang: Hang) -> None:
+        """Let a host, or the listener of a relay for its peers, begin to hang."""
+        self._topology.servers[self._topology.hop_id(name)].hangs.append(hang)
+        if name in self._relays:
+            self._history.switch(Trouble.HANGS, name, on=True)
+
+    def end_hang(self, name: str, hang: Hang) -> None:
+        """End a hang unless it has ended, and answer the sessions that wait for that."""
+        server = self._topology.servers[self._topology.hop_id(name)]
+        server.hangs = [other for other in server.hangs if other is not hang]
+        for waiting in hang.waiting:
+            if waiting in server.transactions:  # the workers of a relay share a hang
+                finish(waiting, True)
+        if not server.hangs:
+            self._history.switch(Trouble.HANGS, name, on=False)
+
+    def hang_disk(self, name: str, *, on: bool = True) -> None:
+        """Begin or end the hang of a relay's disk."""
+        self._relays[name].disk.set_hung(on)
+        self._history.switch(Trouble.BAD_DISK, name, on=on)
+        self._history.add(Trouble.OVERLOADED, name, for_s=OVERLOAD_S)
+
+    def recover(self, name: str) -> None:
+        """End all hangs of a host or relay, including that of its disk."""
+        for hang in self._topology.servers[self._topology.hop_id(name)].hangs:
+            self.end_hang(name, hang)
+        if name in self._relays and self._relays[name].disk.is_hung:
+            self.hang_disk(name, on=False)
 
     def answer(self, host: str, replies: Sequence[HostReply]) -> None:
         """Set the rules by which a simulated smart host refuses mail, replacing its earlier ones."""

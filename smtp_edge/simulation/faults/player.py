@@ -27,16 +27,18 @@ from smtp_edge.core.queue.classify import ROUTES_FILE
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
 from smtp_edge.features.copies.record import load_record
 from smtp_edge.simulation.faults.audit import Audit
+from smtp_edge.simulation.faults.effects import list_stages
 from smtp_edge.simulation.faults.excuses import Disks, Ending, Excuse
-from smtp_edge.simulation.faults.history import FaultHistory, Trouble
+from smtp_edge.simulation.faults.history import OVERLOAD_S, FaultHistory, Trouble
 from smtp_edge.simulation.faults.injector import FaultInjector
 from smtp_edge.simulation.faults.orders import Operator
-from smtp_edge.simulation.faults.schedule import RESTORES, Fault, FaultKind
+from smtp_edge.simulation.faults.schedule import AT_HOSTS, RESTORES, Fault, FaultKind
 from smtp_edge.simulation.faults.stranding import STRANDED_S, StrandWatch
 from smtp_edge.simulation.health import check_health
 from smtp_edge.simulation.ledger import Endpoint
 from smtp_edge.simulation.machine.disk import Backup, DiskFault
 from smtp_edge.simulation.relay import SimulatedRelay
+from smtp_edge.simulation.smtp.hang import Hang
 from smtp_edge.simulation.smtp.message import Parcel
 from smtp_edge.simulation.topology import Topology
 
@@ -52,8 +54,6 @@ mail that has visited all relays would never be deferred, and so would never be 
 """
 PATIENCE_S = 90.0
 """After all faults have ended, mail counts as stuck if none has left the queues for this long."""
-OVERLOAD_S = 5.0
-"""How long a relay goes on refusing mail after its disk has recovered."""
 LINGER_S = 6.0
 """How long a run waits for copies of mail that has left to be dropped, in case a keeper delivers them instead."""
 LEAVE_S = 10.0
@@ -62,6 +62,10 @@ ASK_S = 0.5
 """The time between two tries of a waiting operator."""
 LOST_REPLIES_SHARE = 0.5
 """The share of a relay's transactions whose final reply is lost during a fault of that kind."""
+AT_DOT_SHARE = 0.3
+"""The share of random hangs that are put after the final dot, where they can cause duplicates, instead of anywhere."""
+HUNG_SHARES = (0.3, 1.0, 1.0)
+"""The share of the sessions that a random hang affects is one of these."""
 RESET_S = 1.0
 """During a fault that makes a relay lose replies, its connections for second copies are reset at this interval."""
 RELEASE_S = 10.0
@@ -175,7 +179,7 @@ class FaultPlayer:
 
     async def _play(self, fault: Fault) -> None:
         """Wait for the time of a fault, begin it, and return when it has been repaired."""
-        workers = [] if fault.kind is FaultKind.HOST_DOWN else self._list_workers(fault.target)
+        workers = [] if fault.kind in AT_HOSTS else self._list_workers(fault.target)
         backups = {}
         if fault.kind in RESTORES:
             await asyncio.sleep(fault.at - fault.amount_s - self._now())
@@ -188,6 +192,8 @@ class FaultPlayer:
                 with self._hold((fault.kind, fault.target), lambda: self._injector.restart(fault.target)):
                     self._injector.kill(fault.target)
                     await asyncio.sleep(fault.for_s)
+            case FaultKind.HUNG_HOST | FaultKind.SLOW_HOST:
+                await self._hang(fault, fault.target)
             case FaultKind.UPGRADE:
                 machines = list(dict.fromkeys(relay.machine for relay in self._relays.values()))
                 for name in sorted(machines, key=lambda name: name < fault.target):
@@ -218,6 +224,12 @@ class FaultPlayer:
                 await self._break_disk(fault, relay)
             case FaultKind.CUT | FaultKind.ONE_WAY_CUT | FaultKind.ISOLATE:
                 await self._cut(fault, relay, others)
+            case FaultKind.HUNG_PEER:
+                await self._hang(fault, relay.name)
+            case FaultKind.HUNG_DISK:
+                with self._hold((fault.kind, relay.name), lambda: self._injector.hang_disk(relay.name, on=False)):
+                    self._injector.hang_disk(relay.name)
+                    await asyncio.sleep(fault.for_s)
             case FaultKind.FIREWALL:
                 await asyncio.gather(*(self._block_connections(relay, other, fault.for_s) for other in others))
             case FaultKind.LOST_REPLIES:
@@ -251,7 +263,14 @@ class FaultPlayer:
             case FaultKind.COPIES:
                 async with self._down(relay, FaultKind.STOP):
                     self._set_copies(relay, 1 if relay.settings.queue.copies > 1 else 2)
-            case FaultKind.HOST_DOWN | FaultKind.UPGRADE | FaultKind.LEAVE | FaultKind.STOP_SENDER:
+            case (
+                FaultKind.HOST_DOWN
+                | FaultKind.HUNG_HOST
+                | FaultKind.SLOW_HOST
+                | FaultKind.UPGRADE
+                | FaultKind.LEAVE
+                | FaultKind.STOP_SENDER
+            ):
                 raise AssertionError(f"{fault.kind} is not played on single workers")
             case _:
                 assert_never(fault.kind)
@@ -308,6 +327,21 @@ class FaultPlayer:
         relay.settings = replace(relay.settings, queue=replace(relay.settings.queue, copies=copies))
 
     # -- faults with several steps -------------------------------------------------------------------------------------
+
+    async def _hang(self, fault: Fault, name: str) -> None:
+        """Let a host reply slowly, or let a host or worker hang in a way that is drawn from the fault."""
+        rng = random.Random(f"hang {fault}")
+        until = self._now() + fault.for_s
+        if fault.kind is FaultKind.SLOW_HOST:
+            hang = Hang(at="dot", delay_s=fault.amount_s)
+        elif rng.random() < AT_DOT_SHARE:
+            hang = Hang(at="dot", share=rng.choice(HUNG_SHARES), until=until, keeps=rng.choice((True, False)))
+        else:
+            hang = Hang(at=rng.choice(list_stages(self._topology, name)), share=rng.choice(HUNG_SHARES), until=until)
+        self._note(f"{name} hangs {hang}")
+        self._injector.hang(name, hang)
+        await asyncio.sleep(fault.for_s)
+        self._injector.end_hang(name, hang)
 
     async def _break_disk(self, fault: Fault, relay: SimulatedRelay) -> None:
         """Make the disk of a relay full, failing or slow for the duration of the fault."""

@@ -71,14 +71,22 @@ class FaultKind(enum.StrEnum):
     WORKERS = "workers"
     COPIES = "copies"
     TIERS = "tiers"
+    HUNG_HOST = "hung_host"
+    SLOW_HOST = "slow_host"
+    HUNG_PEER = "hung_peer"
+    HUNG_DISK = "hung_disk"
 
 
 BETWEEN_RELAYS = frozenset({FaultKind.CUT, FaultKind.ONE_WAY_CUT, FaultKind.FIREWALL, FaultKind.MOVE, FaultKind.FORGET})
 """The kinds of faults that involve two relays."""
-USUAL = tuple(kind for kind in FaultKind if kind not in (FaultKind.FIREWALL, FaultKind.COPIES, FaultKind.TIERS))
+AT_HOSTS = frozenset({FaultKind.HOST_DOWN, FaultKind.HUNG_HOST, FaultKind.SLOW_HOST})
+GRAY = (FaultKind.HUNG_HOST, FaultKind.SLOW_HOST, FaultKind.HUNG_PEER, FaultKind.HUNG_DISK)
+"""The kinds of faults in which something still answers, and finishes its work late or never."""
+USUAL = tuple(kind for kind in FaultKind if kind not in (FaultKind.FIREWALL, FaultKind.COPIES, FaultKind.TIERS, *GRAY))
 """The kinds of faults from which a random schedule is drawn by default.
 
 A firewall matters only when relays also die repeatedly. `copies` and `tiers` would change what the cluster promises.
+Any further kind here, such as those in `GRAY`, would change the schedule of every seed.
 """
 ONE_WORKER = frozenset({FaultKind.KILL, FaultKind.FREEZE})
 """The kinds of faults that may hit a single worker. All others hit all workers of a machine."""
@@ -109,7 +117,7 @@ class Fault:
     other: str = ""
     """The second relay of a fault that involves two: the far end of a network cut, or the receiver of moved mail."""
     amount_s: float = 0.0
-    """The size of the fault, depending on its kind: a clock's jump, a backup's age, or a slow disk's commit time."""
+    """The size of the fault, by its kind: a clock's jump, a backup's age, or the time for a slow commit or reply."""
 
     def __str__(self) -> str:
         other = f" -> {self.other}" if self.other else ""
@@ -174,9 +182,9 @@ def _list_possible(
     """Return those of `kinds` for which the mesh has enough relays, hosts and workers."""
     impossible: set[FaultKind] = set()
     if len(machines) < 2:
-        impossible |= BETWEEN_RELAYS
+        impossible |= BETWEEN_RELAYS | {FaultKind.HUNG_PEER}
     if not hosts:
-        impossible.add(FaultKind.HOST_DOWN)
+        impossible |= AT_HOSTS
     if not _list_with_workers(machines):
         impossible.add(FaultKind.WORKERS)
     return [kind for kind in kinds if kind not in impossible]
@@ -209,7 +217,7 @@ def _draw_target(
     rng: random.Random, kind: FaultKind, relay: str, machines: Mapping[str, Sequence[str]], hosts: Sequence[str]
 ) -> str:
     """Return what a fault hits: `relay` or one of its workers, unless the kind of fault needs another target."""
-    if kind is FaultKind.HOST_DOWN:
+    if kind in AT_HOSTS:
         return rng.choice(hosts)
     if kind is FaultKind.WORKERS:
         return rng.choice(_list_with_workers(machines))
@@ -237,5 +245,7 @@ def _draw_amount(rng: random.Random, kind: FaultKind, elapsed_s: float) -> float
             return rng.uniform(0.3, 0.9) * elapsed_s
         case FaultKind.SLOW_DISK:
             return rng.choice((0.05, 0.2, 0.6))
+        case FaultKind.SLOW_HOST:
+            return rng.choice((1.0, 5.0, 12.0))
         case _:
             return 0.0

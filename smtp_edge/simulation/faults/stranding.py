@@ -95,7 +95,8 @@ class StrandWatch:
         is_early = delivery.wait.reason in RETRIED and (delivery.next_attempt_at or relay.wall()) > relay.wall()
         if delivery.state is DeliveryState.HELD or (delivery.state is DeliveryState.DEFERRED and is_early):
             return False
-        if (position := relay.node.dispatcher.standing(*claim.key)) is not None and position.hop.startswith("host:"):
+        position = relay.node.dispatcher.standing(*claim.key)
+        if position is not None and (position.hop.startswith("host:") or self._hangs(position.hop, relay, claim)):
             return False
         reached = (_is_working(peer) and not link(relay.name, peer.name).closed for peer in self._relays.values())
         return relay.node.store.may_attempt(delivery.queue_id) or all(reached)
@@ -123,12 +124,22 @@ class StrandWatch:
         link = self._topology.link(here, there)
         if link.closed or link.loss or there in self._topology.mx:
             return False
+        if self._hangs(self._topology.hop_id(there), self._relays[here], claim):
+            return False
         pin = self._relays[here].node.overrides.orders.pins.get(claim.delivery.class_id)
         if pin and pin.hop != self._topology.hop_id(there):
             return False
         if there in self._relays:
             return self._peer_accepts(self._relays[there], claim.delivery.policy)
         return self._may_use_host(self._relays[here], there, claim) and self._host_accepts(there, claim)
+
+    def _hangs(self, hop_id: str, relay: SimulatedRelay, claim: Claim) -> bool:
+        """Return True if a next hop may leave a relay's attempt with a delivery unanswered."""
+        server = self._topology.servers.get(hop_id)
+        if server is None:
+            return False
+        has_hung_disk = any(peer.server is server and peer.disk.is_hung for peer in self._relays.values())
+        return has_hung_disk or any(hang.concerns(relay.node_id, claim.entry.envelope) for hang in server.hangs)
 
     def _peer_accepts(self, peer: SimulatedRelay, policy: RoutePolicy) -> bool:
         """Return True if a relay may take another relay's mail with this policy, and is able to."""
@@ -165,4 +176,4 @@ def _takes_mail(relay: SimulatedRelay) -> bool:
 
 
 def _is_working(relay: SimulatedRelay) -> bool:
-    return relay.alive and relay.disk.fault is None and not relay.process.frozen
+    return relay.alive and relay.disk.works and not relay.process.frozen

@@ -1,4 +1,4 @@
-"""Simulates a relay's disk with a real folder, which a test can make full, slow or faulty, back up and restore.
+"""Simulates a relay's disk with a real folder, which a test can make full, slow, hung or faulty, back up and restore.
 
 Each process gets its own copy of the folder. A copy that is made between two callbacks is exactly what `kill -9` leaves
 behind, and nothing that the dead process still does can change it. A power cut leaves less (see `syncs`).
@@ -6,6 +6,7 @@ behind, and nothing that the dead process still does can change it. A power cut 
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import errno
 import os
@@ -13,7 +14,7 @@ import shutil
 import sqlite3
 import stat
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -73,6 +74,28 @@ class Disk:
         """The duration of a commit while no fault slows the disk."""
         self.fault: DiskFault | None = None
         self._reader: sqlite3.Connection | None = None
+        self.is_hung = False
+        self._blocked: list[tuple[asyncio.AbstractEventLoop, Callable[[], None]]] = []
+
+    @property
+    def works(self) -> bool:
+        """True unless the disk refuses writes or hangs."""
+        return self.fault is None and not self.is_hung
+
+    def set_hung(self, is_hung: bool) -> None:
+        """Begin or end a hang. At its end, the work that has waited goes on in order, unless its process has ended."""
+        self.is_hung = is_hung
+        if not is_hung:
+            for process, work in self._blocked:
+                process.call_later(0, self.run_when_ready, work)
+            self._blocked.clear()
+
+    def run_when_ready(self, work: Callable[[], None]) -> None:
+        """Call `work` in the running process: now, or when the disk no longer hangs."""
+        if self.is_hung:
+            self._blocked.append((asyncio.get_running_loop(), work))
+        else:
+            work()
 
     def open_queue(self) -> sqlite3.Connection | None:
         """Return a connection for looking at the queue, or None if there is no queue yet. The disk closes it."""

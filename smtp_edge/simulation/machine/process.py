@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
 from contextvars import Context
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from smtp_edge.base.runtime.content_threads import disk_executor
@@ -161,7 +162,7 @@ class Process(asyncio.AbstractEventLoop):
         if executor is not None and executor is not disk_executor():
             at = max(at, self._free_at.get(executor, 0.0))
             self._free_at[executor] = at
-        self.call_at(at, self._run_job, done, func, args)
+        self.call_at(at, self.disk.run_when_ready, partial(self._run_job, done, func, args))
         return done
 
     def _run_job(self, done: asyncio.Future[T], function: Callable[..., T], args: tuple[Any, ...]) -> None:

@@ -1,7 +1,7 @@
 """Runs the real SQLite queue on a simulated disk, with timers in virtual time in place of its writer thread.
 
 A commit takes effect halfway through its simulated duration. A process can therefore be killed before the commit, or
-after the commit but before the caller learns of it.
+after the commit but before the caller learns of it. On a hung disk, the second half does not end.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class SteppedWriter(SQLiteWriter):
     def _take_step(self) -> None:
         """Commit the waiting writes, halfway through the commit's simulated duration."""
         self._step()
-        self._loop.call_later(self._half_s, self._end_step)
+        self._loop.call_later(self._half_s, self.disk.run_when_ready, self._end_step)
 
     def _end_step(self) -> None:
         """End a commit, and plan the next one if writes wait or the writer has work that is due later."""
@@ -77,7 +77,7 @@ class SteppedWriter(SQLiteWriter):
         return ([], True) if self._waiting.empty() else super()._collect()
 
     def _call(self, function: Callable[[], None]) -> None:
-        self._loop.call_later(self._half_s, function)
+        self._loop.call_later(self._half_s, self.disk.run_when_ready, function)
 
     def _commit_once(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
         fault = self.disk.fault

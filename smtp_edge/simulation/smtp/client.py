@@ -1,28 +1,35 @@
 """Simulates the SMTP client with which a relay sends mail to its next hops.
 
 The simulated client runs into the same failures as a real one: refused connections, dropped packets, negative replies,
-slow servers, and connections that break before or after the final dot.
+servers that are slow or hang, and connections that break before or after the final dot. Its time limits come from the
+real client's `ConnectTimeouts` and `Patience`, and from the settings.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import Protocol
 
 from router.decision import Hop, HopKind, OutcomeKind
-from router.reading import Stage
+from router.reading import Stage, Step
 from smtp_edge.base.smtp.peer_extension import parse_credit
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.core.send.connection.connector import SESSION_STEPS, ConnectTimeouts, Endpoint
 from smtp_edge.core.send.connection.reply_stream import WITHHELD
+from smtp_edge.core.send.patience import Patience, PatienceTable
 from smtp_edge.core.send.readings import add_readings
 from smtp_edge.core.send.transaction.result import STAGES, judge_refusal
 from smtp_edge.reply import Reply
+from smtp_edge.simulation.smtp.hang import ENVELOPE, OPENING, Hang
 from smtp_edge.simulation.smtp.mx import ModelledMx
 from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer, finish
+from smtp_edge.simulation.smtp.waits import Register, Waits
 
 ROUND_TRIPS = 2
 """The network round trips that a pipelined SMTP transaction takes, including the reply to the final dot."""
@@ -41,8 +48,8 @@ class AttemptWatcher(Protocol):
     def record_attempt(self, client: str, hop: Hop, job: DeliveryJob) -> None:
         """Record an attempt that begins."""
 
-    def record_reply(self, client: str, hop: Hop, job: DeliveryJob, reply: Reply) -> None:
-        """Record that a next hop has accepted a message. Its reply is not at the client yet."""
+    def record_reply(self, client: str, hop: Hop, job: DeliveryJob, reply: Reply, hang: Hang | None) -> None:
+        """Record that a next hop has accepted a message. Its reply is not at the client yet, and `hang` delays it."""
 
     def record_refusals(self, client: str, hop: Hop, job: DeliveryJob, result: AttemptResult) -> None:
         """Record the negative replies in the result of an attempt, if it has any."""
@@ -67,10 +74,11 @@ class ModelledClient:
         self._find_server = find_server
         self._find_link = find_link
         self._rng = rng
-        self._queue = settings.queue
+        self.configure(settings)
+        self._patience = PatienceTable()
         self._watcher = watcher
         self._dots_sent = 0
-        self._verdicts: dict[asyncio.Future[bool], None] = {}
+        self._verdicts: Register = {}
         """The transactions that wait for a slow reply to their final dot."""
         self._late: set[asyncio.Task[None]] = set()
         """The tasks that deliver messages whose final dot was already sent when this relay died."""
@@ -79,7 +87,7 @@ class ModelledClient:
 
         A restart invalidates them.
         """
-        self._stalled: dict[str, dict[asyncio.Future[bool], None]] = {}
+        self._stalled: dict[str, Register] = defaultdict(dict)
         """For each hop id, the transactions that get no answer and that `forget` may end."""
 
     def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
@@ -93,25 +101,32 @@ class ModelledClient:
         link = self._find_link(target.hop.id)
         if server is None:
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="no such host")
-        if not isinstance(server, ModelledMx):
-            return add_readings(await self._attempt_at(server, link, target, job), target, job)
-        server.sessions[self._node_id] += 1
+        if isinstance(server, ModelledMx):
+            server.sessions[self._node_id] += 1
         try:
-            return add_readings(await self._attempt_at(server, link, target, job), target, job)
+            with closing(Waits(self._find_patience(target.hop), job)) as waits:
+                return add_readings(await self._attempt_at(server, link, target, job, waits), target, job)
         finally:
-            server.sessions[self._node_id] -= 1
+            if isinstance(server, ModelledMx):
+                server.sessions[self._node_id] -= 1
+
+    def _find_patience(self, hop: Hop) -> Patience | None:
+        return None if hop.kind is HopKind.MX else self._patience.get(hop)
 
     async def _attempt_at(
-        self, server: ModelledServer, link: ModelledLink, target: DeliveryTarget, job: DeliveryJob
+        self, server: ModelledServer, link: ModelledLink, target: DeliveryTarget, job: DeliveryJob, waits: Waits
     ) -> AttemptResult:
         """Make an attempt on an idle connection or a new one, and keep the connection if it is still usable."""
         hop = server.hop.id  # the domains of a group of MX hosts share its connections
-        if not self._take_idle(hop, server):
-            failure = await self._connect(server, link)
+        result = None
+        if self._take_idle(hop, server):
+            result = await self._transact(server, link, job, waits, is_reused=True)
+        if result is None or waits.is_stale:
+            failure = await self._connect(server, link, waits)
             if failure is not None:
                 self._watcher.record_refusals(self._node_id, target.hop, job, failure)
                 return failure
-        result = await self._transact(server, link, job)
+            result = await self._transact(server, link, job, waits, is_reused=False)
         self._watcher.record_refusals(self._node_id, target.hop, job, result)
         if result.reply is not None and result.reply.code != 421 and not server.refusing:
             generation, count = self._idle.get(hop, (server.generation, 0))
@@ -124,7 +139,7 @@ class ModelledClient:
         link = self._find_link(target.hop.id)
         if server is None:
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="no such host")
-        failure = await self._connect(server, link)
+        failure = await self._connect(server, link, Waits(self._find_patience(target.hop)))
         if failure is not None:
             return failure
         ready = Reply(250, "Ok", "2.0.0")
@@ -163,13 +178,19 @@ class ModelledClient:
     def configure(self, settings: Settings, *_: object, **__: object) -> None:
         """Use the timeouts of new settings."""
         self._queue = settings.queue
+        self._timeouts = ConnectTimeouts(settings.queue.connect_timeout_s, settings.queue.greeting_timeout_s)
 
     async def close(self) -> None:
         """Close the idle connections."""
         self._idle.clear()
 
     def _take_idle(self, hop: str, server: ModelledServer) -> bool:
-        """Use up one idle connection to a hop. Return False if there is none, or if the server has restarted since."""
+        """Use up one idle connection to a hop. Return False if there is none, or if the server has restarted since.
+
+        Simulated connections never grow old. None is used during a hang before MAIL, or no mail would meet it.
+        """
+        if any(hang.at in OPENING and hang.concerns(self._node_id) for hang in server.hangs):
+            self._idle.pop(hop, None)
         generation, count = self._idle.get(hop, (0, 0))
         if count == 0 or generation != server.generation:
             self._idle.pop(hop, None)
@@ -177,14 +198,22 @@ class ModelledClient:
         self._idle[hop] = (generation, count - 1)
         return True
 
-    async def _connect(self, server: ModelledServer, link: ModelledLink) -> AttemptResult | None:
+    async def _connect(self, server: ModelledServer, link: ModelledLink, waits: Waits) -> AttemptResult | None:
         """Open a session. Returns None on success, and otherwise the result of the attempt."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        endpoint = _name_endpoint(server)
+        waits.begin(Step.CONNECT)
         if link.closed or server.silent:
-            await asyncio.sleep(self._queue.connect_timeout_s)
-            return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="connect: timed out")
+            allowed_s = min(self._timeouts.first_s, self._timeouts.allow(endpoint))
+            if await waits.wait(began + allowed_s, True):
+                self._timeouts.note_timeout(endpoint, allowed_s)
+            return waits.build_failure(OutcomeKind.CONNECT_FAILED, "connect: timed out")
         if server.refusing:
             await asyncio.sleep(2 * link.latency_s)
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="connect: connection refused")
+        if (failure := await self._await_opening(server, link, waits)) is not None:
+            return failure
         refusal = server.greet(self._node_id)
         if refusal is not None:
             await asyncio.sleep(2 * link.latency_s * GREETINGS)
@@ -192,50 +221,131 @@ class ModelledClient:
             kind = OutcomeKind.LOGIN_REFUSED if command == "AUTH" and reply.permanent else OutcomeKind.HOP_TEMPFAIL
             return AttemptResult(kind, (), reply, f"{command}: {reply}")
         await asyncio.sleep(2 * link.latency_s * HANDSHAKES)
+        self._timeouts.note_session(endpoint, loop.time() - began)
         return None
 
-    async def _transact(self, server: ModelledServer, link: ModelledLink, job: DeliveryJob) -> AttemptResult:
+    async def _await_opening(self, server: ModelledServer, link: ModelledLink, waits: Waits) -> AttemptResult | None:
+        """Wait at each step before MAIL at which the server hangs. Returns the result if that ends the attempt."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        endpoint = _name_endpoint(server)
+        allowed_s = self._timeouts.allow_step(endpoint, server.hop.kind)
+        waits.learn(2 * link.latency_s)
+        for stage, step in OPENING.items():
+            waits.begin(step)
+            hang = server.draw_hang(stage, self._node_id)
+            until = began + allowed_s * (1 if step is Step.GREETING else SESSION_STEPS)
+            if hang is None or await waits.sit_out(hang, until, server.transactions):
+                waits.learn(2 * link.latency_s)
+                continue
+            if loop.time() < until:
+                return waits.build_failure(OutcomeKind.CONNECT_FAILED, f"{stage}: connection reset")
+            self._timeouts.note_timeout(endpoint, allowed_s, accepted=True)
+            kind = OutcomeKind.CONNECT_FAILED if step is Step.GREETING else OutcomeKind.TIMEOUT
+            return waits.build_failure(kind, f"{stage}: timeout")
+        return None
+
+    async def _transact(
+        self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, waits: Waits, *, is_reused: bool
+    ) -> AttemptResult:
         """Make one transaction on an open connection: the envelope, the mail data, the final dot and its reply."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         generation = server.generation
         answers = None if link.closed or server.silent else server.answer_envelope(job, self._node_id)
+        ending = None if answers is None else answers.ending
+        last = Step(ending[0]) if ending else Step.DATA
+        if server.hangs and (failure := await self._await_envelope(server, job, waits, last, is_reused=is_reused)):
+            return failure
         if answers is not None:
-            if answers.ending is not None:
+            if ending is not None:
                 await asyncio.sleep(2 * link.latency_s)
                 if server.generation != generation:
                     return AttemptResult(OutcomeKind.DISCONNECTED, reason="MAIL: connection reset")
-                command, refusal = answers.ending
+                command, refusal = ending
                 everybody = answers.with_final(refusal) or (refusal,) * len(job.envelope.recipients)
                 return _read_reply(server.hop, refusal, command, answers.rcpt if command == "RCPT" else everybody)
             job = _without_refused(job, answers.rcpt)
-        failure = await self._send_data(server, link, job, began)
+        envelope_s = loop.time() - began + 2 * link.latency_s
+        failure = await self._send_data(server, link, job, waits)
         if failure is not None:
             return failure
-        generation = server.generation  # it may have been restarted while the transaction was stalled
         if not job.is_own():
             return AttemptResult(OutcomeKind.CANCELLED, reason=f"DATA: {WITHHELD}")
-        reply = await self._send_dot(server, job)
+        reply = await self._finish(server, link, job, waits)
+        if isinstance(reply, str):
+            return AttemptResult(OutcomeKind.IN_DOUBT, reason=f"final dot: {reply}")
+        took_s = loop.time() - began
+        if waits.patience is not None:
+            waits.patience.note_message(envelope_s, took_s - envelope_s)
+        replies = (reply,) * len(job.envelope.recipients) if answers is None else answers.with_final(reply)
+        return _read_reply(server.hop, reply, "final dot", replies, took_s)
+
+    async def _await_envelope(
+        self, server: ModelledServer, job: DeliveryJob, waits: Waits, last: Step, *, is_reused: bool
+    ) -> AttemptResult | None:
+        """Wait at each command up to `last` at which the server hangs. Returns the result if that ends the attempt."""
+        for stage, step in ENVELOPE.items():
+            if (hang := server.draw_hang(stage, self._node_id, job.envelope)) is not None:
+                until = asyncio.get_running_loop().time() + self._queue.attempt_timeout_s
+                waits.begin(step)
+                waits.may_be_stale = is_reused and step is Step.MAIL
+                is_answered = await waits.sit_out(hang, until, server.transactions, self._stalled[server.hop.id])
+                waits.may_be_stale = False
+                if not is_answered:
+                    return _build_unanswered(waits, step, until)
+            if step is last:
+                break
+        return None
+
+    async def _finish(self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, waits: Waits) -> Reply | str:
+        """Send the final dot. Returns its reply, or the reason why none has come."""
+        generation = server.generation
+        until = asyncio.get_running_loop().time() + max(self._queue.final_timeout_s, self._queue.attempt_timeout_s)
+        hang = server.draw_hang("dot", self._node_id, job.envelope)
+        waits.begin(_name_verdict(server))
+        if hang is not None and not hang.keeps:
+            with self._awaiting_verdict():
+                if not await waits.sit_out(hang, until, server.transactions, self._select_group(server)):
+                    return "no reply"
+            hang = None
+        storing = self._send_dot(server, job, hang)
+        if server.hop.kind is HopKind.PEER:  # its disk may hang
+            storing = waits.await_peer(storing, until, self._select_group(server))
+        try:
+            reply = await storing
+        except TimeoutError:
+            return "no reply"
         if reply is None:
-            return AttemptResult(OutcomeKind.IN_DOUBT, reason="final dot: connection reset")
+            return "connection reset"
         if reply.positive:
             link.taken += 1
-        fault: str | None = "the relay died"  # this stays if the wait is cancelled
-        self._dots_sent += 1
+        fault: str | None = "no reply"  # this stays if the relay dies
         try:
-            until = loop.time() + max(self._queue.final_timeout_s, self._queue.attempt_timeout_s)
-            fault = await self._await_reply(server, link, generation, until)
+            with self._awaiting_verdict():
+                is_hung = hang in server.hangs  # the hang may have ended while a peer stored the message
+                group = self._select_group(server)
+                if not (hang and is_hung) or await waits.sit_out(hang, until, server.transactions, group):
+                    fault = await self._await_reply(server, link, generation, until, waits)
         finally:
-            self._dots_sent -= 1
             if fault is not None and reply.positive:
                 self._watcher.record_doubt(self._node_id, server.hop, job)
-        if fault is not None:
-            return AttemptResult(OutcomeKind.IN_DOUBT, reason=f"final dot: {fault}")
-        replies = (reply,) * len(job.envelope.recipients) if answers is None else answers.with_final(reply)
-        return _read_reply(server.hop, reply, "final dot", replies, loop.time() - began)
+        return fault or reply
 
-    async def _send_dot(self, server: ModelledServer, job: DeliveryJob) -> Reply | None:
-        """Return the reply to the final dot, or None if the server dies before it replies."""
+    @contextmanager
+    def _awaiting_verdict(self) -> Iterator[None]:
+        self._dots_sent += 1
+        try:
+            yield
+        finally:
+            self._dots_sent -= 1
+
+    def _select_group(self, server: ModelledServer) -> Register:
+        """Return where a transaction waits after its final dot. `forget` ends only those with a peer."""
+        return self._stalled[server.hop.id] if server.hop.kind is HopKind.PEER else self._verdicts
+
+    async def _send_dot(self, server: ModelledServer, job: DeliveryJob, hang: Hang | None = None) -> Reply | None:
+        """Return the reply to the final dot, which `hang` will hold back, or None if the server dies first."""
         reply = None
         try:
             reply = await server.accept(job, self._node_id)
@@ -243,14 +353,16 @@ class ModelledClient:
             if reply is None:
                 self._watcher.record_doubt(self._node_id, server.hop, job)
         if reply is not None and reply.positive:
-            self._watcher.record_reply(self._node_id, server.hop, job, reply)
+            self._watcher.record_reply(self._node_id, server.hop, job, reply, hang)
         return reply
 
     async def _send_data(
-        self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, began: float
+        self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, waits: Waits
     ) -> AttemptResult | None:
         """Send everything up to the final dot. Returns None on success, and otherwise the result of the attempt."""
         loop = asyncio.get_running_loop()
+        began = loop.time()
+        waits.begin(_name_verdict(server))  # a real client feels the queue of a busy server after its final dot
         sent: asyncio.Future[bool] = loop.create_future()
         duration_s = _reserve_capacity(server, link, began) + link.latency_s * (2 * ROUND_TRIPS - 1)
         generation = server.generation
@@ -271,10 +383,9 @@ class ModelledClient:
             return AttemptResult(OutcomeKind.DISCONNECTED, reason="DATA: connection reset")
         until = began + self._queue.attempt_timeout_s
         while link.closed or server.silent:
-            if not await self._stall(server, link, until, self._stalled.setdefault(server.hop.id, {})):
-                late = loop.time() >= until
-                kind = OutcomeKind.TIMEOUT if late else OutcomeKind.DISCONNECTED
-                return AttemptResult(kind, reason="DATA: no reply" if late else "DATA: the connection ended")
+            waits.begin(Step.MAIL)
+            if not await self._stall(server, link, until, self._stalled[server.hop.id], waits):
+                return _build_unanswered(waits, Step.DATA, until)
         if self._rng.random() < server.error_rate:
             return _read_reply(server.hop, BUSY, "MAIL", (BUSY,) * len(job.envelope.recipients))
         if self._rng.random() < link.loss:
@@ -297,25 +408,24 @@ class ModelledClient:
         task.add_done_callback(self._late.discard)
 
     async def _await_reply(
-        self, server: ModelledServer, link: ModelledLink, generation: int, until: float
+        self, server: ModelledServer, link: ModelledLink, generation: int, until: float, waits: Waits
     ) -> str | None:
         """Wait for the reply to the final dot. Returns None if it arrives, and otherwise the reason."""
         if server.reply_delay_s:
             loop = asyncio.get_running_loop()
             at = loop.time() + server.vary(server.reply_delay_s)
-            if not await _wait(min(at, until), at <= until, (server.transactions, self._verdicts)):
+            if not await waits.wait(min(at, until), at <= until, (server.transactions, self._verdicts)):
                 return "no reply" if loop.time() >= until else "connection reset"
         await asyncio.sleep(link.latency_s)
         if server.generation != generation or self._rng.random() < link.lost_replies:
             return "connection reset"
         while link.closed or server.silent:
-            group = self._stalled.setdefault(server.hop.id, {}) if server.hop.kind is HopKind.PEER else self._verdicts
-            if not await self._stall(server, link, until, group):
+            if not await self._stall(server, link, until, self._select_group(server), waits):
                 return "no reply"
         return None
 
     async def _stall(
-        self, server: ModelledServer, link: ModelledLink, until: float, group: dict[asyncio.Future[bool], None]
+        self, server: ModelledServer, link: ModelledLink, until: float, group: Register, waits: Waits
     ) -> bool:
         """Wait while packets to the server are dropped, and return True once they pass again.
 
@@ -324,25 +434,26 @@ class ModelledClient:
         """
         loop = asyncio.get_running_loop()
         began = loop.time()
-        passes = await _wait(until, False, (link.stalled, server.transactions, group))
+        passes = await waits.wait(until, False, (link.stalled, server.transactions, group))
         if passes:
             await asyncio.sleep(min(until - loop.time(), self._rng.random() * (loop.time() - began)))
         return passes
 
 
-async def _wait(until: float, at_end: bool, registers: Iterable[dict[asyncio.Future[bool], None]]) -> bool:
-    """Add a future to each of `registers` and return its result, or `at_end` if it has none by the time `until`."""
-    loop = asyncio.get_running_loop()
-    waiting: asyncio.Future[bool] = loop.create_future()
-    for register in registers:
-        register[waiting] = None
-    timer = loop.call_at(until, finish, waiting, at_end)
-    try:
-        return await waiting
-    finally:
-        timer.cancel()
-        for register in registers:
-            register.pop(waiting, None)
+def _name_endpoint(server: ModelledServer) -> Endpoint:
+    """Return what stands for the address and port of a server in `ConnectTimeouts`."""
+    return server.hop.id, 0
+
+
+def _name_verdict(server: ModelledServer) -> Step:
+    return Step.TRANSFER if server.hop.kind is HopKind.PEER else Step.DOT
+
+
+def _build_unanswered(waits: Waits, step: Step, until: float) -> AttemptResult:
+    """Return the result of an attempt whose wait before the final dot has failed. `until` was its time limit."""
+    if asyncio.get_running_loop().time() >= until:
+        return waits.build_failure(OutcomeKind.TIMEOUT, f"{step}: no reply")
+    return waits.build_failure(OutcomeKind.DISCONNECTED, f"{step}: the connection ended")
 
 
 def _reserve_capacity(server: ModelledServer, link: ModelledLink, now: float) -> float:

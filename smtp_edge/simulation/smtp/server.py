@@ -11,7 +11,9 @@ from dataclasses import dataclass, field
 from router.decision import Hop
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.core.send.transaction.result import choose_worst, find_closing
+from smtp_edge.envelope import Envelope
 from smtp_edge.reply import Reply
+from smtp_edge.simulation.smtp.hang import Hang, HangStage
 
 REPLY_SPREAD = 0.45
 """How much the reply times of a simulated smart host vary by default: 90 % are between 0.43 and 1.9 times the mean."""
@@ -72,6 +74,16 @@ class ModelledServer:
 
     The result False breaks a connection.
     """
+    hangs: list[Hang] = field(default_factory=list)
+    """The rules by which the server is silent now. At each stage, the first one that a session meets is used."""
+
+    def draw_hang(self, stage: HangStage, client: str, envelope: Envelope | None = None) -> Hang | None:
+        """Return the hang that a session of the relay `client` meets at a stage, if any."""
+        for hang in self.hangs:
+            if hang.at == stage and hang.concerns(client, envelope) and self.rng.random() < hang.share:
+                hang.on_met()
+                return hang
+        return None
 
     def vary(self, mean_s: float) -> float:
         """Return a random duration with the mean `mean_s`, distributed as `reply_spread` says."""

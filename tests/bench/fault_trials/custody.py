@@ -7,7 +7,7 @@
 A seed chooses the cluster (2 to 5 relays, with or without second copies), the mail and 6 to 14 faults. A failure is
 printed with its seed, a shrunk schedule and the command that replays it. The exit code is then 1. The seeds from
 `--first 100000` on also draw tiers and shares. Those from 90000 to 99999 all have short lifetimes, small batches or
-large messages, which only some of the others have.
+large messages, which only some of the others have. From `--first 1000000` on, hosts, peers and disks also hang.
 
 `--plant` puts known bugs back, one at a time, and prints after how many seeds the search finds each.
 """

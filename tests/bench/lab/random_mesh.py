@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
+from smtp_edge.simulation.faults.schedule import GRAY, USUAL
 from smtp_edge.simulation.search import Experiment, Trial
 
 DURATION_S = 20.0
@@ -55,6 +56,8 @@ FEATURES = {
 """The share of the seeds that have each feature."""
 TIERS_FROM = 100_000
 """The seeds from this one on also have tiers and shares. Tests rely on what some lower seeds draw."""
+GRAY_FROM = 1_000_000
+"""The seeds from this one on also have hosts, peers and disks that hang."""
 EXTREMES = {"expiry": 0.25, "retention": 0.35, "batches": 0.4, "large": 0.3, "power": 0.3}
 """The share of the seeds that have each extreme.
 
@@ -162,6 +165,8 @@ def draw_plan(seed: int) -> Plan:
     faults = rng.randint(FAULTS_MIN, THEME_FAULTS_MAX if theme else FAULTS_MAX)
     if seed >= TIERS_FROM:
         features, kinds = features | {"tiers"}, kinds and (*kinds, "tiers")
+    if seed >= GRAY_FROM:
+        kinds = (*(kinds or ("kill", *rng.sample(USUAL, 2))), *rng.choices(GRAY, k=3))
     extremes = random.Random(f"extremes {seed}")
     features |= {name for name, share in EXTREMES.items() if extremes.random() < share and seed not in RECORDED}
     if "power" in features:

@@ -1,0 +1,39 @@
+"""Refuses gray failures that could have no effect, because a test would then pass without its failure."""
+
+from __future__ import annotations
+
+import math
+
+from smtp_edge.simulation.smtp.hang import HOST_STAGES, OPENING, PEER_STAGES, Hang, HangStage
+from smtp_edge.simulation.topology import MeshError, Topology, check_number
+
+
+def list_stages(topology: Topology, name: str) -> tuple[HangStage, ...]:
+    """Return the stages of a session with a host or relay."""
+    if name in topology.mx:
+        return tuple(stage for stage in HOST_STAGES if stage != "auth")
+    return HOST_STAGES if name in topology.hosts else PEER_STAGES
+
+
+def check_hang(topology: Topology, name: str, hang: Hang, since: float) -> None:
+    """Raise MeshError unless a session with the host or relay `name` can meet a hang that begins at `since`."""
+    stages = list_stages(topology, topology.check_name(name))
+    if hang.at not in stages:
+        raise MeshError(f"{name} can hang at {', '.join(stages)}, not at {hang.at!r}; `since` gives the time")
+    check_number(hang.share, "share", high=1, above=True)
+    check_number(hang.delay_s, "delay_s", above=True)
+    check_number(hang.until, "until", since, above=True)
+    if hang.at in OPENING and hang.sender != "*":
+        raise MeshError(f"at {hang.at}, {name} does not know the sender: let it hang at mail")
+    if hang.at in (*OPENING, "mail") and hang.recipient != "*":
+        raise MeshError(f"at {hang.at}, {name} does not know the recipients: let it hang at rcpt")
+    if hang.at != "dot" and not hang.keeps:
+        raise MeshError(f"at {hang.at}, {name} has no message to keep: `keeps` is for a hang at dot")
+
+
+def check_slowdown(topology: Topology, name: str, to: str) -> None:
+    """Raise MeshError unless a host, or the link from a relay to the next hop `to`, has a capacity to reduce."""
+    if to and topology.link(name, to).capacity_mps == math.inf:
+        raise MeshError(f"the link from {name} to {to} has no capacity that speed could reduce: give it one with `way`")
+    if not to and topology.hosts[name].capacity_mps == math.inf:
+        raise MeshError(f"{name} has no capacity_mps that speed could reduce: give it one, or use `delay_replies`")

@@ -1,0 +1,117 @@
+"""Lets a simulated attempt wait for its server, and reports long silences with the code of the real client."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Iterable
+from typing import TypeVar
+
+from router.decision import OutcomeKind
+from router.reading import Silence, Step
+from smtp_edge.base.runtime.timeouts import TICK_S
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
+from smtp_edge.core.send.patience import Patience
+from smtp_edge.core.send.silence import UNWATCHED_S, SilenceWatch
+from smtp_edge.simulation.smtp.hang import Hang
+from smtp_edge.simulation.smtp.server import finish
+
+T = TypeVar("T")
+Register = dict[asyncio.Future[bool], None]
+"""An ordered set of waits that something can end. With the result True a session goes on, and with False it ends."""
+
+
+class Waits:
+    """The waits of one attempt or probe. An MX host has no `patience`, and a probe has no `job`."""
+
+    def __init__(self, patience: Patience | None, job: DeliveryJob | None = None) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.patience = patience
+        self._step = Step.CONNECT
+        self._since = self._loop.time()
+        self._waiting: Register = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self.left: Silence | None = None
+        """The silence because of which the message has left, if it has."""
+        self.may_be_stale = False
+        """True while a connection from the pool has answered nothing."""
+        self.is_stale = False
+        """True if such a connection was given up, so that a new one is to be tried."""
+        if patience is not None and job is not None:
+            watch = SilenceWatch(patience, job, self._since + UNWATCHED_S)
+            self._timer = self._loop.call_later(UNWATCHED_S, self._check, watch)
+
+    def begin(self, step: Step) -> None:
+        """Begin to wait for the answer to a step, unless that is the current one."""
+        if step is not self._step:
+            self._step = step
+            self._since = self._loop.time()
+
+    def learn(self, round_trip_s: float) -> None:
+        """Record that the server has answered the current step, which takes a round trip beside the wait."""
+        if self.patience is not None:
+            self.patience.note_reply(self._step, self._loop.time() - self._since + round_trip_s)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    async def wait(self, until: float, at_end: bool, registers: Iterable[Register] = ()) -> bool:
+        """Wait in each of `registers`, and return the result, or `at_end` if there is none by the time `until`.
+
+        Returns False if the message leaves.
+        """
+        waiting: asyncio.Future[bool] = self._loop.create_future()
+        registers = (*registers, self._waiting)
+        for register in registers:
+            register[waiting] = None
+        timer = self._loop.call_at(until, finish, waiting, at_end)
+        try:
+            return await waiting
+        finally:
+            timer.cancel()
+            for register in registers:
+                register.pop(waiting, None)
+
+    async def sit_out(self, hang: Hang, until: float, *registers: Register) -> bool:
+        """Return True if a server that hangs answers by the time `until`, and nothing ends the session before."""
+        if hang.delay_s == math.inf:
+            return await self.wait(until, False, (*registers, hang.waiting))
+        answer_at = self._loop.time() + hang.delay_s
+        return await self.wait(min(answer_at, until), answer_at <= until, registers)
+
+    async def await_peer(self, work: Awaitable[T], until: float, register: Register) -> T:
+        """Return the result of a peer's work. Raises TimeoutError at the time `until`, or if `register` is ended."""
+        ending: asyncio.Future[bool] = self._loop.create_future()
+
+        def set_limit(_ending: object = None) -> None:
+            if ending in register and not limit.expired():
+                limit.reschedule(self._loop.time() if ending.done() else until)
+
+        async with asyncio.timeout(None) as limit:
+            register[ending] = None
+            ending.add_done_callback(set_limit)
+            timer = self._loop.call_later(UNWATCHED_S, set_limit)  # the loop keeps a cancelled timer until it is due
+            try:
+                return await work
+            finally:
+                timer.cancel()
+                del register[ending]
+
+    def build_failure(self, kind: OutcomeKind, reason: str) -> AttemptResult:
+        """Return the result after a wait has failed. The arguments apply unless the message has left."""
+        if self.left is None:
+            return AttemptResult(kind, reason=reason)
+        return AttemptResult(OutcomeKind.TIMEOUT, reason=str(self.left), silence=self.left)
+
+    def _check(self, watch: SilenceWatch) -> None:
+        self._timer = self._loop.call_later(TICK_S, self._check, watch)
+        left = watch.check(self._step, self._since, self._loop.time())
+        is_stale = self.may_be_stale and watch.has_reported
+        if left is None and not is_stale:
+            return
+        for waiting in self._waiting:
+            if not waiting.done():
+                self.left = left
+                self.is_stale = left is None
+                waiting.set_result(False)
