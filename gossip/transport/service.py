@@ -89,6 +89,8 @@ log = structlog.get_logger()
 
 SAVE_S = 10.0
 """The time between two saves of the state file."""
+SAVE_AGAIN_S = 0.1
+"""The time by which a save is put off while the previous one has not ended."""
 SAVE_AFTER_S = {EventKind.NODE_FORGOTTEN: 0.0, EventKind.NODE_REVOKED: 0.0, EventKind.NODE_JOINED: 0.5}
 """The events after which the state is saved sooner. Members join in bursts, which one save should cover."""
 WARN_AGAIN = timedelta(days=1)
@@ -148,6 +150,7 @@ class GossipService(Gossip):
         self._reports = ChangeReports(lambda: self._on_change(self.snapshot()))
         self._server: grpc.aio.Server | None = None
         self._save_at = 0.0
+        self._saving: asyncio.Future[None] | None = None
         self._dial_absent_at = 0.0
         self._warned_at = datetime.min.replace(tzinfo=UTC)
         self._bound = ""
@@ -208,6 +211,8 @@ class GossipService(Gossip):
         await self._streams.leave()
         if self._server is not None:
             await self._server.stop(0)
+        if self._saving is not None:
+            await self._saving
         save_state(self._state_path, encode_state(self._machine, self._memos))
 
     def certificate_ends(self) -> tuple[CertificateEnd, ...]:
@@ -277,14 +282,22 @@ class GossipService(Gossip):
             self._dial_absent_at = now + self._settings.silent_node_s
             self._dial_absent()
         if now >= self._save_at:
-            self._save_at = now + SAVE_S
-            self._warn_of_ends()
-            await asyncio.to_thread(save_state, self._state_path, encode_state(self._machine, self._memos))
+            self._begin_saving(now)
         due = min(self._machine.next_timer(now), self._seeds.next_due(), self._save_at)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.01, due - time.monotonic())):
                 await self._streams.changed.wait()
         self._streams.changed.clear()
+
+    def _begin_saving(self, now: float) -> None:
+        """Save the state in a thread. The timer does not wait for it, so that gossip goes on while the disk hangs."""
+        if self._saving is not None and not self._saving.done():
+            self._save_at = now + SAVE_AGAIN_S
+            return
+        self._save_at = now + SAVE_S
+        self._warn_of_ends()
+        content = encode_state(self._machine, self._memos)
+        self._saving = asyncio.get_running_loop().run_in_executor(None, save_state, self._state_path, content)
 
     def _dial_absent(self) -> None:
         """Dial a random member whose records have expired, so that the sides of a long partition meet again."""

@@ -208,6 +208,7 @@ class Node:
             entries=lambda: self.store.entries_count,
             trouble=lambda: self.store.trouble.reason if self.store.trouble is not None else "",
             refusing=lambda: self.store.trouble is None or self.store.trouble.kind is not StoreFaultKind.AWAY,
+            check_queue=self._check_queue,
             on_change=self._on_overload,
             now=self.world.now,
         )
@@ -795,6 +796,13 @@ class Node:
         if self._front is not None:
             self._front.note_change()
 
+    def _check_queue(self) -> None:
+        """Have the store check whether its disk hangs, and tell peers when a stall begins or ends."""
+        was_stalled = self.store.is_stalled
+        self.store.check_progress(self.world.now())
+        if self.store.is_stalled != was_stalled:
+            self._advertise_load()
+
     def _on_overload(self, overload: Overload) -> None:
         """Tell peers how much more mail they may send, and tell operators and probes about an overload."""
         self.engine.headroom_permille = overload.headroom_permille
@@ -861,7 +869,7 @@ class Node:
                 software=f"smtpmesh/{__version__}",
                 draining=self.overrides.draining,
                 overloaded=self.overload.pressure.overloaded,
-                no_transit=not settings.mesh.transit or self.gossip.joining,
+                no_transit=not settings.mesh.transit or self.gossip.joining or self.store.is_stalled,
                 direct_mx=direct,
                 accounts=self.engine.list_accounts(),
                 mx_sources=settings.mx.source,

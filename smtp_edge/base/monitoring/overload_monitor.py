@@ -6,8 +6,10 @@ The rules are in the module `overload`. Memory is measured only on Linux.
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -22,6 +24,7 @@ from smtp_edge.base.monitoring.overload import (
     OverloadLimits,
     Readings,
 )
+from smtp_edge.base.monitoring.stall import HUNG_S, Stall
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.reply import NO_SPACE, Reply
 
@@ -41,6 +44,7 @@ class OverloadMonitor:
     `read` does what `read_machine` does. `workers` is the number of processes that share the machine's memory.
     `entries` returns the number of undelivered messages. `trouble` returns a description of the queue's storage
     failure, or an empty string, and `refusing` whether the queue accepts no mail because of that failure.
+    `check_queue` is called at the beginning of each measurement.
     """
 
     def __init__(
@@ -52,12 +56,18 @@ class OverloadMonitor:
         entries: Callable[[], int],
         trouble: Callable[[], str],
         refusing: Callable[[], bool] = lambda: True,
+        check_queue: Callable[[], None] = lambda: None,
         on_change: Callable[[Overload], None],
         now: Callable[[], float],
     ) -> None:
         self._workers = workers
         self._gauge = OverloadGauge(build_limits(settings, workers))
         self._read = read
+        self._thread = ThreadPoolExecutor(1, "overload")
+        """Runs `read`. In the default pool, it would wait behind the writes to a disk that hangs."""
+        self._reading: asyncio.Future[tuple[int, int]] | None = None
+        self._stall = Stall()
+        self._check_queue = check_queue
         self._entries = entries
         self._trouble = trouble
         self._refusing = refusing
@@ -88,8 +98,9 @@ class OverloadMonitor:
 
     async def measure(self) -> None:
         """Measure disk, queue and memory once, and report a change. A disk that cannot be examined counts as failed."""
+        self._check_queue()
         try:
-            free_bytes, memory_bytes = await asyncio.to_thread(self._read)
+            free_bytes, memory_bytes = await self._read_in_time()
             trouble = self._trouble()
             refusing = self._refusing()
         except OSError as error:
@@ -111,6 +122,25 @@ class OverloadMonitor:
         after = (self.pressure.overloaded, self.pressure.headroom_permille, bool(trouble))
         if after != (before.overloaded, before.headroom_permille, had_trouble):
             self._on_change(self.pressure)
+
+    async def _read_in_time(self) -> tuple[int, int]:
+        """Return the result of `read`, or the last one if it is late. Raises OSError, also if the disk hangs."""
+        reading = self._reading or asyncio.get_running_loop().run_in_executor(self._thread, self._read)
+        self._reading = reading
+        if not reading.done():
+            try:
+                await asyncio.wait([reading], timeout=None if self.readings is NOTHING_READ else SAMPLE_S)
+            except asyncio.CancelledError:
+                reading.cancel()
+                self._reading = None
+                raise
+        self._stall.measure(self._now(), is_waiting=not reading.done())
+        if reading.done():
+            self._reading = None
+            return reading.result()
+        if self._stall.lasted_s >= HUNG_S:
+            raise OSError(errno.ETIMEDOUT, "its disk hangs")
+        return self.readings.free_bytes, self.readings.memory_bytes
 
 
 def read_machine(data_dir: Path) -> tuple[int, int]:

@@ -60,6 +60,8 @@ class StoreFaultKind(enum.StrEnum):
     """The disk has reported an error, so the last writes may be missing (see `disk_faults`)."""
     AWAY = "away"
     """The database server cannot be reached. New mail waits for it, and cut-through goes on."""
+    HUNG = "hung"
+    """The disk does not answer. New mail is refused, and all other changes wait for the disk."""
     DAMAGED = "damaged"
     STOPPED = "stopped"
     """The writer thread has ended: because of a bug, or at the end of the process."""

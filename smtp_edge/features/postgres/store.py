@@ -248,6 +248,10 @@ class PostgresStore(DatabaseStore, FileOwner):
             return StoreFault(StoreFaultKind.AWAY, lack)
         return fault
 
+    def check_progress(self, now: float) -> None:
+        if self._writer is not None:
+            self._writer.measure_stall(now)
+
     # -- whose mail it is ----------------------------------------------------------------------------------------------
 
     @property

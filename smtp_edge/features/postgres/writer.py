@@ -110,10 +110,19 @@ class PostgresWriter(GroupCommitWriter):
         reason = self.waits_for or "it does not answer"
         return StoreFault(StoreFaultKind.AWAY, f"the queue's database confirms no commit: {reason}")
 
+    def measure_stall(self, now: float) -> None:
+        """Update `stall` by the fault, which the commits of an idle writer reveal too."""
+        self.stall.measure(now, is_waiting=self.trouble is not None)
+
     async def submit(self, change: Change[T]) -> T:
-        """Commit a change and return its result. New mail waits at most `PUT_WAIT_S` for the database."""
+        """Commit a change and return its result. New mail waits at most `PUT_WAIT_S` for the database.
+
+        An outage that has lasted that long is no failover, so new mail is then refused at once.
+        """
         if not change.client_waits:
             return await super().submit(change)
+        if self.stall.lasted_s >= PUT_WAIT_S and (lasting := self.trouble) is not None:
+            raise lasting.error
         try:
             async with within(PUT_WAIT_S):
                 return await super().submit(change)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import threading
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -293,3 +294,27 @@ def test_certificates_that_did_not_change_are_not_given_to_grpc_again(authority:
     assert identity.renew(Identity(authority.certificate_pem, renewed, key))
     assert shown.renewed() is not None
     assert shown.renewed() is None
+
+
+async def test_the_timer_goes_on_while_the_state_cannot_be_saved(
+    tmp_path: Path, authority: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Node(tmp_path, authority, "n1")
+    await node.start()
+    answers = threading.Event()
+    saves: list[bytes] = []
+
+    def hang(_path: Path, content: bytes) -> None:
+        saves.append(content)
+        answers.wait()
+
+    monkeypatch.setattr("gossip.transport.service.save_state", hang)
+    async with running(node):
+        try:
+            for _ in range(3):
+                node.service._save_at = 0.0
+                node.service._streams.changed.set()
+                await until(lambda: saves and node.service._save_at)
+            assert len(saves) == 1
+        finally:
+            answers.set()

@@ -19,7 +19,7 @@ from router.decision import RouteQuery, Source
 from router.policy import NO_SENDER, DestinationClass, Submission
 from router.priority import NORMAL, Priority
 from smtp_edge.base.smtp.peer_extension import describe_credit
-from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreFull
+from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreFaultKind, StoreFull
 from smtp_edge.base.storage.spool import SpoolWriter, discard
 from smtp_edge.config.own_classes import OWN_CLASSES
 from smtp_edge.core.dispatch.accept.new_entry import build_entry
@@ -113,7 +113,10 @@ class QueueAcceptor:
         return any(binding.rule.may_take(recipient) for binding in self._configuration.sinks.expanders)
 
     def spool(self) -> SpoolWriter:
-        """Return a writer for a body that is too large to be kept in memory."""
+        """Return a writer for a body that is too large to be kept in memory. Raises StoreError."""
+        trouble = self._store.trouble
+        if trouble is not None and trouble.kind is StoreFaultKind.HUNG:  # the file would be created on the event loop
+            raise trouble.error
         return self._context.spool.begin()
 
     async def accept(self, message: ReceivedMessage) -> Reply:

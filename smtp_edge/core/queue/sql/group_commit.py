@@ -24,6 +24,7 @@ from typing import Any, Generic, TypeVar
 import structlog
 
 from router.value import value
+from smtp_edge.base.monitoring.stall import Stall
 from smtp_edge.base.runtime.end_of_turn import Batch
 from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind
 from smtp_edge.core.queue.entry import Claim
@@ -86,6 +87,10 @@ class GroupCommitWriter(ABC):
         self.submitted = Batch(self._hand_over)
         """The changes that the thread gets at the loop's next lull. Flush them before calling `stop`."""
         self._pending: set[Job[Any]] = set()
+        self._refusable: dict[Job[Any], bool] = {}
+        """The new mail that the thread has not begun to write. A job belongs to the thread that pops it from here."""
+        self.stall = Stall()
+        """For how long changes have waited without the end of any commit."""
         self._thread = threading.Thread(target=self._run, name="queue-writer", daemon=True)
         self.fault: StoreFault | None = None
         """The reason why the queue accepts no changes now, or None. Only the writing thread sets it."""
@@ -109,11 +114,23 @@ class GroupCommitWriter(ABC):
             raise self.fault.error
         job: Job[T] = Job(change, self._loop.create_future())
         self._pending.add(job)
+        if change.client_waits:
+            self._refusable[job] = True
         self._enqueue(job)
         try:
             return await job.future
         finally:
             self._pending.discard(job)
+
+    def measure_stall(self, now: float) -> None:
+        """Update `stall`. Mail that was refused stays in the thread's queue, so that refusing it ends no stall."""
+        self.stall.measure(now, is_waiting=bool(self._pending) or not self._waiting.empty())
+
+    def refuse_waiting_mail(self, fault: StoreFault) -> None:
+        """Fail the new mail that waits behind the running commit, so that its clients can turn to another node."""
+        for job in list(self._refusable):
+            if self._refusable.pop(job, False) and not job.future.done():
+                job.future.set_exception(fault.error)
 
     def _enqueue(self, job: Job[Any]) -> None:
         """Pass a job to the thread. The simulator has no thread, and overrides this."""
@@ -184,7 +201,8 @@ class GroupCommitWriter(ABC):
         with contextlib.suppress(queue.Empty):
             job = self._waiting.get(timeout=self.wait_s)
             while job is not None:
-                if not job.future.cancelled():
+                is_refused = job.change.client_waits and not self._refusable.pop(job, False)
+                if not is_refused and not job.future.cancelled():
                     batch.append(job)
                 if len(batch) >= BATCH_COUNT_MAX:
                     return batch, True
@@ -201,6 +219,7 @@ class GroupCommitWriter(ABC):
 
     def _deliver(self, results: Sequence[JobResult]) -> None:
         """Pass the results of a batch to their callers. Claims that no caller receives are given back."""
+        self.stall.end()
         self._on_committed([item.totals for item in results if item.totals is not None])
         for item in results:
             future = item.job.future

@@ -80,6 +80,8 @@ PRUNE_STEPS_MAX = 5000
 """Most transactions in one call of `prune`. The next call continues the work."""
 COUNT_WAIT_S = 0.2
 """How long opening the store waits for its rows to be counted. For a large queue, counting continues afterwards."""
+REFUSING = (StoreFaultKind.DAMAGED, StoreFaultKind.FULL, StoreFaultKind.HUNG)
+"""The faults during which new mail is refused without asking the writer."""
 
 
 class DatabaseStore:
@@ -104,6 +106,8 @@ class DatabaseStore:
         self._recent: RecentTransfers | None = None
         self._counting: asyncio.Task[None] | None = None
         self._giving_back: set[asyncio.Task[None]] = set()
+        self.is_stalled = False
+        """True while the disk may hang, so that peers should send their mail elsewhere."""
         self.tally = Tally()
         """The counts for reports. The store counts what it accepts and cuts through, and callers what they settle."""
         self.finder = MailFinder(
@@ -137,6 +141,10 @@ class DatabaseStore:
     @abstractmethod
     async def _ask(self, query: Callable[[Connection], T]) -> T:
         """Run a query on the reading connection. Raises StoreError."""
+
+    @abstractmethod
+    def check_progress(self, now: float) -> None:
+        """Find out whether the disk or the database hangs, without waiting for it. Call this twice a second."""
 
     async def _sync_file(self, path: Path) -> None:
         """Make a spool file durable before an entry that names it is committed. Raises StoreError."""
@@ -206,7 +214,7 @@ class DatabaseStore:
         earlier one had the same token and recipients and a trace at least as long. With `claim` the deliveries are
         stored as claimed and are returned, so that fresh mail is never read back.
         """
-        if self.trouble is not None and self.trouble.kind in (StoreFaultKind.DAMAGED, StoreFaultKind.FULL):
+        if self.trouble is not None and self.trouble.kind in REFUSING:
             raise self.trouble.error
         if self._totals.entries + self._puts_pending >= self._settings.entries_max:
             raise StoreFull(f"queue.entries_max: {self._settings.entries_max} messages are undelivered")
@@ -690,9 +698,12 @@ class DatabaseStore:
     async def find_restored(self) -> RestoredMail | None:
         """Return what was done with the mail after the queue was last restored from a backup.
 
-        Returns None unless this process detected the restore, or some of that mail may still be held.
+        Returns None unless this process detected the restore, or some of that mail may still be held. A disk that
+        may hang is not asked, because `smtpmesh health` waits for this answer.
         """
-        restored = await self.runs.find_restored() if self.runs is not None else None
+        if self.runs is None or self.is_stalled:
+            return None
+        restored = await self.runs.find_restored()
         if restored is None or restored.just_now:
             return restored
         may_still_be_held = restored.held and (await self.summary()).held

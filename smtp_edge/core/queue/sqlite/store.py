@@ -17,9 +17,10 @@ from typing import TypeVar
 
 import structlog
 
+from smtp_edge.base.monitoring.stall import FILES_HUNG_S, HUNG_S, STALLED_S, Stall
 from smtp_edge.base.runtime.content_threads import run_in_disk_thread
 from smtp_edge.base.storage.disk_faults import FULL_ERRORS, translate
-from smtp_edge.base.storage.errors import StoreError, StoreFull
+from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind, StoreFull
 from smtp_edge.base.storage.spool import (
     create_directories,
     make_durable,
@@ -41,12 +42,17 @@ from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sqlite.checkpoint import LOG_BYTES_KEPT, CheckpointLock, WriteAheadLog
 from smtp_edge.core.queue.sqlite.migrations import migrate
-from smtp_edge.core.queue.sqlite.writer import DiskReserve, SQLiteWriter
+from smtp_edge.core.queue.sqlite.writer import DiskReserve, Probe, SQLiteWriter
 
 log = structlog.get_logger()
 T = TypeVar("T")
 
 BUSY_TIMEOUT_S = 5.0
+PROBE_S = 10.0
+"""The time between two test commits. With a higher value, an idle node notices later that its disk hangs or fails."""
+HUNG_READ_S = 1.0
+"""How long a query may take while the disk hangs. One that finds its pages in memory still succeeds."""
+HANG = StoreFault(StoreFaultKind.HUNG, f"the queue's disk hangs: a write has waited for more than {HUNG_S:.0f} s")
 
 
 class SQLiteStore(DatabaseStore):
@@ -73,6 +79,11 @@ class SQLiteStore(DatabaseStore):
         self._checkpoint_lock = CheckpointLock()
         self._reader: sqlite3.Connection | None = None
         self.runs = QueueRuns(self._ask, self._commit)
+        self._syncs_count = 0
+        """The number of spool files that wait for their sync."""
+        self._syncs = Stall()
+        self._is_hung = False
+        self._probe_at: float | None = None
 
     # -- opening and closing -------------------------------------------------------------------------------------------
 
@@ -200,6 +211,43 @@ class SQLiteStore(DatabaseStore):
             with contextlib.suppress(sqlite3.Error):
                 reader.close()
 
+    # -- a disk that hangs ---------------------------------------------------------------------------------------------
+
+    @property
+    def trouble(self) -> StoreFault | None:
+        if self._is_hung:
+            return HANG
+        return self._writer.fault if self._writer is not None else None
+
+    def check_progress(self, now: float) -> None:
+        writer = self._writer
+        if writer is None:
+            return
+        writer.measure_stall(now)
+        self._syncs.measure(now, is_waiting=self._syncs_count > 0)
+        is_hung = writer.stall.lasted_s >= HUNG_S or self._syncs.lasted_s >= FILES_HUNG_S
+        if is_hung and not self._is_hung:
+            log.error("queue.trouble", kind=HANG.kind.value, reason=HANG.reason)
+        elif self._is_hung and not is_hung:
+            log.warning("queue.trouble_over", reason=HANG.reason)
+        self._is_hung = is_hung
+        self.is_stalled = is_hung or writer.stall.lasted_s >= STALLED_S
+        if is_hung:
+            writer.refuse_waiting_mail(HANG)
+        self._probe_if_due(now)
+
+    def _probe_if_due(self, now: float) -> None:
+        """Begin a test commit. A writer that has a fault tests the disk by itself."""
+        if self._probe_at is None:
+            self._probe_at = now + PROBE_S
+        elif now >= self._probe_at and self.trouble is None:
+            self._probe_at = now + PROBE_S
+            self._finish_soon(self._probe())
+
+    async def _probe(self) -> None:
+        with contextlib.suppress(StoreError):  # the writer has recorded the fault
+            await self._commit(Probe())
+
     # -- files and threads ---------------------------------------------------------------------------------------------
 
     def _test_disk(self) -> None:
@@ -207,7 +255,12 @@ class SQLiteStore(DatabaseStore):
         try_disk(self._directory)
 
     async def _sync_file(self, path: Path) -> None:
-        await run_in_disk_thread(make_durable, path)
+        self._syncs_count += 1
+        try:
+            await run_in_disk_thread(make_durable, path)
+        finally:
+            self._syncs_count -= 1
+            self._syncs.end()
 
     async def _ask(self, query: Callable[[Connection], T]) -> T:
         reader = self._reader
@@ -218,7 +271,11 @@ class SQLiteStore(DatabaseStore):
             with self._checkpoint_lock.reading():
                 return query(reader)
 
-        return await self._read(ask)
+        try:
+            async with asyncio.timeout(HUNG_READ_S if self._is_hung else None):
+                return await self._read(ask)
+        except TimeoutError:
+            raise HANG.error from None
 
     async def _read(self, function: Callable[[], T]) -> T:
         try:

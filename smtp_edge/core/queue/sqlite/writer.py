@@ -25,6 +25,8 @@ from smtp_edge.base.storage.disk_faults import find_fault, translate
 from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.folder.layout import DATABASE
+from smtp_edge.core.queue.sql.changes import Change
+from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.group_commit import GroupCommitWriter, Job, JobResult
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sqlite.checkpoint import WriteAheadLog
@@ -37,6 +39,14 @@ TRIAL_S = 1.0
 """The shortest time between two tests of a failing disk."""
 PLACE_CHECK_S = 0.1
 """The shortest time between two checks that the database's files are in place. A lower value slows commits down."""
+
+
+class Probe(Change[None]):
+    """Write one page again as it is, so that the commit has to wait for the disk."""
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
+        ((version,),) = connection.execute("PRAGMA user_version").fetchall()
+        connection.execute(f"PRAGMA user_version = {version}")
 
 
 class SQLiteWriter(GroupCommitWriter):
@@ -124,7 +134,8 @@ class SQLiteWriter(GroupCommitWriter):
             if connection.in_transaction:  # SQLite has rolled back already if the disk was full
                 connection.execute("ROLLBACK")
             raise
-        self.commits += 1
+        if len(batch) != 1 or not isinstance(batch[0].change, Probe):  # an idle node must not send new memos
+            self.commits += 1
         return results
 
     def clean_up(self, results: Sequence[JobResult]) -> None:

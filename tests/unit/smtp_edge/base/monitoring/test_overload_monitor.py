@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -105,6 +106,24 @@ async def test_a_disk_that_cannot_be_asked_is_in_trouble(tmp_path: Path) -> None
     await room.measure()
     assert room.pressure.overloaded
     assert room.pressure.reason == "node.data_dir: No such file or directory"
+
+
+async def test_a_measurement_that_hangs_is_trouble(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    around = Surroundings()
+    room = around.build(tmp_path)
+    await room.measure()
+    answers = threading.Event()
+    monkeypatch.setattr(room_module, "read_memory", lambda: answers.wait(60))
+    monkeypatch.setattr(room_module, "SAMPLE_S", 0)
+    troubles = []
+    for _ in range(11):
+        around.now += 1
+        await room.measure()
+        troubles.append(room.readings.trouble)
+    answers.set()
+    monkeypatch.setattr(room_module, "SAMPLE_S", 60)
+    await room.measure()
+    assert [*troubles, room.readings.trouble] == [*[""] * 10, "node.data_dir: its disk hangs", ""]
 
 
 def test_the_kernel_says_what_there_is_and_what_is_used() -> None:

@@ -520,6 +520,10 @@ async def test_while_the_server_is_away_clients_wait_and_mail_still_passes(
         monkeypatch.setattr(postgres_writer, "PUT_WAIT_S", LIMIT_S)
         waiting = asyncio.create_task(store.put(build_new()))
         await asyncio.sleep(0)
+        for second in range(int(LIMIT_S) + 2):
+            store.check_progress(second)
+        with pytest.raises(StoreError, match="cannot be reached"):  # after a long outage, a client does not wait
+            store.put(build_new()).send(None)
     finally:
         await asyncio.to_thread(server.start)
     stored = await waiting
