@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+import threading
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -29,6 +30,8 @@ from smtp_edge.config.worker_files import find_folders, move_port, number_file, 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.connection import AdminClient
 
+LISTING_S = 3.0
+"""How long a command waits for the list of the folders in node.data_dir. It then goes on without removed workers."""
 _HEADING = re.compile(r"\s*\[\s*([\w-]+)\s*\]\s*(#.*)?")
 _ANY_HEADING = re.compile(r"\s*\[[^=]*\]\s*(#.*)?")
 
@@ -69,11 +72,23 @@ class NodeLocation:
     def list_workers(self) -> Iterator[int]:
         """Yield the numbers of all configured workers, and of removed workers that still have mail to deliver."""
         yield from range(1, self.workers + 1)
-        removed = {number: folder for number, folder in find_folders(self.data_dir).items() if number > self.workers}
+        removed = {number: folder for number, folder in _list_folders(self.data_dir).items() if number > self.workers}
         if removed:
             from smtp_edge.setup.retired_workers import count_left
 
             yield from (number for number, folder in removed.items() if count_left(folder))
+
+
+def _list_folders(data_dir: Path) -> dict[int, Path]:
+    """Return the folders of the workers, or none if the disk hangs, so that a command still reaches the node."""
+    found: dict[int, Path] = {}
+    listing = threading.Thread(target=lambda: found.update(find_folders(data_dir)), daemon=True)
+    listing.start()
+    listing.join(LISTING_S)
+    if listing.is_alive():
+        click.echo(f"warning: the disk of {data_dir} does not answer, so removed workers are left out", err=True)
+        return {}
+    return found
 
 
 def _accepts_connections(path: Path) -> bool:
