@@ -473,6 +473,10 @@ class PeerListener(ModelledServer):
         super().__init__(Hop(HopKind.PEER, relay.node_id), refusing=True, rng=rng)
         self._relay = relay
 
+    @property
+    def has_hung_disk(self) -> bool:
+        return self._relay.disk.is_hung
+
     async def accept(self, job: DeliveryJob, client: str) -> Reply | None:
         """Hand a peer's message to the relay. Returns None if the relay dies before it replies."""
         return await self._relay.accept_transfer(job, client)

@@ -138,8 +138,7 @@ class StrandWatch:
         server = self._topology.servers.get(hop_id)
         if server is None:
             return False
-        has_hung_disk = any(peer.server is server and peer.disk.is_hung for peer in self._relays.values())
-        return has_hung_disk or any(hang.concerns(relay.node_id, claim.entry.envelope) for hang in server.hangs)
+        return server.has_hung_disk or any(hang.concerns(relay.node_id, claim.entry.envelope) for hang in server.hangs)
 
     def _peer_accepts(self, peer: SimulatedRelay, policy: RoutePolicy) -> bool:
         """Return True if a relay may take another relay's mail with this policy, and is able to."""

@@ -310,8 +310,8 @@ class ModelledClient:
                     return "no reply"
             hang = None
         storing = self._send_dot(server, job, hang)
-        if server.hop.kind is HopKind.PEER:  # its disk may hang
-            storing = waits.await_peer(storing, until, self._select_group(server))
+        if server.hop.kind is HopKind.PEER:
+            storing = waits.await_peer(server, storing, until, self._select_group(server))
         try:
             reply = await storing
         except TimeoutError:

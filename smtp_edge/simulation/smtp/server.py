@@ -77,6 +77,10 @@ class ModelledServer:
     hangs: list[Hang] = field(default_factory=list)
     """The rules by which the server is silent now. At each stage, the first one that a session meets is used."""
 
+    @property
+    def has_hung_disk(self) -> bool:
+        return False
+
     def draw_hang(self, stage: HangStage, client: str, envelope: Envelope | None = None) -> Hang | None:
         """Return the hang that a session of the relay `client` meets at a stage, if any."""
         for hang in self.hangs:

@@ -14,7 +14,7 @@ from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.core.send.patience import Patience
 from smtp_edge.core.send.silence import UNWATCHED_S, SilenceWatch
 from smtp_edge.simulation.smtp.hang import Hang
-from smtp_edge.simulation.smtp.server import finish
+from smtp_edge.simulation.smtp.server import ModelledServer, finish
 
 T = TypeVar("T")
 Register = dict[asyncio.Future[bool], None]
@@ -80,22 +80,30 @@ class Waits:
         answer_at = self._loop.time() + hang.delay_s
         return await self.wait(min(answer_at, until), answer_at <= until, registers)
 
-    async def await_peer(self, work: Awaitable[T], until: float, register: Register) -> T:
-        """Return the result of a peer's work. Raises TimeoutError at the time `until`, or if `register` is ended."""
+    async def await_peer(self, peer: ModelledServer, work: Awaitable[T], until: float, register: Register) -> T:
+        """Return the result of a peer's work on a message.
+
+        Raises TimeoutError if the waits in `register` are ended, or if the peer's disk hangs after the time `until`.
+        """
         ending: asyncio.Future[bool] = self._loop.create_future()
 
-        def set_limit(_ending: object = None) -> None:
-            if ending in register and not limit.expired():
-                limit.reschedule(self._loop.time() if ending.done() else until)
+        def give_up(_ending: object) -> None:
+            if ending in register:
+                limit.reschedule(self._loop.time())
+
+        def check_disk() -> None:
+            if peer.has_hung_disk and self._loop.time() >= until:
+                finish(ending, False)
+            elif ending in register:
+                self._loop.call_later(UNWATCHED_S, check_disk)
 
         async with asyncio.timeout(None) as limit:
             register[ending] = None
-            ending.add_done_callback(set_limit)
-            timer = self._loop.call_later(UNWATCHED_S, set_limit)  # the loop keeps a cancelled timer until it is due
+            ending.add_done_callback(give_up)
+            check_disk()
             try:
                 return await work
             finally:
-                timer.cancel()
                 del register[ending]
 
     def build_failure(self, kind: OutcomeKind, reason: str) -> AttemptResult:

@@ -125,6 +125,14 @@ def test_a_hung_disk_stores_no_mail_until_it_recovers(pair: Mesh) -> None:
     assert pair.run(0.1).accepted == 2
 
 
+@pytest.mark.mesh(queue=structs.replace(QUEUE, attempt_timeout_s=2, final_timeout_s=2, cut_through=False))
+def test_a_transfer_to_a_hung_disk_ends_in_doubt(pair: Mesh, listener: Listener) -> None:
+    pair.hang_disk("a")
+    pair.send("b", ANN)
+    pair.run(3.5)
+    assert listener.results[0].kind is OutcomeKind.IN_DOUBT
+
+
 def test_a_scenario_file_has_gray_failures(pair: Mesh, listener: Listener, tmp_path: Path) -> None:
     (tmp_path / "gray.toml").write_text("""event = [
         { at = 1, do = "hang", what = "s1", stage = "data", for_s = 2 },
