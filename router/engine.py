@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from gossip.linkstate import LinkState, Load, NodeId, Snapshot, TakenConnections
+from router.choice import gate
 from router.choice.backlog import Backlogs
 from router.choice.case import Case, Selected
 from router.choice.class_view import ClassView
@@ -118,6 +119,8 @@ class RoutingEngine:
         self._shares = Shares()
         self._exits = ExitChooser(self.backlogs, self._overflow)
         self._peers = PeerChooser(node_id, settings, self.backlogs, self._credits)
+        competition = Competition(self.views, self.backlogs, self._overflow)
+        self._gate = gate.Gate(self.suspensions, self.sites, competition.list_ceded)
         self._direct = DirectDelivery(node_id, self.sites, topology, self._peers)
         self._chooser = NextHopChooser(
             adjacency=self._adjacency,
@@ -126,7 +129,6 @@ class RoutingEngine:
             peers=self._peers,
             overflow=self._overflow,
             shares=self._shares,
-            competition=Competition(self.views, self.backlogs, self._overflow),
             direct=self._direct,
             now=now,
         )
@@ -155,7 +157,7 @@ class RoutingEngine:
     def pick(self, query: RouteQuery, now: float) -> Pick | NoHop:
         """Return the next hop of a message and the rule that has chosen it, or the reason why the message waits."""
         view = self.views.get(query.class_id, now)
-        case = self._chooser.open_case(query, view, now, is_dry_run=False)
+        case = self._gate.open_case(query, view, now, is_dry_run=False)
         choice = self._chooser.choose(case)
         if isinstance(choice, NoHop):
             self._note_waiting(case, choice.reason)
@@ -234,7 +236,7 @@ class RoutingEngine:
         view = self.view(class_id, now)
         if any(link.in_service and link.hop not in tried for link in view.exits):
             return True
-        if view.suspended and view.has_path():  # the message may step back from a suspended exit
+        if view.list_barred(gate.SUSPENDED) and view.has_path():  # the message may step back from a suspended exit
             return True
         return bool(self._peers.list_with_other_exits(view, () if any_relay else tried, trace))
 
@@ -668,7 +670,7 @@ class RoutingEngine:
 
     def decide(self, query: RouteQuery, now: float) -> Decision:
         """Return the choice that a message would get, with a verdict on every link. This is much slower than `pick`."""
-        case = self._chooser.open_case(query, self.view(query.class_id, now), now, is_dry_run=True)
+        case = self._gate.open_case(query, self.view(query.class_id, now), now, is_dry_run=True)
         return self.explanations.describe(case, self._chooser.choose(case), self.departed)
 
     def explain(self, query: RouteQuery, now: float) -> Callable[[], Explanation]:

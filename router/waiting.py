@@ -7,7 +7,7 @@ coarser `WaitReason` values, which the queue stores and which decide how the del
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from typing import Self
 
 from router.value import value
 
@@ -73,66 +73,50 @@ class Obstacle(enum.StrEnum):
     Programs read the values in the admin API, so they must not change. `NoHop` fills in the fields in braces.
     """
 
+    reason: WaitReason
+    """The reason that the queue stores for a delivery which waits because of the obstacle."""
+
+    def __new__(cls, words: str, reason: WaitReason) -> Self:
+        member = str.__new__(cls, words)
+        member._value_ = words
+        member.reason = reason
+        return member
+
     # -- the next hops are busy --
-    NO_SLOT = "hold: no slot"
-    NO_CREDIT = "hold: no room"
-    OVER_RATE = "hold: its hosts take no more at this moment"
-    OVER_QUOTA = "hold: the quota of its hosts is used up"
+    NO_SLOT = "hold: no slot", WaitReason.NO_SLOT
+    NO_CREDIT = "hold: no room", WaitReason.NO_CREDIT
+    OVER_RATE = "hold: its hosts take no more at this moment", WaitReason.OVER_RATE
+    OVER_QUOTA = "hold: the quota of its hosts is used up", WaitReason.OVER_QUOTA
 
     # -- no next hop is left --
-    NO_PATH = "hold: no path"
-    BACKING_OFF = "hold: backing off"
-    EVERY_PATH_BACK = "hold: every way leads back"
-    TOO_MANY_HOPS = "hold: too many transfers"
-    SET_ASIDE = "hold: {hop} is set aside by its canaries"
-    ROUTE_POLICY = "policy: {detail}"
-    CARRIED_POLICY = "its route here does not meet the policy that it carries ({detail})"
+    NO_PATH = "hold: no path", WaitReason.NO_PATH
+    BACKING_OFF = "hold: backing off", WaitReason.BACKING_OFF
+    EVERY_PATH_BACK = "hold: every way leads back", WaitReason.EVERY_PATH_BACK
+    TOO_MANY_HOPS = "hold: too many transfers", WaitReason.TOO_MANY_HOPS
+    SET_ASIDE = "hold: {hop} is set aside by its canaries", WaitReason.NO_PATH
+    ROUTE_POLICY = "policy: {detail}", WaitReason.NO_HOP
+    CARRIED_POLICY = "its route here does not meet the policy that it carries ({detail})", WaitReason.POLICY
 
     # -- exits refuse the mail --
-    SUSPENDED = "hold: refused: {hop} said: {detail}"
-    OBJECTING_EXIT_DOWN = "hold: refused: it waits for {hop}, which has objected to it and is {detail} now"
+    SUSPENDED = "hold: refused: {hop} said: {detail}", WaitReason.EXITS_REFUSE
+    OBJECTING_EXIT_DOWN = (
+        "hold: refused: it waits for {hop}, which has objected to it and is {detail} now",
+        WaitReason.EXITS_REFUSE,
+    )
 
     # -- an operator has pinned the class --
-    PIN_NO_SLOT = "hold: pinned, no slot"
-    PIN_BACKING_OFF = "hold: pinned, backing off"
-    PIN_DOWN = "hold: pinned, its hop takes nothing"
-    PIN_LEADS_BACK = "hold: pinned, it leads back"
-    PIN_NOT_DUE = "hold: pinned to an exit, not due"
+    PIN_NO_SLOT = "hold: pinned, no slot", WaitReason.NO_SLOT
+    PIN_BACKING_OFF = "hold: pinned, backing off", WaitReason.BACKING_OFF
+    PIN_DOWN = "hold: pinned, its hop takes nothing", WaitReason.PIN_DOWN
+    PIN_LEADS_BACK = "hold: pinned, it leads back", WaitReason.PIN_DOWN
+    PIN_NOT_DUE = "hold: pinned to an exit, not due", WaitReason.NO_HOP
 
     # -- direct delivery --
-    LOOKING_UP = "hold: its MX hosts are being looked up"
-    SITE_BUSY = "hold: its turn for a connection to the MX hosts has not come"
-    SITE_THROTTLED = "hold: its MX hosts throttle this relay"
-    SITE_EXHAUSTED = "hold: its MX hosts have throttled this relay for more than an hour"
-    ADDRESS_BLOCKED = "hold: its MX hosts refuse this relay's address"
-
-
-WAIT_REASONS: Mapping[Obstacle, WaitReason] = {
-    Obstacle.NO_SLOT: WaitReason.NO_SLOT,
-    Obstacle.NO_CREDIT: WaitReason.NO_CREDIT,
-    Obstacle.OVER_RATE: WaitReason.OVER_RATE,
-    Obstacle.OVER_QUOTA: WaitReason.OVER_QUOTA,
-    Obstacle.NO_PATH: WaitReason.NO_PATH,
-    Obstacle.BACKING_OFF: WaitReason.BACKING_OFF,
-    Obstacle.EVERY_PATH_BACK: WaitReason.EVERY_PATH_BACK,
-    Obstacle.TOO_MANY_HOPS: WaitReason.TOO_MANY_HOPS,
-    Obstacle.SET_ASIDE: WaitReason.NO_PATH,
-    Obstacle.ROUTE_POLICY: WaitReason.NO_HOP,
-    Obstacle.CARRIED_POLICY: WaitReason.POLICY,
-    Obstacle.SUSPENDED: WaitReason.EXITS_REFUSE,
-    Obstacle.OBJECTING_EXIT_DOWN: WaitReason.EXITS_REFUSE,
-    Obstacle.PIN_NO_SLOT: WaitReason.NO_SLOT,
-    Obstacle.PIN_BACKING_OFF: WaitReason.BACKING_OFF,
-    Obstacle.PIN_DOWN: WaitReason.PIN_DOWN,
-    Obstacle.PIN_LEADS_BACK: WaitReason.PIN_DOWN,
-    Obstacle.PIN_NOT_DUE: WaitReason.NO_HOP,
-    Obstacle.LOOKING_UP: WaitReason.LOOKING_UP,
-    Obstacle.SITE_BUSY: WaitReason.SITE_BUSY,
-    Obstacle.SITE_THROTTLED: WaitReason.SITE_THROTTLED,
-    Obstacle.SITE_EXHAUSTED: WaitReason.NO_HOP,
-    Obstacle.ADDRESS_BLOCKED: WaitReason.ADDRESS_BLOCKED,
-}
-"""The reason that the queue stores for a delivery which waits because of each obstacle."""
+    LOOKING_UP = "hold: its MX hosts are being looked up", WaitReason.LOOKING_UP
+    SITE_BUSY = "hold: its turn for a connection to the MX hosts has not come", WaitReason.SITE_BUSY
+    SITE_THROTTLED = "hold: its MX hosts throttle this relay", WaitReason.SITE_THROTTLED
+    SITE_EXHAUSTED = "hold: its MX hosts have throttled this relay for more than an hour", WaitReason.NO_HOP
+    ADDRESS_BLOCKED = "hold: its MX hosts refuse this relay's address", WaitReason.ADDRESS_BLOCKED
 
 
 @value
@@ -148,7 +132,7 @@ class NoHop:
     @property
     def reason(self) -> WaitReason:
         """The reason that decides how the delivery waits."""
-        return WAIT_REASONS[self.obstacle]
+        return self.obstacle.reason
 
     def __str__(self) -> str:
         return self.obstacle.format(hop=self.hop, detail=self.detail)

@@ -5,7 +5,8 @@ What the choice is made from:
     class_views, view_builder   one `class_view` for each class: its links, grouped into a `tier` for each cost
     peer_network                the links to other relays, and the paths through them
     backlog, traffic            how much mail of each class waits and moves, here and at the other relays
-    case                        one message, with the hops that it may not use
+    case                        one message, with what is known about it so far
+    gate, bars                  whether the message may use a hop now, whoever chooses it
 
 The parts of the choice:
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
+from router.choice.bars import Bar, Reason
 from router.choice.tier import PeerPath, Tier
 from router.decision import MX, Hop, Pin
 from router.links.measured_link import MeasuredLink
-from router.policy import DestinationClass, PolicyRefusal
+from router.policy import DestinationClass
 from router.value import value
 
 
@@ -32,14 +33,10 @@ class ClassView:
     """Returns the distance of each peer from an exit without this node, by node id. It can take milliseconds."""
 
     # -- what is left out --
-    forbidden: Mapping[Hop, PolicyRefusal]
-    """This node's exits and peers that the policy of the class excludes."""
+    bars: Mapping[Hop, Bar]
+    """The hops that no mail of the class may use. They are not among `exits` and `peers`."""
     blocking_rules: Sequence[str]
     """The rules of the policy that exclude working hops, if they leave the class without a path."""
-    suspended: Mapping[Hop, str]
-    """This node's exits that are left out because they refuse the class, with their replies."""
-    set_aside: tuple[Hop, ...]
-    """The smart hosts of the route that get only canaries. They are in no tier, so mail neither waits nor overflows."""
 
     # -- an operator's orders --
     pin: Pin | None
@@ -59,6 +56,10 @@ class ClassView:
         """Return the link to one of the class's exits or peers, or None."""
         return next((link for link in (*self.exits, *self.peers) if link.hop == hop), None)
 
+    def list_barred(self, *reasons: Reason) -> list[Hop]:
+        """Return the hops that the class may not use for one of these reasons."""
+        return [hop for hop, bar in self.bars.items() if bar.reason in reasons]
+
     def list_paths(self) -> Sequence[PeerPath]:
         """Return the paths to all tiers for a message that has not been at another relay."""
         return [path for tier in self.tiers for path in tier.list_paths(())]
@@ -69,7 +70,7 @@ class ClassView:
         for link in self.peers:
             if link.in_service and link.hop.name not in trace:
                 exits.update(self.remote_exits.get(link.hop.name, ()))
-        return exits.difference(self.set_aside)
+        return exits
 
     def has_path(self) -> bool:
         """Return True if a peer that is in service leads to an exit."""
@@ -79,7 +80,7 @@ class ClassView:
         """Return True if some exits have a cost, and the route names one that no relay is known to reach."""
         if not self.tiers or not self.tiers[-1].cost:  # the last tier is the dearest
             return False
-        known = {*self.forbidden, *self.set_aside}.union(*(tier.hops for tier in self.tiers))
+        known = set(self.bars).union(*(tier.hops for tier in self.tiers))
         return not {hop.id for hop in known}.issuperset(self.destination.exits)
 
     def list_working_tiers(self) -> list[Tier]:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from router.choice.backlog import Backlogs
-from router.choice.case import Case, Exclusion
+from router.choice.case import Case
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.choice.overflow import SETTLE_S, STALE_S, OverflowDetector
@@ -57,22 +57,20 @@ class Competition:
         self._demands: dict[str, CachedDemands] = {}
         """The demands on each class, by its id."""
 
-    def exclude_demanded_exits(self, case: Case) -> None:
-        """Exclude the exits that a message leaves to competing classes."""
+    def list_ceded(self, case: Case) -> list[Hop]:
+        """Return the exits that a message leaves to competing classes."""
         query = case.query
         if len(case.view.destination.exits) < 2 or len(self._views.classes) < 2 or case.is_ordered:
-            return
+            return []
         demands = self._get_demands(case.view, case.now)
         if not demands or query.urgent or query.peers_only:
-            return
-        available = self._list_exits_in_use(query, case.view, case.now).difference(case.excluded, case.futile)
+            return []
+        available = self._list_exits_in_use(query, case.view, case.now).difference(case.bars, case.futile)
         kept = available
         for demand in demands:
             if remaining := kept - self._list_demanded(case, demand):
                 kept = remaining
-        for hop in sorted(available - kept):
-            case.excluded[hop] = Exclusion.LEFT_TO_OTHER_CLASS
-            case.futile += (hop,)
+        return sorted(available - kept)
 
     def _list_demanded(self, case: Case, demand: Demand) -> frozenset[Hop]:
         """Return the exits that a demand takes from a message now.

@@ -19,14 +19,15 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from gossip.linkstate import NodeInfo, NodeRecord
-from router.choice.case import Case, Choice, Exclusion, Selected
+from router.choice import gate
+from router.choice.case import Case, Choice, Selected
 from router.choice.class_view import ClassView
 from router.choice.peers import PeerChooser
 from router.decision import Hop, RouteQuery, Rule
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import Topology, refuses_transit
 from router.policy import RoutePolicy
-from router.sites.sites import Domain, Sites
+from router.sites.sites import Sites
 from router.waiting import NoHop, Obstacle, WaitReason
 
 
@@ -41,26 +42,6 @@ class DirectDelivery:
 
     # -- busy sites ----------------------------------------------------------------------------------------------------
 
-    def exclude_busy_site(self, case: Case) -> None:
-        """Exclude a message's MX hosts if their site takes no attempt now, and the peers if the mail must stay here.
-
-        A real message for a new domain causes a look-up of its MX records.
-        """
-        link = case.view.mx_link
-        if link is None or case.query.peers_only:
-            return
-        domain = self._sites.get(link.hop) if case.is_dry_run else self._sites.find(link.hop, case.now)
-        if not link.in_service or link.hop in case.query.avoid:
-            return
-        if domain is None and case.is_dry_run:
-            return
-        may_move = case.is_ordered or case.view.draining
-        if not may_move and (domain is None or _is_throttled(link, domain)):
-            case.excluded.update((peer.hop, Exclusion.SITE_KEEPS_MAIL) for peer in case.view.peers)
-        if domain is None or not self._sites.has_slot(domain.site, case.now):
-            case.excluded[link.hop] = Exclusion.SITE_BUSY
-            case.awaits_site = True
-
     def blame_site(self, case: Case, answer: NoHop) -> NoHop:
         """Return why a message waits whose site takes no attempt now, and queue its domain for a turn there."""
         link = case.view.mx_link
@@ -74,7 +55,7 @@ class DirectDelivery:
             self._sites.enqueue(link.hop, domain.site, urgent=case.query.urgent)
         if not domain.site.limiter.is_worth_waiting(1, case.now):
             return NoHop(Obstacle.SITE_EXHAUSTED)
-        return NoHop(Obstacle.SITE_THROTTLED if _is_throttled(link, domain) else Obstacle.SITE_BUSY)
+        return NoHop(Obstacle.SITE_THROTTLED if gate.is_throttled(link, domain) else Obstacle.SITE_BUSY)
 
     # -- sites that block this relay or cannot be reached --------------------------------------------------------------
 
@@ -168,8 +149,3 @@ def _choose_fallback(case: Case, fallbacks: Sequence[MeasuredLink]) -> Choice:
 def _is_free(link: MeasuredLink, query: RouteQuery, now: float) -> bool:
     is_within_quota = link.limiter is None or link.limiter.admits(query.recipients, now, urgent=query.urgent)
     return is_within_quota and link.compute_score(now) < math.inf
-
-
-def _is_throttled(link: MeasuredLink, domain: Domain) -> bool:
-    """Return True if the MX hosts have asked this relay to slow down, for the whole site or for this domain."""
-    return domain.site.limiter.has_learned_limit or (link.limiter is not None and link.limiter.has_learned_limit)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from router.choice import inflight_limit
+from router.choice import gate, inflight_limit
 from router.choice.backlog import Backlogs
 from router.choice.case import Case
 from router.choice.class_view import ClassView
@@ -42,10 +42,10 @@ class ExitChooser:
     def list_candidates(self, case: Case, tier: Tier) -> Sequence[MeasuredLink]:
         """Return the exits of a tier for which a peer has sent a message here.
 
-        A client's message may use all exits, and so may one that is overdue or excluded from some hop.
+        A client's message may use all exits, and so may one that is overdue or barred from some hop.
         """
         query = case.query
-        if not query.trace or query.overdue or case.excluded:
+        if not query.trace or query.overdue or case.bars:
             return tier.exits
         overflowed = tier.cost < self._overflow.get_hinted_cost_max(query)
         return tier.list_exits(query.trace, overflowed=overflowed)
@@ -75,7 +75,7 @@ class ExitChooser:
         return any(link.terms.cost < tier.cost < BACKUP_COST for tier in view.list_working_tiers())
 
     def _may_take(self, case: Case, link: MeasuredLink) -> bool:
-        """Return True if an exit is not excluded, and is below the limit in flight that it has in a cluster."""
-        if case.excluded and link.hop in case.excluded:
+        """Return True if an exit is not barred, and is below the limit in flight that it has in a cluster."""
+        if gate.check(case, link) is not None:
             return False
         return not case.view.peers or self.count_allowed(link, case.view, case.now) > 0

@@ -6,10 +6,10 @@ it sends the message, `NoHop` if it makes the message wait, and None if it leave
 
 from __future__ import annotations
 
-from router.choice import obstacles
-from router.choice.case import OF_QUOTAS, Case, Choice, Exclusion, Selected, exclude_hops
+from router.choice import gate, obstacles
+from router.choice.bars import Chooser
+from router.choice.case import Case, Choice, Selected
 from router.choice.class_view import ClassView
-from router.choice.competition import Competition
 from router.choice.direct import DirectDelivery
 from router.choice.exits import ExitChooser
 from router.choice.overflow import OverflowDetector
@@ -45,7 +45,6 @@ class NextHopChooser:
         peers: PeerChooser,
         overflow: OverflowDetector,
         shares: Shares,
-        competition: Competition,
         direct: DirectDelivery,
         now: float,
     ) -> None:
@@ -55,21 +54,14 @@ class NextHopChooser:
         self._peers = peers
         self._overflow = overflow
         self._shares = shares
-        self._competition = competition
         self._direct = direct
         self._listens_until = now + LISTEN_S
 
-    def open_case(self, query: RouteQuery, view: ClassView, now: float, *, is_dry_run: bool) -> Case:
-        """Return the case of a message, with all the hops excluded that it may not use."""
-        case = Case(query, view, now, is_dry_run, dict.fromkeys(query.avoid, Exclusion.FAILED))
-        case.is_sent_to_backup = bool(query.trace) and self._overflow.get_hinted_cost_max(query) >= BACKUP_COST
-        self._direct.exclude_busy_site(case)
-        exclude_hops(case, self._suspensions)
-        self._competition.exclude_demanded_exits(case)
-        return case
-
     def choose(self, case: Case) -> Choice:
         """Return the link that a message takes, or the reason why it waits. The first step with an answer decides."""
+        case.is_sent_to_backup = (
+            bool(case.query.trace) and self._overflow.get_hinted_cost_max(case.query) >= BACKUP_COST
+        )
         return (
             self._repeat_transfer_in_doubt(case)
             or self._follow_pin(case)
@@ -98,9 +90,9 @@ class NextHopChooser:
         if case.query.prefer is None:
             return None
         link = self._adjacency.get(case.query.prefer)
-        if link is None or case.excluded.get(link.hop) in (*OF_QUOTAS, Exclusion.SET_ASIDE):
+        if link is None or gate.check(case, link, Chooser.DOUBT) is not None:
             return None
-        return Selected(link, Rule.IN_DOUBT) if link.free_slots(case.now, repeat=True) > 0 else None
+        return Selected(link, Rule.IN_DOUBT)
 
     def _follow_pin(self, case: Case) -> Choice | None:
         """Send the mail of a pinned class to the pinned hop or let it wait, but never send it to a relay twice."""
@@ -125,9 +117,9 @@ class NextHopChooser:
             return None
         if query.about is About.UNKNOWN and self._is_exit_at_fault(case):
             return None
-        if query.about in MAY_MEAN_DOMAIN and case.excluded.get(hop) is Exclusion.DOMAIN_SUSPENDED:
+        if query.about in MAY_MEAN_DOMAIN and case.is_barred(hop, gate.DOMAIN_CLOSED):
             return None
-        if (run := obstacles.list_suspensions(case, self._suspensions).get(hop)) is not None:
+        if (run := obstacles.list_suspensions(case).get(hop)) is not None:
             return obstacles.wait_for_suspensions({hop: run})
         link = next((link for link in case.view.exits if link.hop == hop), None)
         if link is None or link.breaker.state is HopState.DRAINING:
@@ -152,7 +144,7 @@ class NextHopChooser:
         if not case.view.shares or case.query.peers_only:
             return None
         for hop in self._shares.list_due(case.view):
-            if hop in case.excluded or hop in case.futile:
+            if hop in case.bars or hop in case.futile:
                 continue
             link = case.view.find_link(hop)
             if link is None or not link.usable:
@@ -222,6 +214,6 @@ class NextHopChooser:
     def _refine(self, case: Case, answer: NoHop) -> NoHop:
         """Name the limit, the site or the suspension that lies behind an obstacle, if there is one."""
         answer = obstacles.blame_limits(case, answer)
-        if case.awaits_site:
+        if (mx_link := case.view.mx_link) is not None and case.is_barred(mx_link.hop, gate.SITE_BUSY):
             return self._direct.blame_site(case, answer)
-        return obstacles.blame_suspensions(case, answer, self._suspensions)
+        return obstacles.blame_suspensions(case, answer)

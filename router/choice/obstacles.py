@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from router.choice.case import DELAYED_BY_QUOTA, OF_QUOTAS, Case, Exclusion, list_sender_suspensions
+from router.choice import gate
+from router.choice.bars import Chooser
+from router.choice.case import Case
 from router.choice.class_view import ClassView
-from router.decision import MX, Hop
+from router.decision import MX, CandidateVerdict, Hop
 from router.links.measured_link import MeasuredLink
 from router.refusals.runs import Run
-from router.refusals.suspensions import Suspensions
 from router.waiting import NoHop, Obstacle, WaitReason
 
 DEAD_ENDS = (WaitReason.BACKING_OFF, WaitReason.EVERY_PATH_BACK, WaitReason.NO_PATH, WaitReason.TOO_MANY_HOPS)
@@ -19,9 +20,9 @@ DEAD_ENDS = (WaitReason.BACKING_OFF, WaitReason.EVERY_PATH_BACK, WaitReason.NO_P
 def explain_wait(case: Case, hops_max: int) -> NoHop:
     """Return why a message waits that every step has passed. `hops_max` is the most transfers that it may make."""
     exits = case.busy_exits
-    if any(link.hop not in case.excluded for link in exits):
+    if any(link.hop not in case.bars for link in exits):
         return NoHop(Obstacle.NO_SLOT)
-    peers = [link for link in case.busy_peers if link.hop not in case.excluded]
+    peers = [link for link in case.busy_peers if link.hop not in case.bars]
     has_failed_at_mx = bool(exits) and exits[0].hop.kind is MX
     if peers and not has_failed_at_mx:
         has_slot = any(link.free_slots(case.now) > 0 for link in peers)
@@ -43,8 +44,8 @@ def _explain_dead_end(case: Case, hops_max: int) -> NoHop:
 
 
 def _explain_no_path(view: ClassView) -> NoHop:
-    if view.set_aside:
-        return NoHop(Obstacle.SET_ASIDE, hop=view.set_aside[0].id)
+    if set_aside := view.list_barred(gate.SET_ASIDE):
+        return NoHop(Obstacle.SET_ASIDE, hop=set_aside[0].id)
     if view.blocking_rules:
         return NoHop(Obstacle.ROUTE_POLICY, detail=", ".join(view.blocking_rules))
     return NoHop(Obstacle.NO_PATH)
@@ -53,32 +54,31 @@ def _explain_no_path(view: ClassView) -> NoHop:
 def find_pin_obstacle(case: Case, link: MeasuredLink, hops_max: int) -> Obstacle | None:
     """Return why a message cannot take the usable link to which its class is pinned, or None if it can."""
     query = case.query
-    if link.is_exit:
-        if query.peers_only:
-            return Obstacle.PIN_NOT_DUE
-    elif link.hop.name not in case.view.compute_ranks():
-        return Obstacle.PIN_DOWN
-    elif link.hop.name in query.trace:
-        return Obstacle.PIN_LEADS_BACK
-    elif len(query.trace) >= hops_max:
-        return Obstacle.PIN_DOWN
-    if link.hop in case.excluded:
-        return Obstacle.PIN_BACKING_OFF
-    return Obstacle.PIN_NO_SLOT if link.free_slots(case.now) <= 0 else None
+    if not link.is_exit:
+        if link.hop.name not in case.view.compute_ranks():
+            return Obstacle.PIN_DOWN
+        if link.hop.name in query.trace:
+            return Obstacle.PIN_LEADS_BACK
+        if len(query.trace) >= hops_max:
+            return Obstacle.PIN_DOWN
+    bar = gate.check(case, link, Chooser.PIN)
+    if bar is None:
+        return None
+    if bar.reason is gate.NOT_DUE:
+        return Obstacle.PIN_NOT_DUE
+    return Obstacle.PIN_NO_SLOT if bar.reason.is_busy else Obstacle.PIN_BACKING_OFF
 
 
 def find_obstacle_at_objecting_exit(case: Case, link: MeasuredLink) -> NoHop | None:
     """Return why a message cannot go back to the exit that has objected to it now, or None if it can."""
-    exclusion = case.excluded.get(link.hop)
+    bar = gate.check(case, link, Chooser.OBJECTION)
+    if bar is None:
+        return None
     if not link.usable:
         return NoHop(Obstacle.OBJECTING_EXIT_DOWN, hop=link.hop.id, detail=link.breaker.state)
-    if link.hop in case.query.avoid:
-        return NoHop(Obstacle.BACKING_OFF)
-    if exclusion is Exclusion.QUOTA:
+    if bar.reason is gate.QUOTA:
         return NoHop(Obstacle.OVER_QUOTA)
-    if link.free_slots(case.now) <= 0 or exclusion in DELAYED_BY_QUOTA:
-        return NoHop(Obstacle.NO_SLOT)
-    return None
+    return NoHop(Obstacle.NO_SLOT if bar.reason.verdict is CandidateVerdict.NO_SLOT else Obstacle.BACKING_OFF)
 
 
 # -- what lies behind an obstacle --------------------------------------------------------------------------------------
@@ -92,7 +92,7 @@ def blame_limits(case: Case, answer: NoHop) -> NoHop:
     for link in case.view.exits:
         if _is_paced(case, link):
             return NoHop(Obstacle.OVER_RATE)
-    if reason is WaitReason.BACKING_OFF and Exclusion.QUOTA in case.excluded.values():
+    if reason is WaitReason.BACKING_OFF and any(case.is_barred(hop, gate.QUOTA) for hop in case.bars):
         return NoHop(Obstacle.OVER_QUOTA)
     return answer
 
@@ -102,28 +102,24 @@ def _is_paced(case: Case, link: MeasuredLink) -> bool:
     limiter = link.limiter
     if limiter is None or not link.in_service:
         return False
-    exclusion = case.excluded.get(link.hop)
-    if exclusion is not None and exclusion not in OF_QUOTAS:
+    if link.hop in case.bars and not case.is_barred(link.hop, *gate.OF_QUOTAS):
         return False
-    is_delayed = case.now < limiter.next_at or exclusion in DELAYED_BY_QUOTA
+    is_delayed = case.now < limiter.next_at or case.is_barred(link.hop, gate.QUOTA_UNCONFIRMED, gate.QUOTA_BY_TURNS)
     return is_delayed and limiter.is_worth_waiting(case.query.recipients, case.now, urgent=case.query.urgent)
 
 
-def blame_suspensions(case: Case, answer: NoHop, suspensions: Suspensions) -> NoHop:
+def blame_suspensions(case: Case, answer: NoHop) -> NoHop:
     """Return the refusal for which exits are suspended, if that is why a message has no hop; otherwise `answer`."""
     if answer.reason not in DEAD_ENDS or case.query.peers_only or case.is_ordered:
         return answer
-    runs = list_suspensions(case, suspensions)
+    runs = list_suspensions(case)
     return wait_for_suspensions(runs) if runs else answer
 
 
-def list_suspensions(case: Case, suspensions: Suspensions) -> dict[Hop, Run]:
+def list_suspensions(case: Case) -> dict[Hop, Run]:
     """Return the exits that are suspended for the sender of a message, and then those suspended for everybody."""
-    runs = list_sender_suspensions(case, suspensions)
-    for hop in case.view.suspended:
-        if (run := suspensions.find(hop, case.query.class_id)) is not None:
-            runs[hop] = run
-    return runs
+    bars = [(hop, bar) for hop, of_hop in case.bars.items() for bar in of_hop]
+    return {hop: bar.run for hop, bar in (*bars, *case.view.bars.items()) if bar.run is not None}
 
 
 def wait_for_suspensions(runs: Mapping[Hop, Run]) -> NoHop:

@@ -12,8 +12,9 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 from operator import attrgetter
 
+from router.choice import gate
 from router.choice.backlog import Backlogs
-from router.choice.case import Case, Exclusion, Selected
+from router.choice.case import Case, Selected
 from router.choice.class_view import ClassView
 from router.choice.credit import Credits
 from router.choice.tier import PeerPath, Tier, Trace
@@ -100,7 +101,7 @@ class PeerChooser:
             link = path.link
             if path.length >= length_max or path.length > best_length:
                 break
-            if link.free_slots(case.now) <= 0 or link.hop in case.excluded or link.awaits_probe:
+            if gate.check(case, link) is not None:
                 continue
             wait_s = traffic.read_credit(link.hop.name, query.urgent).estimate_wait_s(case.now)
             length = path.length + wait_s / WAIT_UNIT_S // WEIGHT_STEP * WEIGHT_STEP
@@ -126,7 +127,7 @@ class PeerChooser:
         mx_link = case.view.mx_link
         if mx_link is not None and mx_link.usable:
             return math.inf if waiting > DIRECT_WAITING_MAX else 0.0
-        mps = sum(link.speed_mps(now) for link in tier.exits if link.is_moving(now) and link.hop not in case.excluded)
+        mps = sum(link.speed_mps(now) for link in tier.exits if link.is_moving(now) and link.hop not in case.bars)
         return waiting / mps / DISTANCE_UNIT_S if waiting < mps * STAY_MAX_S else math.inf
 
     # -- the paths that a message may take -----------------------------------------------------------------------------
@@ -189,9 +190,9 @@ class PeerChooser:
         query = case.query
         futile = () if query.about is About.ADDRESS else case.futile  # another relay has another address
         peers = self.list_with_other_exits(case.view, futile, query.trace)
-        peers = [link for link in peers if link.hop not in case.excluded]
+        peers = [link for link in peers if link.hop not in case.bars]
         case.busy_peers += peers
-        free = [link for link in peers if link.usable and link.free_slots(case.now) > 0]
+        free = [link for link in peers if gate.check(case, link) is None]
         free = [link for link in free if self.count_allowed(link, query, case.view, case.now) > 0]
         if not free:
             return None
@@ -217,4 +218,4 @@ def _has_own_exit(case: Case, tier: Tier) -> bool:
         return False
     cost_max = math.inf if case.is_sent_to_backup else max(tier.cost, BACKUP_COST - 1)
     exits = [link for link in case.view.exits if link.in_service and link.terms.cost <= cost_max]
-    return any(case.excluded.get(link.hop) is not Exclusion.QUOTA for link in exits)
+    return any(not case.is_barred(link.hop, gate.QUOTA) for link in exits)

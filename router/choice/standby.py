@@ -224,7 +224,7 @@ def needs_own_link(case: Case, link: MeasuredLink, reason: WaitReason) -> bool:
     One that has just failed at a member is given time to try again.
     """
     query = case.query
-    if query.peers_only or link.hop in case.excluded or link.hop in case.futile:
+    if query.peers_only or link.hop in case.bars or link.hop in case.futile:
         return False
     if query.stay_at is not None:
         return query.stay_at == link.hop and reason is WaitReason.EXITS_REFUSE

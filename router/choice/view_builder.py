@@ -6,6 +6,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 
+from router.choice import gate
+from router.choice.bars import Bar
 from router.choice.class_view import ClassView
 from router.choice.peer_network import PeerNetwork
 from router.choice.tier import Tier
@@ -37,13 +39,15 @@ class ViewBuilder:
         """Return the next hops of the class, grouped into tiers."""
         destination = self.destination
         excluded_relays = self._list_excluded_relays(destination.policy)
-        allowed_exits = self._list_allowed(destination.exits)
+        forbidden = self._list_forbidden()
+        bars = gate.list_class_bars(destination, forbidden, self.set_aside, self.suspensions)
+        allowed_exits = self._list_allowed(destination.exits, bars)
         futile_arcs = self._list_futile_arcs()
         remote_arcs = self._list_working_remote_arcs(allowed_exits, futile_arcs)
-        suspended = self._list_suspended(allowed_exits, remote_arcs)
-        exits = sorted((link for link in allowed_exits if link.hop not in suspended), key=lambda link: link.hop.id)
+        if bars and not self._has_other_exit(allowed_exits, remote_arcs, bars):
+            bars = {hop: bar for hop, bar in bars.items() if gate.holds_for_last_exit(bar)}
+        exits = sorted((link for link in allowed_exits if link.hop not in bars), key=lambda link: link.hop.id)
         own_arcs = list_measured_arcs(self.network.node_id, exits, self.now)
-        forbidden = self._list_forbidden()
         is_blocked = bool(forbidden) and not own_arcs and not self._reaches_any(remote_arcs)
 
         hops_by_cost: dict[int, set[Hop]] = {}
@@ -68,14 +72,16 @@ class ViewBuilder:
             exits=tuple(exits),
             peers=tuple(link for node_id, link in self.network.links.items() if node_id not in excluded_relays),
             tiers=tuple(map(build_tier, sorted(hops_by_cost))),
-            fallbacks=tuple(self._list_allowed(destination.fallbacks)),
+            fallbacks=tuple(
+                link
+                for link in self._list_allowed(destination.fallbacks, bars)
+                if not destination.policy.refuse_exit(link.terms)
+            ),
             remote_exits=_group_by_relay(remote_arcs),
             shares={arc.hop: arc.terms.share for arc in (*remote_arcs, *own_arcs) if arc.terms.share},
             compute_ranks=cache(lambda: self._compute_ranks(excluded_relays, futile_arcs)),
-            forbidden=forbidden,
+            bars=bars,
             blocking_rules=self._list_blocking_rules(forbidden) if is_blocked else (),
-            suspended=suspended,
-            set_aside=self._list_set_aside(),
             pin=self.pin,
             draining=self.draining,
         )
@@ -87,29 +93,23 @@ class ViewBuilder:
         links = (self.adjacency.get(Hop.parse(hop_id)) for hop_id in hop_ids)
         return [link for link in links if link is not None]
 
-    def _list_allowed(self, hop_ids: Iterable[str]) -> list[MeasuredLink]:
-        """Return the links to those of some exits that the policy allows and that are not set aside."""
-        links = [link for link in self._list_links(hop_ids) if link.hop not in self.set_aside]
-        return [link for link in links if self.destination.policy.refuse_exit(link.terms) is None]
+    def _list_allowed(self, hop_ids: Iterable[str], bars: Mapping[Hop, Bar]) -> list[MeasuredLink]:
+        """Return the links to those of some exits that belong in a tier, because they are at most suspended."""
+        links = self._list_links(hop_ids)
+        return [link for link in links if link.hop not in bars or bars[link.hop].reason is gate.SUSPENDED]
 
-    def _list_set_aside(self) -> tuple[Hop, ...]:
-        named = (*self.destination.exits, *self.destination.fallbacks)
-        return tuple(hop for hop in self.set_aside if hop.id in named)
+    def _has_other_exit(
+        self, exits: Sequence[MeasuredLink], remote_arcs: Sequence[Arc], bars: Mapping[Hop, Bar]
+    ) -> bool:
+        """Return True if the class has an exit beside the barred ones.
 
-    def _list_suspended(self, exits: Sequence[MeasuredLink], remote_arcs: Sequence[Arc]) -> dict[Hop, str]:
-        """Return the exits that are left out because they refuse all mail of the class, each with its last reply.
-
-        If the class has no other exit, those that have only deferred mail are still used. The same host at another
-        relay counts as another exit only if it has blamed this relay's address.
+        The same host at another relay counts as another exit only if it has blamed this relay's address.
         """
-        runs = self.suspensions.list_excluded(self.destination.class_id)
-        if not runs:
-            return {}
-        everywhere = {hop for hop, run in runs.items() if run.cause and run.cause.reading.about is not About.ADDRESS}
-        has_own = any(link.usable and link.hop not in runs for link in exits)
-        has_remote = self._reaches_any(remote_arcs) and any(arc.hop not in everywhere for arc in remote_arcs)
-        has_other_exit = has_own or has_remote
-        return {hop: str(run.cause) for hop, run in runs.items() if has_other_exit or run.firm}
+        if any(link.usable and link.hop not in bars for link in exits):
+            return True
+        causes = {hop: bar.run.cause for hop, bar in bars.items() if bar.run is not None}
+        everywhere = {hop for hop, cause in causes.items() if cause and cause.reading.about is not About.ADDRESS}
+        return self._reaches_any(remote_arcs) and any(arc.hop not in everywhere for arc in remote_arcs)
 
     # -- the exits of other relays -------------------------------------------------------------------------------------
 
@@ -219,12 +219,12 @@ class ViewBuilder:
 
     def list_own_arcs(self) -> list[Arc]:
         """Return this node's usable links for the class: none to exits that refuse it, and one if it is pinned."""
-        exits = self._list_allowed(self.destination.exits)
+        bars = gate.list_class_bars(self.destination, self._list_forbidden(), self.set_aside, self.suspensions)
+        exits = [link for link in self._list_links(self.destination.exits) if link.hop not in bars]
         arcs = [*list_measured_arcs(self.network.node_id, exits, self.now), *self.network.arcs]
         if self.pin is not None and self.now < self.pin.until:
             arcs = [arc for arc in arcs if arc.hop == self.pin.hop]
-        suspended = self.suspensions.list_excluded(self.destination.class_id)
-        return [arc for arc in arcs if arc.hop not in suspended]
+        return arcs
 
     def freeze_arcs(self) -> Callable[[], Sequence[Arc]]:
         """Return a function that lists all links which may carry mail of the class now. Any thread may call it.

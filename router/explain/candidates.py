@@ -10,9 +10,9 @@ from gossip.linkstate import NodeRecord
 from router.choice.backlog import Backlogs
 from router.choice.case import Case
 from router.choice.next_hop import NextHopChooser
-from router.decision import MX, PEER, Hop, HopState
+from router.decision import MX, PEER, CandidateVerdict, Hop, HopState
 from router.explain.conditions import Condition
-from router.explain.reports import Candidate, CandidateVerdict
+from router.explain.reports import Candidate
 from router.explain.verdicts import DecidedCase, judge, leads_to
 from router.links.measured_link import MeasuredLink
 from router.refusals.suspensions import Suspensions

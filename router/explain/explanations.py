@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from gossip.linkstate import NodeId
+from router.choice import gate
 from router.choice.backlog import Backlogs
 from router.choice.case import Case, Choice, Selected
 from router.choice.class_view import ClassView
@@ -150,9 +151,9 @@ class Explanations:
         if class_id not in self.views.classes:
             return f"there is no class {class_id!r} here; there are: {', '.join(sorted(self.views.classes)) or 'none'}"
         view = self.views.get(class_id, now)
-        if hop in view.forbidden:
-            return f"the route's policy keeps {class_id} from {hop.id}: {view.forbidden[hop]}"
-        if hop in view.set_aside:
+        if hop in view.list_barred(gate.POLICY):
+            return f"the route's policy keeps {class_id} from {hop.id}: {view.bars[hop]}"
+        if hop in view.list_barred(gate.SET_ASIDE):
             return f"{hop.id} is set aside by its canaries; `smtpmesh host undrain {hop.name}` brings it back"
         exits = [link.hop.id for link in view.exits]
         if hop.kind is not PEER and hop.id not in exits:

@@ -5,42 +5,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
-from router.decision import Hop, HopState, Pin
-
-
-class CandidateVerdict(enum.StrEnum):
-    """Why a possible next hop was or was not chosen for a message.
-
-    All values except CHOSEN and OUTRANKED mean that the hop could not take the message.
-    """
-
-    CHOSEN = "chosen"
-    OUTRANKED = "outranked"
-    """The hop could have taken the message, but the router preferred another."""
-    NO_GAIN = "no-gain"
-    """The peer is on no path that mail needs now, or the mail leaves sooner by this node's own exits."""
-    NO_ROOM = "no-room"
-    """The hop has as much mail as it can finish soon."""
-    NO_SLOT = "no-slot"
-    """The link already has as many transactions in progress as it is allowed."""
-    EDGE_DOWN = "edge-down"
-    IN_TRACE = "in-trace"
-    """The message has already visited this relay."""
-    BACKING_OFF = "backing-off"
-    """The message failed at this hop a moment ago."""
-    REFUSING = "refusing"
-    """The hop refuses the mail of this class or of this sender."""
-    POLICY = "policy"
-    NO_PATH = "no-path"
-    """No exit of the class can be reached through this hop."""
-    NO_TRANSIT = "no-transit"
-    DRAINING = "draining"
-    STANDBY = "standby"
-    """This node leaves the exit to the members that are its direct users."""
-    PINNED_ELSEWHERE = "pinned-elsewhere"
-    """The operator sends all mail of the class to another hop."""
-    NOT_DUE = "not-due"
-    """Only another relay may take the message before its next attempt is due."""
+from router.decision import CandidateVerdict, Hop, HopState, Pin
 
 
 @dataclass(frozen=True, slots=True)

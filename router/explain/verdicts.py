@@ -6,29 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from router.choice.case import Case, Exclusion
+from router.choice import gate
+from router.choice.case import Case
 from router.choice.tier import PeerPath, Tier
-from router.decision import Hop, HopState, Pin, Rule
-from router.explain.reports import CandidateVerdict
-from router.links.breaker import FAILED
+from router.decision import CandidateVerdict, Hop, Pin, Rule
 from router.links.measured_link import MeasuredLink
 from router.settings import BACKUP_COST
-
-EXCLUSION_WORDS: Mapping[Exclusion, str] = {
-    Exclusion.FAILED: "this message failed there a moment ago",
-    Exclusion.SENDER_SUSPENDED: "it refuses the mail of this sender",
-    Exclusion.DOMAIN_SUSPENDED: "it does not get mail through to this domain",
-    Exclusion.MAY_BE_SPAM: "the mail of this sender may have been refused as spam",
-    Exclusion.SET_ASIDE: "it is set aside, because its canaries do not arrive",
-    Exclusion.QUOTA: "its quota has no room for the message",
-    Exclusion.QUOTA_UNCONFIRMED: "the other nodes must first confirm their use of its quota",
-    Exclusion.QUOTA_BY_TURNS: "the nodes take turns at the last of its quota",
-    Exclusion.SITE_BUSY: "its MX hosts take no more connections from this node now",
-    Exclusion.SITE_KEEPS_MAIL: (
-        "mail for MX hosts that throttle this node, or are not known yet, goes to no other node"
-    ),
-    Exclusion.LEFT_TO_OTHER_CLASS: "it is left to another route, which would otherwise finish last",
-}
 
 
 class Finding(NamedTuple):
@@ -63,9 +46,8 @@ def judge(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Finding:
     return (
         _judge_by_pin(decided, link)
         or _judge_by_route(decided.case, link)
-        or _judge_by_state(link, decided.case.now)
         or _judge_transit(decided, link)
-        or _judge_for_message(decided.case, link)
+        or _ask_gate(decided.case, link)
         or _judge_by_load(decided, link, allowed)
         or Finding(CandidateVerdict.OUTRANKED, _explain_outranked(decided, link))
     )
@@ -88,39 +70,16 @@ def _judge_by_pin(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
 
 
 def _judge_by_route(case: Case, link: MeasuredLink) -> Finding | None:
-    """Return why a link is not among those of the class, or None if it is."""
-    view = case.view
-    if link.hop in view.forbidden:
-        return Finding(CandidateVerdict.POLICY, str(view.forbidden[link.hop]))
-    if case.excluded.get(link.hop) is Exclusion.SET_ASIDE:
-        return Finding(CandidateVerdict.REFUSING, EXCLUSION_WORDS[Exclusion.SET_ASIDE])
-    if link.hop in view.suspended:
-        reply = view.suspended[link.hop]
-        return Finding(CandidateVerdict.REFUSING, f"refuses mail of class {case.query.class_id}: {reply}")
-    if link.is_exit and link not in (*view.exits, *view.fallbacks):
+    """Return a finding if a link leads to an exit that is not wanted for the message."""
+    destination = case.view.destination
+    if link.is_exit and link.hop.id not in (*destination.exits, *destination.fallbacks):
         return Finding(CandidateVerdict.POLICY, f"the route {case.query.class_id} does not use it")
     return None
 
 
-def _judge_by_state(link: MeasuredLink, now: float) -> Finding | None:
-    """Return why a link is out of service, or None if it is in service."""
-    breaker = link.breaker
-    if breaker.state is HopState.DRAINING:
-        return Finding(CandidateVerdict.DRAINING, f"it is being drained: {breaker.reason}")
-    if link.is_on_standby:
-        return Finding(CandidateVerdict.EDGE_DOWN if breaker.fault else CandidateVerdict.STANDBY, breaker.reason)
-    if breaker.state not in FAILED:
-        return None
-    state = "refuses sessions" if breaker.state is HopState.REFUSING else str(breaker.state)
-    failed_s = now - breaker.failed_since
-    wait_s = max(0.0, (breaker.retry_at or now) - now)
-    reason = f"{state} for {failed_s:.1f} s ({breaker.reason}), next trial in {wait_s:.1f} s"
-    return Finding(CandidateVerdict.EDGE_DOWN, reason)
-
-
 def _judge_transit(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
-    """Return why a message cannot pass through a peer, or None if it can or the link is an exit."""
-    if link.is_exit:
+    """Return why a message cannot pass through a peer that its class may use. Otherwise return None."""
+    if link.is_exit or not link.in_service or link.hop in decided.case.view.bars:
         return None
     node_id = link.hop.name
     trace = decided.case.query.trace
@@ -142,31 +101,22 @@ def _judge_transit(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
 # -- reasons that hold for this message at this moment -----------------------------------------------------------------
 
 
-def _judge_for_message(case: Case, link: MeasuredLink) -> Finding | None:
-    """Return why this message may not use a link now, or None if it may."""
-    if link.is_exit and case.query.peers_only:
-        return Finding(CandidateVerdict.NOT_DUE, "the next attempt is not due, and no other node can take it now")
-    exclusion = case.excluded.get(link.hop)
-    if exclusion is Exclusion.FAILED:
-        return Finding(CandidateVerdict.BACKING_OFF, EXCLUSION_WORDS[exclusion])
-    if exclusion in (Exclusion.SENDER_SUSPENDED, Exclusion.DOMAIN_SUSPENDED, Exclusion.MAY_BE_SPAM):
-        return Finding(CandidateVerdict.REFUSING, EXCLUSION_WORDS[exclusion])
-    if link.awaits_probe:
-        return Finding(CandidateVerdict.NO_SLOT, f"on trial, a probe goes first ({link.breaker.reason})")
-    if link.limiter is not None and (reason := link.limiter.explain(case.now)):
-        return Finding(CandidateVerdict.NO_SLOT, reason)
-    if exclusion is None:
+def _ask_gate(case: Case, link: MeasuredLink) -> Finding | None:
+    """Return why the gate keeps the message from a link, or None if it does not. A limiter says best what limits."""
+    bar = gate.check(case, link)
+    if bar is None:
         return None
-    if exclusion is Exclusion.LEFT_TO_OTHER_CLASS:
-        return Finding(CandidateVerdict.OUTRANKED, EXCLUSION_WORDS[exclusion])
-    return Finding(CandidateVerdict.NO_SLOT if link.is_exit else CandidateVerdict.NO_GAIN, EXCLUSION_WORDS[exclusion])
+    may_be_limited = bar.reason.is_busy or bar.reason in gate.OF_QUOTAS
+    if may_be_limited and link.limiter is not None and (limit := link.limiter.explain(case.now)):
+        return Finding(CandidateVerdict.NO_SLOT, limit)
+    words = str(bar)
+    if bar.until is not None:
+        words += f", next trial in {max(0.0, bar.until - case.now):.1f} s"
+    return Finding(bar.reason.verdict, words)
 
 
 def _judge_by_load(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Finding | None:
     """Return why a link is too busy for the message or of no use to it, or None if it could have taken the message."""
-    if link.free_slots(decided.case.now) <= 0:
-        reason = f"it is busy with {link.open_count} messages, the most that it gets at once"
-        return Finding(CandidateVerdict.NO_SLOT, reason)
     if not link.is_exit:
         return _judge_path(decided, link, allowed)
     if allowed <= 0:

@@ -7,8 +7,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
-from router.decision import Hop, HopKind, RouteQuery
-from router.explain.reports import CandidateVerdict
+from router.decision import CandidateVerdict, Hop, HopKind, RouteQuery
 from smtp_edge.admin.calls.handler import (
     ABORTED,
     DATA_LOSS,

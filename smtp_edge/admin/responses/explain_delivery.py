@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import NamedTuple
 
-from router.decision import HopKind, HopState
-from router.explain.reports import Candidate, CandidateVerdict, Decision, RouteRow
+from router.decision import CandidateVerdict, HopKind, HopState
+from router.explain.reports import Candidate, Decision, RouteRow
 from router.waiting import WaitReason
 from smtp_edge.admin.responses import convert
 from smtp_edge.admin.wording import describe_backlog, describe_overflow, reword_hold

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 
 from router.decision import MX, PEER
 from router.reading import ABOUT_THE_MESSAGE, blames_address
-from router.waiting import WAIT_REASONS, WaitReason
+from router.waiting import Obstacle, WaitReason
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.queue.entry import QueuedDelivery
 
@@ -28,7 +28,7 @@ class WokenBy(enum.Enum):
 
 
 BY_REASON: Mapping[WaitReason, WokenBy] = {
-    **dict.fromkeys(WAIT_REASONS.values(), WokenBy.ANY_HOP),
+    **{obstacle.reason: WokenBy.ANY_HOP for obstacle in Obstacle},
     WaitReason.NONE: WokenBy.ANY_HOP,
     WaitReason.ATTEMPT_FAILED: WokenBy.ANY_HOP,
     WaitReason.TLS_REFUSED: WokenBy.ANY_HOP,

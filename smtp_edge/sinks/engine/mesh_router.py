@@ -12,8 +12,8 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from router.addresses import list_domains
-from router.decision import Hop, Pick, RouteQuery
-from router.explain.reports import Candidate, CandidateVerdict
+from router.decision import CandidateVerdict, Hop, Pick, RouteQuery
+from router.explain.reports import Candidate
 from router.reading import About
 from router.waiting import NoHop, WaitReason
 from smtp_edge.sinks.api import NextHop, RankedHop, Route, RouteRequest, Sink, Unreachable

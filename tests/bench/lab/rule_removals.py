@@ -195,7 +195,7 @@ REMOVALS = {
     "giving way": Removal(
         scenarios.competing_routes,
         "longest delay",
-        Patch(Competition.exclude_demanded_exits, "if not demands or", "if True or"),
+        Patch(Competition.list_ceded, "if not demands or", "if True or"),
     ),
     "giving way to other relays": Removal(
         scenarios.competing_relays,

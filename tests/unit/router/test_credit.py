@@ -7,8 +7,7 @@ from dataclasses import replace
 import pytest
 
 from gossip.linkstate import ClassLoad, Load, Snapshot
-from router.decision import AttemptOutcome, Credit, OutcomeKind, RouteQuery, Source
-from router.explain.reports import CandidateVerdict
+from router.decision import AttemptOutcome, CandidateVerdict, Credit, OutcomeKind, RouteQuery, Source
 from tests.unit.router.example_meshes import (
     CLASS,
     host,

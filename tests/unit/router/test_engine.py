@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip.linkstate import ClassLoad, LinkStatus, Load, Snapshot
-from router.decision import AttemptOutcome, Hop, HopState, OutcomeKind, RouteQuery
-from router.explain.reports import CandidateVerdict, Decision
+from router.decision import AttemptOutcome, CandidateVerdict, Hop, HopState, OutcomeKind, RouteQuery
+from router.explain.reports import Decision
 from router.waiting import NoHop
 from tests.unit.router.example_meshes import (
     CLASS,

@@ -8,9 +8,8 @@ import pytest
 
 from gossip.linkstate import Snapshot
 from router.choice.view_builder import ViewBuilder
-from router.decision import AttemptOutcome, ExitHop, OutcomeKind, RouteQuery
+from router.decision import AttemptOutcome, CandidateVerdict, ExitHop, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
-from router.explain.reports import CandidateVerdict
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
 from tests.unit.router.example_meshes import host, link, node_id, peer, pick_hop, record, refuse

@@ -9,9 +9,19 @@ from dataclasses import replace
 import pytest
 
 from gossip.linkstate import LinkStatus, NodeInfo, Snapshot
-from router.decision import AttemptOutcome, Credit, ExitHop, Hop, HopState, OutcomeKind, Pin, RouteQuery
+from router.decision import (
+    AttemptOutcome,
+    CandidateVerdict,
+    Credit,
+    ExitHop,
+    Hop,
+    HopState,
+    OutcomeKind,
+    Pin,
+    RouteQuery,
+)
 from router.engine import RoutingEngine
-from router.explain.reports import Candidate, CandidateVerdict, Decision
+from router.explain.reports import Candidate, Decision
 from router.explain.whatif import Hypothesis
 from router.policy import RoutePolicy, RouteRule
 from router.settings import RouterSettings

@@ -9,9 +9,8 @@ from dataclasses import replace
 import pytest
 
 from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeInfo, NodeRecord, Snapshot, TlsLevel, Version
-from router.decision import ExitHop, Hop, RouteQuery
+from router.decision import CandidateVerdict, ExitHop, Hop, RouteQuery
 from router.engine import RoutingEngine
-from router.explain.reports import CandidateVerdict
 from router.explain.whatif import Hypothesis
 from router.policy import DestinationClass, PolicyRefusal, RoutePolicy, RouteRule, RouteTable
 from router.settings import RouterSettings

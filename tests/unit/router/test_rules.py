@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from gossip.linkstate import LinkStatus, Load, NodeInfo, NodeRecord, Snapshot
 from router.choice import class_views
-from router.decision import AttemptOutcome, Hop, HopState, OutcomeKind, RouteQuery
+from router.decision import AttemptOutcome, CandidateVerdict, Hop, HopState, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
-from router.explain.reports import Candidate, CandidateVerdict, Decision
+from router.explain.reports import Candidate, Decision
 from router.settings import RouterSettings
 from tests.unit.router.example_meshes import (
     CLASS,

@@ -17,6 +17,7 @@ import structlog
 
 from gossip.linkstate import NodeId, Snapshot
 from gossip.transport.local_member import Gossip
+from router.choice import gate
 from router.decision import (
     ACCEPTED,
     NO_CHANGES,
@@ -279,7 +280,7 @@ class RoutingShell(AttemptObserver):
 
     def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
         view = self._engine.view(waiting.queue_key.class_id, self._now())
-        tried = {*map(Hop.parse, waiting.unable), *view.forbidden}
+        tried = {*map(Hop.parse, waiting.unable), *view.list_barred(gate.POLICY)}
         if any(link.hop not in tried for link in view.exits):
             return True
         if returned:

@@ -21,8 +21,8 @@ from gossip.linkstate import (
     Version,
 )
 from gossip.status import MemberState, MemberStatus
-from router.decision import Hop, HopKind, HopState
-from router.explain.reports import Candidate, CandidateVerdict, Decision, Explanation, RouteRow
+from router.decision import CandidateVerdict, Hop, HopKind, HopState
+from router.explain.reports import Candidate, Decision, Explanation, RouteRow
 from smtp_edge.admin.responses import convert
 from tests.unit.smtp_edge.admin.views import STATS
 

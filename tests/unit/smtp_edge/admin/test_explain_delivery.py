@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from router.decision import RouteQuery
-from router.explain.reports import CandidateVerdict
+from router.decision import CandidateVerdict, RouteQuery
 from smtp_edge.admin.responses.explain_delivery import NEEDS, describe_need
 from tests.unit.router.example_meshes import CLASS, build_engine, refuse
 

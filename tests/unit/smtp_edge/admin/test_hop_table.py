@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from router.explain.reports import CandidateVerdict
+from router.decision import CandidateVerdict
 from smtp_edge.admin.hop_table import ASSUMED, format_cells, list_legend
 from smtpmesh.admin.v1.admin_pb2 import NextHop
 

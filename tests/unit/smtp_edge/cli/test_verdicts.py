@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from router.explain.reports import CandidateVerdict
+from router.decision import CandidateVerdict
 from smtp_edge.admin.hop_table import VERDICTS
 from smtp_edge.cli.watch.routing import show_routes
 from smtpmesh.admin.v1 import admin_pb2 as pb

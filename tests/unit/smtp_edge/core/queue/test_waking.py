@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from router.reading import About, Reading, Stage
-from router.waiting import WAIT_REASONS, WaitReason
+from router.waiting import Obstacle, WaitReason
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import QueuedDelivery
@@ -48,7 +48,7 @@ def test_every_reason_to_wait_has_its_row() -> None:
 
 
 def test_mail_without_a_hop_is_woken_whatever_deferred_it_earlier() -> None:
-    reasons = (*WAIT_REASONS.values(), WaitReason.ATTEMPT_FAILED)
+    reasons = (*(obstacle.reason for obstacle in Obstacle), WaitReason.ATTEMPT_FAILED)
     assert {name_wakers(defer(About.RECIPIENT).renew(reason, "")) for reason in reasons} == {ALL}
     assert name_wakers(defer(About.RECIPIENT), "peer:a") == ALL
 

@@ -1,0 +1,59 @@
+"""Defines the values in which `router.choice.gate` answers whether a message may use a next hop."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+
+from router.decision import CandidateVerdict, HopState
+from router.refusals.runs import Run
+from router.value import value
+
+
+class Chooser(enum.StrEnum):
+    """Who wants a message to use a hop. A chooser only names hops, and the gate says which of them may be used."""
+
+    ROUTER = enum.auto()
+    """The built-in router, which chooses among the exits of the route and the paths to them."""
+    HAND_OVER = enum.auto()
+    """A draining node, which passes mail on to its peers before the next attempt is due."""
+    PIN = enum.auto()
+    """An operator, who has pinned the class to one hop."""
+    DOUBT = enum.auto()
+    """A transfer whose reply was lost, and which is repeated at the hop that may have the message."""
+    OBJECTION = enum.auto()
+    """An exit's objection to the message itself, which keeps the message from all other exits."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Reason:
+    """One thing that can keep mail from a hop, and what follows from it. `router.choice.gate` lists the reasons."""
+
+    words: str
+    """What operators are told about the hop. `{}` stands for the detail of a bar."""
+    verdict: CandidateVerdict
+    """The verdict that the routing table shows."""
+    state: HopState | None = None
+    """The state that the hop is shown in, if the reason holds for all its mail and the link's own state is another."""
+    is_busy: bool = False
+    """True if the hop is merely busy, so that mail waits for it instead of using the next tier."""
+    at_every_node: bool = False
+    """True if it is of no use to send the message to the same exit through another node."""
+
+
+@value
+class Bar:
+    """The gate's answer that a message may not use a hop now: why, and until when."""
+
+    reason: Reason
+    detail: str = ""
+    """What the words of the reason quote, such as a host's reply."""
+    until: float | None = None
+    """The monotonic time at which the bar ends or the hop is tested; None if that depends on an event."""
+    is_firm: bool = False
+    """True if the bar holds for the last exit of a message, although its reason usually does not."""
+    run: Run | None = None
+    """The run of refusals for which the exit is suspended, if that is the reason."""
+
+    def __str__(self) -> str:
+        return self.reason.words.format(self.detail)

@@ -1,0 +1,296 @@
+"""Answers whether a message may use a next hop now, and if not, why and until when. Begin with `check`.
+
+Every chooser asks here, and so does everything that shows or explains a hop. The detectors stay apart, in
+`router.links`, `router.refusals`, `router.limits` and `router.sites`. This module turns what they know into bars:
+
+    a bar holds for             it is found by       and is kept
+    all mail of a class         `list_class_bars`    in the view of the class
+    all mail on a link          `find_link_bar`      nowhere
+    one message                 `Gate.open_case`     in the case of that message
+    a moment, on a busy link    `_find_load_bar`     nowhere
+
+A new reason needs a constant below, and a few lines in one of these functions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from router.choice.bars import Bar, Chooser, Reason
+from router.choice.case import Case
+from router.choice.class_view import ClassView
+from router.decision import UP, CandidateVerdict, Hop, HopState, RouteQuery
+from router.links.breaker import FAILED
+from router.links.measured_link import MeasuredLink
+from router.policy import DestinationClass, PolicyRefusal
+from router.refusals.runs import Run
+from router.refusals.suspensions import Suspensions
+from router.sites.sites import Domain, Sites
+
+# -- the reasons -------------------------------------------------------------------------------------------------------
+
+# For all mail of a class:
+POLICY = Reason("{}", CandidateVerdict.POLICY)
+SET_ASIDE = Reason(
+    "it is set aside, because its canaries do not arrive",
+    CandidateVerdict.REFUSING,
+    state=HopState.SET_ASIDE,
+    at_every_node=True,
+)
+SUSPENDED = Reason("refuses mail of class {}", CandidateVerdict.REFUSING)
+
+# For all mail on a link:
+DOWN = Reason("{}", CandidateVerdict.EDGE_DOWN)
+DRAINED = Reason("it is being drained: {}", CandidateVerdict.DRAINING)
+STANDBY = Reason("{}", CandidateVerdict.STANDBY)
+
+# For one message:
+NOT_DUE = Reason("the next attempt is not due, and no other node can take it now", CandidateVerdict.NOT_DUE)
+JUST_FAILED = Reason("this message failed there a moment ago", CandidateVerdict.BACKING_OFF)
+SENDER_SUSPENDED = Reason("it refuses the mail of this sender", CandidateVerdict.REFUSING, at_every_node=True)
+MAY_BE_SPAM = Reason(
+    "the mail of this sender may have been refused as spam", CandidateVerdict.REFUSING, at_every_node=True
+)
+DOMAIN_CLOSED = Reason("it does not get mail through to this domain", CandidateVerdict.REFUSING, at_every_node=True)
+QUOTA = Reason("its quota has no room for the message", CandidateVerdict.NO_SLOT, at_every_node=True)
+QUOTA_BY_TURNS = Reason("the nodes take turns at the last of its quota", CandidateVerdict.NO_SLOT)
+QUOTA_UNCONFIRMED = Reason(
+    "the other nodes must first confirm their use of its quota", CandidateVerdict.NO_SLOT, is_busy=True
+)
+SITE_BUSY = Reason("its MX hosts take no more connections from this node now", CandidateVerdict.NO_SLOT)
+SITE_KEEPS_MAIL = Reason(
+    "mail for MX hosts that throttle this node, or are not known yet, goes to no other node", CandidateVerdict.NO_GAIN
+)
+LEFT_TO_OTHER_CLASS = Reason(
+    "it is left to another route, which would otherwise finish last",
+    CandidateVerdict.OUTRANKED,
+    is_busy=True,
+    at_every_node=True,
+)
+
+# For a moment:
+AWAITS_PROBE = Reason("on trial, a probe goes first ({})", CandidateVerdict.NO_SLOT)
+OVER_RATE = Reason("it takes no more mail at this moment", CandidateVerdict.NO_SLOT, is_busy=True)
+NO_SLOT = Reason("it is busy with {} messages, the most that it gets at once", CandidateVerdict.NO_SLOT, is_busy=True)
+
+OF_QUOTAS = frozenset({QUOTA, QUOTA_BY_TURNS, QUOTA_UNCONFIRMED})
+STEERING = frozenset({SENDER_SUSPENDED, MAY_BE_SPAM, DOMAIN_CLOSED, SITE_KEEPS_MAIL, LEFT_TO_OTHER_CLASS})
+"""The reasons that steer a message to a better hop. They have no point if the message has no choice."""
+
+# -- the exceptions ----------------------------------------------------------------------------------------------------
+
+LAST_EXIT: Final = "last exit"
+EXCEPTIONS: Mapping[str, frozenset[Reason]] = {
+    Chooser.ROUTER: frozenset(),
+    # The peer that gets the message judges the exits when the message is due.
+    Chooser.HAND_OVER: STEERING | OF_QUOTAS | {SITE_BUSY},
+    # A pin is how an operator overrides a block.
+    Chooser.PIN: STEERING,
+    # Any other hop could double the message, so only what would lose it or break a limit holds it back.
+    Chooser.DOUBT: STEERING | {POLICY, SUSPENDED, NOT_DUE, JUST_FAILED, SITE_BUSY, AWAITS_PROBE},
+    Chooser.OBJECTION: frozenset({DOMAIN_CLOSED, LEFT_TO_OTHER_CLASS, SITE_BUSY}),
+    # Whoever chooses, a message that has no other exit may try one that is only likely to fail, unless the bar is firm.
+    LAST_EXIT: frozenset({SUSPENDED, SENDER_SUSPENDED, DOMAIN_CLOSED}),
+}
+"""The reasons that deliberately do not hold, for each chooser and for the last exit of a message."""
+
+
+# -- the question ------------------------------------------------------------------------------------------------------
+
+
+def check(case: Case, link: MeasuredLink, chooser: Chooser | None = None) -> Bar | None:
+    """Return what keeps a message from a hop now, or None if an attempt may begin. Lasting bars come before brief ones.
+
+    The exceptions of `chooser` apply beside those of the case's own chooser.
+    """
+    chooser = chooser or case.chooser
+    bars: tuple[Bar | None, ...] = (
+        case.view.bars.get(link.hop) if case.view.bars else None,
+        find_link_bar(link, case.now),
+        Bar(NOT_DUE) if case.query.peers_only and link.is_exit else None,
+        *(case.bars.get(link.hop, ()) if case.bars else ()),
+        Bar(AWAITS_PROBE, link.breaker.reason) if link.awaits_probe else None,
+    )
+    for bar in filter(None, bars):
+        if bar.reason not in EXCEPTIONS[chooser]:
+            return bar
+    return _find_load_bar(link, case.now, repeat=chooser is Chooser.DOUBT)
+
+
+def holds_for_last_exit(bar: Bar) -> bool:
+    """Return True if a bar keeps a message from an exit even if the message has no other one."""
+    return bar.is_firm or bar.reason not in EXCEPTIONS[LAST_EXIT]
+
+
+def list_open_exits(case: Case) -> set[Hop]:
+    """Return the exits, here and at peers, that have not refused a message, and that it may use now or in a moment."""
+    exits = case.view.list_reachable_exits(case.query.trace).difference(case.query.refused_by)
+    return {hop for hop in exits if not any(map(_closes_exit, case.bars.get(hop, ())))}
+
+
+def _closes_exit(bar: Bar) -> bool:
+    return bar.reason.at_every_node and not bar.reason.is_busy
+
+
+# -- bars for all mail -------------------------------------------------------------------------------------------------
+
+
+def list_class_bars(
+    destination: DestinationClass,
+    forbidden: Mapping[Hop, PolicyRefusal],
+    set_aside: Collection[Hop],
+    suspensions: Suspensions,
+) -> dict[Hop, Bar]:
+    """Return the bars for all mail of a class. `forbidden` has the hops that its policy excludes."""
+    bars = {}
+    for hop, run in suspensions.list_excluded(destination.class_id).items():
+        bars[hop] = _suspend(SUSPENDED, run, f"{destination.class_id}: {run.cause}")
+    for hop, refusal in forbidden.items():
+        bars[hop] = Bar(POLICY, str(refusal))
+    for hop in set_aside:
+        if hop.id in (*destination.exits, *destination.fallbacks):
+            bars[hop] = Bar(SET_ASIDE)
+    return bars
+
+
+def find_link_bar(link: MeasuredLink, now: float) -> Bar | None:
+    """Return why a link is out of service, or None if it is in service."""
+    breaker = link.breaker
+    if breaker.state is UP:
+        return None
+    if breaker.state is HopState.DRAINING:
+        return Bar(DRAINED, breaker.reason)
+    if link.is_on_standby:
+        return Bar(DOWN if breaker.fault else STANDBY, breaker.reason)
+    if breaker.state not in FAILED:
+        return None
+    state = "refuses sessions" if breaker.state is HopState.REFUSING else breaker.state
+    return Bar(DOWN, f"{state} for {now - breaker.failed_since:.1f} s ({breaker.reason})", breaker.retry_at)
+
+
+def _find_load_bar(link: MeasuredLink, now: float, *, repeat: bool) -> Bar | None:
+    """Return why a link that is in service has no free slot, or None if it has one."""
+    if link.free_slots(now, repeat=repeat) > 0:
+        return None
+    if link.limiter is not None and not link.limiter.free_slots(now):
+        return Bar(OVER_RATE)
+    return Bar(NO_SLOT, str(link.open_count))
+
+
+# -- bars for one message ----------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Gate:
+    """Asks the detectors of one node what keeps a message from the hops of its class."""
+
+    suspensions: Suspensions
+    sites: Sites
+    list_ceded: Callable[[Case], Sequence[Hop]]
+    """Returns the exits that a message leaves to other classes (`router.choice.competition`)."""
+
+    def open_case(self, query: RouteQuery, view: ClassView, now: float, *, is_dry_run: bool) -> Case:
+        """Return the case of a message, with its bars. Each detector sees the bars of those before it."""
+        case = Case(query, view, _name_chooser(query, view, now), now, is_dry_run, futile=query.refused_by)
+        if view.bars:
+            _add(case, {hop: bar for hop, bar in view.bars.items() if bar.reason.at_every_node})
+        if self.suspensions.restricts(query.class_id, now):
+            _add(case, self._list_sender_bars(case))
+        if query.avoid:
+            _add(case, dict.fromkeys(query.avoid, Bar(JUST_FAILED)))
+        if query.domains:
+            _add(case, self._list_domain_bars(case))
+        for link in view.exits:
+            if link.limiter is not None and (bar := _find_quota_bar(link, query, now)):
+                _add(case, {link.hop: bar})
+        if (mx_link := view.mx_link) is not None and not query.peers_only:
+            _add(case, self._list_site_bars(case, mx_link))
+        if ceded := self.list_ceded(case):
+            _add(case, dict.fromkeys(ceded, Bar(LEFT_TO_OTHER_CLASS)))
+        return case
+
+    def _list_sender_bars(self, case: Case) -> dict[Hop, Bar]:
+        """Bar the exits that refuse the sender. If the mail may be spam, it must not spoil the backup hosts either."""
+        query = case.query
+        runs = {}
+        for link in case.view.exits:
+            if not link.in_service or self.suspensions.refuses(link.hop, query.class_id):
+                continue
+            run = self.suspensions.find(link.hop, query.class_id, query.sender)
+            if run is not None and not run.pause.is_over(case.now):
+                runs[link.hop] = run
+        if len(runs) == sum(link.in_service for link in case.view.exits):
+            runs = {hop: run for hop, run in runs.items() if run.firm}
+        if not any(run.may_be_spam for run in runs.values()):
+            return {hop: _suspend(SENDER_SUSPENDED, run) for hop, run in runs.items()}
+        backups = [hop for tier in case.view.tiers if tier.is_backup for hop in sorted(tier.hops)]
+        return dict.fromkeys(backups, Bar(MAY_BE_SPAM)) | {hop: _suspend(MAY_BE_SPAM, run) for hop, run in runs.items()}
+
+    def _list_domain_bars(self, case: Case) -> dict[Hop, Bar]:
+        """Bar the exits that refuse the domain of a recipient, or are blocked there.
+
+        A blocked exit would lose the message. So its bar is firm for a while if the other exits have only just failed.
+        """
+        query = case.query
+        view = case.view
+        exits = set(map(Hop.parse, view.destination.exits)).difference(view.list_barred(POLICY, SET_ASIDE))
+        closed = self.suspensions.list_closed_to(query.domains, exits, query.class_id, case.now)
+        has_others = any(not case.is_barred(hop, SENDER_SUSPENDED, MAY_BE_SPAM) for hop in exits - closed)
+        firm = self.suspensions.list_lately_avoided(query.domains, case.now) if has_others else set()
+        return {hop: Bar(DOMAIN_CLOSED, is_firm=hop in firm) for hop in sorted(closed)}
+
+    def _list_site_bars(self, case: Case, link: MeasuredLink) -> dict[Hop, Bar]:
+        """Bar a domain's MX hosts if their site takes no attempt now, and the peers if the mail must stay here.
+
+        A real message for a new domain causes a look-up of its MX records.
+        """
+        domain = self.sites.get(link.hop) if case.is_dry_run else self.sites.find(link.hop, case.now)
+        if not link.in_service or link.hop in case.query.avoid:
+            return {}
+        if domain is None and case.is_dry_run:
+            return {}
+        bars = {}
+        if not case.view.draining and (domain is None or is_throttled(link, domain)):
+            bars = dict.fromkeys([peer.hop for peer in case.view.peers], Bar(SITE_KEEPS_MAIL))
+        if domain is None or not self.sites.has_slot(domain.site, case.now):
+            bars[link.hop] = Bar(SITE_BUSY)
+        return bars
+
+
+def is_throttled(link: MeasuredLink, domain: Domain) -> bool:
+    """Return True if the MX hosts have asked this node to slow down, for the whole site or for this domain."""
+    return domain.site.limiter.has_learned_limit or (link.limiter is not None and link.limiter.has_learned_limit)
+
+
+def _find_quota_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | None:
+    limiter = link.limiter
+    if limiter is None or not link.in_service:
+        return None
+    if limiter.lacks_quota(query.recipients, now, urgent=query.urgent):
+        return Bar(QUOTA)
+    if limiter.admits(query.recipients, now, urgent=query.urgent):
+        return None
+    return Bar(QUOTA_BY_TURNS if limiter.is_used_by_turns(query.recipients, urgent=query.urgent) else QUOTA_UNCONFIRMED)
+
+
+def _suspend(reason: Reason, run: Run, detail: str = "") -> Bar:
+    return Bar(reason, detail, is_firm=run.firm, run=run)
+
+
+def _name_chooser(query: RouteQuery, view: ClassView, now: float) -> Chooser:
+    if query.peers_only:
+        return Chooser.HAND_OVER
+    return Chooser.PIN if query.prefer is not None or view.is_pinned(now) else Chooser.ROUTER
+
+
+def _add(case: Case, bars: Mapping[Hop, Bar]) -> None:
+    """Add the bars of one detector to a case, except those that `EXCEPTIONS` lifts."""
+    may_be_lifted = not all(map(holds_for_last_exit, bars.values()))
+    leaves_no_exit = may_be_lifted and list_open_exits(case) <= bars.keys()
+    for hop, bar in bars.items():
+        if bar.reason in EXCEPTIONS[case.chooser]:
+            continue
+        if holds_for_last_exit(bar) or not leaves_no_exit:
+            case.add_bar(hop, bar)
