@@ -202,7 +202,7 @@ class AttemptOutcome:
 
 
 @dataclass(frozen=True, slots=True)
-class Ban:
+class ForbiddenHops:
     """The next hops that a message may not use, because it carries a stricter policy than its class has here."""
 
     hops: tuple[str, ...]
@@ -270,6 +270,12 @@ class RouteQuery:
     """
     overdue: bool = False
     """Whether the message has waited here for several seconds, so that it may leave the path on which it has come."""
+    forbidden: tuple[Hop, ...] = ()
+    """The hops that are excluded by a policy which the message carries from another node."""
+    named: tuple[Hop, ...] = ()
+    """The only hops that the message may use, the best first, if a sink or an operator has named any."""
+    is_moved: bool = False
+    """True if an operator has named the hop, to move the message there."""
 
     @property
     def source(self) -> Source:
@@ -282,6 +288,7 @@ class Rule(enum.StrEnum):
 
     IN_DOUBT = "in doubt: the same hop first"
     PINNED = "pinned"
+    NAMED = "it is the first of the named hops that is open"
     PROMISED = "promised share"
     NEXT_IN_TURN = "planned share"
     """The balance among this node's exits has chosen it. That has nothing to do with an operator's `share`."""

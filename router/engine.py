@@ -17,6 +17,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from itertools import takewhile
 
 from gossip.linkstate import LinkState, Load, NodeId, Snapshot, TakenConnections
 from router.choice import gate
@@ -44,6 +45,7 @@ from router.decision import (
     Credit,
     ExitHop,
     Hop,
+    HopKind,
     HopState,
     Pick,
     Pin,
@@ -74,7 +76,7 @@ from router.refusals.suspensions import Addressing, Suspensions
 from router.settings import BACKUP_COST, RouterSettings
 from router.sites.naming import SitePolicy
 from router.sites.sites import Sites
-from router.waiting import NoHop, Obstacle, WaitReason
+from router.waiting import NoHop, WaitReason
 
 
 class RoutingEngine:
@@ -121,7 +123,7 @@ class RoutingEngine:
         self._peers = PeerChooser(node_id, settings, self.backlogs, self._credits)
         competition = Competition(self.views, self.backlogs, self._overflow)
         self._gate = gate.Gate(self.suspensions, self.sites, competition.list_ceded)
-        self._direct = DirectDelivery(node_id, self.sites, topology, self._peers)
+        self._direct = DirectDelivery(node_id, self.views, self._gate, self._peers)
         self._chooser = NextHopChooser(
             adjacency=self._adjacency,
             suspensions=self.suspensions,
@@ -149,6 +151,7 @@ class RoutingEngine:
             limits=self.limits,
             chooser=self._chooser,
             peers=self._peers,
+            direct=self._direct,
             overflow=self._overflow,
         )
 
@@ -212,37 +215,29 @@ class RoutingEngine:
             return 1
         return max(1, int(min(count, self._chooser.count_allowed(link, query, view, now))))
 
-    def check_limits(self, hop: Hop, query: RouteQuery, waiting: int, now: float) -> NoHop | None:
-        """Return why a message must wait for a hop that a sink or an operator has chosen, or None if it need not.
+    def pick_named(self, query: RouteQuery, waiting: int, now: float) -> Pick | NoHop:
+        """Choose like `pick`, but among the hops in `query.named`, for which `waiting` messages wait with this one."""
+        case = self._open_case(query, now, is_dry_run=False)
+        choice = self._chooser.choose(case)
+        chosen = choice.link if isinstance(choice, Selected) else None
+        passed = list(takewhile(lambda link: link is not chosen, case.view.named))
+        self.limits.note_waiting(passed, query.recipients, waiting, now)
+        for link in filter(None, (*passed, chosen)):
+            link.is_named |= link.is_exit and link.hop.id != query.class_id
+            if link.hop.kind is HopKind.SMART_HOST:
+                self._standby.note_need(link, now)
+        if isinstance(choice, Selected):
+            return Pick(choice.link.hop, choice.rule)
+        lacking = [link for link in passed if case.is_barred(link.hop, gate.QUOTA)]
+        self.limits.note_over_quota(lacking, query.recipients, urgent=query.urgent)
+        return choice
 
-        `waiting` messages wait for the same hop, including this one.
-        """
-        link = self._adjacency.get(hop)
-        if link is None or not link.is_exit:
-            return None
-        self._standby.note_need(link, now)
-        if link.is_on_standby:
-            return NoHop(Obstacle.NO_PATH if link.breaker.fault else Obstacle.NO_SLOT)
-        obstacle = self.limits.find_obstacle(link, query, waiting, now)
-        return NoHop(obstacle) if obstacle is not None else None
+    def has_alternative(self, query: RouteQuery, refusing: Hop, now: float) -> bool:
+        """Return True if another exit could take a message. `query` counts `refusing` among those that refused it."""
+        return self._chooser.has_alternative(self._open_case(query, now, is_dry_run=True), refusing)
 
-    def has_alternative(
-        self, class_id: str, tried: Collection[Hop], now: float, *, trace: Sequence[str] = (), any_relay: bool = False
-    ) -> bool:
-        """Return True if an exit that was not `tried` could take a message, here or at a relay outside its `trace`.
-
-        With `any_relay`, an exit that was tried from here counts if another relay reaches it.
-        """
-        view = self.view(class_id, now)
-        if any(link.in_service and link.hop not in tried for link in view.exits):
-            return True
-        if view.list_barred(gate.SUSPENDED) and view.has_path():  # the message may step back from a suspended exit
-            return True
-        return bool(self._peers.list_with_other_exits(view, () if any_relay else tried, trace))
-
-    def has_bypass(self, query: RouteQuery, now: float) -> bool:
-        """Return True if a fallback host or another relay can take mail whose MX hosts refuse this relay's address."""
-        return self._direct.has_bypass(query, self.view(query.class_id, now), now)
+    def _open_case(self, query: RouteQuery, now: float, *, is_dry_run: bool) -> Case:
+        return self._gate.open_case(query, self.view(query.class_id, now, query.named), now, is_dry_run=is_dry_run)
 
     def note_if_cut_off(self, class_id: str, now: float) -> bool:
         """Return True if all exits of a class have failed, even if one is being retried, and no peer leads to another.
@@ -256,9 +251,9 @@ class RoutingEngine:
         self.views.note_stranded(class_id)
         return True
 
-    def view(self, class_id: str, now: float) -> ClassView:
-        """Return the next hops that can take the mail of a class, to be read only."""
-        return self.views.get(class_id, now)
+    def view(self, class_id: str, now: float, named: Sequence[Hop] = ()) -> ClassView:
+        """Return the next hops that can take the mail of a class, or only the `named` ones, to be read only."""
+        return self.views.narrow(class_id, named, now) if named else self.views.get(class_id, now)
 
     def ensure_class(self, class_id: str) -> None:
         """Register the destination class with this id, unless it is known already or belongs to no route."""
@@ -399,12 +394,15 @@ class RoutingEngine:
         """Decide whether a message that waits after a doubted refusal is sent to the same smart host again now."""
         return self.suspensions.take_turn(hop, class_id, refusal, now)
 
-    def note_refused(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RoutingChanges:
+    def note_refused(
+        self, hop: Hop, class_id: str, refusal: Refusal, now: float, named: Sequence[Hop] = ()
+    ) -> RoutingChanges:
         """Record that a smart host has refused a message. Most 4yz replies count only if the mail has another exit."""
         view = self.view(class_id, now)
         is_about_address = refusal.reading.about is About.ADDRESS
         has_other_address = is_about_address and any(link.hop.name in view.remote_exits for link in view.peers)
-        has_other_exit = len(view.destination.exits) > 1 or has_other_address
+        exits = {hop.id, *view.destination.exits, *(other.id for other in named)}
+        has_other_exit = len(exits) > 1 or has_other_address
         if not (is_firm(refusal.reading) or has_other_exit):
             return NO_CHANGES
         return self._forget_changed(self.suspensions.note_refused(hop, class_id, refusal, now), class_id)
@@ -578,6 +576,7 @@ class RoutingEngine:
         classes, and must remove the pins and drains of removed classes and hops.
         """
         table = RouteTable(rules)
+        has_directed_mail = any(link.is_named for link in self._adjacency.all())
         added = self._adjacency.reconfigure(table, exits, now, tags=tags, replaced=replaced)
         self.views.set_routes(table)
         woken = self.suspensions.end_all({exit_hop.hop for exit_hop in exits}.difference(replaced))
@@ -585,7 +584,7 @@ class RoutingEngine:
         self._standby.configure(table, exits)
         hop_ids = {hop.id for hop in (*added, *out_of_quota)}
         for class_id, destination in self.views.classes.items():
-            if hop_ids.intersection(destination.exits):
+            if (hop_ids and has_directed_mail) or hop_ids.intersection((*destination.exits, *destination.fallbacks)):
                 woken.add(class_id)
         return RoutingChanges(woken=tuple(sorted(woken)), routes_changed=True, links_changed=True, limits_changed=True)
 
@@ -670,7 +669,7 @@ class RoutingEngine:
 
     def decide(self, query: RouteQuery, now: float) -> Decision:
         """Return the choice that a message would get, with a verdict on every link. This is much slower than `pick`."""
-        case = self._gate.open_case(query, self.view(query.class_id, now), now, is_dry_run=True)
+        case = self._open_case(query, now, is_dry_run=True)
         return self.explanations.describe(case, self._chooser.choose(case), self.departed)
 
     def explain(self, query: RouteQuery, now: float) -> Callable[[], Explanation]:

@@ -104,6 +104,11 @@ class Obstacle(enum.StrEnum):
         WaitReason.EXITS_REFUSE,
     )
 
+    # -- the message may use only certain hops --
+    IN_DOUBT = "{hop} may have it already; waiting for it to come back", WaitReason.NO_HOP
+    NAMED_HOP_DOWN = "hold: it waits for {hop} to come back", WaitReason.NO_PATH
+    NAMED_HOP_BARRED = "hold: it may not use {hop} now", WaitReason.NO_HOP
+
     # -- an operator has pinned the class --
     PIN_NO_SLOT = "hold: pinned, no slot", WaitReason.NO_SLOT
     PIN_BACKING_OFF = "hold: pinned, backing off", WaitReason.BACKING_OFF

@@ -16,6 +16,7 @@ The parts of the choice:
     standby                     which links rest, because other members use their hosts
     shares                      how much mail is owed to hosts with a promised share
     competition                 which exits a class leaves to other classes
+    named_hops                  which hop a message takes of those that a sink or a table has named
     direct                      what is special about MX hosts
     obstacles                   why a message waits
 """

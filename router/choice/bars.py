@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from router.decision import CandidateVerdict, HopState
 from router.refusals.runs import Run
 from router.value import value
+from router.waiting import Obstacle
 
 
 class Chooser(enum.StrEnum):
@@ -15,6 +16,12 @@ class Chooser(enum.StrEnum):
 
     ROUTER = enum.auto()
     """The built-in router, which chooses among the exits of the route and the paths to them."""
+    SINK = enum.auto()
+    """A `route` sink, such as a transport table."""
+    FALLBACK = enum.auto()
+    """Direct delivery, whose MX hosts block this node or cannot be reached, and whose route has fallback hosts."""
+    MOVE = enum.auto()
+    """An operator, who moves waiting mail to another node."""
     HAND_OVER = enum.auto()
     """A draining node, which passes mail on to its peers before the next attempt is due."""
     PIN = enum.auto()
@@ -33,6 +40,8 @@ class Reason:
     """What operators are told about the hop. `{}` stands for the detail of a bar."""
     verdict: CandidateVerdict
     """The verdict that the routing table shows."""
+    obstacle: Obstacle = Obstacle.NAMED_HOP_BARRED
+    """How a message waits for a named hop. With the default, it asks again after the first pause of its retries."""
     state: HopState | None = None
     """The state that the hop is shown in, if the reason holds for all its mail and the link's own state is another."""
     is_busy: bool = False

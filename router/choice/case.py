@@ -63,9 +63,9 @@ class Case:
         return self.awaits_tier or self.awaits_gossip
 
     @property
-    def is_ordered(self) -> bool:
-        """Whether the router is not free to choose, because a hop may have the message or the class is pinned."""
-        return self.query.prefer is not None or self.view.is_pinned(self.now)
+    def is_free(self) -> bool:
+        """Whether the router may choose any exit or path of the class."""
+        return self.chooser is Chooser.ROUTER
 
     @property
     def must_hand_over(self) -> bool:

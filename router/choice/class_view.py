@@ -44,10 +44,14 @@ class ClassView:
     draining: bool
     """Whether this node is being emptied."""
 
+    named: tuple[MeasuredLink, ...] = ()
+    """If the view is narrowed to hops that somebody has named, the links to all of them in their order."""
+
     @property
     def mx_link(self) -> MeasuredLink | None:
         """This node's link to the MX hosts of the class, or None if it does not deliver the class directly."""
-        return self.exits[0] if self.exits and self.exits[0].hop.kind is MX else None
+        is_direct = self.exits and self.exits[0].hop.kind is MX
+        return self.exits[0] if is_direct and not self.named else None
 
     def is_pinned(self, now: float) -> bool:
         return self.pin is not None and now < self.pin.until

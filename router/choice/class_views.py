@@ -8,7 +8,7 @@ that exit, because there can be thousands of exits and classes.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -16,7 +16,7 @@ from gossip.linkstate import NodeId, Snapshot
 from router.choice.class_view import ClassView
 from router.choice.peer_network import PeerNetwork, PlanningCounts
 from router.choice.view_builder import ViewBuilder
-from router.decision import MX, Ban, Hop, Pin
+from router.decision import MX, PEER, ForbiddenHops, Hop, Pin
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import Topology
@@ -90,6 +90,21 @@ class ClassViews:
             self._views[class_id] = view
         return view
 
+    def narrow(self, class_id: str, named: Sequence[Hop], now: float) -> ClassView:
+        """Return the view for a message of a class that may use only the `named` hops. Missing links are created."""
+        for hop in named:
+            if self._adjacency.get(hop) is None:
+                self._adjacency.add(hop, hop.name, now)
+        return self._select_named(class_id, named, now).narrow_view(self.get(class_id, now), named)
+
+    def _select_named(self, class_id: str, named: Sequence[Hop], now: float) -> ViewBuilder:
+        """Return the builder for named hops. The route's policy holds for them, but not its classes by size."""
+        policy = self.get_class(class_id).policy
+        if policy.above_bytes:
+            policy = replace(policy, above_bytes=0)
+        exits = tuple(hop.id for hop in named if hop.kind is not PEER)
+        return self._open_builder(DestinationClass(class_id, exits, policy), now)
+
     def select_links(self, class_id: str, now: float) -> ViewBuilder:
         """Return the builder that selects the links of a class. For direct delivery, this creates the domain's link."""
         destination = self.get_class(class_id)
@@ -97,13 +112,16 @@ class ClassViews:
             self._classes_by_exit.setdefault(hop, set()).add(class_id)
             if hop.kind is MX and self._delivers_directly and self._adjacency.get(hop) is None:
                 self._adjacency.add(hop, hop.name, now)
+        return self._open_builder(destination, now)
+
+    def _open_builder(self, destination: DestinationClass, now: float) -> ViewBuilder:
         return ViewBuilder(
             destination=destination,
             network=self.get_network(now),
             adjacency=self._adjacency,
             suspensions=self._suspensions,
             set_aside=self.set_aside,
-            pin=self.pins.get(class_id),
+            pin=self.pins.get(destination.class_id),
             draining=self.draining,
             now=now,
         )
@@ -119,16 +137,20 @@ class ClassViews:
         """Return the other relays that take no mail with this policy from their peers."""
         return self.topology.list_excluded_relays(policy) - {self._node_id}
 
-    def find_ban(self, class_id: str, carried: RoutePolicy, now: float, *, ordered: bool = False) -> Ban | None:
+    def find_forbidden(
+        self, class_id: str, carried: RoutePolicy, now: float, *, named: Sequence[Hop] = (), ordered: bool = False
+    ) -> ForbiddenHops | None:
         """Return what the policy that a message carries forbids beyond that of its class, or None if it asks no more.
 
-        `ordered` is True if an operator has ordered the message's next hop.
+        `named` hops are judged in place of the class's exits. `ordered` is True if an operator has ordered the hop.
         """
         class_policy = self.get_class(class_id).policy
         policy = class_policy.combine(replace(carried, above_bytes=0))
         if policy == class_policy.combine(ANY_WAY):
             return None
-        return self.select_links(class_id, now).build_ban(policy, ordered=ordered)
+        exits = [link.hop for link in self.narrow(class_id, named, now).named if link.is_exit]
+        builder = self._select_named(class_id, exits, now) if exits else self.select_links(class_id, now)
+        return builder.find_forbidden(policy, ordered=ordered)
 
     def forget(self) -> None:
         """Discard the cached views of all classes, because any path may have changed."""

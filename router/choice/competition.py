@@ -60,10 +60,10 @@ class Competition:
     def list_ceded(self, case: Case) -> list[Hop]:
         """Return the exits that a message leaves to competing classes."""
         query = case.query
-        if len(case.view.destination.exits) < 2 or len(self._views.classes) < 2 or case.is_ordered:
+        if len(case.view.destination.exits) < 2 or len(self._views.classes) < 2:
             return []
         demands = self._get_demands(case.view, case.now)
-        if not demands or query.urgent or query.peers_only:
+        if not demands or query.urgent:
             return []
         available = self._list_exits_in_use(query, case.view, case.now).difference(case.bars, case.futile)
         kept = available

@@ -14,30 +14,30 @@ to a partner only once. Trying one address after another is what spammers do, an
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 
 from gossip.linkstate import NodeInfo, NodeRecord
 from router.choice import gate
 from router.choice.case import Case, Choice, Selected
 from router.choice.class_view import ClassView
+from router.choice.class_views import ClassViews
 from router.choice.peers import PeerChooser
 from router.decision import Hop, RouteQuery, Rule
 from router.links.measured_link import MeasuredLink
-from router.planning.topology import Topology, refuses_transit
+from router.planning.topology import refuses_transit
 from router.policy import RoutePolicy
-from router.sites.sites import Sites
 from router.waiting import NoHop, Obstacle, WaitReason
 
 
 class DirectDelivery:
     """Applies the limits of sites (shared MX hosts) to the choice of a next hop, and bypasses sites that block."""
 
-    def __init__(self, node_id: str, sites: Sites, topology: Topology, peers: PeerChooser) -> None:
+    def __init__(self, node_id: str, views: ClassViews, hop_gate: gate.Gate, peers: PeerChooser) -> None:
         self._node_id = node_id
-        self._sites = sites
-        self._topology = topology
+        self._views = views
+        self._gate = hop_gate
+        self._sites = hop_gate.sites
         self._peers = peers
 
     # -- busy sites ----------------------------------------------------------------------------------------------------
@@ -46,7 +46,7 @@ class DirectDelivery:
         """Return why a message waits whose site takes no attempt now, and queue its domain for a turn there."""
         link = case.view.mx_link
         assert link is not None
-        if case.is_ordered and answer.reason is not WaitReason.BACKING_OFF:
+        if not case.is_free and answer.reason is not WaitReason.BACKING_OFF:
             return answer
         domain = self._sites.get(link.hop)
         if domain is None:
@@ -59,15 +59,19 @@ class DirectDelivery:
 
     # -- sites that block this relay or cannot be reached --------------------------------------------------------------
 
-    def bypass_mx_hosts(self, case: Case) -> Choice | None:
-        """Send a message whose MX hosts block this relay or cannot be reached to a fallback host or to the partner."""
+    def bypass_mx_hosts(self, case: Case, heed_objection: Callable[[Case], Choice | None]) -> Choice | None:
+        """Send a message whose MX hosts block this relay or cannot be reached to a fallback host or to the partner.
+
+        `heed_objection` answers for a message to which one of the fallback hosts has objected.
+        """
         link = case.view.mx_link
-        if link is None or case.query.peers_only or case.is_ordered:
+        if link is None or not case.is_free:
             return None
-        is_blocked = link.hop in case.query.refused_by or self._sites.is_blocked(link.hop, case.now)
-        fallbacks = _list_fallbacks(case.query, case.view, case.now)
-        if fallbacks and (is_blocked or self._is_unreachable(case, link)):
-            return _choose_fallback(case, fallbacks)
+        is_blocked = link.hop in case.query.refused_by or case.is_barred(link.hop, gate.SITE_BLOCKED)
+        if case.view.fallbacks and (is_blocked or self._is_unreachable(case, link)):
+            fallback_case = self.open_fallback_case(case)
+            if choice := heed_objection(fallback_case) or _choose_fallback(fallback_case):
+                return choice
         if not is_blocked or case.view.draining:
             return None
         partner = self._find_partner_link(case.query, case.view)
@@ -75,9 +79,19 @@ class DirectDelivery:
             return NoHop(Obstacle.ADDRESS_BLOCKED)
         return Selected(partner, Rule.TO_PARTNER) if partner.free_slots(case.now) > 0 else NoHop(Obstacle.NO_SLOT)
 
-    def has_bypass(self, query: RouteQuery, view: ClassView, now: float) -> bool:
-        """Return True if a fallback host or the partner relay can take a message that the MX hosts have refused."""
-        return bool(_list_fallbacks(query, view, now)) or self._find_partner_link(query, view) is not None
+    def open_fallback_case(self, case: Case) -> Case:
+        """Return the case of a message among the fallback hosts of its route."""
+        hops = [link.hop for link in case.view.fallbacks]
+        view = self._views.narrow(case.query.class_id, hops, case.now)
+        return self._gate.open_case(case.query, view, case.now, is_dry_run=case.is_dry_run)
+
+    def has_fallback(self, case: Case) -> bool:
+        """Return True if a fallback host can take a message, now or when it has a free connection."""
+        return bool(case.view.fallbacks) and _choose_fallback(self.open_fallback_case(case)) is not None
+
+    def has_partner(self, case: Case) -> bool:
+        """Return True if the partner relay can take a message that the MX hosts have refused."""
+        return self._find_partner_link(case.query, case.view) is not None
 
     def _is_unreachable(self, case: Case, link: MeasuredLink) -> bool:
         """Return True if a domain's MX hosts are down or have just failed, for another reason than its TLS policy."""
@@ -90,7 +104,7 @@ class DirectDelivery:
         """Return the link to this relay's partner, or None if it is of no use or the message was moved before."""
         if not self._sites.policy.move_when_blocked or len(query.trace) >= self._peers.hops_max:
             return None
-        nodes = self._topology.snapshot.nodes
+        nodes = self._views.snapshot.nodes
         policy = view.destination.policy
         transfers = pairwise((*query.trace, self._node_id))
         if any(find_partner(sender, nodes, policy) == receiver for sender, receiver in transfers):
@@ -126,26 +140,11 @@ def _list_sources(info: NodeInfo) -> set[str]:
     return set(info.mx_sources) or {machine}
 
 
-def _list_fallbacks(query: RouteQuery, view: ClassView, now: float) -> list[MeasuredLink]:
-    """Return the fallback hosts that can take a message, now or when they have a free connection."""
-    fallbacks = []
-    for link in view.fallbacks:
-        is_too_large = 0 < link.terms.size_bytes_max < query.size_bytes
-        lacks_quota = link.limiter is not None and link.limiter.lacks_quota(query.recipients, now, urgent=query.urgent)
-        is_excluded = link.hop in query.avoid or is_too_large or lacks_quota
-        if link.usable and not is_excluded:
-            fallbacks.append(link)
-    return fallbacks
-
-
-def _choose_fallback(case: Case, fallbacks: Sequence[MeasuredLink]) -> Choice:
-    """Choose the cheapest fallback host that is free. Among equal ones, choose the one that is next in turn."""
-    free = [link for link in fallbacks if _is_free(link, case.query, case.now)]
-    if not free:
-        return NoHop(Obstacle.NO_SLOT)
-    return Selected(min(free, key=lambda link: (link.terms.cost, link.compute_score(case.now))), Rule.TO_FALLBACK)
-
-
-def _is_free(link: MeasuredLink, query: RouteQuery, now: float) -> bool:
-    is_within_quota = link.limiter is None or link.limiter.admits(query.recipients, now, urgent=query.urgent)
-    return is_within_quota and link.compute_score(now) < math.inf
+def _choose_fallback(case: Case) -> Choice | None:
+    """Choose the cheapest fallback host that is free, and among equal ones the next in turn. None if all are out."""
+    bars = {link: gate.check(case, link) for link in case.view.named}
+    if free := [link for link, bar in bars.items() if bar is None]:
+        return Selected(min(free, key=lambda link: (link.terms.cost, link.compute_score(case.now))), Rule.TO_FALLBACK)
+    reasons = [bar.reason for bar in filter(None, bars.values())]
+    is_any_busy = any(reason.is_busy or reason is gate.QUOTA_BY_TURNS for reason in reasons)
+    return NoHop(Obstacle.NO_SLOT) if is_any_busy else None

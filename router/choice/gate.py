@@ -21,13 +21,16 @@ from typing import Final
 from router.choice.bars import Bar, Chooser, Reason
 from router.choice.case import Case
 from router.choice.class_view import ClassView
-from router.decision import UP, CandidateVerdict, Hop, HopState, RouteQuery
+from router.decision import MX, UP, CandidateVerdict, Hop, HopState, RouteQuery
 from router.links.breaker import FAILED
 from router.links.measured_link import MeasuredLink
 from router.policy import DestinationClass, PolicyRefusal
 from router.refusals.runs import Run
 from router.refusals.suspensions import Suspensions
+from router.settings import BACKUP_COST
+from router.sites.site import Site
 from router.sites.sites import Domain, Sites
+from router.waiting import Obstacle
 
 # -- the reasons -------------------------------------------------------------------------------------------------------
 
@@ -36,19 +39,22 @@ POLICY = Reason("{}", CandidateVerdict.POLICY)
 SET_ASIDE = Reason(
     "it is set aside, because its canaries do not arrive",
     CandidateVerdict.REFUSING,
+    Obstacle.SET_ASIDE,
     state=HopState.SET_ASIDE,
     at_every_node=True,
 )
 SUSPENDED = Reason("refuses mail of class {}", CandidateVerdict.REFUSING)
 
 # For all mail on a link:
-DOWN = Reason("{}", CandidateVerdict.EDGE_DOWN)
-DRAINED = Reason("it is being drained: {}", CandidateVerdict.DRAINING)
-STANDBY = Reason("{}", CandidateVerdict.STANDBY)
+DOWN = Reason("{}", CandidateVerdict.EDGE_DOWN, Obstacle.NAMED_HOP_DOWN)
+DRAINED = Reason("it is being drained: {}", CandidateVerdict.DRAINING, Obstacle.NAMED_HOP_DOWN)
+STANDBY = Reason("{}", CandidateVerdict.STANDBY, Obstacle.NO_SLOT)
 
 # For one message:
 NOT_DUE = Reason("the next attempt is not due, and no other node can take it now", CandidateVerdict.NOT_DUE)
-JUST_FAILED = Reason("this message failed there a moment ago", CandidateVerdict.BACKING_OFF)
+CARRIED_POLICY = Reason("the policy that the message carries excludes it", CandidateVerdict.POLICY)
+TOO_LARGE = Reason("it takes no message above {} bytes", CandidateVerdict.POLICY)
+JUST_FAILED = Reason("this message failed there a moment ago", CandidateVerdict.BACKING_OFF, Obstacle.BACKING_OFF)
 SENDER_SUSPENDED = Reason("it refuses the mail of this sender", CandidateVerdict.REFUSING, at_every_node=True)
 MAY_BE_SPAM = Reason(
     "the mail of this sender may have been refused as spam", CandidateVerdict.REFUSING, at_every_node=True
@@ -57,8 +63,12 @@ DOMAIN_CLOSED = Reason("it does not get mail through to this domain", CandidateV
 QUOTA = Reason("its quota has no room for the message", CandidateVerdict.NO_SLOT, at_every_node=True)
 QUOTA_BY_TURNS = Reason("the nodes take turns at the last of its quota", CandidateVerdict.NO_SLOT)
 QUOTA_UNCONFIRMED = Reason(
-    "the other nodes must first confirm their use of its quota", CandidateVerdict.NO_SLOT, is_busy=True
+    "the other nodes must first confirm their use of its quota",
+    CandidateVerdict.NO_SLOT,
+    Obstacle.OVER_RATE,
+    is_busy=True,
 )
+SITE_BLOCKED = Reason("the site {}", CandidateVerdict.REFUSING, Obstacle.ADDRESS_BLOCKED)
 SITE_BUSY = Reason("its MX hosts take no more connections from this node now", CandidateVerdict.NO_SLOT)
 SITE_KEEPS_MAIL = Reason(
     "mail for MX hosts that throttle this node, or are not known yet, goes to no other node", CandidateVerdict.NO_GAIN
@@ -71,12 +81,20 @@ LEFT_TO_OTHER_CLASS = Reason(
 )
 
 # For a moment:
-AWAITS_PROBE = Reason("on trial, a probe goes first ({})", CandidateVerdict.NO_SLOT)
-OVER_RATE = Reason("it takes no more mail at this moment", CandidateVerdict.NO_SLOT, is_busy=True)
-NO_SLOT = Reason("it is busy with {} messages, the most that it gets at once", CandidateVerdict.NO_SLOT, is_busy=True)
+AWAITS_PROBE = Reason("on trial, a probe goes first ({})", CandidateVerdict.NO_SLOT, Obstacle.NAMED_HOP_DOWN)
+PEER_FULL = Reason(
+    "it accepts no more: its disk, its queue or its memory is full", CandidateVerdict.NO_TRANSIT, is_busy=True
+)
+OVER_RATE = Reason("it takes no more mail at this moment", CandidateVerdict.NO_SLOT, Obstacle.OVER_RATE, is_busy=True)
+NO_SLOT = Reason(
+    "it is busy with {} messages, the most that it gets at once",
+    CandidateVerdict.NO_SLOT,
+    Obstacle.NO_SLOT,
+    is_busy=True,
+)
 
 OF_QUOTAS = frozenset({QUOTA, QUOTA_BY_TURNS, QUOTA_UNCONFIRMED})
-STEERING = frozenset({SENDER_SUSPENDED, MAY_BE_SPAM, DOMAIN_CLOSED, SITE_KEEPS_MAIL, LEFT_TO_OTHER_CLASS})
+STEERING = frozenset({SENDER_SUSPENDED, MAY_BE_SPAM, DOMAIN_CLOSED, SITE_BLOCKED, SITE_KEEPS_MAIL, LEFT_TO_OTHER_CLASS})
 """The reasons that steer a message to a better hop. They have no point if the message has no choice."""
 
 # -- the exceptions ----------------------------------------------------------------------------------------------------
@@ -84,15 +102,20 @@ STEERING = frozenset({SENDER_SUSPENDED, MAY_BE_SPAM, DOMAIN_CLOSED, SITE_KEEPS_M
 LAST_EXIT: Final = "last exit"
 EXCEPTIONS: Mapping[str, frozenset[Reason]] = {
     Chooser.ROUTER: frozenset(),
+    # Only the class of a domain takes turns at its site, and a sink's choice is not weighed against other routes.
+    Chooser.SINK: frozenset({SITE_BUSY, SITE_KEEPS_MAIL, LEFT_TO_OTHER_CLASS}),
+    Chooser.FALLBACK: frozenset({LEFT_TO_OTHER_CLASS}),
+    # `queue move` has checked the policy of each message that it selects.
+    Chooser.MOVE: STEERING | {POLICY},
     # The peer that gets the message judges the exits when the message is due.
     Chooser.HAND_OVER: STEERING | OF_QUOTAS | {SITE_BUSY},
     # A pin is how an operator overrides a block.
     Chooser.PIN: STEERING,
     # Any other hop could double the message, so only what would lose it or break a limit holds it back.
-    Chooser.DOUBT: STEERING | {POLICY, SUSPENDED, NOT_DUE, JUST_FAILED, SITE_BUSY, AWAITS_PROBE},
+    Chooser.DOUBT: STEERING | {POLICY, SUSPENDED, JUST_FAILED, TOO_LARGE, SITE_BUSY, AWAITS_PROBE},
     Chooser.OBJECTION: frozenset({DOMAIN_CLOSED, LEFT_TO_OTHER_CLASS, SITE_BUSY}),
     # Whoever chooses, a message that has no other exit may try one that is only likely to fail, unless the bar is firm.
-    LAST_EXIT: frozenset({SUSPENDED, SENDER_SUSPENDED, DOMAIN_CLOSED}),
+    LAST_EXIT: frozenset({SUSPENDED, SENDER_SUSPENDED, DOMAIN_CLOSED, TOO_LARGE}),
 }
 """The reasons that deliberately do not hold, for each chooser and for the last exit of a message."""
 
@@ -125,13 +148,13 @@ def holds_for_last_exit(bar: Bar) -> bool:
 
 
 def list_open_exits(case: Case) -> set[Hop]:
-    """Return the exits, here and at peers, that have not refused a message, and that it may use now or in a moment."""
+    """Return the exits, here and at peers, that neither refuse a message nor are forbidden to it."""
     exits = case.view.list_reachable_exits(case.query.trace).difference(case.query.refused_by)
     return {hop for hop in exits if not any(map(_closes_exit, case.bars.get(hop, ())))}
 
 
 def _closes_exit(bar: Bar) -> bool:
-    return bar.reason.at_every_node and not bar.reason.is_busy
+    return bar.reason.verdict in (CandidateVerdict.REFUSING, CandidateVerdict.POLICY)
 
 
 # -- bars for all mail -------------------------------------------------------------------------------------------------
@@ -146,7 +169,8 @@ def list_class_bars(
     """Return the bars for all mail of a class. `forbidden` has the hops that its policy excludes."""
     bars = {}
     for hop, run in suspensions.list_excluded(destination.class_id).items():
-        bars[hop] = _suspend(SUSPENDED, run, f"{destination.class_id}: {run.cause}")
+        if hop.id in destination.exits:
+            bars[hop] = _suspend(SUSPENDED, run, f"{destination.class_id}: {run.cause}")
     for hop, refusal in forbidden.items():
         bars[hop] = Bar(POLICY, str(refusal))
     for hop in set_aside:
@@ -174,6 +198,8 @@ def _find_load_bar(link: MeasuredLink, now: float, *, repeat: bool) -> Bar | Non
     """Return why a link that is in service has no free slot, or None if it has one."""
     if link.free_slots(now, repeat=repeat) > 0:
         return None
+    if not link.headroom_permille:
+        return Bar(PEER_FULL)
     if link.limiter is not None and not link.limiter.free_slots(now):
         return Bar(OVER_RATE)
     return Bar(NO_SLOT, str(link.open_count))
@@ -196,6 +222,10 @@ class Gate:
         case = Case(query, view, _name_chooser(query, view, now), now, is_dry_run, futile=query.refused_by)
         if view.bars:
             _add(case, {hop: bar for hop, bar in view.bars.items() if bar.reason.at_every_node})
+        if query.forbidden:
+            _add(case, dict.fromkeys(query.forbidden, Bar(CARRIED_POLICY)))
+        if view.named:  # the class of a route has only exits that take its size
+            _add(case, _list_size_bars(case))
         if self.suspensions.restricts(query.class_id, now):
             _add(case, self._list_sender_bars(case))
         if query.avoid:
@@ -205,9 +235,9 @@ class Gate:
         for link in view.exits:
             if link.limiter is not None and (bar := _find_quota_bar(link, query, now)):
                 _add(case, {link.hop: bar})
-        if (mx_link := view.mx_link) is not None and not query.peers_only:
-            _add(case, self._list_site_bars(case, mx_link))
-        if ceded := self.list_ceded(case):
+            if link.hop.kind is MX and not query.peers_only:
+                _add(case, self._list_site_bars(case, link))
+        if LEFT_TO_OTHER_CLASS not in EXCEPTIONS[case.chooser] and (ceded := self.list_ceded(case)):
             _add(case, dict.fromkeys(ceded, Bar(LEFT_TO_OTHER_CLASS)))
         return case
 
@@ -226,6 +256,7 @@ class Gate:
         if not any(run.may_be_spam for run in runs.values()):
             return {hop: _suspend(SENDER_SUSPENDED, run) for hop, run in runs.items()}
         backups = [hop for tier in case.view.tiers if tier.is_backup for hop in sorted(tier.hops)]
+        backups += [link.hop for link in case.view.named if link.terms.cost >= BACKUP_COST]
         return dict.fromkeys(backups, Bar(MAY_BE_SPAM)) | {hop: _suspend(MAY_BE_SPAM, run) for hop, run in runs.items()}
 
     def _list_domain_bars(self, case: Case) -> dict[Hop, Bar]:
@@ -247,6 +278,8 @@ class Gate:
         A real message for a new domain causes a look-up of its MX records.
         """
         domain = self.sites.get(link.hop) if case.is_dry_run else self.sites.find(link.hop, case.now)
+        if domain is not None and domain.site.is_blocked(case.now) and SITE_BLOCKED not in EXCEPTIONS[case.chooser]:
+            return {link.hop: _describe_block(domain.site)}
         if not link.in_service or link.hop in case.query.avoid:
             return {}
         if domain is None and case.is_dry_run:
@@ -264,6 +297,21 @@ def is_throttled(link: MeasuredLink, domain: Domain) -> bool:
     return domain.site.limiter.has_learned_limit or (link.limiter is not None and link.limiter.has_learned_limit)
 
 
+def _describe_block(site: Site) -> Bar:
+    assert site.block is not None
+    reply = site.refusal.reply if site.refusal is not None else ""
+    return Bar(SITE_BLOCKED, f"{site.name} refuses this node's address: {reply}", site.block.until)
+
+
+def _list_size_bars(case: Case) -> dict[Hop, Bar]:
+    """Bar the exits for which a message is too large. A fallback host's refusal would bounce it needlessly."""
+    return {
+        link.hop: Bar(TOO_LARGE, str(link.terms.size_bytes_max), is_firm=case.chooser is Chooser.FALLBACK)
+        for link in case.view.exits
+        if 0 < link.terms.size_bytes_max < case.query.size_bytes
+    }
+
+
 def _find_quota_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | None:
     limiter = link.limiter
     if limiter is None or not link.in_service:
@@ -276,13 +324,19 @@ def _find_quota_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | 
 
 
 def _suspend(reason: Reason, run: Run, detail: str = "") -> Bar:
-    return Bar(reason, detail, is_firm=run.firm, run=run)
+    return Bar(reason, detail, run.pause.until, is_firm=run.firm, run=run)
 
 
 def _name_chooser(query: RouteQuery, view: ClassView, now: float) -> Chooser:
+    if query.prefer is not None:
+        return Chooser.DOUBT
+    if query.named:
+        return Chooser.MOVE if query.is_moved else Chooser.SINK
+    if view.named:
+        return Chooser.FALLBACK
     if query.peers_only:
         return Chooser.HAND_OVER
-    return Chooser.PIN if query.prefer is not None or view.is_pinned(now) else Chooser.ROUTER
+    return Chooser.PIN if view.is_pinned(now) else Chooser.ROUTER
 
 
 def _add(case: Case, bars: Mapping[Hop, Bar]) -> None:

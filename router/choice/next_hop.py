@@ -7,16 +7,16 @@ it sends the message, `NoHop` if it makes the message wait, and None if it leave
 from __future__ import annotations
 
 from router.choice import gate, obstacles
-from router.choice.bars import Chooser
 from router.choice.case import Case, Choice, Selected
 from router.choice.class_view import ClassView
 from router.choice.direct import DirectDelivery
 from router.choice.exits import ExitChooser
+from router.choice.named_hops import choose_named
 from router.choice.overflow import OverflowDetector
 from router.choice.peers import PeerChooser
 from router.choice.shares import Shares
 from router.choice.tier import Tier
-from router.decision import HopState, RouteQuery, Rule
+from router.decision import MX, Hop, HopState, RouteQuery, Rule
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
 from router.reading import About
@@ -65,14 +65,37 @@ class NextHopChooser:
         return (
             self._repeat_transfer_in_doubt(case)
             or self._follow_pin(case)
-            or self._direct.bypass_mx_hosts(case)
+            or self._direct.bypass_mx_hosts(case, self._return_to_objecting_exit)
             or self._return_to_objecting_exit(case)
+            or self._use_named_hops(case)
             or self._serve_shares(case)
             or self._use_tiers(case)
             or self._hand_over(case)
             or self._ask_second_opinion(case)
             or self._wait(case)
         )
+
+    def has_alternative(self, case: Case, refusing: Hop) -> bool:
+        """Return True if a message that the exit `refusing` has just refused could be offered to another one now.
+
+        If the refusal is about this node's address, the same exit counts at another node. If it is about the size, only
+        an exit counts that is known to take it.
+        """
+        query = case.query
+        view = case.view
+        if self._direct.has_fallback(case) and query.about is not About.SIZE:
+            return True
+        if refusing.kind is MX and not view.named:
+            return self._direct.has_partner(case)
+        exits = gate.list_open_exits(case)
+        own = [link for link in view.exits if link.in_service and link.hop in exits]
+        if query.about is About.SIZE:
+            return any(link.terms.size_bytes_max > query.size_bytes for link in own)
+        futile = () if query.about is About.ADDRESS else case.futile
+        if own or self._peers.list_with_other_exits(view, futile, query.trace):
+            return True
+        may_step_back = bool(view.list_barred(gate.SUSPENDED))
+        return may_step_back and any(path.exits.difference(futile) for path in view.list_paths())
 
     def count_allowed(self, link: MeasuredLink, query: RouteQuery, view: ClassView, now: float) -> float:
         """Return how many more messages a hop may get, whatever its free slots. The result may be infinite."""
@@ -82,16 +105,15 @@ class NextHopChooser:
 
     # -- steps for messages whose hop is prescribed --------------------------------------------------------------------
 
-    def _repeat_transfer_in_doubt(self, case: Case) -> Selected | None:
-        """Send a message again to the hop that may have it already, because the reply to its final dot was lost.
-
-        If that hop has no free slot, the following steps may name another one. The scheduler does not use it.
-        """
-        if case.query.prefer is None:
+    def _repeat_transfer_in_doubt(self, case: Case) -> Choice | None:
+        """Send a message only to the hop that may have it already, because the reply to its final dot was lost."""
+        hop = case.query.prefer
+        if hop is None:
             return None
-        link = self._adjacency.get(case.query.prefer)
-        if link is None or gate.check(case, link, Chooser.DOUBT) is not None:
-            return None
+        is_wanted = hop in case.query.named or not case.query.named
+        link = self._adjacency.get(hop) if is_wanted else None
+        if link is None or gate.check(case, link) is not None:
+            return NoHop(Obstacle.IN_DOUBT, hop.id)
         return Selected(link, Rule.IN_DOUBT)
 
     def _follow_pin(self, case: Case) -> Choice | None:
@@ -113,7 +135,7 @@ class NextHopChooser:
         """
         query = case.query
         hop = query.stay_at
-        if hop is None or query.peers_only or case.is_ordered:
+        if hop is None or query.peers_only or query.is_moved:
             return None
         if query.about is About.UNKNOWN and self._is_exit_at_fault(case):
             return None
@@ -122,11 +144,22 @@ class NextHopChooser:
         if (run := obstacles.list_suspensions(case).get(hop)) is not None:
             return obstacles.wait_for_suspensions({hop: run})
         link = next((link for link in case.view.exits if link.hop == hop), None)
-        if link is None or link.breaker.state is HopState.DRAINING:
+        if link is None:
+            return self._wait_until_named(case, hop)
+        if link.breaker.state is HopState.DRAINING:
             return None
         if not link.usable and query.about in (About.RECIPIENT, About.SIZE):
             return None
         return obstacles.find_obstacle_at_objecting_exit(case, link) or Selected(link, Rule.STAYS)
+
+    def _wait_until_named(self, case: Case, hop: Hop) -> NoHop | None:
+        """Keep a message from the hops that a sink names now, if another exit in use has refused its content."""
+        link = self._adjacency.get(hop)
+        if link is None or link.breaker.state is HopState.DRAINING or hop in case.view.bars:
+            return None
+        if case.query.named and case.query.about in (About.CONTENT, About.UNKNOWN):
+            return NoHop(Obstacle.OBJECTING_EXIT_DOWN, hop.id, "not named by its route sink")
+        return None
 
     def _is_exit_at_fault(self, case: Case) -> bool:
         """Return True if the exit that has objected to a message is firmly suspended, and not for what may be spam."""
@@ -136,6 +169,10 @@ class NextHopChooser:
         if run is None or not run.firm:
             return False
         return self._suspensions.refuses(query.stay_at, query.class_id) or not run.may_be_spam
+
+    def _use_named_hops(self, case: Case) -> Choice | None:
+        """Send a message to the first open hop that a sink or an operator has named for it, or let it wait."""
+        return choose_named(case) if case.view.named else None
 
     # -- steps for ordinary mail ---------------------------------------------------------------------------------------
 

@@ -110,7 +110,7 @@ def _is_paced(case: Case, link: MeasuredLink) -> bool:
 
 def blame_suspensions(case: Case, answer: NoHop) -> NoHop:
     """Return the refusal for which exits are suspended, if that is why a message has no hop; otherwise `answer`."""
-    if answer.reason not in DEAD_ENDS or case.query.peers_only or case.is_ordered:
+    if answer.reason not in DEAD_ENDS or not case.is_free:
         return answer
     runs = list_suspensions(case)
     return wait_for_suspensions(runs) if runs else answer

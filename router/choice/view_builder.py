@@ -11,7 +11,7 @@ from router.choice.bars import Bar
 from router.choice.class_view import ClassView
 from router.choice.peer_network import PeerNetwork
 from router.choice.tier import Tier
-from router.decision import MX, PEER, Ban, Hop, Pin
+from router.decision import MX, PEER, ForbiddenHops, Hop, Pin
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import Arc, by_ends, list_measured_arcs
@@ -72,11 +72,7 @@ class ViewBuilder:
             exits=tuple(exits),
             peers=tuple(link for node_id, link in self.network.links.items() if node_id not in excluded_relays),
             tiers=tuple(map(build_tier, sorted(hops_by_cost))),
-            fallbacks=tuple(
-                link
-                for link in self._list_allowed(destination.fallbacks, bars)
-                if not destination.policy.refuse_exit(link.terms)
-            ),
+            fallbacks=tuple(self._list_allowed(destination.fallbacks, bars)),
             remote_exits=_group_by_relay(remote_arcs),
             shares={arc.hop: arc.terms.share for arc in (*remote_arcs, *own_arcs) if arc.terms.share},
             compute_ranks=cache(lambda: self._compute_ranks(excluded_relays, futile_arcs)),
@@ -84,6 +80,29 @@ class ViewBuilder:
             blocking_rules=self._list_blocking_rules(forbidden) if is_blocked else (),
             pin=self.pin,
             draining=self.draining,
+        )
+
+    def narrow_view(self, whole: ClassView, named: Sequence[Hop]) -> ClassView:
+        """Return a view in which the `named` hops replace the exits and paths of the class's `whole` view."""
+        links = tuple(filter(None, map(self.adjacency.get, named)))
+        bars = gate.list_class_bars(self.destination, self._list_forbidden(), self.set_aside, self.suspensions)
+        if bars and not self._has_other_exit(links, (), bars):
+            bars = {hop: bar for hop, bar in bars.items() if gate.holds_for_last_exit(bar)}
+        allowed = [link for link in links if link.hop not in bars]
+        return ClassView(
+            destination=self.destination,
+            exits=tuple(link for link in allowed if link.is_exit),
+            peers=tuple(link for link in allowed if not link.is_exit),
+            tiers=(),
+            fallbacks=(),
+            remote_exits=whole.remote_exits,
+            shares={},
+            compute_ranks=whole.compute_ranks,
+            bars=bars,
+            blocking_rules=(),
+            pin=None,
+            draining=self.draining,
+            named=links,
         )
 
     # -- this node's exits ---------------------------------------------------------------------------------------------
@@ -185,7 +204,7 @@ class ViewBuilder:
                 rules.add(forbidden[link.hop].rule)
         return sorted(rules)
 
-    def build_ban(self, policy: RoutePolicy, *, ordered: bool) -> Ban:
+    def find_forbidden(self, policy: RoutePolicy, *, ordered: bool) -> ForbiddenHops:
         """Return the hops that a message may not use if its `policy` is stricter than that of its class.
 
         Relays whose exits for the class are all excluded are banned too, unless an operator has `ordered` the hop.
@@ -200,7 +219,7 @@ class ViewBuilder:
         reason = str(next(iter(refusals.values()), "no exit is allowed"))
         has_exit = len(refusals) < len(own) or bool(serving_relays)
         is_total = bool(self.destination.exits) and not (has_exit or ordered)
-        return Ban(tuple(sorted(hop_ids)), NoHop(Obstacle.CARRIED_POLICY, detail=reason), total=is_total)
+        return ForbiddenHops(tuple(sorted(hop_ids)), NoHop(Obstacle.CARRIED_POLICY, detail=reason), total=is_total)
 
     def _refuse_own_exit(self, link: MeasuredLink, policy: RoutePolicy) -> PolicyRefusal | None:
         """Return why a message's policy excludes an exit. Towards MX hosts, only the route's TLS level is enforced."""

@@ -188,12 +188,11 @@ def add_site(candidate: Candidate, sites: Sites, now: float) -> Candidate:
         return candidate
     site = domain.site
     candidate = replace(candidate, site=site.name)
-    if sites.is_blocked(candidate.hop, now) and site.refusal is not None:
-        reason = f"the site {site.name} refuses this node's address: {site.refusal.reply}"
-        return replace(candidate, verdict=CandidateVerdict.REFUSING, reason=reason, room=0)
-    if candidate.usable and not sites.has_slot(site, now):
+    if sites.is_blocked(candidate.hop, now):
+        return replace(candidate, room=0)
+    if candidate.verdict is CandidateVerdict.NO_SLOT and not sites.has_slot(site, now):
         used_up = "all connections of mx.total_connections_max" if site.has_slot(now) else "all connections to it"
         cause = site.limiter.explain(now) or f"{used_up} are in use"
         reason = f"the site {site.name} has to wait: {cause}"
-        return replace(candidate, verdict=CandidateVerdict.NO_SLOT, reason=reason, room=0)
+        return replace(candidate, reason=reason, room=0)
     return candidate

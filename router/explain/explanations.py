@@ -16,6 +16,7 @@ from router.choice.backlog import Backlogs
 from router.choice.case import Case, Choice, Selected
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
+from router.choice.direct import DirectDelivery
 from router.choice.next_hop import NextHopChooser
 from router.choice.overflow import STALE_S, OverflowDetector
 from router.choice.peers import PeerChooser
@@ -57,6 +58,7 @@ class Explanations:
     limits: ClusterLimits
     chooser: NextHopChooser
     peers: PeerChooser
+    direct: DirectDelivery
     overflow: OverflowDetector
 
     # -- one decision --------------------------------------------------------------------------------------------------
@@ -99,6 +101,7 @@ class Explanations:
             paths.update((path.link.hop, path) for path in allowed)
         return DecidedCase(
             case=case,
+            fallback_case=self.direct.open_fallback_case(case) if case.view.fallbacks else case,
             chosen=selected.link if selected is not None else None,
             rule=selected.rule if selected is not None else None,
             pin=case.view.pin if case.view.is_pinned(case.now) else None,

@@ -26,6 +26,8 @@ class DecidedCase:
     """The case of a message, its outcome, and the circumstances that are needed to explain it."""
 
     case: Case
+    fallback_case: Case
+    """The case among the fallback hosts of direct delivery; `case` itself if there are none."""
     chosen: MeasuredLink | None
     rule: Rule | None
     """The rule that has chosen the link, or None if the message waits."""
@@ -47,7 +49,7 @@ def judge(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Finding:
         _judge_by_pin(decided, link)
         or _judge_by_route(decided.case, link)
         or _judge_transit(decided, link)
-        or _ask_gate(decided.case, link)
+        or _ask_gate(decided.fallback_case if link in decided.case.view.fallbacks else decided.case, link)
         or _judge_by_load(decided, link, allowed)
         or Finding(CandidateVerdict.OUTRANKED, _explain_outranked(decided, link))
     )
@@ -70,7 +72,9 @@ def _judge_by_pin(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
 
 
 def _judge_by_route(case: Case, link: MeasuredLink) -> Finding | None:
-    """Return a finding if a link leads to an exit that is not wanted for the message."""
+    """Return a finding if a link leads to a hop that is not wanted for the message."""
+    if case.view.named and link not in case.view.named:
+        return Finding(CandidateVerdict.POLICY, "it is not among the hops that were named for the message")
     destination = case.view.destination
     if link.is_exit and link.hop.id not in (*destination.exits, *destination.fallbacks):
         return Finding(CandidateVerdict.POLICY, f"the route {case.query.class_id} does not use it")
@@ -89,8 +93,6 @@ def _judge_transit(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
         return Finding(
             CandidateVerdict.NO_TRANSIT, "it takes no mail from other nodes (policy, draining or overloaded)"
         )
-    if not link.headroom_permille:
-        return Finding(CandidateVerdict.NO_TRANSIT, "it accepts no more: its disk, its queue or its memory is full")
     if node_id not in decided.case.view.compute_ranks():
         return Finding(CandidateVerdict.NO_PATH, "it reaches no exit of the class without this node")
     if len(trace) >= decided.hops_max:
@@ -141,8 +143,10 @@ def _judge_path(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Fin
 def _explain_outranked(decided: DecidedCase, link: MeasuredLink) -> str:
     """Return why a link that could have taken the message has lost against the chosen one."""
     chosen = decided.chosen
-    if chosen is not None and chosen.hop == decided.case.query.prefer:
+    if decided.case.query.prefer is not None:
         return "another hop may have the message already"
+    if decided.case.view.named:
+        return "another named hop comes first"
     if link in decided.case.view.fallbacks:
         return "it takes mail only if the MX hosts refuse this node's address or cannot be reached"
     if decided.rule is Rule.PROMISED:

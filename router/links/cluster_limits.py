@@ -14,7 +14,7 @@ from fractions import Fraction
 from typing import NamedTuple
 
 from gossip.linkstate import NO_LIMITS, LimitUse, NodeRecord, RevealedLimits, Snapshot
-from router.decision import CANCELLED, AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, RouteQuery, RoutingChanges
+from router.decision import CANCELLED, AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, RoutingChanges
 from router.limits.direct_users import count_users
 from router.limits.limit import Limit
 from router.limits.limiter import THROTTLED, Ending, Limiter, describe_rate
@@ -28,7 +28,6 @@ from router.links.limit_reports import LimitReports
 from router.links.measured_link import MeasuredLink
 from router.links.warm_start import WarmStart
 from router.reading import ABOUT_A_LIMIT
-from router.waiting import Obstacle
 
 ROUND_S = 0.4
 """The shortest time between two divisions of the limits. It is just below the interval of the node's timer."""
@@ -222,21 +221,6 @@ class ClusterLimits:
                 continue
             if not limiter.allows(recipients, now):
                 limiter.note_waiting(count, now)
-
-    def find_obstacle(self, link: MeasuredLink, query: RouteQuery, waiting: int, now: float) -> Obstacle | None:
-        """Return which limit keeps a message from an exit that the router has not chosen, or None if none does.
-
-        If one does, `waiting` messages are recorded as the demand for it.
-        """
-        limiter = link.limiter
-        if limiter is not None and not limiter.allows(query.recipients, now, urgent=query.urgent):
-            limiter.note_waiting(waiting, now)
-            if limiter.is_worth_waiting(query.recipients, now, urgent=query.urgent):
-                return Obstacle.OVER_RATE
-            self.note_over_quota([link], query.recipients, urgent=query.urgent)
-            return Obstacle.OVER_QUOTA
-        is_full = link.inflight >= link.window.size_max + link.extra_slots
-        return Obstacle.NO_SLOT if is_full and link.hop.kind is HopKind.SMART_HOST else None
 
     def note_over_quota(self, exits: Iterable[MeasuredLink], recipients: int, *, urgent: bool) -> None:
         """Record that a message waits because the remaining quotas of its exits are too small for it."""

@@ -105,6 +105,8 @@ class MeasuredLink:
     has_shared_window: bool = False
     replaced_at: float = -math.inf
     """When a reload made this link's name refer to a different server. Earlier attempts say nothing about it."""
+    is_named: bool = False
+    """Whether a sink has named the hop, so that mail of any class may wait for it."""
 
     # -- measurements --
     availability: Availability = field(default_factory=Availability)

@@ -9,7 +9,7 @@ the exit accepts a message:
 
 Neither a stranger's message nor a retry of one that the exit has refused before counts as the test. Otherwise bad
 messages could use up all tests, while good mail waits. A suspension for one sender or domain is never advertised, and
-is applied to each message by `router.choice.case`.
+is applied to each message by `router.choice.gate`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from typing import NamedTuple
 from gossip.linkstate import REFUSALS_MAX, ClassRefusal, LinkState, NodeRecord
 from router.decision import NO_CHANGES, Hop, HopKind, RefusalChange, RoutingChanges
 from router.patterns import NULL_SENDER
+from router.policy import DIRECT_PREFIX
 from router.reading import About, Reading, Stage
 from router.refusals.blocks import Block, Blocks
 from router.refusals.doubt import Repeat
@@ -45,6 +46,11 @@ A shorter run has deferred little mail, which is due again soon anyway.
 """
 WATCH_S = 600.0
 """After a test for one sender or domain, messages are routed one by one for this long, so that only one is a test."""
+DIRECT_CLASSES = "(direct delivery)"
+"""The class id under which the refusals of all classes `mx:DOMAIN` are counted together.
+
+A smart host gets such mail as a fallback, or from a sink. With a run for each domain, it would seldom be suspended.
+"""
 
 
 class Phase(enum.Enum):
@@ -97,21 +103,29 @@ class Suspensions:
         """The ids of the classes for which some exit is suspended for everybody."""
         return self._phases.keys()
 
+    def list_suspended(self) -> set[Hop]:
+        """Return the exits that are suspended for all mail of some class."""
+        return {hop for phases in self._phases.values() for hop in phases}
+
     def watches(self, class_id: str) -> bool:
         """Return True if an exit has ever refused mail of the class, so that acceptances must be reported."""
-        return class_id in self._refused_classes
+        return bool(self._refused_classes) and _group(class_id) in self._refused_classes
 
     def restricts(self, class_id: str, now: float) -> bool:
         """Return True if a suspension may affect a class, so that each of its messages must be routed by itself."""
+        if not self._refused_classes:
+            return bool(self._blocks.by_domain)
+        class_id = _group(class_id)
         is_watched = class_id in self._watched_until and now < self._watched_until[class_id]
         return is_watched or class_id in self._phases or bool(self._blocks.by_domain)
 
     def refuses(self, hop: Hop, class_id: str) -> bool:
         """Return True if the exit is suspended for all mail of the class."""
-        return hop in self._phases.get(class_id, ())
+        return hop in self._phases.get(_group(class_id), ())
 
     def find(self, hop: Hop, class_id: str, sender: str | None = None) -> Run | None:
         """Return the run because of which the exit is suspended for everybody or for `sender`, or None."""
+        class_id = _group(class_id)
         if sender is None:
             return self._records[hop, class_id].all if self.refuses(hop, class_id) else None
         record = self._records.get((hop, class_id))
@@ -119,6 +133,7 @@ class Suspensions:
 
     def list_closed_to(self, domains: Collection[str], hops: Iterable[Hop], class_id: str, now: float) -> set[Hop]:
         """Return those of `hops` that are suspended or blocked for one of `domains`, and are not due to be tested."""
+        class_id = _group(class_id)
         blocked = self._blocks.list_closed(domains, now)
         return {
             hop
@@ -138,6 +153,7 @@ class Suspensions:
 
     def find_account_refusal(self, hop: Hop, class_id: str) -> Refusal | None:
         """Return a refusal of the account since the exit last accepted mail of the class, suspended or not."""
+        class_id = _group(class_id)
         if (hop, class_id) not in self._records:
             return None
         refusals = self._records[hop, class_id].all.refused.values()
@@ -145,6 +161,7 @@ class Suspensions:
 
     def list_excluded(self, class_id: str) -> dict[Hop, Run]:
         """Return the exits that are suspended for all mail of a class, and that are not due to be tested."""
+        class_id = _group(class_id)
         phases = self._phases.get(class_id, {})
         return {hop: self._records[hop, class_id].all for hop, phase in phases.items() if phase is Phase.EXCLUDED}
 
@@ -157,6 +174,7 @@ class Suspensions:
 
     def weigh(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> Evidence:
         """Return what other mail shows about a refusal."""
+        class_id = _group(class_id)
         record = self._records.get((hop, class_id))
         return record.weigh(refusal, now) if record is not None else Evidence(age_s=now - refusal.first_at)
 
@@ -169,6 +187,7 @@ class Suspensions:
 
     def begin_trial(self, hop: Hop, class_id: str, mail: Addressing, now: float) -> RoutingChanges:
         """Record that a message which the hop has not refused before is being sent to it, and may be a test."""
+        class_id = _group(class_id)
         self._blocks.note_begin(hop, mail.domains, now)
         for of_domain in self._list_runs(hop, class_id, mail.domains):
             if of_domain.pause.is_over(now):
@@ -187,11 +206,13 @@ class Suspensions:
 
     def take_turn(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> Repeat:
         """Decide whether a message is repeated that waits after a doubted refusal, and count it if it is."""
+        class_id = _group(class_id)
         record = self._records.get((hop, class_id))
         return record.take_turn(refusal, now) if record is not None else Repeat.SEND
 
     def note_refused(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RoutingChanges:
         """Record that an exit has refused a message."""
+        class_id = _group(class_id)
         record = self._open_record(hop, class_id)
         earlier = record.find_suspension(refusal.sender)
         was_first_hand = record.all.is_first_hand
@@ -216,6 +237,7 @@ class Suspensions:
 
     def note_accepted(self, hop: Hop, class_id: str, mail: Addressing, began: float, now: float) -> RoutingChanges:
         """Record that an exit has accepted a message whose attempt began at `began`."""
+        class_id = _group(class_id)
         record = self._records.get((hop, class_id))
         if record is None:
             return NO_CHANGES
@@ -237,6 +259,7 @@ class Suspensions:
 
     def note_refuted(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> None:
         """Record that an exit has accepted a message which has waited after the doubted `refusal` there."""
+        class_id = _group(class_id)
         record = self._records.get((hop, class_id))
         if record is not None and refusal.reading.matched in record.doubts:
             record.doubts[refusal.reading.matched].refute(now)
@@ -245,6 +268,7 @@ class Suspensions:
         self, refused_by: Collection[Hop], class_id: str, mail: Addressing, now: float
     ) -> RoutingChanges:
         """Record that another hop has accepted a message which these exits have just refused."""
+        class_id = _group(class_id)
         changes = []
         for hop, record in self._list_records(refused_by, class_id).items():
             for domain in mail.domains:
@@ -387,6 +411,11 @@ class Suspensions:
         return self._suspend_for_everybody(change)
 
 
+def _group(class_id: str) -> str:
+    """Return the id under which the refusals of a class are counted."""
+    return DIRECT_CLASSES if class_id.startswith(DIRECT_PREFIX) else class_id
+
+
 def _report_end(hop: Hop, class_id: str, run: Run, now: float, sender: str = "", domain: str = "") -> RoutingChanges:
     """Return the changes that announce the end of a suspension, and wake the mail that has waited for it."""
     assert run.cause is not None
@@ -414,4 +443,5 @@ def _read_reports(others: Iterable[NodeRecord]) -> Iterator[tuple[Report, ClassR
             continue
         for link in node.links:
             for refusal in link.refusals:
-                yield Report(node.node_id, Hop.parse(link.hop), refusal.class_id), refusal
+                class_id = _group(refusal.class_id)
+                yield Report(node.node_id, Hop.parse(link.hop), class_id), replace(refusal, class_id=class_id)

@@ -14,7 +14,7 @@ from smtp_edge.base.monitoring.findings import CRITICAL, Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.queue.wait import Holder, Stuck
+from smtp_edge.core.queue.wait import Holder, Stuck, Wait
 
 log = structlog.get_logger()
 
@@ -33,6 +33,7 @@ CAUSES = {
     Stuck.EXITS_REFUSE: (Cause.MAIL_REFUSED, "wait because every exit refuses them"),
     Stuck.REFUSED: (Cause.MAIL_REFUSED, "wait although they were refused with 5yz"),
     Stuck.ADDRESS_BLOCKED: (Cause.MAIL_REFUSED, "wait because MX hosts refuse this node's address"),
+    Stuck.NAMED_HOPS_OUT: (Cause.NAMED_HOSTS_OUT, "wait for the hosts that a route sink or table has named"),
     Stuck.SINK_FAILED: (Cause.SINK_FAILED, "wait because a sink failed"),
     Stuck.ENDPOINT_REFUSED: (Cause.EVENTS_WAIT, "wait because their HTTP endpoint refuses them"),
     Stuck.RESTORED: (Cause.RESTORED_MAIL, "are held because they may have been sent before a restore"),
@@ -70,7 +71,7 @@ async def _report(context: Context) -> bool:
         if stuck in counts:
             count, example = counts[stuck]
             text = f"{count} {words}, such as {example.queue_id}: {example.wait.describe()}"
-            subject = EVENTS_CLASS if cause is Cause.EVENTS_WAIT else ""  # all relays have the same endpoint
+            subject = _name_subject(cause, example.wait)
             context.problems.show(cause, subject, text, level=CRITICAL if stuck in WITHOUT_WAY_OUT else None, key=stuck)
         else:
             context.problems.clear(cause, stuck)
@@ -85,3 +86,10 @@ async def _report(context: Context) -> bool:
     else:
         context.problems.clear(Cause.MAIL_HELD)
     return bool(counts or held)
+
+
+def _name_subject(cause: Cause, example: Wait) -> str:
+    """Return what a finding about stuck mail is about, or an empty string for the node itself."""
+    if cause is Cause.NAMED_HOSTS_OUT:
+        return example.awaited_host.partition(":")[2]
+    return EVENTS_CLASS if cause is Cause.EVENTS_WAIT else ""  # all relays have the same endpoint

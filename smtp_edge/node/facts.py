@@ -75,7 +75,7 @@ def read_facts(node: Parts) -> Facts:
     return Facts(
         name=node.settings.node.name,
         problems=[*node.problems.current(), *refusals, *find_failing_sinks(node.sinks.bindings, now)],
-        hosts=[_convert_condition(link, judge_link(link, now)) for link in troubled[:TROUBLED_MAX]],
+        hosts=[_convert_condition(link, node.engine.conditions.judge(link, now)) for link in troubled[:TROUBLED_MAX]],
         routes=routes,
         domains_lost=_count_lost([link for link in links if link.hop.kind is MX], node.engine.domain_answered_at),
         waiting=sum(item.count for name, item in backlogs.items() if name != EVENTS_CLASS),
@@ -104,7 +104,8 @@ def read_facts(node: Parts) -> Facts:
 def _divide_hosts(node: Parts, links: Sequence[MeasuredLink]) -> tuple[list[MeasuredLink], set[str]]:
     """Return the links to the smart hosts that are in trouble, and the ids of the others unless they are set aside."""
     hosts = [link for link in links if link.hop.kind is HopKind.SMART_HOST]
-    troubled = [link for link in hosts if _is_troubled(link)]
+    suspended = node.engine.suspensions.list_suspended()
+    troubled = [link for link in hosts if _is_troubled(link) or link.hop in suspended]
     sound = {link.hop for link in hosts}.difference((link.hop for link in troubled), node.engine.views.set_aside)
     return troubled, {hop.id for hop in sound}
 

@@ -36,7 +36,7 @@ from router.waiting import NoHop
 
 RECORDED_METHODS = (
     "apply", "peer_session", "set_backlog", "note_arrivals", "ensure_class", "pick", "decide", "begin",
-    "count_batch", "check_limits", "record", "record_accepted", "on_timer", "probes_due", "links", "load", "row",
+    "count_batch", "pick_named", "record", "record_accepted", "on_timer", "probes_due", "links", "load", "row",
     "drain_hop", "undrain_hop", "pin", "unpin", "set_aside", "reconfigure",
     "note_pipelining", "set_wall_clock", "restore_connections", "grant_credit", "note_hint",
     "begin_trial", "note_refused", "note_accepted", "note_refuted", "note_taken_elsewhere", "take_turn", "set_blocks",

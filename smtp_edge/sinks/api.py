@@ -307,7 +307,7 @@ class RouteRequest:
     attempts: int
     """The number of earlier attempts to deliver this message to these recipients."""
     avoid: tuple[str, ...] = ()
-    """The ids of next hops that have just failed to take this delivery, and should not be chosen again now."""
+    """The ids of next hops that have just failed for this delivery or were found to be out. Choose others now."""
     prefer: str = ""
     """The id of a next hop that should be tried first, or an empty string.
 
@@ -342,6 +342,8 @@ class RouteRequest:
     """True if the client was not allowed to relay. Anybody may have chosen `sender`, so pick no account by it."""
     overdue: bool = False
     """True if the delivery has waited for a next hop for several seconds."""
+    forbidden: tuple[str, ...] = ()
+    """The ids of those hops in `avoid` that the rules of the message's first route exclude."""
 
     def graph(self) -> MeshGraph:
         """Return a read-only `networkx.DiGraph` of the links that can now carry mail to this delivery's destination.
@@ -371,10 +373,11 @@ class NextHop:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A `route` sink's answer that lists next hops. The delivery goes to the first hop with a free connection.
+    """A `route` sink's answer that lists next hops. The delivery goes to the first one that can take it.
 
-    If no hop has a free connection, the sinks are called again later. Raises ValueError for a `weighted` route with a
-    negative or infinite weight.
+    Hops that are down, drained, refuse the mail or are at their limits are passed over. If none is left, the delivery
+    waits, and the sinks are called again later. Raises ValueError for a `weighted` route with a negative or infinite
+    weight.
     """
 
     hops: tuple[NextHop, ...]

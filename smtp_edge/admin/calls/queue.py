@@ -236,8 +236,9 @@ def _read_context(node: Node, history: MessageHistory, delivery: QueuedDelivery,
     waits = delivery.state is not DeliveryState.HELD and not delivery.state.final
     if waits and delivery.class_id not in (EXPANSION, REFUSED):  # these go to no hop
         request = node.dispatcher.request_of(Claim(history.entry, delivery, 0))
-        decision = node.engine.decide(replace(build_query(request), peers_only=False), node.context.now())
-        if delivery.class_id != EVENTS_CLASS:
+        query = build_query(request, named=node.dispatcher.list_named_hops(delivery))
+        decision = node.engine.decide(replace(query, peers_only=False), node.context.now())
+        if delivery.class_id != EVENTS_CLASS and not query.named:
             facts = MessageFacts(Client("", user=request.user), request.sender, request.recipients, request.size_bytes)
             routers = node.dispatcher.routers_of(facts)
     position = _find_position(node, delivery)

@@ -92,6 +92,7 @@ class Cause(enum.StrEnum):
     MAIL_WAITS = "mail-waits", NOTE
     QUEUE_LONG = "queue-long"
     MAIL_REFUSED = "mail-refused"
+    NAMED_HOSTS_OUT = "named-hosts-out", CRITICAL
     NO_CAPABLE_EXIT = "no-capable-exit", CRITICAL
     ROUTE_POLICY = "route-policy", CRITICAL
     SINK_FAILED = "sink-failed"

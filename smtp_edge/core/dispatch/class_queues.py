@@ -1,15 +1,17 @@
 """Holds the deliveries that wait in memory for a next hop, in one queue for each `QueueKey`. It does no I/O.
 
-A delivery in memory is in one of four stages:
+A delivery in memory is in one of five stages:
 
     waiting     in its queue, in which the senders take turns
     asking      set aside, because a `route` sink is slow to answer a question about it
     resting     set aside, because it backs off from hops, or waits for a hop that may have the message
+    in line     set aside, because the hops that a sink has named for it are busy
     attempted   in no queue, because a transaction with a next hop is under way
 """
 
 from __future__ import annotations
 
+import heapq
 import itertools
 from bisect import bisect_right
 from collections import defaultdict, deque
@@ -19,13 +21,14 @@ from operator import attrgetter
 
 from router.priority import Priority
 from smtp_edge.core.dispatch.blocked import NOT_BLOCKED, Blocked
-from smtp_edge.core.dispatch.waiting_delivery import QueueKey, QueueKind, WaitingDelivery
+from smtp_edge.core.dispatch.waiting_delivery import Line, QueueKey, QueueKind, WaitingDelivery
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.engine.chain import RouteAnswers, SinkChain
 
 STALLED_S = 5.0
 """A queue has stalled if it has started no attempt for this long. With more, blocked mail leaves memory later."""
+_ROUND = attrgetter("round")
 Precedence = tuple[QueueKind, Priority, int]
 """The key by which the queues are sorted for their turns at a next hop. The lowest is served first."""
 
@@ -59,8 +62,8 @@ class ClassQueue:
     waiting: deque[WaitingDelivery] = field(default_factory=deque)
     resting: list[WaitingDelivery] = field(default_factory=list)
     """Deliveries that are set aside until their back-off ends or a certain hop is back, so that others can pass."""
-    limited_hops: set[str] = field(default_factory=set)
-    """The ids of the hops for whose limits some of the `resting` deliveries wait. The set may have further ones."""
+    lines: dict[Line, deque[WaitingDelivery]] = field(default_factory=dict)
+    """The deliveries that wait for their turn at named hops. Each line is sorted by rounds, and none is empty."""
     asking: dict[WaitingDelivery, RouteQuestion] = field(default_factory=dict)
     """Deliveries set aside until a slow route sink has answered, each with its open question."""
     blocked: Blocked = NOT_BLOCKED
@@ -98,15 +101,16 @@ class ClassQueue:
         """Insert a delivery at the end of the first future round in which its sender has none."""
         waiting = self.waiting
         lane = new.claim.delivery.lane
-        if len(self._last_rounds) > 2 * len(waiting):  # most of the senders have left
+        count = len(waiting) + sum(map(len, self.lines.values())) if self.lines else len(waiting)
+        if len(self._last_rounds) > 2 * count:  # most of the senders have left
             self._recount()
-        last_round = max(self.round, waiting[0].round - 1, self._last_rounds.get(lane, 0)) if waiting else self.round
+        last_round = max(self.round, waiting[0].round - 1 if waiting else 0, self._last_rounds.get(lane, 0))
         new.round = last_round + 1
         self._last_rounds[lane] = new.round
         if not waiting or waiting[-1].round <= new.round:
             waiting.append(new)
         else:
-            waiting.insert(bisect_right(waiting, new.round, key=attrgetter("round")), new)
+            waiting.insert(bisect_right(waiting, new.round, key=_ROUND), new)
 
     def put_first(self, waiting: WaitingDelivery) -> None:
         """Put a delivery that has had its turn at the front."""
@@ -115,45 +119,53 @@ class ClassQueue:
 
     def _recount(self) -> None:
         """Find each sender's last round again, after deliveries have left the queue."""
-        self._last_rounds = {waiting.claim.delivery.lane: waiting.round for waiting in self.waiting}
+        by_round = heapq.merge(self.waiting, *self.lines.values(), key=_ROUND) if self.lines else self.waiting
+        self._last_rounds = {waiting.claim.delivery.lane: waiting.round for waiting in by_round}
 
     def set_aside(self, waiting: WaitingDelivery) -> None:
         """Let a delivery rest that cannot be sent now, so that it does not block those behind it."""
         self.waiting.remove(waiting)
         self.resting.append(waiting)
 
-    def wait_for_limits(self, waiting: WaitingDelivery, hop_id: str) -> None:
-        """Let a delivery rest until its turn at a hop with limits. One that was first in line stays first."""
+    def join_line(self, waiting: WaitingDelivery) -> None:
+        """Let a delivery rest until its turn at its named hops. One that was first in line stays first."""
         self.waiting.remove(waiting)
-        self.resting.insert(0 if waiting.limited_by == hop_id else len(self.resting), waiting)
-        waiting.limited_by = hop_id
-        self.limited_hops.add(hop_id)
+        hop_ids = waiting.name_line()
+        line = self.lines.setdefault(hop_ids, deque())
+        line.insert(0 if waiting.line else bisect_right(line, waiting.round, key=_ROUND), waiting)
+        waiting.line = hop_ids
 
-    def call_next(self, hop_id: str) -> None:
-        """Move the first delivery that waits for the limits of a hop back to the front of the queue."""
-        first = next((waiting for waiting in self.resting if waiting.limited_by == hop_id), None)
-        if first is None:
-            self.limited_hops.discard(hop_id)
-        else:
-            self.resting.remove(first)
+    def call_next(self, line: Line) -> None:
+        """Move the first delivery of a line, if it has any, back to the front of the queue."""
+        if line in self.lines:
+            first = self.lines[line][0]
+            self._remove_from_line(first)
             self.put_first(first)
 
+    def _remove_from_line(self, waiting: WaitingDelivery) -> None:
+        self.lines[waiting.line].remove(waiting)
+        if not self.lines[waiting.line]:
+            del self.lines[waiting.line]
+
+    def _list_all(self) -> list[WaitingDelivery]:
+        return [*self.waiting, *self.resting, *self.asking, *itertools.chain(*self.lines.values())]
+
     def leave_line(self, waiting: WaitingDelivery) -> None:
-        """Record that a delivery no longer waits for the limits of a hop, and let the next one have its turn."""
-        hop_id = waiting.limited_by
-        waiting.limited_by = ""
-        self.call_next(hop_id)
+        """Record that a delivery no longer stands in line, and let the next one have its turn."""
+        line = waiting.line
+        waiting.line = ()
+        self.call_next(line)
         self.changed = True
 
     def end_rest(self, now: float, *, everybody: bool) -> None:
         """Move the deliveries that were set aside back to the front of the queue, if their back-off has ended.
 
-        With `everybody`, move those that still back off too. Those that wait for limits return only by `call_next`.
+        With `everybody`, move those that still back off too.
         """
         resting = self.resting
         self.resting = []
         for waiting in resting:
-            if not waiting.limited_by and (everybody or not waiting.is_backing_off(now)):
+            if everybody or not waiting.is_backing_off(now):
                 self.put_first(waiting)
             else:
                 self.resting.append(waiting)
@@ -166,7 +178,8 @@ class ClassQueue:
 
     def end_back_offs(self, hops: Collection[str]) -> None:
         """Let all deliveries in this queue use the given hops again at once. Call it when those hops are up again."""
-        for waiting in (*self.waiting, *self.resting, *self.asking):
+        for waiting in self._list_all():
+            waiting.passed = ()
             for hop in hops:
                 waiting.back_offs.pop(hop, None)
 
@@ -180,12 +193,14 @@ class ClassQueue:
 
     def take(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
         """Remove and return the `unwanted` deliveries, including those that are set aside."""
-        taken = [waiting for waiting in (*self.waiting, *self.resting, *self.asking) if unwanted(waiting.claim)]
+        taken = [waiting for waiting in self._list_all() if unwanted(waiting.claim)]
         for waiting in taken:
             if waiting in self.asking:
                 del self.asking[waiting]
             elif waiting in self.waiting:
                 self.waiting.remove(waiting)
+            elif waiting.line:
+                self._remove_from_line(waiting)
             else:
                 self.resting.remove(waiting)
         self._recount()
@@ -229,7 +244,7 @@ class ClassQueues:
 
     def close_if_empty(self, queue: ClassQueue) -> None:
         """Remove a queue if it is empty and not being scanned."""
-        in_use = queue.waiting or queue.resting or queue.asking or queue.scanning
+        in_use = queue.scanning or any((queue.waiting, queue.resting, queue.lines, queue.asking))
         key = queue.key
         if in_use or self._queues.get(key) is not queue:
             return

@@ -9,8 +9,9 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Protocol
 
-from router.decision import Ban, Credit, Hop, RouteQuery, RoutingHint, Source
+from router.decision import Credit, ForbiddenHops, Hop, Pick, RouteQuery, RoutingHint, Source
 from router.policy import RouteTable
+from router.reading import About
 from router.refusals.doubt import Repeat
 from router.refusals.runs import Refusal
 from router.refusals.table import Evidence
@@ -52,18 +53,11 @@ class AttemptObserver(Protocol):
     def free_slots(self, hop: Hop) -> int:
         """Return how many more transactions may begin with the hop now."""
 
-    def check_limits(self, waiting: WaitingDelivery, hop: Hop, count: int) -> NoHop | None:
-        """Return why a delivery must wait for a hop that the router has not chosen, or None if its limits allow it.
+    def pick_named(self, waiting: WaitingDelivery, count: int) -> Pick | NoHop:
+        """Choose among the hops that were named for a delivery. `count` deliveries wait, including this one."""
 
-        `count` deliveries wait for that hop, including this one.
-        """
-
-    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
-        """Return True if an exit other than `hop`, here or at a peer, is up and has not refused the delivery.
-
-        With `any_relay`, the same exit counts if another relay reaches it. For MX hosts that have refused this relay's
-        address, the alternatives are the route's fallback hosts and one relay with another address.
-        """
+    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, about: About | None = None) -> bool:
+        """Return True if another exit could take a delivery that `hop` has refused with a reply `about` something."""
 
     def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
         """Return True if the route has an exit, up or down, that is not known to lack what the message needs.
@@ -71,17 +65,11 @@ class AttemptObserver(Protocol):
         Set `returned` if the message has come back from other relays. Their working exits then count as tried.
         """
 
-    def find_ban(self, waiting: WaitingDelivery) -> Ban | None:
+    def find_forbidden(self, waiting: WaitingDelivery) -> ForbiddenHops | None:
         """Return the hops that the policy which a delivery carries forbids, or None if its class sees to that."""
 
     def is_cut_off(self, class_id: str) -> bool:
         """Return True if every path of a class has failed. Its deferred mail is woken when one works again."""
-
-    def has_second_opinion(self, waiting: WaitingDelivery, hop: Hop) -> bool:
-        """Return True if an exit other than `hop` can say now whether it takes the delivery's recipients."""
-
-    def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
-        """Return True if a usable exit other than `hop` is known to accept a message of this size."""
 
     def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
         """Return what other mail shows about a smart host's refusal of a message."""

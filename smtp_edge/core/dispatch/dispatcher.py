@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 import structlog
 
-from router.decision import PEER
+from router.decision import PEER, Hop
 from smtp_edge.base.runtime.end_of_turn import Batch
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import OWN_CLASSES
@@ -35,7 +35,7 @@ from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.core.dispatch.settle.settlement import MEMORY_ATTEMPTS_MAX
 from smtp_edge.core.dispatch.waiting_delivery import QueueKey, WaitingDelivery
 from smtp_edge.core.queue.classify import plan_split
-from smtp_edge.core.queue.entry import Claim, HistoryNote, Reclassification
+from smtp_edge.core.queue.entry import Claim, HistoryNote, QueuedDelivery, Reclassification
 from smtp_edge.core.queue.fair_share import LaneKey
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
@@ -294,6 +294,12 @@ class Dispatcher:
         now = self._context.now()
         waiting = self._active.find(claim.key) or WaitingDelivery(claim, now)
         return make_request(waiting, find_constraints(waiting, now), now)
+
+    def list_named_hops(self, delivery: QueuedDelivery) -> tuple[Hop, ...]:
+        """Return the hops that were last named for a delivery and still exist; none if the router has chosen."""
+        waiting = self._active.find((delivery.queue_id, delivery.copy))
+        hop_ids = waiting.list_directed() if waiting is not None else delivery.wait.named
+        return tuple(target.hop for target in map(self._context.target_of, hop_ids) if target is not None)
 
     def expanders_of(self, facts: MessageFacts) -> tuple[str, ...]:
         """Return the names of the sinks that may replace the recipients of a message with these facts."""

@@ -38,6 +38,7 @@ def find_position(waiting: WaitingDelivery, queue: ClassQueue | None, now: float
         return QueuePosition("resting", f"backs off from {', '.join(pauses)}", since_s)
     if queue is None:
         return QueuePosition("resting", "waits until its last result is decided and stored", since_s)
-    before = queue.waiting.index(waiting) if waiting in queue.waiting else 0
+    line = queue.lines.get(waiting.line, queue.waiting)
+    before = line.index(waiting) if waiting in line else 0
     reason = (queue.blocked.words or "waits for its turn") + (f", {before} before it" if before else "")
     return QueuePosition("waiting", reason, since_s, is_blocked=queue.blocked.lasts)

@@ -26,6 +26,8 @@ BACK_OFF_FIRST_S = 1.0
 BACK_OFF_MAX_S = 60.0
 """The longest such time. A delivery also avoids an exit for this long that has refused it."""
 ABANDONED = AttemptResult(CANCELLED, reason="abandoned")
+Line = tuple[str, ...]
+"""The sorted ids of some named hops, for which deliveries stand in line."""
 
 
 class QueueKind(enum.IntEnum):
@@ -76,6 +78,8 @@ class Constraints:
     """The ids of the hops that have refused it, or lack something that it needs."""
     prefer: str = ""
     """The id of the hop that may have it already."""
+    forbidden: tuple[str, ...] = ()
+    """The ids of those hops in `avoid` that the policy which it carries excludes."""
 
 
 @value
@@ -112,9 +116,9 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     unable: tuple[str, ...] = ()
     """The ids of the next hops that were found to lack an SMTP extension that the message needs."""
     failed: Attempt | None = None
-    """A failed attempt at the domain's MX hosts whose result has not been recorded yet.
+    """A failed attempt at the domain's MX hosts, or at the last named hop, whose result has not been recorded yet.
 
-    The delivery is first offered to other relays. If none takes it at once, it is deferred with this result.
+    The delivery is first offered to other relays or to the sinks. If they have no hop, it is deferred with this result.
     """
     prefer_until: float = 0.0
     """After a lost reply, no hop but the one that may already have the message is tried until this monotonic time."""
@@ -122,8 +126,12 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     """True if the delivery's retry time has not come yet. It may then be handed to another relay, but not delivered."""
     only: str = ""
     """The id of the next hop to which the operator is moving the delivery, or empty. No other hop is then tried."""
-    limited_by: str = ""
-    """The id of the hop whose limits the delivery waits for, if a sink or an operator has chosen that hop."""
+    named: tuple[Hop, ...] = ()
+    """The hops that a sink or an operator has last named for the delivery; none if the router has chosen."""
+    passed: tuple[str, ...] = ()
+    """The ids of named hops that were out. The sinks are told to avoid them, in case they have a second choice."""
+    line: Line = ()
+    """The named hops for which the delivery stands in line, because they are busy."""
     hop: str = ""
     """The id of the next hop to which the delivery is being sent, or empty while it waits."""
     lost: bool = False
@@ -182,6 +190,14 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     def list_avoided(self, now: float) -> list[str]:
         """Return the ids of the hops from which the delivery is backing off."""
         return [hop for hop, back_off in self.back_offs.items() if now < back_off.until]
+
+    def name_line(self) -> Line:
+        """Return the line that the delivery joins if its named hops are busy."""
+        return tuple(sorted(hop.id for hop in self.named))
+
+    def list_directed(self) -> tuple[str, ...]:
+        """Return the ids of the hops that a sink has named for the delivery, to be stored when it is deferred."""
+        return () if self.only else tuple(dict.fromkeys((*self.passed, *(hop.id for hop in self.named))))
 
     def note_refusal(self, hop: Hop, now: float, *, may_pass: bool = False) -> None:
         """Record that a hop has refused the message for a reason that another exit may not share.

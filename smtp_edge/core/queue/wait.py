@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime
 
+from router.policy import DIRECT_PREFIX
 from router.reading import About, Reading
 from router.value import value
 from router.waiting import WaitReason
@@ -126,6 +127,7 @@ class Stuck(enum.StrEnum):
     EXITS_REFUSE = "exits refuse"
     ADDRESS_BLOCKED = "address blocked"
     REFUSED = "refused"
+    NAMED_HOPS_OUT = "named hops out"
     SINK_FAILED = "sink failed"
     ENDPOINT_REFUSED = "endpoint refused"
 
@@ -162,6 +164,8 @@ class Wait:
     """The class to which an operator has moved the delivery. It stays there for as long as that class exists."""
     status: str = ""
     """With `REFUSED_HERE`, the enhanced status code of the bounce."""
+    named: tuple[str, ...] = ()
+    """The ids of the hops that a `route` sink had named for the delivery when it was deferred."""
 
     def renew(self, reason: WaitReason, reply: str) -> Wait:
         """Return the record after an attempt, which ends all runs of failures. Refusal, holds and class remain."""
@@ -192,9 +196,18 @@ class Wait:
             return Stuck.ADDRESS_BLOCKED
         if reason is WaitReason.TLS_REFUSED or (note is not None and _is_spared(note)):
             return Stuck.REFUSED
+        if self.awaited_host:
+            return Stuck.NAMED_HOPS_OUT
         if self.sink_failures:
             return Stuck.SINK_FAILED
         return Stuck.ENDPOINT_REFUSED if reason is WaitReason.ENDPOINT_REFUSED else Stuck.NOT
+
+    @property
+    def awaited_host(self) -> str:
+        """The id of the first named smart host or peer, if all named hops are out. Dead domains are normal."""
+        if self.reason not in (WaitReason.NO_PATH, WaitReason.NO_HOP):
+            return ""
+        return next((hop_id for hop_id in self.named if not hop_id.startswith(DIRECT_PREFIX)), "")
 
     # -- for people ----------------------------------------------------------------------------------------------------
 

@@ -42,6 +42,8 @@ BY_REASON: Mapping[WaitReason, WokenBy] = {
 
 def is_helped(delivery: QueuedDelivery, returned: Collection[str]) -> bool:
     """Return True if a deferred delivery may be able to leave because the hops with these ids work again."""
+    if delivery.wait.awaited_host and not set(delivery.wait.named).intersection(returned):
+        return False
     match _find_waker(delivery):
         case WokenBy.ANY_HOP:
             return True

@@ -55,8 +55,6 @@ class DeliveryTarget:
     """The name of the group of MX hosts that the domain shares with other domains; empty if it is not known."""
     site_connections_max: int = 20
     """Most connections, including idle ones, to the MX hosts of `site` for all its domains together."""
-    is_set_aside: bool = False
-    """Whether the smart host may get only canaries."""
 
     def build_fields(self, header: bytes) -> bytes:
         """Return the fields of `add_headers` that a message with this header lacks, to be sent before it."""

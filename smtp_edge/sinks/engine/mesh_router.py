@@ -39,13 +39,21 @@ class Obstructed(Unreachable):
         return Obstructed(str(no_hop), whole_class=whole_class, cause=no_hop.reason)
 
 
-def build_query(delivery: RouteRequest, *, with_domains: bool = True) -> RouteQuery:
+@dataclass(frozen=True, slots=True)
+class CheckedRoute(Route):
+    """The router's own answer. Its hop has passed the gate, which the hops of any other route have yet to do."""
+
+
+def build_query(
+    delivery: RouteRequest, *, with_domains: bool = True, named: tuple[Hop, ...] = (), is_moved: bool = False
+) -> RouteQuery:
     """Convert a `RouteRequest` into a query for the built-in router."""
     return RouteQuery(
         class_id=delivery.class_id,
         trace=delivery.trace,
         avoid=tuple(map(Hop.parse, delivery.avoid)),
         refused_by=tuple(map(Hop.parse, delivery.refused_by)),
+        forbidden=tuple(map(Hop.parse, delivery.forbidden)) if delivery.forbidden else (),
         prefer=Hop.parse(delivery.prefer) if delivery.prefer else None,
         size_bytes=delivery.size_bytes,
         recipients=len(delivery.recipients),
@@ -56,6 +64,8 @@ def build_query(delivery: RouteRequest, *, with_domains: bool = True) -> RouteQu
         domains=list_domains(recipient.address for recipient in delivery.recipients) if with_domains else (),
         about=About(delivery.about) if delivery.about else None,
         stay_at=Hop.parse(delivery.stay_at) if delivery.stay_at else None,
+        named=named,
+        is_moved=is_moved,
     )
 
 
@@ -102,7 +112,7 @@ class MeshRouter(Sink):
 @lru_cache(maxsize=4096)
 def _route_to(hop: str) -> Route:
     """Return a `Route` whose only next hop is `hop`."""
-    return Route((NextHop(hop),))
+    return CheckedRoute((NextHop(hop),))
 
 
 def _describe(candidate: Candidate) -> RankedHop:

@@ -52,7 +52,9 @@ BUGS: dict[str, Sequence[Patch]] = {
     "keeper_drops_orphans": [Patch(states.judge_orphans, "return Verdict.TAKE_OVER", "return Verdict.DROP")],
     "owner_keeps_what_was_taken": [Patch(Feed._give_up_taken, "if taken:", "if False:")],
     "keeper_misses_ends": [Patch(Feed.add, "self._owner.add(changes)", "self._owner.add(replace(changes, ended=[]))")],
-    "takeover_drops_tls_rule": [Patch(RoutingShell.find_ban, "return self._engine", "return None and self._engine")],
+    "takeover_drops_tls_rule": [
+        Patch(RoutingShell.find_forbidden, "return self._engine", "return None and self._engine")
+    ],
     "leave_ignores_copies": [Patch(drain_progress.read_progress, " or copies)", ")")],
     "leave_ignores_deferred_mail": [Patch(drain_progress.read_progress, "has_mail = waiting or ", "has_mail = ")],
     "removed_worker_is_not_started": [Patch(retired_workers.find_stranded, "if item.count", "if False")],

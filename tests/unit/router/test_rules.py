@@ -296,10 +296,10 @@ def test_the_winner_is_named_to_the_losers() -> None:
     assert candidate(doubt, host("a")).reason == "another hop may have the message already"
 
 
-def test_a_hop_in_doubt_that_is_down_is_not_used() -> None:
+def test_a_message_waits_for_a_hop_in_doubt_that_is_down() -> None:
     engine = build_engine(1, hosts=("a", "b"))
     fail(engine, host("b"))
-    assert engine.decide(RouteQuery(CLASS, prefer=host("b")), now=0.1).chosen == host("a")
+    assert engine.decide(RouteQuery(CLASS, prefer=host("b")), now=0.1).chosen is None
 
 
 def test_a_drained_exit_says_so() -> None:

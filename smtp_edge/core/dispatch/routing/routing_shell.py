@@ -22,12 +22,13 @@ from router.decision import (
     ACCEPTED,
     NO_CHANGES,
     AttemptOutcome,
-    Ban,
     Credit,
+    ForbiddenHops,
     Hop,
     HopKind,
     HopState,
     OutcomeKind,
+    Pick,
     RefusalChange,
     RouteQuery,
     RoutingChanges,
@@ -37,10 +38,12 @@ from router.decision import (
 )
 from router.engine import RoutingEngine
 from router.links.breaker import FAILED
+from router.policy import ANY_WAY, DIRECT_PREFIX
 from router.priority import Priority
-from router.reading import ABOUT_THE_MESSAGE
+from router.reading import ABOUT_THE_MESSAGE, About
 from router.refusals.doubt import Repeat
 from router.refusals.runs import Refusal
+from router.refusals.suspensions import DIRECT_CLASSES
 from router.refusals.table import Evidence
 from router.waiting import NoHop
 from smtp_edge.base.monitoring.error_text import describe_error
@@ -48,11 +51,13 @@ from smtp_edge.core.dispatch.context import AttemptObserver
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.refusals import describe_addressing
 from smtp_edge.core.dispatch.routing.targets import DeliveryTargets
+from smtp_edge.core.dispatch.schedule.next_hop import find_constraints, make_request
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, WaitingDelivery
 from smtp_edge.core.queue.entry import QueuedDelivery
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.sinks.api import LinkOutcome
+from smtp_edge.sinks.engine.mesh_router import build_query
 
 log = structlog.get_logger()
 
@@ -212,7 +217,7 @@ class RoutingShell(AttemptObserver):
         changes = []
         for attempt in attempts:
             if attempt.refusal is not None:
-                changes.append(engine.note_refused(hop, class_id, attempt.refusal, now))
+                changes.append(engine.note_refused(hop, class_id, attempt.refusal, now, attempt.waiting.named))
             elif attempt.result.kind is ACCEPTED and engine.suspensions.watches(class_id):
                 changes += self._note_acceptance(attempt, now)
         return changes
@@ -261,25 +266,26 @@ class RoutingShell(AttemptObserver):
     def free_slots(self, hop: Hop) -> int:
         return self._engine.free_slots(hop, self._now())
 
-    def check_limits(self, waiting: WaitingDelivery, hop: Hop, count: int) -> NoHop | None:
-        delivery = waiting.claim.delivery
-        query = RouteQuery(
-            delivery.class_id, recipients=len(delivery.recipients), urgent=waiting.queue_key.source.urgent
-        )
-        return self._engine.check_limits(hop, query, count, self._now())
+    def pick_named(self, waiting: WaitingDelivery, count: int) -> Pick | NoHop:
+        return self._engine.pick_named(self._build_query(waiting), count, self._now())
 
-    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
-        tried = (hop, *waiting.refused_by.values(), *map(Hop.parse, waiting.unable))
-        claim = waiting.claim
-        if hop.kind is HopKind.MX:
-            query = RouteQuery(claim.delivery.class_id, claim.entry.trace, tried, size_bytes=_SIZE_BYTES(waiting))
-            return self._engine.has_bypass(query, self._now())
-        return self._engine.has_alternative(
-            claim.delivery.class_id, tried, self._now(), trace=claim.entry.trace, any_relay=any_relay
-        )
+    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, about: About | None = None) -> bool:
+        query = self._build_query(waiting)
+        tried = (hop, *query.refused_by)
+        query = replace(query, trace=waiting.claim.entry.trace, avoid=tried, refused_by=tried, about=about, prefer=None)
+        return self._engine.has_alternative(query, hop, self._now())
+
+    def _build_query(self, waiting: WaitingDelivery) -> RouteQuery:
+        """Describe a delivery for the router, with the hops that were named for it."""
+        now = self._now()
+        has_policy = waiting.claim.delivery.policy is not ANY_WAY
+        forbidden = self.find_forbidden(waiting, waiting.named) if has_policy else None
+        request = make_request(waiting, find_constraints(waiting, now, forbidden.hops if forbidden else ()), now)
+        with_domains = self._engine.suspensions.restricts(request.class_id, now)
+        return build_query(request, with_domains=with_domains, named=waiting.named, is_moved=bool(waiting.only))
 
     def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
-        view = self._engine.view(waiting.queue_key.class_id, self._now())
+        view = self._engine.view(waiting.queue_key.class_id, self._now(), waiting.named)
         tried = {*map(Hop.parse, waiting.unable), *view.list_barred(gate.POLICY)}
         if any(link.hop not in tried for link in view.exits):
             return True
@@ -287,29 +293,14 @@ class RoutingShell(AttemptObserver):
             tried.update(*(view.remote_exits.get(relay, ()) for relay in waiting.claim.entry.trace))
         return not tried.issuperset(map(Hop.parse, view.destination.exits))
 
-    def find_ban(self, waiting: WaitingDelivery) -> Ban | None:
+    def find_forbidden(self, waiting: WaitingDelivery, named: Sequence[Hop] = ()) -> ForbiddenHops | None:
         policy = waiting.claim.delivery.policy
-        return self._engine.views.find_ban(waiting.queue_key.class_id, policy, self._now(), ordered=bool(waiting.only))
+        return self._engine.views.find_forbidden(
+            waiting.queue_key.class_id, policy, self._now(), named=named, ordered=bool(waiting.only)
+        )
 
     def is_cut_off(self, class_id: str) -> bool:
         return self._engine.note_if_cut_off(class_id, self._now())
-
-    def has_second_opinion(self, waiting: WaitingDelivery, hop: Hop) -> bool:
-        engine = self._engine
-        class_id = waiting.queue_key.class_id
-        entry = waiting.claim.entry
-        view = engine.view(class_id, self._now())
-        tried = {hop, *waiting.refused_by.values(), *map(Hop.parse, waiting.unable)}
-        return any(
-            other not in tried and engine.suspensions.find(other, class_id, entry.envelope.sender) is None
-            for other in view.list_reachable_exits(entry.trace)
-        )
-
-    def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
-        exits = self._engine.view(waiting.queue_key.class_id, self._now()).exits
-        tried = {hop.id, *waiting.refused_by}
-        others = (link for link in exits if link.in_service and link.hop.id not in tried)
-        return any(link.terms.size_bytes_max > _SIZE_BYTES(waiting) for link in others)
 
     def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
         return self._engine.suspensions.weigh(hop, class_id, refusal, self._now())
@@ -449,7 +440,6 @@ class RoutingShell(AttemptObserver):
 
     def set_aside(self, hops: Sequence[Hop]) -> None:
         """Keep all mail from these smart hosts, whoever chooses its hop, and use all others again."""
-        self._targets.set_aside(hops)
         self.act(self._engine.set_aside(hops, self._now()))
 
     def act(self, changes: RoutingChanges) -> None:
@@ -497,6 +487,8 @@ class RoutingShell(AttemptObserver):
             return
         self._dispatcher.ask_again(links_changed=True, recovered=[hop.id for hop in changes.recovered])
         class_ids = set(changes.woken).union(*map(self._classes_of, changes.recovered))
+        if DIRECT_CLASSES in class_ids:
+            class_ids.update(class_id for class_id in self._backlogs() if class_id.startswith(DIRECT_PREFIX))
         if class_ids:
             # A change that names no hop, such as a pin or a reload, wakes all mail of its classes.
             hops = (*changes.recovered, *(refusal.hop for refusal in changes.refusals))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from gossip.linkstate import NodeId, Snapshot
@@ -27,7 +27,6 @@ class DeliveryTargets:
         self._peers: dict[str, DeliveryTarget] = {}
         """The targets of peers, by hop id."""
         self._addresses: dict[NodeId, str] = {}
-        self._set_aside: Collection[Hop] = ()
         self._peer_connections_max = settings.router.window_max
         self.configure(settings)
 
@@ -38,12 +37,6 @@ class DeliveryTargets:
         self._hosts = {target.hop.id: target for target in own}
         self._mx = settings.mx
         self._domains = {domain.name: domain for domain in settings.domain}
-        self.set_aside(self._set_aside)
-
-    def set_aside(self, hops: Collection[Hop]) -> None:
-        """Mark these smart hosts, and no others, as set aside."""
-        self._set_aside = hops
-        self._hosts = {key: replace(host, is_set_aside=host.hop in hops) for key, host in self._hosts.items()}
 
     def limit_recipients(self, known: Mapping[str, int]) -> None:
         """Apply the limits on recipients per message that smart hosts have revealed, given by hop id."""

@@ -6,6 +6,6 @@ blocked_queues   when queues that have had to wait are scanned again
 sweeper          the timer that moves mail to disk which has waited for too long
 retries          the limits that keep retries from delaying other mail
 choice           the answers about a delivery, which `choosers` and `sink_chooser` give
-next_hop         the request for a route, and the choice of a free hop from it
+next_hop         the request for a route
 attempts         the attempts that are under way, and `sink_delivery` for those that go to a sink
 """

@@ -18,13 +18,11 @@ from smtp_edge.sinks.api import Route, Unreachable
 
 @value
 class Send:
-    """Attempt the delivery at the first of these hops that has a free connection."""
+    """Attempt the delivery at a hop that has passed the router's gate."""
 
-    route: Route
+    hop_id: str
     count: int = 1
-    """For how many fresh deliveries that have visited the same relays the route is valid."""
-    keeps_limits: bool = False
-    """True if the router has chosen the hop. For any other route, the scheduler must check the limits of the hops."""
+    """For how many fresh deliveries that have visited the same relays the choice is valid."""
 
 
 class Taken(enum.Enum):
@@ -34,8 +32,9 @@ class Taken(enum.Enum):
 
 
 TAKEN: Final = Taken.TAKEN
-Choice = Send | Blocked | Unreachable | Taken
-"""`Blocked` leaves the delivery in its queue. `Unreachable` defers it to disk at once, or bounces it."""
+Choice = Send | Route | Blocked | Unreachable | Taken
+"""A `Route` names hops, among which the router has yet to choose. `Blocked` leaves the delivery in its queue.
+`Unreachable` defers it to disk at once, or bounces it."""
 Scan = Generator[RouteQuestion, Choice, None]
 """The scheduler's pass over one queue. It pauses at each question for the `route` sinks until it gets the answer."""
 

@@ -58,14 +58,14 @@ class Choosers:
         if class_id == EVENTS_CLASS and context.configuration.classifier.table.find_class(class_id) is None:
             return NO_EVENT_ROUTE
         if waiting.only:
-            return _follow_order(waiting, context.now())
+            return Route((NextHop(waiting.only),))
         context.observer.note_backlog(class_id)
         mesh = context.configuration.sinks.mesh
         if mesh is None:
             return self._sinks.build_question(queue, waiting, constraints)
         request = make_request(waiting, constraints, context.now())
         answer, count = mesh.choose(request, len(queue.waiting) if waiting.fresh else 1)
-        return Send(answer, count, keeps_limits=True) if isinstance(answer, Route) else read_unreachable(answer)
+        return Send(answer.hops[0].hop, count) if isinstance(answer, Route) else read_unreachable(answer)
 
     def _expand(self, queue: ClassQueue, waiting: WaitingDelivery) -> Choice:
         """Hand a delivery to the sinks that replace recipients, unless too many expansions are running."""
@@ -82,10 +82,3 @@ def _bounce_refused(waiting: WaitingDelivery) -> Unreachable:
     if not wait.status:  # an earlier release has overwritten the sink's reply
         return Unreachable("the recipient was refused", for_good=True, status="5.7.1")
     return Unreachable(wait.reply, for_good=True, status=wait.status)
-
-
-def _follow_order(waiting: WaitingDelivery, now: float) -> Send | Blocked:
-    """Choose the hop to which an operator moves a delivery. Route sinks are not asked about it."""
-    if waiting.only in waiting.list_avoided(now):
-        return Blocked(f"{waiting.only} failed")
-    return Send(Route((NextHop(waiting.only),)))

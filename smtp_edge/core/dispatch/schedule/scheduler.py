@@ -13,13 +13,13 @@ from __future__ import annotations
 import asyncio
 import enum
 from collections.abc import Generator, Sequence
-from dataclasses import replace
 from itertools import islice
 
 import structlog
 
-from router.decision import PEER, Ban, Hop, HopKind
+from router.decision import PEER, ForbiddenHops, Hop, HopKind, Pick
 from router.policy import ANY_WAY
+from router.waiting import NoHop, Obstacle
 from smtp_edge.core.dispatch.blocked import NOT_SURE, Blocked, describe_wait
 from smtp_edge.core.dispatch.class_queues import ClassQueue, ClassQueues, RouteQuestion
 from smtp_edge.core.dispatch.context import Context
@@ -27,7 +27,7 @@ from smtp_edge.core.dispatch.schedule.attempts import Attempts
 from smtp_edge.core.dispatch.schedule.blocked_queues import FEW_QUEUES, BlockedQueues
 from smtp_edge.core.dispatch.schedule.choice import TAKEN, Choice, Scan, Send
 from smtp_edge.core.dispatch.schedule.choosers import Choosers
-from smtp_edge.core.dispatch.schedule.next_hop import choose_free, find_constraints
+from smtp_edge.core.dispatch.schedule.next_hop import find_constraints
 from smtp_edge.core.dispatch.schedule.repeats import spare_repeat
 from smtp_edge.core.dispatch.schedule.retries import RetryTurns, is_deferral
 from smtp_edge.core.dispatch.schedule.sink_chooser import SinkChooser
@@ -49,9 +49,12 @@ They differ only in the relays that they have visited and the hops that they avo
 """
 QUEUES_PER_TURN = 25
 """Most queues that are served in one turn of the event loop. With a higher value, clients wait longer for replies."""
+PASSED_MAX = 8
+"""The sinks are asked for a further choice until they have named more than this many hops that are out."""
 SharedAnswers = dict[Constraints, Blocked | Unreachable]
 """The answers in one scan that apply to all mail of the queue with the same constraints."""
 OVERDUE = Unreachable("the lifetime of its route has ended before it could be sent")
+BUSY = describe_wait(Obstructed.by(NoHop(Obstacle.NO_SLOT)))
 
 
 class Offered(enum.Enum):
@@ -60,9 +63,9 @@ class Offered(enum.Enum):
     STAYS = enum.auto()
     """It keeps its place, and the scan goes on with the delivery behind it."""
     LEFT = enum.auto()
-    """It has left its place."""
-    AWAITS_LIMITS = enum.auto()
-    """It has left its place for the line of the mail that waits for the limits of one hop."""
+    """It has left its place, or must be offered again. The scan goes on with the delivery that is there now."""
+    IN_LINE = enum.auto()
+    """It has left its place for the line of the mail that waits for the same named hops."""
     TURN_OVER = enum.auto()
     """The scan ends, because it is the turn of other queues."""
 
@@ -167,8 +170,8 @@ class Scheduler:
         """Offer the deliveries at the front of a queue to next hops, until the queue is blocked or its turn is over."""
         queue.scanning = True
         queue.changed = False
-        for hop_id in sorted(queue.limited_hops):
-            queue.call_next(hop_id)
+        for line in sorted(queue.lines):
+            queue.call_next(line)
         answers: SharedAnswers = {}
         position = 0
         offered = None
@@ -180,7 +183,7 @@ class Scheduler:
                 offered = self._fail(queue, waiting, error)
             if offered is Offered.STAYS:
                 position += 1
-            if waiting.limited_by and offered is not Offered.AWAITS_LIMITS:
+            if waiting.line and offered is not Offered.IN_LINE:
                 queue.leave_line(waiting)
             # After a change, the mail that has stayed at the front may be able to leave. It is not asked again before
             # the scan has reached its end or a delivery has left, or frequent changes would starve the mail behind it.
@@ -202,7 +205,8 @@ class Scheduler:
         self, queue: ClassQueue, waiting: WaitingDelivery, answers: SharedAnswers
     ) -> Generator[RouteQuestion, Choice, Offered]:
         """Find out where a delivery goes, and act on the answer. This pauses while the `route` sinks are asked."""
-        ban, constraints = self._find_restrictions(waiting)
+        forbidden = self._find_forbidden(waiting)
+        constraints = find_constraints(waiting, self._context.now(), forbidden.hops if forbidden is not None else ())
         shared = None if waiting.only else answers.get(constraints)
         if waiting.fresh and isinstance(shared, Blocked):
             return Offered.STAYS
@@ -214,21 +218,34 @@ class Scheduler:
             return self._park(queue, waiting, OVERDUE)
 
         choice: Choice | RouteQuestion
-        if ban is not None and ban.total:
-            choice = Obstructed.by(ban.answer)
+        if forbidden is not None and forbidden.total:
+            choice = Obstructed.by(forbidden.answer)
         else:
             choice = shared or self._choosers.choose(queue, waiting, constraints)
         if isinstance(choice, RouteQuestion):
             choice = yield choice
-            ban, constraints = self._find_restrictions(waiting)  # the routes may have changed meanwhile
-        if ban is not None and isinstance(choice, Send):
-            choice = _apply_ban(choice, ban)
+            if choice is not TAKEN and self._find_forbidden(waiting) != forbidden:  # a reload has changed the routes
+                return Offered.LEFT
+        return self._act(queue, waiting, choice, constraints, answers)
 
+    def _act(
+        self,
+        queue: ClassQueue,
+        waiting: WaitingDelivery,
+        choice: Choice,
+        constraints: Constraints,
+        answers: SharedAnswers,
+    ) -> Offered:
+        """Act on a chooser's answer, and remember it in `answers` if it holds for all mail with these constraints."""
         if choice is TAKEN:
             return Offered.LEFT
+        if isinstance(choice, Route):
+            return self._send_to_named(queue, waiting, choice)
+        waiting.named = ()
         if isinstance(choice, Send):
+            waiting.passed = ()
             return self._send(queue, waiting, choice)
-        if choice.whole_class:
+        if choice.whole_class and not waiting.passed:
             answers[constraints] = choice
         return self._hold_back(queue, waiting, choice)
 
@@ -238,10 +255,9 @@ class Scheduler:
         deadline = self._context.configuration.route_lifetimes.find_deadline(claim.entry, claim.delivery)
         return deadline is not None and self._context.clock() >= deadline
 
-    def _find_restrictions(self, waiting: WaitingDelivery) -> tuple[Ban | None, Constraints]:
-        """Return the hops that a delivery's own policy forbids, if it has one, and all constraints on its next hop."""
-        ban = None if waiting.claim.delivery.policy is ANY_WAY else self._context.observer.find_ban(waiting)
-        return ban, find_constraints(waiting, self._context.now(), ban.hops if ban is not None else ())
+    def _find_forbidden(self, waiting: WaitingDelivery) -> ForbiddenHops | None:
+        """Return the hops of its class that a delivery's own policy forbids, if it has one."""
+        return None if waiting.claim.delivery.policy is ANY_WAY else self._context.observer.find_forbidden(waiting)
 
     def _fail(self, queue: ClassQueue, waiting: WaitingDelivery, error: Exception) -> Offered:
         """Defer a delivery for which this node's own code has raised an exception, unless it has left its queue."""
@@ -254,6 +270,10 @@ class Scheduler:
 
     def _hold_back(self, queue: ClassQueue, waiting: WaitingDelivery, answer: Blocked | Unreachable) -> Offered:
         """Let a delivery wait in memory, or defer it to disk if the answer demands that."""
+        if waiting.failed is not None:  # it was queued again only in case another hop takes it at once
+            queue.waiting.remove(waiting)
+            self._outcomes.settle([waiting.failed], last=True)
+            return Offered.LEFT
         if isinstance(answer, Unreachable):
             queue.blocked = Blocked(answer.reason, describe_wait(answer).reason)
             return self._park(queue, waiting, answer)
@@ -269,10 +289,6 @@ class Scheduler:
 
     def _wait(self, queue: ClassQueue, waiting: WaitingDelivery) -> Offered:
         """Let a delivery wait as `queue.blocked` says. One that backs off is set aside, so that others can pass."""
-        if waiting.failed is not None:  # it has failed at its MX hosts, and was queued again only to try other relays
-            queue.waiting.remove(waiting)
-            self._outcomes.settle([waiting.failed], last=True)
-            return Offered.LEFT
         now = self._context.now()
         backs_off = waiting.is_backing_off(now)
         if backs_off:
@@ -285,15 +301,40 @@ class Scheduler:
 
     # -- deliveries that get a route -----------------------------------------------------------------------------------
 
-    def _send(self, queue: ClassQueue, waiting: WaitingDelivery, choice: Send) -> Offered:
-        """Start an attempt at the first free hop of a route, unless other mail comes first."""
+    def _send_to_named(self, queue: ClassQueue, waiting: WaitingDelivery, route: Route) -> Offered:
+        """Have the router choose among the hops that a sink or an operator has named, and act on its answer.
+
+        Other mail of the queue may be for other hops, so the delivery does not wait at the front.
+        """
         context = self._context
-        route = choice.route if choice.keeps_limits else self._apply_limits(queue, waiting, choice.route)
-        if isinstance(route, Offered):
-            return route
-        target = choose_free(waiting, route, context.target_of, self.attempts.count_free, context.now())
-        if isinstance(target, Blocked):
-            return self._hold_back(queue, waiting, target)
+        targets = [context.target_of(next_hop.hop) for next_hop in route.hops]
+        waiting.named = tuple(target.hop for target in targets if target is not None)
+        if not waiting.named:
+            return self._hold_back(queue, waiting, _describe_unknown(route.hops[-1].hop) if route.hops else BUSY)
+        answer = context.observer.pick_named(waiting, 1 + len(queue.lines.get(waiting.name_line(), ())))
+        if isinstance(answer, Pick):
+            return self._send(queue, waiting, Send(answer.hop.id))
+        blocked = describe_wait(Obstructed.by(answer))
+        if answer.reason.awaits_turn:
+            self._note_failure(waiting)
+            queue.blocked = blocked
+            queue.join_line(waiting)
+            return Offered.IN_LINE
+        if answer.obstacle in (Obstacle.BACKING_OFF, Obstacle.IN_DOUBT):
+            return self._hold_back(queue, waiting, blocked)
+        hop_ids = waiting.list_directed()
+        if len(waiting.passed) < len(hop_ids) <= PASSED_MAX:
+            waiting.passed = hop_ids
+            return Offered.LEFT
+        return self._hold_back(queue, waiting, blocked.give_up())
+
+    def _send(self, queue: ClassQueue, waiting: WaitingDelivery, choice: Send) -> Offered:
+        """Start an attempt at the chosen hop, unless other mail comes first."""
+        target = self._context.target_of(choice.hop_id)
+        if target is None:
+            return self._hold_back(queue, waiting, _describe_unknown(choice.hop_id))
+        if not self.attempts.count_free(target):
+            return self._hold_back(queue, waiting, BUSY)
         if self._is_unsafe_transfer(waiting, target):
             queue.waiting.remove(waiting)
             self._committer.give_back(waiting)
@@ -306,27 +347,6 @@ class Scheduler:
             self._take_turn(queue, waiting, target, choice.count)
             return Offered.TURN_OVER
         return Offered.LEFT
-
-    def _apply_limits(self, queue: ClassQueue, waiting: WaitingDelivery, route: Route) -> Route | Offered:
-        """Return a route without the hops whose limits keep a delivery back. If none is left, let the delivery wait.
-
-        Other mail of the queue may be for other hops, so the delivery does not wait at the front.
-        """
-        obstacles = {}
-        for next_hop in route.hops:
-            target = self._context.target_of(next_hop.hop)
-            if target and (no_hop := self._context.observer.check_limits(waiting, target.hop, 1 + len(queue.resting))):
-                obstacles[next_hop.hop] = no_hop
-        if not obstacles:
-            return route
-        if free_hops := tuple(next_hop for next_hop in route.hops if next_hop.hop not in obstacles):
-            return replace(route, hops=free_hops)
-        for hop_id, no_hop in obstacles.items():
-            if no_hop.reason.awaits_turn:
-                queue.blocked = describe_wait(Obstructed.by(no_hop))
-                queue.wait_for_limits(waiting, hop_id)
-                return Offered.AWAITS_LIMITS
-        return self._hold_back(queue, waiting, Obstructed.by(obstacles[route.hops[0].hop]))
 
     def _is_unsafe_transfer(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
         """Return True for a transfer of mail that the store has refused: it cannot be repeated after a lost reply."""
@@ -369,14 +389,18 @@ class Scheduler:
                 if not self._may_follow(other, first, target):
                     break
                 batch.append(other)
-        if first.failed is not None:
-            first.notes.append(note_of_attempt(first.failed.hop, first.failed.result, self._context.clock()))
-            first.failed = None
+        self._note_failure(first)
         self.attempts.start(batch, target)
         self._queues.note_start(queue, self._context.now())
         queue.round = max(queue.round, batch[-1].round)
         for waiting in batch:
             queue.waiting.remove(waiting)
+
+    def _note_failure(self, waiting: WaitingDelivery) -> None:
+        """Add a failed attempt that is still unrecorded to the history of a delivery, which has found another hop."""
+        if waiting.failed is not None:
+            waiting.notes.append(note_of_attempt(waiting.failed.hop, waiting.failed.result, self._context.clock()))
+            waiting.failed = None
 
     def _may_follow(self, other: WaitingDelivery, first: WaitingDelivery, target: DeliveryTarget) -> bool:
         """Return True if a delivery may be sent to the hop that was chosen for `first`, without being routed itself."""
@@ -410,9 +434,5 @@ class Scheduler:
         self._outcomes.settle(attempts)
 
 
-def _apply_ban(choice: Send, ban: Ban) -> Send | Unreachable:
-    """Remove the banned hops from a route. Pins, orders and `route` sinks do not heed the hops to avoid."""
-    hops = tuple(next_hop for next_hop in choice.route.hops if next_hop.hop not in ban.hops)
-    return (
-        Send(replace(choice.route, hops=hops), keeps_limits=choice.keeps_limits) if hops else Obstructed.by(ban.answer)
-    )
+def _describe_unknown(hop_id: str) -> Blocked:
+    return Blocked(f"{hop_id} is not known here")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.core.dispatch.class_queues import ClassQueue, RouteQuestion
@@ -19,6 +20,7 @@ from smtp_edge.core.dispatch.waiting_delivery import Constraints, SlowAnswers, W
 from smtp_edge.core.queue.classify import plan_split
 from smtp_edge.sinks.api import Route, Unreachable
 from smtp_edge.sinks.engine.chain import FAILURE_RETRY_S, RoutingFailed
+from smtp_edge.sinks.engine.mesh_router import CheckedRoute
 
 PATIENCE_S = 0.05
 """How long a queue pauses while the sinks route one of its deliveries.
@@ -60,6 +62,8 @@ class SinkChooser:
         sinks = self._context.configuration.sinks
         now = self._context.now()
         request = make_request(waiting, constraints, now)
+        if waiting.passed:
+            request = replace(request, avoid=(*request.avoid, *waiting.passed))
         parts = sinks.split_for_routing(request)
         if len(parts) <= 1 or waiting.early or request.prefer:
             return RouteQuestion(queue, waiting, request, sinks, now)
@@ -118,7 +122,9 @@ class SinkChooser:
             queue.waiting.remove(waiting)
             self._committer.fail(waiting, answer)
             return TAKEN
-        return Send(answer) if isinstance(answer, Route) else read_unreachable(answer)
+        if isinstance(answer, CheckedRoute):
+            return Send(answer.hops[0].hop)
+        return answer if isinstance(answer, Route) else read_unreachable(answer)
 
     def _go_on_without(self, scan: Scan, question: RouteQuestion) -> None:
         """Set aside a delivery whose route sinks are slow to answer, so that the mail behind it is routed."""

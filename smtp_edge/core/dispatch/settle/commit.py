@@ -319,7 +319,10 @@ class ClaimCommitter:
         if parking.wait is None:
             return parking
         may_return = _may_return(blocked.reason, age_s, len(claim.entry.trace))
-        return replace(parking, wait=replace(parking.wait, may_return=may_return, route_failures=route_failures))
+        wait = replace(
+            parking.wait, may_return=may_return, route_failures=route_failures, named=waiting.list_directed()
+        )
+        return replace(parking, wait=wait)
 
     def _choose_pause_s(self, answer: Unreachable, age_s: float) -> float:
         """Return for how long a message of this age stays on disk after it has got no next hop."""

@@ -107,9 +107,13 @@ class Outcomes:
             return None
         may_go_on = has_tries_left and not last
         may_move = may_go_on and result.kind in REFUSING
-        steps = self._judge(attempt, may_move=may_move, observed=observed) if result.reading is not None else {}
-        if steps and may_move and self._keep_in_memory(attempt, steps):
-            return None
+        steps: Steps = {}
+        if result.reading is not None:
+            steps = self._judge(attempt, partial(self._has_alternative, attempt, may_move=may_move), observed=observed)
+        if steps and may_move:
+            stays_in_memory = self._keep_in_memory(attempt, steps) or self._ask_sinks_again(attempt)
+            if stays_in_memory:
+                return None
         return self._plan(attempt, steps, may_go_on=may_go_on, awaits_exit=awaits_exit)
 
     def _may_find_able_exit(self, attempt: Attempt) -> bool:
@@ -157,11 +161,14 @@ class Outcomes:
 
     # -- refusals ------------------------------------------------------------------------------------------------------
 
-    def _judge(self, attempt: Attempt, *, may_move: bool, observed: bool) -> Steps:
-        """Decide what follows from the negative replies of an exit. `may_move` allows another exit to be tried now."""
+    def _has_alternative(self, attempt: Attempt, reading: Reading, *, may_move: bool) -> bool:
+        return may_move and self._context.observer.has_alternative(attempt.waiting, attempt.hop, reading.about)
+
+    def _judge(self, attempt: Attempt, has_alternative: Callable[[Reading], bool], *, observed: bool) -> Steps:
+        """Decide what follows from the negative replies of an exit."""
         readings = _select_readings(attempt)
         if attempt.hop.kind is MX:
-            return self._judge_at_mx(attempt, readings, may_move=may_move)
+            return self._judge_at_mx(attempt, readings, has_alternative)
         client_waits = self._context.store.can_refuse(attempt.waiting.queue_id)
         suspect = bool(_find_content_mark(attempt))
         delivery = attempt.waiting.claim.delivery
@@ -170,7 +177,7 @@ class Outcomes:
             reading: decide(
                 reading,
                 self._weigh(attempt, reading),
-                alternative=may_move and not suspect and self._has_other_exit(attempt, reading),
+                alternative=not suspect and has_alternative(reading),
                 observed=observed,
                 client_waits=client_waits,
                 repeated=repeated,
@@ -179,15 +186,16 @@ class Outcomes:
         }
         return {reading: Step.STAY if suspect and step is Step.WAIT else step for reading, step in steps.items()}
 
-    def _judge_at_mx(self, attempt: Attempt, readings: set[Reading], *, may_move: bool) -> Steps:
+    def _judge_at_mx(
+        self, attempt: Attempt, readings: set[Reading], has_alternative: Callable[[Reading], bool]
+    ) -> Steps:
         """Decide what follows from the negative replies of a domain's MX hosts."""
         context = self._context
         hop = attempt.hop
         note = attempt.waiting.claim.delivery.wait.refusal
         since = note.since if note is not None and hop.id in note.refused_by else None
         age_s = (context.clock() - since).total_seconds() if since is not None else 0.0
-        is_blocked = any(map(blames_address, readings))
-        can_bypass = may_move and is_blocked and context.observer.has_alternative(attempt.waiting, hop)
+        can_bypass = any(map(has_alternative, filter(blames_address, readings)))
         return {reading: decide_at_mx(reading, alternative=can_bypass, age_s=age_s) for reading in readings}
 
     def _weigh(self, attempt: Attempt, reading: Reading) -> Evidence:
@@ -201,13 +209,21 @@ class Outcomes:
         refusal = attempt.refusal or build_refusal(claim, hop.id, reading, "", context.now(), context.clock())
         return context.observer.weigh(hop, claim.delivery.class_id, replace(refusal, reading=reading))
 
-    def _has_other_exit(self, attempt: Attempt, reading: Reading) -> bool:
-        observer = self._context.observer
-        if reading.about is About.SIZE:
-            return observer.has_larger_exit(attempt.waiting, attempt.hop)
-        if reading.about is About.RECIPIENT:
-            return observer.has_second_opinion(attempt.waiting, attempt.hop)
-        return observer.has_alternative(attempt.waiting, attempt.hop, any_relay=reading.about is About.ADDRESS)
+    def _ask_sinks_again(self, attempt: Attempt) -> bool:
+        """Queue a refused delivery once more if it only lacks another exit, and return True in that case.
+
+        A sink may name its second choice only when it is told to avoid the first.
+        """
+        waiting = attempt.waiting
+        if not waiting.named or attempt.hop.kind is MX:
+            return False
+        steps = self._judge(attempt, lambda reading: reading.about is not About.SIZE, observed=False)
+        if set(steps.values()) != {Step.ELSEWHERE}:
+            return False
+        waiting.note_refusal(attempt.hop, self._context.now())
+        waiting.failed = attempt
+        self._requeue(waiting)
+        return True
 
     def _keep_in_memory(self, attempt: Attempt, steps: Steps) -> bool:
         """Queue a refused delivery again, now or after `OBSERVE_S`, if `steps` say so. Return True in that case."""
@@ -251,7 +267,12 @@ class Outcomes:
         Being throttled does not count as an attempt, unless that is also why the delivery was last deferred.
         """
         assert settlement.wait is not None
-        wait = replace(settlement.wait, refusal=self._build_note(attempt, steps), needs_exit=awaits_exit)
+        wait = replace(
+            settlement.wait,
+            refusal=self._build_note(attempt, steps),
+            needs_exit=awaits_exit,
+            named=attempt.waiting.list_directed(),
+        )
         settlement = replace(settlement, reply=wait.summary, wait=wait)
         if set(steps.values()) == {Step.THROTTLE}:
             before = attempt.waiting.claim.delivery.wait.refusal

@@ -14,9 +14,11 @@ from typing import Any
 
 from gossip.linkstate import NodeId
 from gossip.pki.identity import Authority, Identity
-from router.decision import NO_HINT, Credit, Hop, OutcomeKind, RoutingHint
+from router.decision import NO_HINT, Credit, Hop, OutcomeKind, Pick, RoutingHint
+from router.reading import About
 from router.refusals.runs import Refusal
 from router.refusals.table import Evidence
+from router.waiting import NoHop, Obstacle
 from smtp_edge.base.monitoring.overload import Readings
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.dispatch.context import Context
@@ -57,7 +59,10 @@ class NodeWithFakes(Node):
         self.overload.readings = Readings(FREE_BYTES, 0, 0)  # the first measurement is part of `start`
 
     def build_context(self) -> Context:
-        return replace(super().build_context(), **self._fakes)
+        real = super().build_context()
+        if observer := self._fakes.get("observer"):
+            observer.routing = real.observer
+        return replace(real, **self._fakes)
 
 
 class Observer:
@@ -84,22 +89,23 @@ class Observer:
     def free_slots(self, hop: Hop) -> int:
         return self.slots - self.busy.get(hop.id, 0)
 
-    def check_limits(self, waiting: WaitingDelivery, hop: Hop, count: int) -> None:
-        return None
+    def pick_named(self, waiting: WaitingDelivery, count: int) -> Pick | NoHop:
+        """Ask the real router, which sees no attempts, about the hops that have a slot."""
+        free = tuple(hop for hop in waiting.named if self.free_slots(hop) > 0)
+        if not free:
+            return NoHop(Obstacle.NO_SLOT)
+        waiting.named = free
+        return self.routing.pick_named(waiting, count)
 
-    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
+    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, about: About | None = None) -> bool:
+        if about in (About.SIZE, About.RECIPIENT):
+            return False
         return self.alternative and not waiting.refused_by
 
-    def find_ban(self, waiting: WaitingDelivery) -> None:
+    def find_forbidden(self, waiting: WaitingDelivery) -> None:
         return None
 
     def is_cut_off(self, class_id: str) -> bool:
-        return False
-
-    def has_second_opinion(self, waiting: WaitingDelivery, hop: Hop) -> bool:
-        return False
-
-    def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         return False
 
     def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:

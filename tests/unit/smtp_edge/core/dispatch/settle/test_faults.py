@@ -63,7 +63,7 @@ async def wait_held(bench: Bench) -> QueuedDelivery:
     "step",
     [
         "core.dispatch.schedule.sink_chooser.make_request",
-        "core.dispatch.schedule.scheduler.choose_free",
+        "core.dispatch.schedule.scheduler.find_constraints",
         "core.dispatch.schedule.attempts.DeliveryJob",
         "core.dispatch.settle.outcome.plan_settlement",
         "core.dispatch.settle.settlement.build_dsn",

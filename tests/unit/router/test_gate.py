@@ -1,0 +1,387 @@
+"""Crosses every reason that keeps mail from a hop with everybody who chooses hops. Both lists come from the code.
+
+Each chooser wants the *bad* hop first, and the *other* one second if it has a choice. A new reason needs a row in
+`TABLE`, and a function in `FAULTS` that brings it about and ends it. A new chooser needs a column.
+"""
+
+from __future__ import annotations
+
+import random
+from contextlib import contextmanager
+from dataclasses import replace
+
+import pytest
+
+from gossip.linkstate import LimitUse, Load, Snapshot
+from router.choice import gate
+from router.choice.bars import Chooser, Reason
+from router.decision import ACCEPTED, MX, PEER, AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, Pick, RouteQuery
+from router.engine import RoutingEngine
+from router.limits.limit import parse_limit
+from router.policy import RoutePolicy, RouteRule, RouteTable
+from router.reading import About, Reading, Stage
+from router.refusals.blocks import Block
+from router.refusals.runs import Refusal
+from router.refusals.suspensions import Addressing
+from router.settings import RouterSettings
+from router.sites.naming import SitePolicy
+from router.terms import Terms
+from tests.unit.router.example_meshes import CLASS, host, link, node_id, peer, record
+
+TABLE = """
+                     router  sink   fallback  pin    objection  doubt  move   hand_over
+POLICY               other   other  other     waits  other      bad    bad    other
+SET_ASIDE            other   other  other     waits  other      waits  -      -
+SUSPENDED            other   other  other     waits  waits      bad    -      -
+DOWN                 other   other  other     waits  waits      waits  waits  other
+DRAINED              other   other  other     waits  other      waits  waits  other
+STANDBY              other   waits  other     waits  waits      waits  -      -
+NOT_DUE              waits   waits  waits     waits  waits      waits  bad    bad
+CARRIED_POLICY       other   other  other     waits  waits      waits  waits  other
+TOO_LARGE            bad     other  other     bad    bad        bad    -      -
+JUST_FAILED          other   other  other     waits  waits      bad    waits  other
+SENDER_SUSPENDED     other   other  other     bad    waits      bad    -      -
+MAY_BE_SPAM          other   other  other     bad    waits      bad    -      -
+DOMAIN_CLOSED        other   other  other     bad    bad        bad    -      -
+QUOTA                other   other  other     waits  waits      waits  -      -
+QUOTA_BY_TURNS       other   other  other     waits  waits      waits  -      -
+QUOTA_UNCONFIRMED    waits   other  other     waits  waits      waits  -      -
+SITE_BLOCKED         other   other  -         bad    -          bad    -      -
+SITE_BUSY            waits   bad    -         waits  -          bad    -      -
+SITE_KEEPS_MAIL      waits   bad    -         bad    -          bad    bad    bad
+LEFT_TO_OTHER_CLASS  other   bad    bad       bad    bad        bad    -      -
+AWAITS_PROBE         other   other  other     waits  waits      bad    waits  other
+PEER_FULL            waits   other  -         waits  -          bad    waits  waits
+OVER_RATE            waits   other  other     waits  waits      waits  -      -
+NO_SLOT              waits   other  other     waits  waits      waits  waits  waits
+"""
+"""Where the mail goes. A dash says that the reason cannot occur at any kind of hop that the chooser names.
+
+The router waits for a busy hop because the other one costs more. It gets no message that is too large for an exit,
+because such mail is put into another class.
+"""
+COUNT = 3
+ATTEMPTS = {"bad": (COUNT, 0), "other": (0, COUNT), "waits": (0, 0)}
+"""How many attempts the bad hop and the other one see."""
+
+HOST = HopKind.SMART_HOST
+ANY = (HOST, PEER, MX)
+KINDS = {Chooser.FALLBACK: [HOST], Chooser.OBJECTION: [HOST], Chooser.MOVE: [PEER], Chooser.HAND_OVER: [PEER]}
+"""The kinds of hops that a chooser names, unless it names all."""
+DOMAIN = Hop(MX, "example.org")
+SENDER = "ann@example.net"
+REASONS = {name: reason for name, reason in vars(gate).items() if isinstance(reason, Reason)}
+FAULTS = {}
+
+
+class Node:
+    """A routing engine in which a chooser wants a bad hop of some kind. Change its fields, and then `reload`."""
+
+    def __init__(self, chooser, kind):
+        self.chooser = chooser
+        self.now = 11.0
+        self.bad, self.other = {HOST: (host("a"), host("b")), PEER: (peer(2), peer(3)), MX: (DOMAIN, host("b"))}[kind]
+        self.via = ("b",) if kind is MX else ("a", "b")
+        self.is_direct = kind is MX or chooser is Chooser.FALLBACK
+        self.rules = []
+        self.message = {}
+        self.exits = [ExitHop(host("a"), "a", window_max=2), ExitHop(host("b"), "b", terms=Terms(cost=10))]
+        self.peers = []
+        if kind is PEER:
+            self.exits = []
+            self.peers = [record(2, [link(host("a"))]), record(3, [replace(link(host("b")), cost=10)])]
+        self.engine = RoutingEngine(
+            node_id=node_id(1),
+            node_name="r1",
+            table=RouteTable([]),
+            exits=[],
+            settings=RouterSettings(),
+            rng=random.Random(1),
+            now=0.0,
+        )
+        self.reload()
+
+    @property
+    def class_id(self):
+        return DOMAIN.id if self.is_direct else CLASS
+
+    def reload(self, **keys):
+        """Apply the fields, and give the host `a` these keys."""
+        exits = [replace(item, **keys) if item.label == "a" else item for item in self.exits]
+        via = ("mx", *self.via) if self.is_direct else self.via
+        rule = RouteRule(CLASS, ("*",), via, RoutePolicy(forbid_tags=frozenset({"shady"})))
+        self.engine.reconfigure([rule, *self.rules], exits, self.now)
+        self.engine.apply(Snapshot("root", (record(1), *self.peers)), self.now)
+        self.engine.view(self.class_id, self.now)
+        if self.chooser is Chooser.PIN:
+            self.engine.pin(self.class_id, self.bad, 10**6, self.now)
+
+    def build_query(self):
+        wish = {
+            Chooser.ROUTER: {},
+            Chooser.SINK: {"named": (self.bad, self.other)},
+            Chooser.FALLBACK: {"refused_by": (DOMAIN,)},
+            Chooser.PIN: {},
+            Chooser.OBJECTION: {"stay_at": self.bad, "about": About.CONTENT},
+            Chooser.DOUBT: {"prefer": self.bad},
+            Chooser.MOVE: {"named": (self.bad,), "is_moved": True},
+            Chooser.HAND_OVER: {"peers_only": True},
+        }[self.chooser]
+        return RouteQuery(self.class_id, size_bytes=2000, sender=SENDER, domains=(DOMAIN.name,), **wish | self.message)
+
+    def pick(self):
+        query = self.build_query()
+        answer = self.engine.pick_named(query, 1, self.now) if query.named else self.engine.pick(query, self.now)
+        return answer.hop if isinstance(answer, Pick) else None
+
+    def attempt(self, kind=ACCEPTED, **outcome):
+        self.engine.begin(self.bad, self.class_id, self.now)
+        self.end(kind, **outcome)
+
+    def end(self, kind=ACCEPTED, **outcome):
+        self.engine.record(AttemptOutcome(self.bad, kind, self.now, 0.01, **outcome), self.class_id, self.now)
+
+    def wait(self, seconds):
+        self.now += seconds
+        self.engine.on_timer(self.now)
+
+    def let_probes_succeed(self):
+        self.wait(5)
+        for _ in range(3):
+            self.end(probe=True)
+
+
+def fault(*kinds):
+    """Register a generator that causes the reason of its name at these kinds of hops, yields, and ends it."""
+
+    def register(function):
+        FAULTS[function.__name__.upper()] = kinds, contextmanager(function)
+        return function
+
+    return register
+
+
+def mark_message(node, **fields):
+    node.message = fields
+    yield
+    node.message = {}
+
+
+def refuse(node, about, stage=Stage.MAIL):
+    for number in range(3):
+        refusal = Refusal(f"m{number}", SENDER, Reading(about, stage, permanent=True), "550 no", node.now)
+        node.engine.note_refused(node.bad, node.class_id, refusal, node.now)
+    yield
+    node.engine.note_accepted(node.bad, node.class_id, Addressing(SENDER), node.now, node.now)
+
+
+def use_limit(node, limit, count, *, is_shared=False):
+    if is_shared:
+        other = record(2, [link(node.bad)], no_transit=True)
+        node.peers = [replace(other, load=Load(limits=(LimitUse("host:a messages/day"),)))]
+    node.reload(limits=(parse_limit(limit),))
+    for _ in range(count):
+        node.attempt()
+    yield
+    node.reload()
+
+
+@fault(HOST, PEER)
+def policy(node):
+    peers = node.peers
+    node.peers = [replace(it, info=replace(it.info, tags=("shady",))) for it in peers[:1]] + peers[1:]
+    node.reload(terms=Terms(tags=("shady",)))
+    yield
+    node.peers = peers
+    node.reload()
+
+
+@fault(HOST)
+def set_aside(node):
+    node.engine.set_aside([node.bad], node.now)
+    yield
+    node.engine.set_aside([], node.now)
+
+
+@fault(HOST)
+def suspended(node):
+    yield from refuse(node, About.ACCOUNT)
+
+
+@fault(*ANY)
+def down(node):
+    node.attempt(OutcomeKind.CONNECT_FAILED)
+    yield
+    node.let_probes_succeed()
+
+
+@fault(*ANY)
+def drained(node):
+    node.engine.drain_hop(node.bad, "by an operator", node.now)
+    yield
+    node.engine.undrain_hop(node.bad, "by an operator", node.now)
+    node.let_probes_succeed()
+
+
+@fault(HOST)
+def standby(node):
+    breaker = node.engine.link(node.bad).breaker
+    breaker.stand_by("others use it", is_fault=False)
+    yield
+    breaker.resume("mail needs it", node.now)
+
+
+@fault(*ANY)
+def not_due(node):
+    yield from mark_message(node, peers_only=True)
+
+
+@fault(*ANY)
+def carried_policy(node):
+    yield from mark_message(node, forbidden=(node.bad,))
+
+
+@fault(HOST)
+def too_large(node):
+    node.reload(terms=Terms(size_bytes_max=1000))
+    yield
+    node.reload()
+
+
+@fault(*ANY)
+def just_failed(node):
+    yield from mark_message(node, avoid=(node.bad,))
+
+
+@fault(HOST)
+def sender_suspended(node):
+    yield from refuse(node, About.SENDER)
+
+
+@fault(HOST)
+def may_be_spam(node):
+    yield from refuse(node, About.UNKNOWN, Stage.DOT)
+
+
+@fault(HOST)
+def domain_closed(node):
+    node.engine.set_blocks([Block(node.bad, DOMAIN.name)], node.now)
+    yield
+    node.engine.set_blocks([], node.now)
+
+
+@fault(HOST)
+def quota(node):
+    yield from use_limit(node, "2/day", 2)
+
+
+@fault(HOST)
+def quota_by_turns(node):
+    yield from use_limit(node, "1/day", 0, is_shared=True)
+
+
+@fault(HOST)
+def quota_unconfirmed(node):
+    yield from use_limit(node, "4/day", 2, is_shared=True)
+
+
+@fault(MX)
+def site_blocked(node):
+    for name in "xyz":
+        reading = Reading(About.ADDRESS, Stage.MAIL, permanent=True)
+        node.attempt(OutcomeKind.MESSAGE_REFUSED, reading=reading, message=name, sender=name)
+    yield
+    node.wait(60)
+
+
+@fault(MX)
+def site_busy(node):
+    node.engine.configure_sites(SitePolicy(lookups_max=0, total_connections_max=1))
+    node.engine.begin(DOMAIN, DOMAIN.id, node.now)
+    yield
+    node.end()
+
+
+@fault(PEER)
+def site_keeps_mail(node):
+    node.is_direct = True
+    node.peers = [record(2, direct_mx=True), record(3, direct_mx=True, no_transit=True)]
+    node.reload()
+    node.engine.set_backlog(DOMAIN.id, 100)
+    node.engine.begin(DOMAIN, DOMAIN.id, node.now)
+    throttled = AttemptOutcome(DOMAIN, OutcomeKind.MESSAGE_REFUSED, node.now, reading=Reading(About.RATE, Stage.MAIL))
+    node.engine.record(throttled, DOMAIN.id, node.now)
+    yield
+    node.engine.configure_sites(SitePolicy(lookups_max=0))
+    node.reload()
+    node.engine.begin(DOMAIN, DOMAIN.id, node.now, count=2)
+
+
+@fault(HOST)
+def left_to_other_class(node):
+    node.rules = [RouteRule("narrow", ("narrow.example",), ("a",))]
+    node.reload(terms=Terms(cost=10))
+    node.engine.begin(node.bad, "narrow", node.now, count=2)
+    node.engine.set_backlog("narrow", 100)
+    node.engine.pick(RouteQuery("narrow"), node.now)
+    node.end()
+    node.end()
+    node.engine.begin(node.other, node.class_id, node.now, count=3)  # so that the bad hop would be next in turn
+    yield
+    node.rules = []
+    node.reload()
+
+
+@fault(HOST, PEER)
+def awaits_probe(node):
+    node.attempt(OutcomeKind.CONNECT_FAILED)
+    node.wait(5)
+    yield
+    node.let_probes_succeed()
+
+
+@fault(PEER)
+def peer_full(node):
+    peers = node.peers
+    node.peers = [replace(peers[0], load=Load(headroom_permille=0)), peers[1]]
+    node.reload()
+    yield
+    node.peers = peers
+    node.reload()
+
+
+@fault(HOST)
+def over_rate(node):
+    yield from use_limit(node, "1/minute", 1)
+
+
+@fault(*ANY)
+def no_slot(node):
+    node.engine.begin(node.bad, node.class_id, node.now, count=2)
+    yield
+    node.end()
+    node.end()
+
+
+def read_table():
+    choosers, *rows = map(str.split, TABLE.strip().splitlines())
+    return {name: dict(zip(choosers, cells, strict=True)) for name, *cells in rows}
+
+
+@pytest.mark.parametrize("chooser", Chooser)
+@pytest.mark.parametrize("reason", REASONS)
+def test_every_reason_with_every_chooser(reason, chooser):
+    cell = read_table()[reason][chooser]
+    kinds, bring_about = FAULTS[reason]
+    kind = next((kind for kind in kinds if kind in KINDS.get(chooser, ANY)), None)
+    assert (cell == "-") == (kind is None)
+    if kind is None:
+        return
+    node = Node(chooser, kind)
+    assert node.pick() == node.bad
+    with bring_about(node):
+        hops = [node.pick() for _ in range(COUNT)]
+        assert (hops.count(node.bad), hops.count(node.other)) == ATTEMPTS[cell]
+        shown = {it.hop: it.verdict for it in node.engine.decide(node.build_query(), node.now).candidates}
+        assert shown[node.bad] == ("chosen" if cell == "bad" else REASONS[reason].verdict)
+    assert node.pick() == node.bad
