@@ -193,6 +193,21 @@ class ClassRefusal:
 
 
 @dataclass(frozen=True, slots=True)
+class HangReport:
+    """A node's report that a smart host answers probes, but leaves mail unanswered (`router.links.hangs`)."""
+
+    step: str
+    """The step at which mail hangs, in words for operators."""
+    is_witness: bool = False
+    """True if the node's own mail has gone unanswered, and False if it only follows the reports of others."""
+    is_ejected: bool = False
+    """True if the node uses the host only for tests, and for mail that has no other exit."""
+    is_test_due: bool = False
+    test_count: int = 0
+    """How many tests the node has begun."""
+
+
+@dataclass(frozen=True, slots=True)
 class LinkState:
     """A node's advertised measurements of its link to one peer, smart host or domain's MX hosts."""
 
@@ -235,6 +250,12 @@ class LinkState:
     share_ppm: int = 0
     """The part of the mail of its routes that the smart host gets at least, in millionths."""
     taken: TakenConnections | None = None
+    hang: HangReport | None = None
+
+    @property
+    def hangs(self) -> bool:
+        """Whether the node has ejected the host, and wants no message to test it with."""
+        return self.hang is not None and self.hang.is_ejected and not self.hang.is_test_due
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Final
 
 from router.limits.limit import UNITS_S, Limit
-from router.reading import About, Reading
+from router.reading import About, Reading, Step
 from router.terms import NO_TERMS, Terms
 from router.value import value
 from router.waiting import NoHop
@@ -59,7 +59,7 @@ class Hop:
 class HopState(enum.StrEnum):
     """Whether a next hop takes mail from this node, and if not, why.
 
-    A link's circuit breaker has all states but the last two, which `router.explain.conditions` adds for operators.
+    A link's circuit breaker has all states but the last three, which `router.explain.conditions` adds for operators.
     """
 
     UNKNOWN = "unknown"
@@ -75,6 +75,8 @@ class HopState(enum.StrEnum):
     SET_ASIDE = "set-aside"
     """The exit accepts mail, but its canaries do not arrive."""
     OUT_OF_QUOTA = "out-of-quota"
+    HANGING = "hanging"
+    """The hop answers probes, but leaves mail unanswered for far longer than usual."""
 
     @property
     def takes_mail(self) -> bool:
@@ -199,6 +201,20 @@ class AttemptOutcome:
     urgent: bool = False
     credit: Credit | None = None
     """The credit that a peer has granted in its reply."""
+    was_unanswered: bool = False
+    """True if the attempt was reported with `RoutingEngine.note_unanswered` before it ended."""
+
+
+@value
+class Unanswered:
+    """An attempt that is still under way, and whose hop has been silent for far longer than usual."""
+
+    hop: Hop
+    step: Step
+    began: float
+    size_bytes: int = 0
+    message: str = ""
+    """An id of the message. It is empty if the silence is no evidence, as when a stranger may have caused it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,6 +288,10 @@ class RouteQuery:
     """Whether the message has waited here for several seconds, so that it may leave the path on which it has come."""
     forbidden: tuple[Hop, ...] = ()
     """The hops that are excluded by a policy which the message carries from another node."""
+    hung_at: tuple[Hop, ...] = ()
+    """The hops whose silent sessions the message has left."""
+    stranger: bool = False
+    """Whether the message is from a client that may not relay."""
     named: tuple[Hop, ...] = ()
     """The only hops that the message may use, the best first, if a sink or an operator has named any."""
     is_moved: bool = False

@@ -20,7 +20,7 @@ from dataclasses import replace
 from itertools import takewhile
 
 from gossip.linkstate import LinkState, Load, NodeId, Snapshot, TakenConnections
-from router.choice import gate
+from router.choice import gate, silence
 from router.choice.backlog import Backlogs
 from router.choice.case import Case, Selected
 from router.choice.class_view import ClassView
@@ -54,6 +54,7 @@ from router.decision import (
     RoutingHint,
     Rule,
     Source,
+    Unanswered,
 )
 from router.domains import Domains
 from router.explain.conditions import Conditions
@@ -68,7 +69,7 @@ from router.planning.exit_links import ExitLinks
 from router.planning.graph_copy import MeshGraph
 from router.planning.topology import Topology
 from router.policy import DIRECT_PREFIX, RouteRule, RouteTable
-from router.reading import About
+from router.reading import About, Silence
 from router.refusals.blocks import Block
 from router.refusals.doubt import Repeat
 from router.refusals.runs import Refusal, is_firm
@@ -363,6 +364,25 @@ class RoutingEngine:
             links_changed=True,
         )
 
+    # -- hops that hang ------------------------------------------------------------------------------------------------
+
+    def is_queued(self, hop: Hop, class_id: str, report: Silence, now: float) -> bool:
+        """Return True if a queue inside a busy hop explains its silence, so that the attempt is not unanswered."""
+        link = self._adjacency.get(hop)
+        return link is not None and silence.is_queued(link, class_id, report, self.backlogs, now)
+
+    def note_unanswered(self, attempt: Unanswered, now: float) -> RoutingChanges:
+        """Record, once for each attempt, that it has gone unanswered. Its outcome must still be recorded."""
+        return self._reweigh_changed(self._adjacency.note_unanswered(attempt, now), now)
+
+    def should_leave(self, hop: Hop, query: RouteQuery, report: Silence, now: float) -> bool:
+        """Return True if an unanswered message that can leave its session has another hop that works."""
+        link = self._adjacency.get(hop)
+        case = self._open_case(query, now, is_dry_run=True)
+        if link in case.view.fallbacks:
+            case = self._direct.open_fallback_case(case)
+        return link is None or silence.should_leave(case, link, report)
+
     # -- slots ---------------------------------------------------------------------------------------------------------
 
     def free_slots(self, hop: Hop, now: float) -> int:
@@ -467,6 +487,8 @@ class RoutingEngine:
         self._peers.set_cluster_size(len(snapshot.nodes))
         members_changed = self._adjacency.update_members(self._node_id, snapshot, now)
         self.backlogs.update_peers(others)
+        machine = next((node.info.machine for node in snapshot.nodes if node.node_id == self._node_id), "")
+        self._adjacency.reports.set_members(others, snapshot.away, machine)
         transitions = self._adjacency.merge_reports(others, now)
         limits_changed = self.limits.merge_reports(snapshot, others, now)
         of_suspensions = self.suspensions.merge_reports(others, self._adjacency.get, now)

@@ -18,6 +18,7 @@ from gossip.linkstate import (
     ClassLoad,
     ClassRefusal,
     Forgotten,
+    HangReport,
     Kind,
     LimitUse,
     Links,
@@ -178,6 +179,7 @@ def _encode_link(link: LinkState) -> pb.LinkPayload:
         revealed=None if link.revealed == NO_LIMITS else read_fields(link.revealed),
         refusals=[read_fields(refusal) for refusal in link.refusals],
         taken=None if link.taken is None else read_fields(link.taken),
+        hang=None if link.hang is None else read_fields(link.hang),
     )
     distance = fields.pop("distance")
     return pb.LinkPayload(**fields, distance_percent=round(100 * distance))
@@ -186,6 +188,12 @@ def _encode_link(link: LinkState) -> pb.LinkPayload:
 def _decode_revealed(message: pb.RevealedLimitsPayload) -> RevealedLimits:
     rate_milli = min(CAPACITY_MAX_MMPS, message.rate_milli)
     return RevealedLimits(rate_milli, message.connections_max, message.recipients_max, message.is_of_account)
+
+
+def _decode_hang(message: pb.HangReportPayload) -> HangReport:
+    return HangReport(
+        _text(message.step), message.is_witness, message.is_ejected, message.is_test_due, message.test_count
+    )
 
 
 def _decode_link(message: pb.LinkPayload) -> LinkState:
@@ -219,6 +227,7 @@ def _decode_link(message: pb.LinkPayload) -> LinkState:
         share_ppm=min(10**6, message.share_ppm),
         revealed=_decode_revealed(message.revealed) if message.HasField("revealed") else NO_LIMITS,
         taken=TakenConnections(taken.count, taken.since, taken.at, _text(taken.account)) if taken.count else None,
+        hang=_decode_hang(message.hang) if message.HasField("hang") else None,
     )
 
 

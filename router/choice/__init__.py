@@ -18,5 +18,6 @@ The parts of the choice:
     competition                 which exits a class leaves to other classes
     named_hops                  which hop a message takes of those that a sink or a table has named
     direct                      what is special about MX hosts
+    silence                     whether a message leaves a session in which its hop is silent
     obstacles                   why a message waits
 """

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
-from router.decision import CandidateVerdict, HopState
+from router.decision import CandidateVerdict
 from router.refusals.runs import Run
 from router.value import value
 from router.waiting import Obstacle
@@ -42,8 +42,6 @@ class Reason:
     """The verdict that the routing table shows."""
     obstacle: Obstacle = Obstacle.NAMED_HOP_BARRED
     """How a message waits for a named hop. With the default, it asks again after the first pause of its retries."""
-    state: HopState | None = None
-    """The state that the hop is shown in, if the reason holds for all its mail and the link's own state is another."""
     is_busy: bool = False
     """True if the hop is merely busy, so that mail waits for it instead of using the next tier."""
     at_every_node: bool = False

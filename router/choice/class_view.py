@@ -37,6 +37,10 @@ class ClassView:
     """The hops that no mail of the class may use. They are not among `exits` and `peers`."""
     blocking_rules: Sequence[str]
     """The rules of the policy that exclude working hops, if they leave the class without a path."""
+    ejected: tuple[MeasuredLink, ...]
+    """The links among `exits` and `peers` on which mail hangs. They stay in their tiers, as a last resort."""
+    hanging: Mapping[Hop, str]
+    """The exits that hang for every relay which reaches them, each with the step."""
 
     # -- an operator's orders --
     pin: Pin | None
@@ -88,8 +92,11 @@ class ClassView:
         return not {hop.id for hop in known}.issuperset(self.destination.exits)
 
     def list_working_tiers(self) -> list[Tier]:
-        """Return the tiers that take mail now, the cheapest first."""
-        return [tier for tier in self.tiers if tier.works()]
+        """Return the tiers that take mail now, the cheapest first. Those that hang do so only if no other works."""
+        working = [tier for tier in self.tiers if tier.works()]
+        if not self.hanging:
+            return working
+        return [tier for tier in working if not tier.hangs] or working
 
     def list_tiers_in_use(self, cost_max: int) -> list[Tier]:
         """Return the cheapest tier that works, and the further ones up to the cost to which mail overflows."""

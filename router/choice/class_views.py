@@ -38,6 +38,7 @@ class LinkWeight(NamedTuple):
 
     weight: float
     is_full: bool
+    is_ejected: bool = False
 
 
 UNUSABLE = LinkWeight(math.inf, is_full=False)
@@ -297,4 +298,4 @@ class ClassViews:
 
 
 def _weigh(link: MeasuredLink, now: float) -> LinkWeight:
-    return LinkWeight(link.weight(now), link.is_full(now)) if link.usable else UNUSABLE
+    return LinkWeight(link.weight(now), link.is_full(now), link.hangs.is_ejected) if link.usable else UNUSABLE

@@ -6,15 +6,17 @@ Every chooser asks here, and so does everything that shows or explains a hop. Th
     a bar holds for             it is found by       and is kept
     all mail of a class         `list_class_bars`    in the view of the class
     all mail on a link          `find_link_bar`      nowhere
+    an exit, by its settings    `Gate._bar_exit`     in the case of each message
     one message                 `Gate.open_case`     in the case of that message
     a moment, on a busy link    `_find_load_bar`     nowhere
 
-A new reason needs a constant below, and a few lines in one of these functions.
+A new reason needs a constant below, and a few lines in one of these functions. A view is not rebuilt as time passes,
+so a reason that depends on the clock belongs in a case. The Unix time is `now + link.settings.clock_offset_s`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -22,6 +24,7 @@ from router.choice.bars import Bar, Chooser, Reason
 from router.choice.case import Case
 from router.choice.class_view import ClassView
 from router.decision import MX, UP, CandidateVerdict, Hop, HopState, RouteQuery
+from router.links import hangs
 from router.links.breaker import FAILED
 from router.links.measured_link import MeasuredLink
 from router.policy import DestinationClass, PolicyRefusal
@@ -40,7 +43,6 @@ SET_ASIDE = Reason(
     "it is set aside, because its canaries do not arrive",
     CandidateVerdict.REFUSING,
     Obstacle.SET_ASIDE,
-    state=HopState.SET_ASIDE,
     at_every_node=True,
 )
 SUSPENDED = Reason("refuses mail of class {}", CandidateVerdict.REFUSING)
@@ -68,6 +70,9 @@ QUOTA_UNCONFIRMED = Reason(
     Obstacle.OVER_RATE,
     is_busy=True,
 )
+HANGS = Reason("it hangs at {}", CandidateVerdict.EDGE_DOWN, at_every_node=True)
+LINK_HANGS = Reason("it hangs at {}", CandidateVerdict.EDGE_DOWN)
+LEFT_SILENT = Reason("it has left this message unanswered", CandidateVerdict.BACKING_OFF, at_every_node=True)
 SITE_BLOCKED = Reason("the site {}", CandidateVerdict.REFUSING, Obstacle.ADDRESS_BLOCKED)
 SITE_BUSY = Reason("its MX hosts take no more connections from this node now", CandidateVerdict.NO_SLOT)
 SITE_KEEPS_MAIL = Reason(
@@ -94,6 +99,7 @@ NO_SLOT = Reason(
 )
 
 OF_QUOTAS = frozenset({QUOTA, QUOTA_BY_TURNS, QUOTA_UNCONFIRMED})
+OF_HANGS = frozenset({HANGS, LINK_HANGS, LEFT_SILENT})
 STEERING = frozenset({SENDER_SUSPENDED, MAY_BE_SPAM, DOMAIN_CLOSED, SITE_BLOCKED, SITE_KEEPS_MAIL, LEFT_TO_OTHER_CLASS})
 """The reasons that steer a message to a better hop. They have no point if the message has no choice."""
 
@@ -106,16 +112,16 @@ EXCEPTIONS: Mapping[str, frozenset[Reason]] = {
     Chooser.SINK: frozenset({SITE_BUSY, SITE_KEEPS_MAIL, LEFT_TO_OTHER_CLASS}),
     Chooser.FALLBACK: frozenset({LEFT_TO_OTHER_CLASS}),
     # `queue move` has checked the policy of each message that it selects.
-    Chooser.MOVE: STEERING | {POLICY},
+    Chooser.MOVE: STEERING | OF_HANGS | {POLICY},
     # The peer that gets the message judges the exits when the message is due.
     Chooser.HAND_OVER: STEERING | OF_QUOTAS | {SITE_BUSY},
     # A pin is how an operator overrides a block.
-    Chooser.PIN: STEERING,
+    Chooser.PIN: STEERING | OF_HANGS,
     # Any other hop could double the message, so only what would lose it or break a limit holds it back.
-    Chooser.DOUBT: STEERING | {POLICY, SUSPENDED, JUST_FAILED, TOO_LARGE, SITE_BUSY, AWAITS_PROBE},
-    Chooser.OBJECTION: frozenset({DOMAIN_CLOSED, LEFT_TO_OTHER_CLASS, SITE_BUSY}),
+    Chooser.DOUBT: STEERING | OF_HANGS | {POLICY, SUSPENDED, JUST_FAILED, TOO_LARGE, SITE_BUSY, AWAITS_PROBE},
+    Chooser.OBJECTION: OF_HANGS | {DOMAIN_CLOSED, LEFT_TO_OTHER_CLASS, SITE_BUSY},
     # Whoever chooses, a message that has no other exit may try one that is only likely to fail, unless the bar is firm.
-    LAST_EXIT: frozenset({SUSPENDED, SENDER_SUSPENDED, DOMAIN_CLOSED, TOO_LARGE}),
+    LAST_EXIT: OF_HANGS | {SUSPENDED, SENDER_SUSPENDED, DOMAIN_CLOSED, TOO_LARGE},
 }
 """The reasons that deliberately do not hold, for each chooser and for the last exit of a message."""
 
@@ -151,6 +157,29 @@ def list_open_exits(case: Case) -> set[Hop]:
     """Return the exits, here and at peers, that neither refuse a message nor are forbidden to it."""
     exits = case.view.list_reachable_exits(case.query.trace).difference(case.query.refused_by)
     return {hop for hop in exits if not any(map(_closes_exit, case.bars.get(hop, ())))}
+
+
+def has_working_hop(case: Case, hopeless: Collection[Hop], not_from_here: Collection[Hop] = ()) -> bool:
+    """Return True if a message can leave now or in a moment without the `hopeless` hops.
+
+    The hops `not_from_here` count only through other nodes. The message's bars for hangs do not count unless they are
+    among these arguments.
+    """
+    view = case.view
+    barred = {hop for hop, bars in case.bars.items() if any(map(_outlasts_moment, bars))}
+    closed = {*hopeless, *barred, *case.query.refused_by}
+    closed_here = closed.union(not_from_here)
+    own = [] if case.query.peers_only else [*view.exits]
+    if view.named:
+        own += view.peers
+    if any(link.usable and link.hop not in closed_here for link in own):
+        return True
+    paths = [path for path in view.list_paths() if path.link.usable and path.link.hop not in closed_here]
+    return any(path.exits - closed for path in paths)
+
+
+def _outlasts_moment(bar: Bar) -> bool:
+    return not (bar.reason.is_busy or bar.reason in (JUST_FAILED, SITE_BUSY, *OF_HANGS))
 
 
 def _closes_exit(bar: Bar) -> bool:
@@ -233,13 +262,20 @@ class Gate:
         if query.domains:
             _add(case, self._list_domain_bars(case))
         for link in view.exits:
-            if link.limiter is not None and (bar := _find_quota_bar(link, query, now)):
-                _add(case, {link.hop: bar})
-            if link.hop.kind is MX and not query.peers_only:
-                _add(case, self._list_site_bars(case, link))
+            self._bar_exit(case, link)
+        if view.ejected or view.hanging or query.hung_at:
+            for bars in _list_hang_bars(case):
+                _add(case, bars)
         if LEFT_TO_OTHER_CLASS not in EXCEPTIONS[case.chooser] and (ceded := self.list_ceded(case)):
             _add(case, dict.fromkeys(ceded, Bar(LEFT_TO_OTHER_CLASS)))
         return case
+
+    def _bar_exit(self, case: Case, link: MeasuredLink) -> None:
+        """Add the bars that follow from the settings and limits of one exit."""
+        if link.limiter is not None and (bar := _find_quota_bar(link, case.query, case.now)):
+            _add(case, {link.hop: bar})
+        if link.hop.kind is MX and not case.query.peers_only:
+            _add(case, self._list_site_bars(case, link))
 
     def _list_sender_bars(self, case: Case) -> dict[Hop, Bar]:
         """Bar the exits that refuse the sender. If the mail may be spam, it must not spoil the backup hosts either."""
@@ -297,6 +333,28 @@ def is_throttled(link: MeasuredLink, domain: Domain) -> bool:
     return domain.site.limiter.has_learned_limit or (link.limiter is not None and link.limiter.has_learned_limit)
 
 
+def _list_hang_bars(case: Case) -> Iterator[dict[Hop, Bar]]:
+    """Yield the bars for hops that hang, the worst first, so that a message's last resort is the least bad one.
+
+    During the first pause, other nodes may simply not have noticed the hang yet. After it, mail may use their links.
+    """
+    query = case.query
+    view = case.view
+    spared_s = hangs.SPARED_S if query.urgent or query.stranger else 0.0
+    ejected = [link for link in view.ejected if case.now < link.hangs.pause.until + spared_s]
+    for answers_late in (False, True):
+        group = {link.hop: link.hangs for link in ejected if link.answers_late == answers_late}
+        yield {hop: Bar(LINK_HANGS, state.step, state.pause.until) for hop, state in group.items()}
+        yield {
+            hop: Bar(HANGS, state.step, state.pause.until)
+            for hop, state in group.items()
+            if hop in view.hanging or case.now < state.ejected_at + hangs.PAUSE_FIRST_S
+        }
+    own = {link.hop for link in view.ejected}
+    yield {hop: Bar(HANGS, step) for hop, step in view.hanging.items() if hop not in own}
+    yield dict.fromkeys(query.hung_at, Bar(LEFT_SILENT))
+
+
 def _describe_block(site: Site) -> Bar:
     assert site.block is not None
     reply = site.refusal.reply if site.refusal is not None else ""
@@ -342,9 +400,17 @@ def _name_chooser(query: RouteQuery, view: ClassView, now: float) -> Chooser:
 def _add(case: Case, bars: Mapping[Hop, Bar]) -> None:
     """Add the bars of one detector to a case, except those that `EXCEPTIONS` lifts."""
     may_be_lifted = not all(map(holds_for_last_exit, bars.values()))
-    leaves_no_exit = may_be_lifted and list_open_exits(case) <= bars.keys()
+    leaves_no_exit = may_be_lifted and not _has_exit_beside(case, bars)
     for hop, bar in bars.items():
         if bar.reason in EXCEPTIONS[case.chooser]:
             continue
         if holds_for_last_exit(bar) or not leaves_no_exit:
             case.add_bar(hop, bar)
+
+
+def _has_exit_beside(case: Case, bars: Mapping[Hop, Bar]) -> bool:
+    """Return True if a message would still have a working hop with these further bars."""
+    of_hangs = [(hop, bar) for hop, earlier in case.bars.items() for bar in earlier if bar.reason in OF_HANGS]
+    barred = [*bars.items(), *of_hangs]
+    hopeless = {hop for hop, bar in barred if bar.reason.at_every_node or hop in case.view.hanging}
+    return has_working_hop(case, hopeless, not_from_here={hop for hop, _ in barred})

@@ -56,8 +56,12 @@ def would_finish_last(link: MeasuredLink, view: ClassView, backlogs: Backlogs, n
 
 
 def count_finished_within(link: MeasuredLink, horizon_s: float, now: float) -> int:
-    """Return how many more messages a host can finish in this time. An idle host may always have one."""
-    return max(1, round(link.speed_mps(now) * horizon_s)) - link.inflight
+    """Return how many more messages a host can finish in this time.
+
+    An idle host may always have one. A silent host that answers probes may have a second, which shows whether it hangs.
+    """
+    least = 2 if link.watch.answers_probes else 1
+    return max(least, round(link.speed_mps(now) * horizon_s)) - link.inflight
 
 
 def compute_horizon_s(link: MeasuredLink) -> float:

@@ -218,4 +218,4 @@ def _has_own_exit(case: Case, tier: Tier) -> bool:
         return False
     cost_max = math.inf if case.is_sent_to_backup else max(tier.cost, BACKUP_COST - 1)
     exits = [link for link in case.view.exits if link.in_service and link.terms.cost <= cost_max]
-    return any(not case.is_barred(link.hop, gate.QUOTA) for link in exits)
+    return any(not case.is_barred(link.hop, gate.QUOTA, *gate.OF_HANGS) for link in exits)

@@ -64,6 +64,11 @@ class Tier:
         """Whether the tier takes no overflow."""
         return self.cost >= BACKUP_COST
 
+    @property
+    def hangs(self) -> bool:
+        """Whether mail hangs on all usable links to the exits of the tier."""
+        return all(arc.hang for arc in (*self.own_arcs, *self.remote_arcs))
+
     def works(self) -> bool:
         """Return True if an exit of the tier takes ordinary mail, here or at a relay that this one reaches."""
         return any(link.usable and not link.is_out_of_quota for link in self.exits) or bool(self.list_paths(()))

@@ -48,6 +48,8 @@ class ViewBuilder:
             bars = {hop: bar for hop, bar in bars.items() if gate.holds_for_last_exit(bar)}
         exits = sorted((link for link in allowed_exits if link.hop not in bars), key=lambda link: link.hop.id)
         own_arcs = list_measured_arcs(self.network.node_id, exits, self.now)
+        hanging = _list_hanging([*own_arcs, *remote_arcs])
+        remote_arcs = [arc for arc in remote_arcs if not arc.hang or arc.hop in hanging]
         is_blocked = bool(forbidden) and not own_arcs and not self._reaches_any(remote_arcs)
 
         hops_by_cost: dict[int, set[Hop]] = {}
@@ -78,6 +80,8 @@ class ViewBuilder:
             compute_ranks=cache(lambda: self._compute_ranks(excluded_relays, futile_arcs)),
             bars=bars,
             blocking_rules=self._list_blocking_rules(forbidden) if is_blocked else (),
+            ejected=_list_ejected([*exits, *self.network.links.values()]) if self.adjacency.ejected else (),
+            hanging=hanging,
             pin=self.pin,
             draining=self.draining,
         )
@@ -100,6 +104,8 @@ class ViewBuilder:
             compute_ranks=whole.compute_ranks,
             bars=bars,
             blocking_rules=(),
+            ejected=_list_ejected(allowed),
+            hanging={},
             pin=None,
             draining=self.draining,
             named=links,
@@ -260,6 +266,16 @@ class ViewBuilder:
             return sorted([*between_peers, *own_and_exits], key=by_ends)
 
         return list_arcs
+
+
+def _list_ejected(links: Iterable[MeasuredLink]) -> tuple[MeasuredLink, ...]:
+    return tuple(link for link in links if link.hangs.is_ejected and link.usable)
+
+
+def _list_hanging(arcs: Sequence[Arc]) -> dict[Hop, str]:
+    """Return the exits on all of whose links mail hangs, each with the step."""
+    sound = {arc.hop for arc in arcs if not arc.hang}
+    return {arc.hop: arc.hang for arc in arcs if arc.hop not in sound}
 
 
 def _group_by_relay(arcs: Iterable[Arc]) -> dict[str, frozenset[Hop]]:

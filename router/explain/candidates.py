@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from gossip.linkstate import NodeRecord
 from router.choice.backlog import Backlogs
 from router.choice.case import Case
+from router.choice.gate import OF_HANGS
 from router.choice.next_hop import NextHopChooser
 from router.decision import MX, PEER, CandidateVerdict, Hop, HopState
 from router.explain.conditions import Condition
@@ -76,6 +77,7 @@ class Candidates:
         """Return the exits that take ordinary mail. One that refuses it may be in a tier, to get a test message."""
         class_id = self.decided.case.query.class_id
         usable = [link for link in exits if link.usable and not link.is_out_of_quota]
+        usable = [link for link in usable if not self.decided.case.is_barred(link.hop, *OF_HANGS)]
         return [link for link in usable if not self.suspensions.refuses(link.hop, class_id)]
 
     def _build(self, link: MeasuredLink, share: float, rank_here: float | None) -> Candidate:
@@ -174,6 +176,8 @@ def add_condition(candidate: Candidate, condition: Condition, class_id: str, now
     reason = candidate.reason
     if condition.suspension is not None:
         reason = f"refuses mail of class {class_id} for {now - condition.suspension.since:.0f} s: {condition.reason}"
+    elif condition.state is HopState.HANGING and candidate.verdict is not CandidateVerdict.EDGE_DOWN:
+        reason = f"{reason}; {condition.reason}"
     elif condition.state is HopState.REFUSING and candidate.state in WORKING_STATES:
         reason = f"defers all mail: {condition.reason}"
     elif condition.state in (HopState.DOWN, HopState.DRAINING) and candidate.verdict is CandidateVerdict.REFUSING:

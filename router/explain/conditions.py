@@ -1,7 +1,7 @@
 """Says whether a next hop takes mail from this node, and if not, why.
 
-Several mechanisms can keep mail from a hop, and each has its own state. This module turns them into the one answer that
-the routing table, the graph, the metrics and the findings show. The router's own decisions do not depend on it.
+`router.choice.gate` answers for one message at one moment. The state here, which the routing table, the graph, the
+metrics and the findings show, is steadier: a hop keeps it while a message tests it, or takes it as the last exit.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ DEFERRALS_SHOWN_S = 7200.0
 """Deferrals no longer count this long after the last one, because no mail is being retried at the host then."""
 OUTDATED_S = 45.0
 """A suspension is outdated if the host has accepted other mail since its last refusal, and that refusal is this old."""
+SILENCE_SHOWN_S = 20.0
+"""A hop that has answered nothing for this long is shown as hanging, even if too little mail has come to eject it."""
 SET_ASIDE_REASON = "its canaries do not arrive"
 
 
@@ -72,6 +74,9 @@ def judge_link(link: MeasuredLink, now: float) -> Condition:
         return Condition(HopState.DOWN if link.is_on_standby else breaker.failed_as, breaker.fault)
     if link.is_on_standby:
         return Condition(HopState.STANDBY, breaker.reason)
+    hangs = link.hangs
+    if hangs.is_ejected or (link.stranded and now - hangs.silent_since >= SILENCE_SHOWN_S):
+        return Condition(HopState.HANGING, f"mail hangs at {hangs.step}")
     deferrals = link.deferrals
     if deferrals is None or now - deferrals.at >= DEFERRALS_SHOWN_S:
         return Condition(breaker.state)

@@ -26,6 +26,7 @@ from router.decision import (
     HopState,
     RoutingChanges,
     Transition,
+    Unanswered,
 )
 from router.links.advertisement import Advertiser
 from router.links.breaker import FAILED, ON_TRIAL, Breaker
@@ -40,6 +41,8 @@ DOMAIN_WINDOW_MAX = 20
 """Most simultaneous transactions with the MX hosts of a domain that has no settings of its own."""
 DOMAINS_MAX = 10_000
 """Most domains that keep their links without an attempt, and most forgotten ones that are known to have worked."""
+EJECTED_WINDOW_MIN = 10
+"""The least window of a hop that hangs, for mail that has no other hop. Without replies, a window cannot grow."""
 TRIALS_PER_S = 10
 """A link that is down pauses for at least `links that are down / TRIALS_PER_S`. Domains are counted separately.
 
@@ -88,6 +91,8 @@ class Adjacency:
         self._failed_hosts: set[Hop] = set()
         """The peers and smart hosts that are down or refuse sessions."""
         self._failed_domains: set[Hop] = set()
+        self.ejected: dict[Hop, MeasuredLink] = {}
+        """The links whose hops hang, to be read only."""
         self._pipelining: set[Hop] = set()
         self._configured: set[Hop] = set()
         self.reconfigure(table, exits, now, tags=tags)
@@ -125,9 +130,11 @@ class Adjacency:
         return added
 
     def _reload_link(self, link: MeasuredLink, now: float) -> None:
-        """Give a link to MX hosts the node's new tags, and retry a hop that refuses, whose login may be correct now."""
+        """Give a link to MX hosts the node's new tags, and retry a hop that hangs or refuses sessions."""
         if link.hop.kind is MX:
             link.terms = self._direct_terms
+        if link.hangs.is_ejected:
+            link.hangs.pause.end(now)
         if link.breaker.state is HopState.REFUSING:
             reason = link.breaker.regain("the configuration was loaded again", now)
             self._note_change(link, HopState.REFUSING, reason, now)
@@ -179,6 +186,7 @@ class Adjacency:
         self.domains.pop(hop.id, None)
         self.advertiser.hide(hop)
         self.reports.forget(hop)
+        self.ejected.pop(hop, None)
         self._get_failed(hop).discard(hop)
         if hop.kind is MX and answered_at > -math.inf:
             self.domain_answered_at = max(answered_at, self.domain_answered_at)
@@ -221,7 +229,18 @@ class Adjacency:
             self._plan_retry(link)
         has_first_success = was_first_trial and breaker.state is HALF_OPEN and breaker.successes > 0
         has_improved = bool(transitions) and before in (HALF_OPEN, *FAILED) and link.in_service
+        transitions += self._note_ejection(link)
         return _build_changes(transitions, recovered=(link.hop,) if has_first_success or has_improved else ())
+
+    def note_unanswered(self, attempt: Unanswered, now: float) -> RoutingChanges:
+        """Record that an attempt has gone unanswered, which frees its slot and may eject its hop."""
+        link = self.get(attempt.hop)
+        if link is None or attempt.began < link.replaced_at:
+            return NO_CHANGES
+        link.note_unanswered(attempt, now)
+        if attempt.message:
+            self.reports.count_witnesses(link, now)
+        return RoutingChanges(tuple(self._note_ejection(link)), routes_changed=True, links_changed=True)
 
     def note_session(self, node_id: str, up: bool, now: float) -> RoutingChanges:
         """Record that the gossip session with a peer began or was lost."""
@@ -253,6 +272,8 @@ class Adjacency:
         for link, earlier, latest in self.reports.update(others):
             before = link.breaker.state
             transitions += self._note_change(link, before, follow_reports(link, earlier, latest, now), now)
+            self.reports.follow_hangs(link, now)
+            transitions += self._note_ejection(link)
         return tuple(transitions)
 
     def note_pipelining(self, round_trips_s: Mapping[Hop, float]) -> None:
@@ -277,6 +298,10 @@ class Adjacency:
         for stalled in self.probes.list_stalled(now):
             before = stalled.breaker.state
             transitions += self._note_change(stalled, before, stalled.note_stall(now), now)
+        for ejected in list(self.ejected.values()):
+            if ejected.hangs.is_outdated(now):
+                ejected.hangs.forget()
+            transitions += self._note_ejection(ejected)
         while self._retries and self._retries[0].at <= now:
             link = self._links.get(heapq.heappop(self._retries).hop_id)
             if link is not None:
@@ -319,6 +344,19 @@ class Adjacency:
         if is_domain and not is_quiet:
             self.advertiser.show(link)
         return [Transition(link.hop, before, after, reason, is_quiet)]
+
+    def _note_ejection(self, link: MeasuredLink) -> list[Transition]:
+        """Return the change if a link has been ejected, or is no longer, since the last call."""
+        if link.hangs.is_ejected == (link.hop in self.ejected):
+            return []
+        if link.hangs.is_ejected:
+            self.ejected[link.hop] = link
+            link.window.reopen(max(link.window.size, EJECTED_WINDOW_MIN))
+            return [Transition(link.hop, link.breaker.state, HopState.HANGING, f"mail hangs at {link.hangs.step}")]
+        del self.ejected[link.hop]
+        if not link.usable:
+            return []
+        return [Transition(link.hop, HopState.HANGING, link.breaker.state, "its mail no longer hangs")]
 
     def _get_failed(self, hop: Hop) -> set[Hop]:
         """Return the hops that are out of use and share `TRIALS_PER_S` with this one."""

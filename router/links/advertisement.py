@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from gossip.linkstate import LinkState, LinkStatus
+from gossip.linkstate import HangReport, LinkState, LinkStatus
 from router.decision import Hop, HopKind, HopState
 from router.links.breaker import FAILED
 from router.links.measured_link import MeasuredLink
@@ -54,6 +54,7 @@ class Levels(NamedTuple):
     capacity_mps: float = 0.0
     latency_s: float = 0.0
     distance: float = 0.0
+    hang: HangReport | None = None
 
 
 class Advertiser:
@@ -175,6 +176,7 @@ def describe_link(link: MeasuredLink, classes: tuple[str, ...], now: float) -> L
         sustained_mmps=round(1000 * link.capacity.sustained(now)) if carries_mail else 0,
         revealed=link.revealed,
         taken=link.taken,
+        hang=link.hangs.build_report(now) if link.is_exit else None,
     )
     return add_terms(measured, link.terms) if link.hop.kind is HopKind.SMART_HOST else measured
 
@@ -195,6 +197,7 @@ def compute_levels(link: MeasuredLink, before: Levels | None, now: float) -> Lev
         capacity_mps=_follow(before.capacity_mps, link.effective_capacity_mps(now), capacity_ratio),
         latency_s=_follow(before.latency_s, latency_s, ESTIMATE_RATIO),
         distance=link.distance,
+        hang=link.hangs.build_report(now),
     )
 
 

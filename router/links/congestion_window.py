@@ -179,6 +179,11 @@ class CongestionWindow:
         self.starting = True
         self._restart_at(size)
 
+    def rebase(self, latency_s: float) -> None:
+        """Take a latency as the new baseline, because the hop has become that slow without any queue."""
+        self._baseline = LogLatencies(1, math.log(max(latency_s, self.latency_floor_s)))
+        self.reopen(self.size)
+
     def resume(self, size: int) -> None:
         """Start again from a remembered size, unless the window has that size."""
         if size != self.size:

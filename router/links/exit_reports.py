@@ -1,14 +1,17 @@
 """Reads what other relays report about the exits that this node uses too.
 
 A report can make this node test an exit sooner, but never marks the exit as down: the fault may be the other relay's.
+Only mail can test an exit that hangs, so two reports of that are believed without a test.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeRecord, TakenConnections
+from gossip.linkstate import HangReport, LinkState, LinkStatus, NodeId, NodeRecord, TakenConnections
 from router.decision import Hop
+from router.limits.presence import name_machine
+from router.links.hangs import UNANSWERED_MIN
 from router.links.measured_link import MeasuredLink
 
 REPORTED_DOWN = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN})
@@ -29,6 +32,10 @@ class ExitReports:
         """The reported states of each exit, by hop id. They are kept because this node reacts only to changes."""
         self._links_by_exit: dict[str, dict[str, LinkState]] = {}
         """The advertised links to each exit, by hop id and node id."""
+        self._earlier_links: dict[str, dict[str, LinkState]] = {}
+        """`_links_by_exit` before the last update."""
+        self._witnesses: dict[str, str] = {}
+        """The name under which each present relay counts as a witness. The workers of another machine share one."""
         self.recipients_max: dict[str, int] = {}
         """The lowest limit on the recipients of a message that another relay has learned from each exit, by hop id."""
         self.connections: dict[str, list[TakenConnections | None]] = {}
@@ -43,6 +50,7 @@ class ExitReports:
         self._statuses = {}
         self.recipients_max = {}
         self.connections = {}
+        self._earlier_links = self._links_by_exit
         self._links_by_exit = {}
         for node in others:
             for report in self._list_shared_exits(node):
@@ -54,6 +62,43 @@ class ExitReports:
                 if report.status is not LinkStatus.UNKNOWN and (is_unchanged or node.age_s <= self._fresh_s):
                     self._statuses.setdefault(report.hop, {})[node.node_id] = report.status
         return [(self._links[hop_id], before.get(hop_id, {}), after) for hop_id, after in self._statuses.items()]
+
+    def set_members(self, others: Sequence[NodeRecord], away: Collection[str], own_machine: str) -> None:
+        """Record whose reports of hangs count. The workers of this machine have the same link, so each one counts."""
+        self._witnesses = {
+            node.node_id: node.node_id if node.info.machine == own_machine else name_machine(node)
+            for node in others
+            if not (node.info.left or node.node_id in away)
+        }
+
+    def follow_hangs(self, link: MeasuredLink, now: float) -> None:
+        """Apply what the last update has changed in the reports that a link's exit hangs."""
+        earlier = self._earlier_links.get(link.hop.id, {})
+        for node_id, report in self.get_links(link.hop).items():
+            before = earlier[node_id].hang if node_id in earlier else None
+            if report.hang != before:
+                self._follow_hang(link, before or HangReport(""), report, now)
+
+    def _follow_hang(self, link: MeasuredLink, before: HangReport, report: LinkState, now: float) -> None:
+        after = report.hang
+        if after is None:
+            if before.is_ejected and report.status is LinkStatus.UP:
+                link.hangs.acquit()
+        elif before.is_ejected:
+            if after.test_count > before.test_count:
+                link.hangs.put_off_test(now)
+        elif after.is_witness:
+            self.count_witnesses(link, now)
+
+    def count_witnesses(self, link: MeasuredLink, now: float) -> None:
+        """Eject an exit if it has left the mail of several nodes unanswered, of which this one may be one."""
+        steps = {
+            self._witnesses[node_id]: report.hang.step
+            for node_id, report in self.get_links(link.hop).items()
+            if report.hang is not None and report.hang.is_witness and node_id in self._witnesses
+        }
+        if link.usable and len(steps) + link.hangs.is_witness(now) >= UNANSWERED_MIN:
+            link.hangs.adopt(min(steps.values()), now)
 
     def get_links(self, hop: Hop) -> Mapping[str, LinkState]:
         """Return the links to an exit that the other relays advertise, by node id."""

@@ -32,13 +32,16 @@ from router.decision import (
     HopKind,
     HopState,
     OutcomeKind,
+    Unanswered,
 )
 from router.limits.limiter import Limiter
 from router.links.breaker import IN_SERVICE, ON_TRIAL, RESTING, Breaker
 from router.links.congestion_window import CongestionWindow
 from router.links.deferrals import Deferrals, is_own_deferral
 from router.links.estimators import FAILURE_S, Availability, Capacity, Delay, Latency, Reliability, Speed
+from router.links.hangs import Hangs
 from router.links.stall import StallWatch
+from router.reading import Stage
 from router.settings import RouterSettings
 from router.terms import NO_TERMS, Terms
 
@@ -79,10 +82,14 @@ PIPELINE_SAVING_MIN = 0.03
 PIPELINE_LATENCY_MAX_S = 1.0
 """Pipelining ties a message to its connection for one more transaction, which must typically take at most this long."""
 
+SUDDEN_FACTOR = 10.0
+"""A hop that was ejected has become quick again when it replies this many times sooner than its least latency."""
 HEADROOM_FULL = 1000
 """The headroom, in thousandths, of a peer that is short of nothing."""
 NO_EVIDENCE = frozenset({CANCELLED, OutcomeKind.CONNECT_FAILED, OutcomeKind.MESSAGE_REFUSED})
 """The outcomes that do not lower a link's reliability, except for deferrals that are the host's own fault."""
+GIVEN_UP = frozenset({OutcomeKind.TIMEOUT, OutcomeKind.IN_DOUBT})
+"""The outcomes with which an attempt ends whose hop never answers."""
 NO_REPLY = frozenset({CANCELLED, OutcomeKind.TIMEOUT})
 """The outcomes of attempts that do not show that the next hop is alive."""
 
@@ -115,6 +122,7 @@ class MeasuredLink:
     latency: Latency = field(default_factory=Latency)
     delay: Delay = field(default_factory=Delay)
     speed: Speed = field(default_factory=Speed)
+    hangs: Hangs = field(default_factory=Hangs)
     deferrals: Deferrals | None = None
     is_deferring: bool = False
     """Whether the last failure was a 4yz reply that the host would give to other relays too."""
@@ -131,16 +139,11 @@ class MeasuredLink:
     inflight: int = 0
     """How many transactions occupy slots."""
     stranded: int = 0
-    """How many transactions have not ended that were in flight when the link went down, or that hang at a working exit.
+    """How many transactions have not ended that were in flight when the link went down, or that have gone unanswered.
 
     They do not occupy slots, because after the final dot they may wait minutes for a reply that never comes.
     """
     stranded_at: float = -math.inf
-    may_be_queued: bool = False
-    """Whether the stranded transactions may only be queued at a slow host, since none has been overtaken.
-
-    The host then gets one message at a time. More would lengthen the queue, which it must work off when it recovers.
-    """
     is_alone: bool = False
     """Whether the transaction that began last has had the link to itself, without even a stranded one."""
     peak_connections: int = 0
@@ -213,7 +216,7 @@ class MeasuredLink:
     @property
     def is_healthy(self) -> bool:
         """Whether the link is up, and none of its latest transactions has failed or hung."""
-        has_hung = self.stranded or self.watch.stalled or self.watch.patience > 1
+        has_hung = self.stranded or self.watch.stalled or self.hangs.is_ejected
         return self.breaker.state is UP and not self.breaker.failures and not has_hung
 
     @property
@@ -249,7 +252,10 @@ class MeasuredLink:
         if self.limiter is not None:
             size = min(size, self.inflight + self.limiter.free_slots(now))
         if self.stranded:
-            size = min(size, self.window.size_max - self.stranded, 1 if self.may_be_queued else size)
+            size = min(size, self.window.size_max - self.stranded)
+        if self.watch.holds_mail(now) and not self.hangs.is_ejected:
+            may_blame_message = self.is_exit and not self.hangs.is_witness(now)
+            size = min(size, 2 if may_blame_message else 1)  # a second message may overtake a bad one
         breaker = self.breaker
         if breaker.state is UP and now >= breaker.stable_at:
             return size + self.extra_slots - self.inflight
@@ -296,9 +302,8 @@ class MeasuredLink:
         if self.free_slots(now) <= 0 or self.awaits_probe:
             return math.inf
         score = (self.count_recently_sent(now) + 1) / self.compute_balance_weight(now)
-        may_be_dead = self.watch.stalled or (self.watch.patience > 1 and self.open_count > 1)
         must_share_connection = self.inflight >= self.window.size
-        return score + LAST_CHOICE if may_be_dead or must_share_connection else score
+        return score + LAST_CHOICE if self.watch.stalled or must_share_connection else score
 
     def compute_balance_weight(self, now: float) -> float:
         """Return the link's weight in its tier, whose exits get mail in proportion to their weights.
@@ -334,7 +339,8 @@ class MeasuredLink:
         inside, or if its limit is one for the whole cluster.
         """
         is_throttled = self.limiter is not None and self.limiter.limits_this_relay
-        return now < self.full_until or is_throttled or self.breaker.is_restricted(now)
+        is_silent = self.hangs.is_ejected or (self.stalled and not self.is_exit)
+        return now < self.full_until or is_throttled or is_silent or self.breaker.is_restricted(now)
 
     # -- rates ---------------------------------------------------------------------------------------------------------
 
@@ -372,6 +378,8 @@ class MeasuredLink:
         """
         if not self.inflight or self.hop.kind is MX or not self.in_service:
             return None
+        if self.watch.answers_probes or self.hangs.is_ejected:
+            return None
         if not self.stalled:
             return self.watch.compute_stall_at(self.latency.typical)
         return self._compute_suspect_at() if self.breaker.state in (UP, HopState.UNKNOWN) else None
@@ -383,6 +391,7 @@ class MeasuredLink:
         """
         if not self.stalled:
             self._make_probe_due(now)
+            self.watch.stalled_at = now
         self.watch.stalled = True
         self.extra_slots = 0
         if now < self._compute_suspect_at():
@@ -405,7 +414,27 @@ class MeasuredLink:
         self.stranded += self.inflight
         self.stranded_at = now
         self.inflight = 0
-        self.may_be_queued = self.in_service
+        self.watch.note_reply(now)
+
+    def note_unanswered(self, attempt: Unanswered, now: float) -> None:
+        """Free the slot of an attempt that has gone unanswered, and count it against the hop."""
+        if attempt.began < self.stranded_at or not self.inflight:  # the link has gone down, which explains it
+            return
+        self._release_slots(1, attempt.size_bytes)
+        self.stranded += 1
+        self.hangs.note_silence(attempt.step, attempt.began)
+        if attempt.message:
+            self.reliability.observe(False, now)
+            self.is_deferring = False
+            self.hangs.note_unanswered(attempt.message, attempt.began, self.reliability.value, now)
+        if not self.inflight:
+            self.watch.note_reply(now)
+        self._update_fullness(now)
+
+    @property
+    def answers_late(self) -> bool:
+        """Whether the hop has accepted a message since it was ejected, so that it is slow instead of mute."""
+        return self.accepted_at > self.hangs.ejected_at
 
     # -- transactions --------------------------------------------------------------------------------------------------
 
@@ -414,6 +443,8 @@ class MeasuredLink:
         self.watch.begin(self.inflight, size_bytes, now)
         if not self.inflight:
             self.peak_connections = 0
+        if self.hangs.is_ejected:
+            self.hangs.begin_test(now)
         self.is_alone = self.open_count + count == 1
         self.inflight += count
         self.peak_connections = max(self.peak_connections, min(self.inflight, self.window.size))
@@ -434,6 +465,8 @@ class MeasuredLink:
         else:
             self._end_attempt(outcome, now)
         self.used_at = now
+        if outcome.was_unanswered and outcome.kind in GIVEN_UP:  # it has been counted already
+            return None
         reason = self._update_breaker(outcome, now)
         self._update_estimates(outcome, now)
         self._update_fullness(now)
@@ -449,6 +482,7 @@ class MeasuredLink:
         self.deferrals = None
         self.watch.note_reply(now)
         self.used_at = now
+        self.hangs.note_timely(now - latencies_s[-1], len(latencies_s))
         self.breaker.record(ACCEPTED, "", now)
         self._measure_accepted(latencies_s, now)
         self._update_fullness(now)
@@ -461,6 +495,7 @@ class MeasuredLink:
         if state is HopState.DOWN:
             self.down_at = now
             self._strand(now)
+            self.hangs.forget()  # probes can see this fault, and will see its end
             if self.limiter is not None:  # the outage may have been mistaken for a limit
                 self.limiter.connections.forget()
         if state is HALF_OPEN:
@@ -476,20 +511,22 @@ class MeasuredLink:
         return self.checking and (is_as_before or is_overtaken)
 
     def _end_probe(self, outcome: AttemptOutcome, now: float) -> None:
-        """If a stalled exit answers its probe, free the slots of the silent messages, which may be the cause."""
-        is_alive = self.watch.note_probe(now, succeeded=outcome.kind is ACCEPTED)
-        if is_alive and self.is_exit:
-            self._strand(now)
+        """Have mail test an ejected hop at once if its probes have been silent too, and are answered again."""
+        self.watch.note_probe(now, succeeded=outcome.kind is ACCEPTED)
+        if outcome.kind is ACCEPTED and self.hangs.is_ejected and self.breaker.state is HopState.SUSPECT:
+            self.hangs.pause.end(now)
 
     def _end_attempt(self, outcome: AttemptOutcome, now: float) -> None:
         """Free the slot of an attempt, and remember what kind of answer it has got."""
-        if self.stranded and (outcome.began < self.stranded_at or not self.inflight):
+        was_stranded = outcome.was_unanswered or outcome.began < self.stranded_at
+        if self.stranded and (was_stranded or not self.inflight):
             self.stranded -= 1
         else:
             self._release_slots(1, outcome.size_bytes)
-            self.may_be_queued = False
         if outcome.kind not in NO_REPLY or not self.inflight:
             self.watch.note_reply(now)
+        if not was_stranded and _is_finished(outcome):
+            self.hangs.note_timely(outcome.began)
         if outcome.kind is not CANCELLED:
             self.is_insecure = outcome.kind is TLS_FAILED
         if outcome.kind is ACCEPTED:
@@ -520,7 +557,8 @@ class MeasuredLink:
     def _update_estimates(self, outcome: AttemptOutcome, now: float) -> None:
         """Pass an outcome to the estimators and the congestion window."""
         if outcome.kind is ACCEPTED and outcome.probe:
-            self.reliability.observe(True, now)
+            if not (self.stalled or self.hangs.is_ejected):
+                self.reliability.observe(True, now)
             self.latency.round_trip_s = outcome.latency_s
         elif outcome.kind is ACCEPTED and outcome.began < self.down_at:
             self.reliability.observe(True, now)  # its latency is the length of the outage
@@ -537,10 +575,26 @@ class MeasuredLink:
             if outcome.began >= self.breaker.trial_at:
                 self.window.shrink()
 
+    def _follow_sudden_change(self, latency_s: float, now: float) -> None:
+        """Start the latency anew when a hop that hangs first answers, and again when it is quick once more.
+
+        Otherwise a hop that has become slow would seem to have a long queue, and would get one message at a time.
+        """
+        has_become_slow = self.hangs.is_ejected and not self.answers_late
+        has_become_quick = SUDDEN_FACTOR * latency_s < self.latency.least_s
+        if has_become_slow or has_become_quick:
+            self.latency.least_s = latency_s
+            self.latency.typical = None
+            self.window.rebase(latency_s)
+            self.hangs.changed_at = now
+
     def _measure_accepted(self, latencies_s: Sequence[float], now: float) -> None:
         """Pass the latencies of accepted messages to all estimators and the congestion window."""
         count = len(latencies_s)
         mean_s = sum(latencies_s) / count
+        self.hangs.silent_since = math.inf
+        if self.hangs.was_ejected:
+            self._follow_sudden_change(mean_s, now)
         self.accepted_at = now
         self.reliability.observe(True, now, count)
         self.capacity.observe_accepted(now, count)
@@ -570,6 +624,11 @@ class MeasuredLink:
         if self.pipelines:
             is_throttled = self.limiter is not None and self.limiter.free_slots(now) < window.size
             self.extra_slots = window.size if is_at_limit and self.is_healthy and not is_throttled else 0
+
+
+def _is_finished(outcome: AttemptOutcome) -> bool:
+    """Return True if a hop has answered a whole message. An earlier refusal does not show that it finishes any."""
+    return outcome.kind is ACCEPTED or (outcome.reading is not None and outcome.reading.stage is Stage.DOT)
 
 
 def estimate_attempts(chance: float) -> float:

@@ -2,7 +2,8 @@
 
 a link that                             is probed
 is new                                  once, before mail depends on it
-is suspect, half-open or stalled        every `trial_interval_s`
+is suspect or half-open                 every `trial_interval_s`
+is stalled                              until a probe succeeds
 leads to an idle smart host             every `probe_interval_s`
 leads to an idle peer                   every `PEER_IDLE_S`; such a probe is called a check
 leads to MX hosts                       never, because they belong to others
@@ -82,7 +83,7 @@ class Probes:
         for link in filter(self._exists, self._watched):
             if (stall_at := link.stall_at()) is not None:
                 times.append(stall_at)
-            if _is_free_for_probe(link) and (link.stalled or link.breaker.state in ON_TRIAL):
+            if _is_free_for_probe(link) and (link.watch.needs_probe or link.breaker.state in ON_TRIAL):
                 times.append(max(link.used_at + self._settings.trial_interval_s, _get_room_at(link)))
         return min(times, default=None)
 
@@ -140,7 +141,7 @@ class Probes:
         if now < _get_room_at(link) or (link.is_probed_elsewhere and _is_routine(link)):
             return False
         idle_s = now - link.used_at
-        if link.stalled or link.breaker.state is not UP:
+        if link.watch.needs_probe or link.breaker.state is not UP:
             return idle_s >= self._settings.trial_interval_s
         return link.is_exit and idle_s >= self._settings.probe_interval_s
 
@@ -161,12 +162,12 @@ def _is_busy(link: MeasuredLink) -> bool:
 
 def _is_routine(link: MeasuredLink) -> bool:
     """Return True if a probe of a link would not be due to a sign of trouble."""
-    return link.breaker.state in (UP, HopState.UNKNOWN) and not link.stalled
+    return link.breaker.state in (UP, HopState.UNKNOWN) and not link.watch.needs_probe
 
 
 def _is_free_for_probe(link: MeasuredLink) -> bool:
     """Return True if a link is in service, and nothing is under way whose result would tell as much as a probe."""
-    return link.in_service and not link.probing and (link.stalled or not link.inflight)
+    return link.in_service and not link.probing and (link.watch.needs_probe or not link.inflight)
 
 
 def _get_room_at(link: MeasuredLink) -> float:

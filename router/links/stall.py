@@ -1,7 +1,8 @@
 """Notices that the transactions on a link get no replies, long before their timeouts would.
 
-A link that is silent for too long is *stalled*: it is probed, and other exits come first meanwhile. If one slow reply
-cannot explain the silence, the link becomes suspect. If the probe succeeds, the hop is slow rather than dead.
+A link that is silent for too long is *stalled*: it is probed, and other exits come first. If one slow reply cannot
+explain the silence, the link is suspect until the probe succeeds. It stays stalled even then, and gets hardly any more
+mail, until a reply arrives or `router.links.hangs` has a verdict.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ from dataclasses import dataclass
 
 from router.settings import RouterSettings
 
-PATIENCE_MAX = 64.0
-"""The bound of `StallWatch.patience`. With a higher value, a slow host that dies is noticed later."""
+HOLD_S = 12.0
+"""A stall holds mail back for at most this long, in which two messages in a row can turn out to be unanswered."""
 
 
 @dataclass(slots=True)
@@ -26,8 +27,17 @@ class StallWatch:
     """When the number of transactions in flight last rose above one."""
     inflight_bytes: int = 0
     """The total size of the messages that are being sent."""
-    patience: float = 1.0
-    """A factor on the allowed silence. Each successful probe doubles it, and a reply to a message resets it."""
+    stalled_at: float = 0.0
+    answers_probes: bool = False
+    """Whether a probe has succeeded during this stall, so that another one would show nothing."""
+
+    @property
+    def needs_probe(self) -> bool:
+        return self.stalled and not self.answers_probes
+
+    def holds_mail(self, now: float) -> bool:
+        """Return True if the link is stalled, and the messages in flight will soon show whether its hop hangs."""
+        return self.stalled and now < self.stalled_at + HOLD_S
 
     def begin(self, inflight: int, size_bytes: int, now: float) -> None:
         """Record that transactions begin while `inflight` others are under way."""
@@ -39,19 +49,17 @@ class StallWatch:
         self.inflight_bytes += size_bytes
 
     def note_reply(self, now: float) -> None:
-        """Record that the hop has replied to a message."""
+        """Record that the hop has replied to a message, or that no reply is awaited any more."""
         self.progress_at = now
         self.stalled = False
-        self.patience = 1.0
+        self.answers_probes = False
 
-    def note_probe(self, now: float, *, succeeded: bool) -> bool:
-        """Record the end of a probe. Return True if it has found a stalled hop alive."""
-        is_slow = self.stalled and succeeded
-        if is_slow:
-            self.patience = min(PATIENCE_MAX, 2 * self.patience)
-        self.progress_at = now
-        self.stalled = False
-        return is_slow
+    def note_probe(self, now: float, *, succeeded: bool) -> None:
+        """Record the end of a probe. After a failure, the wait for the next one begins anew."""
+        if succeeded and self.stalled:
+            self.answers_probes = True
+        else:
+            self.note_reply(now)
 
     def compute_stall_at(self, typical_s: float | None) -> float:
         """Return when a link with this typical latency is stalled, unless a reply arrives first."""
@@ -68,4 +76,4 @@ class StallWatch:
         """Return for how long a link with this typical latency may be silent, given the mail data in flight."""
         settings = self.settings
         usual_s = settings.stall_first_s if typical_s is None else settings.stall_latencies * typical_s
-        return self.patience * max(settings.stall_min_s, usual_s) + self.inflight_bytes / settings.stall_bytes_per_s
+        return max(settings.stall_min_s, usual_s) + self.inflight_bytes / settings.stall_bytes_per_s

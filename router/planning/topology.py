@@ -59,6 +59,8 @@ class Arc:
     full: bool = False
     """Whether the link itself limits the mail that it carries, so that another path to its end would add throughput."""
     terms: Terms = NO_TERMS
+    hang: str = ""
+    """The step at which mail hangs on the link, if its relay keeps mail from it for that reason."""
 
     @property
     def needs_no_detour(self) -> bool:
@@ -386,6 +388,7 @@ def list_measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) ->
             distance=link.distance,
             full=link.is_full(now),
             terms=link.terms,
+            hang=link.hangs.step if link.hangs.is_ejected else "",
         )
         for link in own
         if link.usable
@@ -402,6 +405,7 @@ def _build_advertised_arc(relay: str, hop: Hop, link: LinkState, *, is_full: boo
         distance=link.distance,
         full=is_full,
         terms=read_terms(link),
+        hang=link.hang.step if link.hang and link.hangs else "",
     )
 
 
@@ -457,4 +461,4 @@ def _list_relay_terms(info: NodeInfo) -> tuple[object, ...]:
 
 def _list_link_terms(link: LinkState) -> tuple[object, ...]:
     """Return the properties of a link on which paths and tiers depend."""
-    return link.status in UNUSABLE, not link.capacity_mmps, weight_of(link), link.classes, read_terms(link)
+    return link.status in UNUSABLE, not link.capacity_mmps, weight_of(link), link.classes, read_terms(link), link.hangs

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
+from dataclasses import fields
 
 from msgspec.structs import asdict, replace
 
@@ -43,14 +44,11 @@ PROMISED = {
 def build_terms(host: SmartHostSettings) -> Terms:
     """Return the terms of a smart host, which decide whether a route may use it, and for how much mail."""
     promised = TlsLevel.VERIFIED if host.sink else PROMISED[host.tls]  # mail for a sink does not leave this machine
-    return Terms(
-        tags=tuple(sorted(set(host.tags))),
-        tls=promised,
-        size_bytes_max=host.size_bytes_max,
-        cost=max(host.cost, BACKUP_COST) if host.backup else host.cost,
-        share=host.share,
-        reserve=host.reserve,
-    )
+    terms = {term.name: getattr(host, term.name) for term in fields(Terms)}
+    terms["tags"] = tuple(sorted(set(host.tags)))
+    terms["tls"] = promised
+    terms["cost"] = max(host.cost, BACKUP_COST) if host.backup else host.cost
+    return Terms(**terms)
 
 
 def build_policy(route: RouteSettings) -> RoutePolicy:

@@ -44,6 +44,7 @@ SUBJECTS_MAX = 20
 EXIT_FAULTS = {
     HopState.DOWN: (Cause.EXIT_DOWN, "is down"),
     HopState.REFUSING: (Cause.EXIT_REFUSING, "refuses mail"),
+    HopState.HANGING: (Cause.EXIT_HANGS, "does not answer in time"),
     HopState.DRAINING: (Cause.HOST_DRAINED, "is drained"),
     HopState.SET_ASIDE: (Cause.EXIT_SET_ASIDE, "is set aside"),
 }

@@ -111,7 +111,7 @@ def _divide_hosts(node: Parts, links: Sequence[MeasuredLink]) -> tuple[list[Meas
 
 
 def _is_troubled(link: MeasuredLink) -> bool:
-    return bool(link.breaker.fault or link.deferrals or not link.in_service)
+    return bool(link.breaker.fault or link.deferrals or link.hangs.step or not link.in_service)
 
 
 def _name_hop(node: Parts, hop: Hop) -> str:
@@ -318,6 +318,9 @@ def _find_common_failure(hop: Hop, links: Sequence[LinkState], class_id: str) ->
     if not up:
         is_drained = all(link.status is LinkStatus.DRAINING for link in links)
         return Exit(hop.name, HopState.DRAINING if is_drained else HopState.DOWN)
+    steps = [link.hang.step for link in up if link.hang is not None and link.hang.is_ejected]
+    if len(steps) == len(up):
+        return Exit(hop.name, HopState.HANGING, f"mail hangs at {steps[0]}")
     refusals = [refusal for link in up for refusal in link.refusals if refusal.class_id == class_id]
     refuses_account = any(refusal.about == About.ACCOUNT for refusal in refusals)
     if refuses_account or len(refusals) == len(up):
@@ -360,6 +363,9 @@ def _read_member(node: Parts, member: MemberStatus, record: NodeRecord | None) -
     if link is not None and link.breaker.fault:
         down_s = node.world.now() - max(link.breaker.failed_since, link.breaker.succeeded_at)
         facts = replace(facts, link_fault=link.breaker.fault, link_down_s=down_s)
+    elif link is not None and link.hangs.is_ejected:
+        down_s = node.world.now() - link.hangs.ejected_at
+        facts = replace(facts, link_fault=f"mail hangs at {link.hangs.step}", link_down_s=down_s)
     return replace(
         facts,
         takes_transit=not info.no_transit,

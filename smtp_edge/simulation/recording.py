@@ -40,7 +40,7 @@ RECORDED_METHODS = (
     "drain_hop", "undrain_hop", "pin", "unpin", "set_aside", "reconfigure",
     "note_pipelining", "set_wall_clock", "restore_connections", "grant_credit", "note_hint",
     "begin_trial", "note_refused", "note_accepted", "note_refuted", "note_taken_elsewhere", "take_turn", "set_blocks",
-    "configure_sites", "take_lookups", "locate", "next_turn",
+    "configure_sites", "take_lookups", "locate", "next_turn", "is_queued", "note_unanswered", "should_leave",
 )  # fmt: skip
 DRAINING = "draining"
 DIGEST_SHOWN = 16

@@ -344,6 +344,8 @@ class RouteRequest:
     """True if the delivery has waited for a next hop for several seconds."""
     forbidden: tuple[str, ...] = ()
     """The ids of those hops in `avoid` that the rules of the message's first route exclude."""
+    hung_at: tuple[str, ...] = ()
+    """The ids of the hops that have left this delivery unanswered. They are used again only if no other one works."""
 
     def graph(self) -> MeshGraph:
         """Return a read-only `networkx.DiGraph` of the links that can now carry mail to this delivery's destination.

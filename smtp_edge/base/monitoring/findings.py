@@ -60,6 +60,7 @@ class Cause(enum.StrEnum):
 
     # -- exits --
     EXIT_DOWN = "exit-down"
+    EXIT_HANGS = "exit-hangs"
     EXIT_REFUSING = "exit-refusing"
     SENDER_REFUSED = "sender-refused"
     DOMAIN_REFUSED = "domain-refused"

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from router.decision import Credit, ForbiddenHops, Hop, Pick, RouteQuery, RoutingHint, Source
 from router.policy import RouteTable
-from router.reading import About
+from router.reading import About, Silence
 from router.refusals.doubt import Repeat
 from router.refusals.runs import Refusal
 from router.refusals.table import Evidence
@@ -49,6 +49,9 @@ class AttemptObserver(Protocol):
 
     def ended(self, attempts: Sequence[Attempt]) -> None:
         """Record the results of finished attempts, which are all of one class and one next hop."""
+
+    def hear_silence(self, waiting: WaitingDelivery, hop: Hop, silence: Silence) -> bool:
+        """Record that the hop of a running attempt is silent, and return True if the message should leave it."""
 
     def free_slots(self, hop: Hop) -> int:
         """Return how many more transactions may begin with the hop now."""

@@ -11,6 +11,7 @@ import msgspec
 
 from router.decision import CANCELLED, Hop, Source
 from router.priority import NORMAL, Priority
+from router.reading import Silence
 from router.refusals.runs import Refusal
 from router.value import value
 from smtp_edge.config.own_classes import OWN_CLASSES
@@ -80,6 +81,7 @@ class Constraints:
     """The id of the hop that may have it already."""
     forbidden: tuple[str, ...] = ()
     """The ids of those hops in `avoid` that the policy which it carries excludes."""
+    hung_at: tuple[str, ...] = ()
 
 
 @value
@@ -115,6 +117,8 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     """The refusal that the running attempt tests, if the exit gave it while it refused everything."""
     unable: tuple[str, ...] = ()
     """The ids of the next hops that were found to lack an SMTP extension that the message needs."""
+    hung_at: tuple[str, ...] = ()
+    """The ids of the next hops whose silent sessions the delivery has left."""
     failed: Attempt | None = None
     """A failed attempt at the domain's MX hosts, or at the last named hop, whose result has not been recorded yet.
 
@@ -137,6 +141,8 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     lost: bool = False
     """True if another relay has taken the delivery over, so that this node must not send it."""
     hop_since: float = 0.0
+    silence: Silence | None = None
+    """The last report of that hop's silence, if the running attempt has gone unanswered."""
     slow_answers: SlowAnswers | None = None
     deferred: bool = False
     """True if the last attempt got a 4yz reply about the message itself."""

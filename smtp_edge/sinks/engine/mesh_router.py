@@ -64,6 +64,8 @@ def build_query(
         domains=list_domains(recipient.address for recipient in delivery.recipients) if with_domains else (),
         about=About(delivery.about) if delivery.about else None,
         stay_at=Hop.parse(delivery.stay_at) if delivery.stay_at else None,
+        hung_at=tuple(map(Hop.parse, delivery.hung_at)) if delivery.hung_at else (),
+        stranger=delivery.stranger,
         named=named,
         is_moved=is_moved,
     )

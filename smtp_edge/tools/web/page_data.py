@@ -37,6 +37,7 @@ RELAY_STATES = {Cause.QUEUE_FAILS: "accepts no mail", Cause.OVERLOADED: "accepts
 FAULTS = {
     "refusing": "refusing mail",
     "down": "down",
+    "hanging": "hanging",
     "set-aside": "set aside",
     "out-of-quota": "out of quota",
     "draining": "draining",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from router.choice import inflight_limit
+from router.choice import inflight_limit, silence
 from router.choice.competition import Competition
 from router.choice.credit import Credits
 from router.choice.exits import ExitChooser
@@ -16,6 +16,7 @@ from router.links import exit_reports
 from router.links.breaker import Breaker
 from router.links.congestion_window import CongestionWindow
 from router.links.estimators import Delay
+from router.links.hangs import Hangs
 from router.links.measured_link import MeasuredLink
 from router.links.probes import Probes
 from router.links.stall import StallWatch
@@ -287,15 +288,33 @@ REMOVALS = {
         scenarios.silent_cheap_host, "mean delay", Patch(MeasuredLink.stall_at, "if not self.inflight or", "if True or")
     ),
     "stalled comes last": Removal(
-        scenarios.host_slows_down, "mean delay", Patch(MeasuredLink.compute_score, "if may_be_dead or", "if False or")
+        scenarios.host_slows_down,
+        "mean delay",
+        Patch(MeasuredLink.compute_score, "if self.watch.stalled or", "if False or"),
     ),
-    "patience": Removal(
-        scenarios.only_host_slows_down, "mean delay", Patch(StallWatch.note_probe, "2 * self.patience", "1")
+    "stalled holds mail": Removal(
+        scenarios.host_hangs_after_dot,
+        "mean delay",
+        Patch(StallWatch.holds_mail, "return self.stalled and", "return False and"),
     ),
-    "hanging messages": Removal(
-        scenarios.hanging_messages, "mean delay", Patch(MeasuredLink._end_probe, "if is_alive and", "if False and")
+    # Hangs
+    "ejection": Removal(
+        scenarios.host_hangs_after_dot, "mean delay", Patch(Hangs._eject, "self.is_ejected = True", "return")
     ),
-    "one at a time": Removal(
-        scenarios.host_slows_down, "mean delay", Patch(MeasuredLink._strand, "= self.in_service", "= False")
+    "leaving": Removal(
+        scenarios.host_hangs_at_rcpt,
+        "longest delay",
+        Patch(silence.should_leave, "if case.chooser not in MAY_LEAVE or", "if True or"),
+    ),
+    "reported hangs": Removal(
+        scenarios.shared_host_hangs, "mean delay", Patch(Hangs.adopt, "if not self.is_ejected and", "if False and")
+    ),
+    "queue inside": Removal(
+        scenarios.burst_queues_in_host, "cost", Patch(silence.is_queued, "if link.hangs.is_ejected", "if True")
+    ),
+    "new latency": Removal(
+        scenarios.all_hosts_slow_down,
+        "mean delay",
+        Patch(MeasuredLink._follow_sudden_change, "if has_become_slow or", "if False and"),
     ),
 }

@@ -104,14 +104,48 @@ def host_slows_down(mesh: Mesh) -> Span:
     return Span(5, 40)
 
 
-def only_host_slows_down(mesh: Mesh) -> Span:
-    """The only host takes five seconds for each message for a while."""
-    mesh.host("sick", 20)
-    mesh.relay("a", ["sick"])
-    mesh.load("a", 10, until=40)
-    mesh.degrade("sick", speed=0.01, error_rate=0, at=5)
-    mesh.degrade("sick", speed=1, error_rate=0, at=20)
-    return Span(5, 40)
+def host_hangs_after_dot(mesh: Mesh, stage: str = "dot", relays: str = "a") -> Span:
+    """A host with a backup answers probes, but no final dot, for a minute."""
+    mesh.host("main", reply_delay_s=0.1)
+    mesh.host("backup", reply_delay_s=0.1, cost=100)
+    for name in relays:
+        mesh.relay(name, ["main", "backup"])
+        mesh.send(name, "ann@example.org", at=1)
+        mesh.load(name, 1 / len(relays), until=70)
+    mesh.hang("main", stage, keeps=stage != "dot", since=10, until=70)
+    return Span(10, 70)
+
+
+def host_hangs_at_rcpt(mesh: Mesh) -> Span:
+    """A host with a backup answers probes, but no RCPT, for a minute."""
+    return host_hangs_after_dot(mesh, "rcpt")
+
+
+def shared_host_hangs(mesh: Mesh) -> Span:
+    """The host of six relays answers no final dot for a minute."""
+    return host_hangs_after_dot(mesh, relays="abcdef")
+
+
+def burst_queues_in_host(mesh: Mesh) -> Span:
+    """A host with a backup answers single messages at once, but only one in two seconds of a burst."""
+    mesh.host("main", 20)
+    mesh.host("backup", cost=100)
+    mesh.relay("a", ["main", "backup"])
+    mesh.load("a", 2, until=5)
+    mesh.degrade("main", speed=0.025, error_rate=0, at=6)
+    mesh.load("a", 150, since=7, until=7.1)
+    return Span(7, 8)
+
+
+def all_hosts_slow_down(mesh: Mesh) -> Span:
+    """Both hosts of two relays begin to take 15 s for each message, side by side."""
+    for name in ("first", "second"):
+        mesh.host(name, reply_delay_s=0.05, reply_spread=0.05)
+        mesh.delay_replies(name, 15, at=10)
+    for name in "ab":
+        mesh.relay(name, ["first", "second"])
+        mesh.load(name, 0.5, until=100)
+    return Span(10, 100)
 
 
 def flapping_host(mesh: Mesh) -> Span:
@@ -531,14 +565,6 @@ def poison_at_mx(mesh: Mesh) -> Span:
     mesh.load("a", 2, since=2, until=5, recipient="bad@example.org")
     mesh.load("a", 1, since=6, until=20)
     return Span(6, 20)
-
-
-def hanging_messages(mesh: Mesh) -> Span:
-    """The only host answers at once, but lets a few messages hang for up to minutes."""
-    mesh.host("only", reply_delay_s=2, reply_spread=3)
-    mesh.relay("a", ["only"])
-    mesh.load("a", 2, until=200)
-    return Span(0, 200)
 
 
 def varying_replies(mesh: Mesh) -> Span:

@@ -15,11 +15,23 @@ import pytest
 from gossip.linkstate import LimitUse, Load, Snapshot
 from router.choice import gate
 from router.choice.bars import Chooser, Reason
-from router.decision import ACCEPTED, MX, PEER, AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, Pick, RouteQuery
+from router.decision import (
+    ACCEPTED,
+    MX,
+    PEER,
+    AttemptOutcome,
+    ExitHop,
+    Hop,
+    HopKind,
+    OutcomeKind,
+    Pick,
+    RouteQuery,
+    Unanswered,
+)
 from router.engine import RoutingEngine
 from router.limits.limit import parse_limit
 from router.policy import RoutePolicy, RouteRule, RouteTable
-from router.reading import About, Reading, Stage
+from router.reading import About, Reading, Stage, Step
 from router.refusals.blocks import Block
 from router.refusals.runs import Refusal
 from router.refusals.suspensions import Addressing
@@ -46,6 +58,9 @@ DOMAIN_CLOSED        other   other  other     bad    bad        bad    -      -
 QUOTA                other   other  other     waits  waits      waits  -      -
 QUOTA_BY_TURNS       other   other  other     waits  waits      waits  -      -
 QUOTA_UNCONFIRMED    waits   other  other     waits  waits      waits  -      -
+HANGS                other   other  other     bad    bad        bad    bad    other
+LINK_HANGS           other   other  other     bad    bad        bad    bad    other
+LEFT_SILENT          other   other  other     bad    bad        bad    bad    other
 SITE_BLOCKED         other   other  -         bad    -          bad    -      -
 SITE_BUSY            waits   bad    -         waits  -          bad    -      -
 SITE_KEEPS_MAIL      waits   bad    -         bad    -          bad    bad    bad
@@ -283,6 +298,34 @@ def quota_by_turns(node):
 @fault(HOST)
 def quota_unconfirmed(node):
     yield from use_limit(node, "4/day", 2, is_shared=True)
+
+
+def leave_unanswered(node, message):
+    node.engine.begin(node.bad, node.class_id, node.now)
+    node.engine.note_unanswered(Unanswered(node.bad, Step.RCPT, node.now, message=message), node.now)
+    node.end(OutcomeKind.TIMEOUT, was_unanswered=True)
+
+
+@fault(HOST, PEER)
+def hangs(node):
+    leave_unanswered(node, "first")
+    leave_unanswered(node, "second")
+    node.end(probe=True)
+    yield
+    node.wait(30)
+
+
+@fault(HOST, PEER)
+def link_hangs(node):
+    list(hangs(node))
+    leave_unanswered(node, "test")
+    yield
+    node.wait(60)
+
+
+@fault(HOST, PEER)
+def left_silent(node):
+    yield from mark_message(node, hung_at=(node.bad,))
 
 
 @fault(MX)

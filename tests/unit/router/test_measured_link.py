@@ -9,11 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.linkstate import LinkStatus
-from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind, RouteQuery
+from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind, RouteQuery, Unanswered
 from router.links.adjacency import Adjacency
 from router.links.advertisement import compute_levels, describe_link
 from router.links.measured_link import MeasuredLink, build_link
 from router.policy import RouteRule, RouteTable
+from router.reading import Step
 from router.settings import RouterSettings
 from tests.unit.router.example_meshes import CLASS, peer, record, with_peers
 
@@ -246,7 +247,7 @@ def test_one_slow_reply_causes_a_probe_but_no_suspicion() -> None:
     link.begin(now=10.9)
     assert not adjacency.on_timer(now=11.0)
     assert adjacency.probes.take_due(now=11.0) == (A,)
-    assert 1e6 * usual < link.compute_score(now=11.0) < float("inf"), "other exits come first meanwhile"
+    assert link.free_slots(now=11.0) == 0, "two messages are enough to show whether it hangs"
     assert not adjacency.record(AttemptOutcome(A, OK, began=11.0, latency_s=0.01, probe=True), now=11.1).transitions
     assert link.compute_score(now=11.1) > 1e6 * usual, "with two messages unanswered, it may have become slow for all"
     adjacency.record(AttemptOutcome(A, OK, began=10.9, latency_s=0.3), now=11.2)
@@ -302,36 +303,33 @@ def test_their_connections_count_against_the_limit_all_the_same() -> None:
     assert (link.free_slots(now=599.0), link.compute_score(now=599.0)) == (0, float("inf"))
 
 
-def test_a_probe_that_finds_the_hop_well_buys_time_and_an_answer_ends_the_matter() -> None:
+def test_a_probe_does_not_end_a_stall_but_a_reply_does() -> None:
     adjacency, link = build_watched_link()
     link.begin(now=10.0)
     adjacency.on_timer(now=11.0)
     adjacency.probes.take_due(now=11.0)
     adjacency.record(AttemptOutcome(A, OK, began=11.0, latency_s=0.01, probe=True), now=11.1)
     assert link.breaker.state is HopState.UP
+    assert 1e6 < link.compute_score(now=11.1) < float("inf"), "other exits come first meanwhile"
     link.begin(now=11.1)
-    assert link.stall_at() == pytest.approx(11.1 + 2.0)
+    assert (link.stalled, adjacency.next_timer()) == (True, None)
     adjacency.record(AttemptOutcome(A, OK, began=11.1, latency_s=0.9), now=12.0)
-    assert (link.stall_at(), link.watch.patience) == (None, 1.0)
+    assert not link.stalled
 
 
-def test_messages_that_hang_at_a_host_which_answers_the_probe_leave_its_slots_to_other_mail() -> None:
+def test_unanswered_messages_leave_their_slots_to_other_mail() -> None:
     adjacency, link = build_watched_link()
     link.begin(now=10.0, count=6)
-    adjacency.on_timer(now=11.0)
-    adjacency.probes.take_due(now=11.0)
-    adjacency.record(AttemptOutcome(A, OK, began=11.0, latency_s=0.01, probe=True), now=11.1)
-    assert (link.free_slots(now=11.1), link.open_count) == (1, 6)
-    link.begin(now=11.1)
-    adjacency.record(AttemptOutcome(A, OK, began=11.1, latency_s=0.01), now=11.2)
-    assert link.free_slots(now=11.2) >= 2, "a message has overtaken them"
     for _ in range(6):
-        adjacency.record(AttemptOutcome(A, OK, began=10.0, latency_s=25.0), now=35.0)
+        adjacency.note_unanswered(Unanswered(A, Step.DOT, began=10.0), now=15.5)
+    assert (link.free_slots(now=15.5), link.open_count) == (link.window.size, 6)
+    for _ in range(6):
+        adjacency.record(AttemptOutcome(A, OK, began=10.0, latency_s=25.0, was_unanswered=True), now=35.0)
     assert link.open_count == 0
     assert link.delay.mean > 1, "the host may have become slow for all mail"
 
 
-def test_a_host_that_answers_probes_but_works_off_a_line_gets_one_message_at_a_time() -> None:
+def test_a_wait_behind_other_messages_does_not_raise_the_least_latency() -> None:
     adjacency, link = build_watched_link()
     link.begin(now=10.0, count=4)
     adjacency.on_timer(now=11.0)
@@ -340,7 +338,6 @@ def test_a_host_that_answers_probes_but_works_off_a_line_gets_one_message_at_a_t
     link.begin(now=11.1)
     for second in (12, 13, 14):
         adjacency.record(AttemptOutcome(A, OK, began=10.0, latency_s=second - 10.0), now=second)
-        assert link.free_slots(now=second) == 0
     adjacency.record(AttemptOutcome(A, OK, began=10.0, latency_s=5.0), now=15.0)
     adjacency.record(AttemptOutcome(A, OK, began=11.1, latency_s=4.9), now=16.0)
     assert link.latency.least_s == pytest.approx(0.01), "the last message has waited behind the others"

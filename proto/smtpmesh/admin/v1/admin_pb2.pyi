@@ -986,7 +986,7 @@ class HostCondition(_message.Message):
     hop: _builtins.str
     state: _builtins.str
     """It takes mail: unknown (not tried yet), up, suspect, half-open (on trial).
-    It takes none: down, refusing, draining, set-aside, out-of-quota.
+    It takes none: down, refusing, hanging, draining, set-aside, out-of-quota.
     """
     reason: _builtins.str
     """for people"""

@@ -853,6 +853,7 @@ class LinkPayload(_message.Message):
     DISTANCE_PERCENT_FIELD_NUMBER: _builtins.int
     SHARE_PPM_FIELD_NUMBER: _builtins.int
     TAKEN_FIELD_NUMBER: _builtins.int
+    HANG_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     status: _builtins.int
     availability_permille: _builtins.int
@@ -887,6 +888,10 @@ class LinkPayload(_message.Message):
     def taken(self) -> Global___TakenConnectionsPayload:
         """absent: the origin has had no backlog for this smart host"""
 
+    @_builtins.property
+    def hang(self) -> Global___HangReportPayload:
+        """absent: the smart host answers the origin's mail"""
+
     def __init__(
         self,
         *,
@@ -908,14 +913,52 @@ class LinkPayload(_message.Message):
         distance_percent: _builtins.int = ...,
         share_ppm: _builtins.int = ...,
         taken: Global___TakenConnectionsPayload | None = ...,
+        hang: Global___HangReportPayload | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["revealed", b"revealed", "taken", b"taken"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hang", b"hang", "revealed", b"revealed", "taken", b"taken"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "capacity_mmps", b"capacity_mmps", "classes", b"classes", "cost", b"cost", "distance_percent", b"distance_percent", "hop", b"hop", "latency_us", b"latency_us", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "capacity_mmps", b"capacity_mmps", "classes", b"classes", "cost", b"cost", "distance_percent", b"distance_percent", "hang", b"hang", "hop", b"hop", "latency_us", b"latency_us", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LinkPayload: _TypeAlias = LinkPayload  # noqa: Y015
+
+@_typing.final
+class HangReportPayload(_message.Message):
+    """A smart host answers probes, but leaves mail unanswered."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: _builtins.int
+    IS_WITNESS_FIELD_NUMBER: _builtins.int
+    IS_EJECTED_FIELD_NUMBER: _builtins.int
+    IS_TEST_DUE_FIELD_NUMBER: _builtins.int
+    TEST_COUNT_FIELD_NUMBER: _builtins.int
+    step: _builtins.str
+    """where mail hangs, in words for operators"""
+    is_witness: _builtins.bool
+    """the origin's own mail has gone unanswered"""
+    is_ejected: _builtins.bool
+    """the origin uses the host only for tests, and for mail without another exit"""
+    is_test_due: _builtins.bool
+    test_count: _builtins.int
+    """how many tests the origin has begun"""
+    def __init__(
+        self,
+        *,
+        step: _builtins.str = ...,
+        is_witness: _builtins.bool = ...,
+        is_ejected: _builtins.bool = ...,
+        is_test_due: _builtins.bool = ...,
+        test_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_ejected", b"is_ejected", "is_test_due", b"is_test_due", "is_witness", b"is_witness", "step", b"step", "test_count", b"test_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HangReportPayload: _TypeAlias = HangReportPayload  # noqa: Y015
 
 @_typing.final
 class TakenConnectionsPayload(_message.Message):

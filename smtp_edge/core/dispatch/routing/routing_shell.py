@@ -35,12 +35,13 @@ from router.decision import (
     RoutingHint,
     Source,
     Transition,
+    Unanswered,
 )
 from router.engine import RoutingEngine
 from router.links.breaker import FAILED
 from router.policy import ANY_WAY, DIRECT_PREFIX
 from router.priority import Priority
-from router.reading import ABOUT_THE_MESSAGE, About
+from router.reading import ABOUT_THE_MESSAGE, About, Silence
 from router.refusals.doubt import Repeat
 from router.refusals.runs import Refusal
 from router.refusals.suspensions import DIRECT_CLASSES
@@ -71,6 +72,8 @@ PUBLISH_PER_LINK_S = 0.0005
 """This value times the number of advertised links is the shortest time between two advertisements of them."""
 PROBE_LOGIN_S = 3600.0
 """The time between two probes of a working smart host that log in. Providers count logins, and some limit them."""
+DEPARTURES_MAX = 3
+"""A message leaves at most this many silent sessions in a row, so that it gets through even if all hosts are slow."""
 _SIZE_BYTES = attrgetter("claim.entry.data.size_bytes")
 _MEASURED = attrgetter(
     "result.kind",
@@ -261,7 +264,33 @@ class RoutingShell(AttemptObserver):
             sender=waiting.claim.entry.envelope.sender,
             urgent=waiting.queue_key.priority is Priority.HIGH,
             credit=result.credit,
+            was_unanswered=waiting.silence is not None,
         )
+
+    def hear_silence(self, waiting: WaitingDelivery, hop: Hop, silence: Silence) -> bool:
+        now = self._now()
+        if waiting.hop != hop.id:  # the attempt has ended
+            return False
+        if waiting.silence is None:
+            if self._engine.is_queued(hop, waiting.queue_key.class_id, silence, now):
+                return False
+            self._note_unanswered(waiting, hop, silence)
+        waiting.silence = silence
+        may_leave = silence.can_leave and len(waiting.hung_at) < DEPARTURES_MAX
+        if not (may_leave and self._engine.should_leave(hop, self._build_query(waiting), silence, now)):
+            return False
+        waiting.hung_at += (hop.id,)
+        return True
+
+    def _note_unanswered(self, waiting: WaitingDelivery, hop: Hop, silence: Silence) -> None:
+        """Report an unanswered attempt. It is no evidence if a stranger may be the cause, or if the hop is a sink."""
+        target = self._targets.find(hop.id)
+        is_sink = target is not None and bool(target.sink)
+        may_be_provoked = waiting.claim.entry.stranger and hop.kind is not HopKind.PEER
+        message = "" if is_sink or may_be_provoked else waiting.queue_id
+        attempt = Unanswered(hop, silence.step, waiting.hop_since, _SIZE_BYTES(waiting), message)
+        changes = self._engine.note_unanswered(attempt, self._now())
+        asyncio.get_running_loop().call_soon(self.act, changes)  # the client is in the middle of its own work
 
     def free_slots(self, hop: Hop) -> int:
         return self._engine.free_slots(hop, self._now())
@@ -517,6 +546,7 @@ def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult,
         recipients_max=result.recipients_max,
         recipients=len(waiting.claim.delivery.recipients),
         sender=waiting.claim.entry.envelope.sender,
+        was_unanswered=waiting.silence is not None,
         recipients_refused=sum(reply is not None and not reply.positive for reply in result.replies),
         urgent=waiting.queue_key.priority is Priority.HIGH,
     )

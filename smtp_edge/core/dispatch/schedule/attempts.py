@@ -19,7 +19,7 @@ import structlog
 from msgspec.structs import astuple
 
 from router.decision import ACCEPTED, CANCELLED, MX, PEER, Hop, OutcomeKind, RoutingHint
-from router.reading import ABOUT_A_LIMIT
+from router.reading import ABOUT_A_LIMIT, Silence, Step
 from router.refusals.table import is_final_word
 from smtp_edge.base.monitoring.log_formats import Record
 from smtp_edge.base.monitoring.logs import record_writer, round_s
@@ -34,6 +34,7 @@ from smtp_edge.core.dispatch.transfer import build_transfer
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, WaitingDelivery
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.core.send.patience import TRANSACTION_MIN_S
 
 log = structlog.get_logger()
 
@@ -41,6 +42,8 @@ MAY_HAVE_IT = frozenset({ACCEPTED, OutcomeKind.IN_DOUBT})
 """The results of an attempt after which the next hop has, or may have, the message."""
 _QUEUE_AND_HOP = attrgetter("waiting.queue_key", "hop.id")
 RECIPIENTS_LOGGED_MAX = 50
+SINK_SILENCE = Silence(Step.DOT, TRANSACTION_MIN_S, TRANSACTION_MIN_S, can_leave=False)
+"""When a call of a `deliver` sink counts as unanswered, so that its slot is free for other mail."""
 
 
 class Attempts:
@@ -96,6 +99,7 @@ class Attempts:
             attempt = Attempt(waiting, hop, now, overflow=hint.overflow)
             waiting.hop = hop.id
             waiting.hop_since = now
+            waiting.silence = None
             waiting.fresh = False
             on_result = partial(self._note_result, attempt, target)
             try:
@@ -133,6 +137,9 @@ class Attempts:
 
     async def _deliver(self, waiting: WaitingDelivery, target: DeliveryTarget, on_result: OnResult) -> None:
         """Deliver a message through the sink that its target names."""
+        overdue = asyncio.get_running_loop().call_later(
+            SINK_SILENCE.silent_s, self._context.observer.hear_silence, waiting, target.hop, SINK_SILENCE
+        )
         try:
             sinks = self._context.configuration.sinks
             now = self._context.now
@@ -142,6 +149,8 @@ class Attempts:
             on_result(error)
         else:
             on_result(result)
+        finally:
+            overdue.cancel()
 
     async def _depart(self, attempt: Attempt, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> None:
         """Send a job with the envelope that the `depart` sinks give it."""
@@ -286,6 +295,7 @@ class Attempts:
             transfer,
             last_resort,
             is_own=lambda: not waiting.lost and store.owns(delivery.queue_id),
+            on_silence=partial(context.observer.hear_silence, waiting, target.hop),
             surplus=surplus,
             stranger=entry.stranger,
             reader=context.configuration.reader,

@@ -33,6 +33,7 @@ def find_constraints(waiting: WaitingDelivery, now: float, forbidden: tuple[str,
         refused_by=(*waiting.refused_by, *waiting.unable),
         prefer=waiting.hop_in_doubt(now),
         forbidden=forbidden,
+        hung_at=waiting.hung_at,
     )
 
 
@@ -53,6 +54,7 @@ def make_request(waiting: WaitingDelivery, constraints: Constraints, now: float)
         refused_by=constraints.refused_by,
         prefer=constraints.prefer,
         forbidden=constraints.forbidden,
+        hung_at=constraints.hung_at,
         hand_over=waiting.early,
         user=entry.user,
         stranger=entry.stranger,

@@ -7,7 +7,9 @@ import { number, percent, time, toDate } from "./format.js";
 const TONES = {
   good: ["up", "delivered", "relayed", "released"],
   warn: ["deferred", "suspect", "half-open", "out-of-quota", "attempt", "complained"],
-  bad: ["down", "refusing", "set-aside", "bounced", "bounced-later", "failed", "expired", "damaged", "removed"],
+  bad: [
+    "down", "refusing", "hanging", "set-aside", "bounced", "bounced-later", "failed", "expired", "damaged", "removed",
+  ],
   refusal: ["refused"],
   info: ["held", "due", "waiting", "being sent", "accepted", "received", "passed", "draining", "standby"],
 };

@@ -83,6 +83,9 @@ class Observer:
     def note_hint(self, class_id, source, errand) -> None:
         pass
 
+    def hear_silence(self, waiting, hop, silence) -> bool:
+        return False
+
     def extra_slots(self, hop: Hop) -> int:
         return 0
 

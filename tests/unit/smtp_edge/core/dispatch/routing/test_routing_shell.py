@@ -45,7 +45,9 @@ async def test_a_burst_between_two_ticks_is_not_advertised_for_ever() -> None:
 def build_waiting(size_bytes: int) -> SimpleNamespace:
     entry = SimpleNamespace(envelope=SimpleNamespace(sender=""), data=SimpleNamespace(size_bytes=size_bytes))
     claim = SimpleNamespace(entry=entry, delivery=SimpleNamespace(recipients=("ann",), class_id=CLASS, queue_id="Q"))
-    return SimpleNamespace(claim=claim, queue_id="Q", queue_key=QueueKey(CLASS, QueueKind.FIRST, NORMAL), refused_by={})
+    return SimpleNamespace(
+        claim=claim, queue_id="Q", silence=None, queue_key=QueueKey(CLASS, QueueKind.FIRST, NORMAL), refused_by={}
+    )
 
 
 @pytest.mark.parametrize("bursts_count", [1, 2], ids=["news", "no news"])
