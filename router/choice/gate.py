@@ -287,8 +287,6 @@ class Gate:
             run = self.suspensions.find(link.hop, query.class_id, query.sender)
             if run is not None and not run.pause.is_over(case.now):
                 runs[link.hop] = run
-        if len(runs) == sum(link.in_service for link in case.view.exits):
-            runs = {hop: run for hop, run in runs.items() if run.firm}
         if not any(run.may_be_spam for run in runs.values()):
             return {hop: _suspend(SENDER_SUSPENDED, run) for hop, run in runs.items()}
         backups = [hop for tier in case.view.tiers if tier.is_backup for hop in sorted(tier.hops)]
