@@ -123,7 +123,7 @@ class RoutingEngine:
         self._exits = ExitChooser(self.backlogs, self._overflow)
         self._peers = PeerChooser(node_id, settings, self.backlogs, self._credits)
         competition = Competition(self.views, self.backlogs, self._overflow)
-        self._gate = gate.Gate(self.suspensions, self.sites, competition.list_ceded)
+        self._gate = gate.Gate(self.suspensions, self.sites, self._peers.may_transfer, competition.list_ceded)
         self._direct = DirectDelivery(node_id, self.views, self._gate, self._peers)
         self._chooser = NextHopChooser(
             adjacency=self._adjacency,

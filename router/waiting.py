@@ -91,6 +91,7 @@ class Obstacle(enum.StrEnum):
     # -- no next hop is left --
     NO_PATH = "hold: no path", WaitReason.NO_PATH
     BACKING_OFF = "hold: backing off", WaitReason.BACKING_OFF
+    EXIT_BARRED = "hold: {hop} takes no such mail now", WaitReason.BACKING_OFF
     EVERY_PATH_BACK = "hold: every way leads back", WaitReason.EVERY_PATH_BACK
     TOO_MANY_HOPS = "hold: too many transfers", WaitReason.TOO_MANY_HOPS
     SET_ASIDE = "hold: {hop} is set aside by its canaries", WaitReason.NO_PATH

@@ -56,7 +56,7 @@ class Bar:
     detail: str = ""
     """What the words of the reason quote, such as a host's reply."""
     until: float | None = None
-    """The monotonic time at which the bar ends or the hop is tested; None if that depends on an event."""
+    """The monotonic time of the hop's next test, which operators are shown; None if that depends on an event."""
     is_firm: bool = False
     """True if the bar holds for the last exit of a message, although its reason usually does not."""
     run: Run | None = None

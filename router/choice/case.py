@@ -44,6 +44,8 @@ class Case:
     """What `router.choice.gate` has found for this message. Its `check` has the whole answer about a hop."""
     futile: tuple[Hop, ...] = ()
     """The exits to which it is of no use to send the message through another relay."""
+    may_transfer: bool = True
+    """False if the message has made all the transfers between relays that it may."""
     is_sent_to_backup: bool = False
     """True if the previous relay has found no regular exit for the message, and has sent it here for a backup."""
 

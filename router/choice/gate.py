@@ -11,7 +11,7 @@ Every chooser asks here, and so does everything that shows or explains a hop. Th
     a moment, on a busy link    `_find_load_bar`     nowhere
 
 A new reason needs a constant below, and a few lines in one of these functions. A view is not rebuilt as time passes,
-so a reason that depends on the clock belongs in a case. The Unix time is `now + link.settings.clock_offset_s`.
+so a reason that depends on the clock belongs in a case.
 """
 
 from __future__ import annotations
@@ -72,6 +72,7 @@ QUOTA_UNCONFIRMED = Reason(
 )
 HANGS = Reason("it hangs at {}", CandidateVerdict.EDGE_DOWN, at_every_node=True)
 LINK_HANGS = Reason("it hangs at {}", CandidateVerdict.EDGE_DOWN)
+"""Unlike `HANGS`, this bars only this node's own link, and leaves the paths through other nodes open."""
 LEFT_SILENT = Reason("it has left this message unanswered", CandidateVerdict.BACKING_OFF, at_every_node=True)
 SITE_BLOCKED = Reason("the site {}", CandidateVerdict.REFUSING, Obstacle.ADDRESS_BLOCKED)
 SITE_BUSY = Reason("its MX hosts take no more connections from this node now", CandidateVerdict.NO_SLOT)
@@ -154,7 +155,7 @@ def holds_for_last_exit(bar: Bar) -> bool:
 
 
 def list_open_exits(case: Case) -> set[Hop]:
-    """Return the exits, here and at peers, that neither refuse a message nor are forbidden to it."""
+    """Return the exits, here and at peers, that have not refused a message, and are worth waiting for."""
     exits = case.view.list_reachable_exits(case.query.trace).difference(case.query.refused_by)
     return {hop for hop in exits if not any(map(_closes_exit, case.bars.get(hop, ())))}
 
@@ -175,7 +176,7 @@ def has_working_hop(case: Case, hopeless: Collection[Hop], not_from_here: Collec
     if any(link.usable and link.hop not in closed_here for link in own):
         return True
     paths = [path for path in view.list_paths() if path.link.usable and path.link.hop not in closed_here]
-    return any(path.exits - closed for path in paths)
+    return case.may_transfer and any(path.exits - closed for path in paths)
 
 
 def _outlasts_moment(bar: Bar) -> bool:
@@ -183,7 +184,8 @@ def _outlasts_moment(bar: Bar) -> bool:
 
 
 def _closes_exit(bar: Bar) -> bool:
-    return bar.reason.verdict in (CandidateVerdict.REFUSING, CandidateVerdict.POLICY)
+    """Return True if a refused message should not be kept for an exit. Waiting for a quota is better than a bounce."""
+    return _outlasts_moment(bar) and bar.reason not in OF_QUOTAS
 
 
 # -- bars for all mail -------------------------------------------------------------------------------------------------
@@ -243,12 +245,15 @@ class Gate:
 
     suspensions: Suspensions
     sites: Sites
+    may_transfer: Callable[[Sequence[str]], bool]
+    """Returns whether a message that has visited these nodes may go to a further one."""
     list_ceded: Callable[[Case], Sequence[Hop]]
     """Returns the exits that a message leaves to other classes (`router.choice.competition`)."""
 
     def open_case(self, query: RouteQuery, view: ClassView, now: float, *, is_dry_run: bool) -> Case:
         """Return the case of a message, with its bars. Each detector sees the bars of those before it."""
         case = Case(query, view, _name_chooser(query, view, now), now, is_dry_run, futile=query.refused_by)
+        case.may_transfer = not query.trace or self.may_transfer(query.trace)
         if view.bars:
             _add(case, {hop: bar for hop, bar in view.bars.items() if bar.reason.at_every_node})
         if query.forbidden:
@@ -332,25 +337,28 @@ def is_throttled(link: MeasuredLink, domain: Domain) -> bool:
 
 
 def _list_hang_bars(case: Case) -> Iterator[dict[Hop, Bar]]:
-    """Yield the bars for hops that hang, the worst first, so that a message's last resort is the least bad one.
-
-    During the first pause, other nodes may simply not have noticed the hang yet. After it, mail may use their links.
-    """
+    """Yield groups of bars for hops that hang. The worst hops come first, so that the least bad are the last exits."""
     query = case.query
     view = case.view
     spared_s = hangs.SPARED_S if query.urgent or query.stranger else 0.0
-    ejected = [link for link in view.ejected if case.now < link.hangs.pause.until + spared_s]
-    for answers_late in (False, True):
-        group = {link.hop: link.hangs for link in ejected if link.answers_late == answers_late}
-        yield {hop: Bar(LINK_HANGS, state.step, state.pause.until) for hop, state in group.items()}
-        yield {
-            hop: Bar(HANGS, state.step, state.pause.until)
-            for hop, state in group.items()
-            if hop in view.hanging or case.now < state.ejected_at + hangs.PAUSE_FIRST_S
-        }
+    paused = [link for link in view.ejected if case.now < link.hangs.pause.until + spared_s]
+    mute = [link for link in paused if not link.answers_late]
+    slow = [link for link in paused if link.answers_late]
+    for links in (mute, slow):
+        yield _bar_ejected(links, LINK_HANGS)
+        yield _bar_ejected([link for link in links if _may_hang_everywhere(link, case)], HANGS)
     own = {link.hop for link in view.ejected}
     yield {hop: Bar(HANGS, step) for hop, step in view.hanging.items() if hop not in own}
     yield dict.fromkeys(query.hung_at, Bar(LEFT_SILENT))
+
+
+def _bar_ejected(links: Sequence[MeasuredLink], reason: Reason) -> dict[Hop, Bar]:
+    return {link.hop: Bar(reason, link.hangs.step, link.hangs.pause.until) for link in links}
+
+
+def _may_hang_everywhere(link: MeasuredLink, case: Case) -> bool:
+    """Return True if all nodes have ejected a hop, or if the others may not have had the time to notice its hang."""
+    return link.hop in case.view.hanging or case.now < link.hangs.ejected_at + hangs.PAUSE_FIRST_S
 
 
 def _describe_block(site: Site) -> Bar:
@@ -360,12 +368,13 @@ def _describe_block(site: Site) -> Bar:
 
 
 def _list_size_bars(case: Case) -> dict[Hop, Bar]:
-    """Bar the exits for which a message is too large. A fallback host's refusal would bounce it needlessly."""
-    return {
-        link.hop: Bar(TOO_LARGE, str(link.terms.size_bytes_max), is_firm=case.chooser is Chooser.FALLBACK)
-        for link in case.view.exits
-        if 0 < link.terms.size_bytes_max < case.query.size_bytes
-    }
+    """Bar the exits for which a message is too large.
+
+    Such an exit would bounce the message, so it is the last exit only if no hop that takes the size can come back.
+    """
+    too_small = [link for link in case.view.named if 0 < link.terms.size_bytes_max < case.query.size_bytes]
+    is_firm = case.chooser is Chooser.FALLBACK or len(too_small) < len(case.view.named)
+    return {link.hop: Bar(TOO_LARGE, str(link.terms.size_bytes_max), is_firm=is_firm) for link in too_small}
 
 
 def _find_quota_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | None:

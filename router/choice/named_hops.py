@@ -22,10 +22,13 @@ SOONEST_FIRST = (WaitReason.NO_SLOT, WaitReason.OVER_RATE, WaitReason.BACKING_OF
 
 
 def choose_named(case: Case) -> Choice:
-    """Return the first named hop that is open, or the obstacle at the hop for which the message waits."""
+    """Return the first named hop that is open, or the obstacle at the hop for which the message waits.
+
+    The message waits a few seconds for a hop that opens soon, and does not overflow from a busy hop to a backup host.
+    """
     bars: dict[MeasuredLink, Bar] = {}
     for link in case.view.named:
-        is_overflow = any(_is_merely_busy(bar) for bar in bars.values())
+        is_overflow = any(bar.reason.is_busy for bar in bars.values())
         if is_overflow and link.terms.cost >= BACKUP_COST:
             continue
         bar = gate.check(case, link)
@@ -35,10 +38,6 @@ def choose_named(case: Case) -> Choice:
         if _opens_soon(link, bar, case.now) and not case.query.overdue:
             break
     return _explain_wait(case, bars)
-
-
-def _is_merely_busy(bar: Bar) -> bool:
-    return bar.reason.obstacle.reason.awaits_turn
 
 
 def _opens_soon(link: MeasuredLink, bar: Bar, now: float) -> bool:

@@ -124,7 +124,7 @@ class NextHopChooser:
         link = case.view.find_link(pin.hop)
         if link is None or not link.usable:
             return NoHop(Obstacle.PIN_DOWN)
-        obstacle = obstacles.find_pin_obstacle(case, link, self._peers.hops_max)
+        obstacle = obstacles.find_pin_obstacle(case, link)
         return Selected(link, Rule.PINNED) if obstacle is None else self._refine(case, NoHop(obstacle))
 
     def _return_to_objecting_exit(self, case: Case) -> Choice | None:
@@ -246,7 +246,7 @@ class NextHopChooser:
 
     def _wait(self, case: Case) -> NoHop:
         """Say why no step has found a hop for a message."""
-        return self._refine(case, obstacles.explain_wait(case, self._peers.hops_max))
+        return self._refine(case, obstacles.explain_wait(case))
 
     def _refine(self, case: Case, answer: NoHop) -> NoHop:
         """Name the limit, the site or the suspension that lies behind an obstacle, if there is one."""

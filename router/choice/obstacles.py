@@ -17,8 +17,8 @@ DEAD_ENDS = (WaitReason.BACKING_OFF, WaitReason.EVERY_PATH_BACK, WaitReason.NO_P
 """The reasons which say that a message has no hop left, and not that its hops are busy."""
 
 
-def explain_wait(case: Case, hops_max: int) -> NoHop:
-    """Return why a message waits that every step has passed. `hops_max` is the most transfers that it may make."""
+def explain_wait(case: Case) -> NoHop:
+    """Return why a message waits that every step has passed."""
     exits = case.busy_exits
     if any(link.hop not in case.bars for link in exits):
         return NoHop(Obstacle.NO_SLOT)
@@ -27,18 +27,20 @@ def explain_wait(case: Case, hops_max: int) -> NoHop:
     if peers and not has_failed_at_mx:
         has_slot = any(link.free_slots(case.now) > 0 for link in peers)
         return NoHop(Obstacle.NO_CREDIT if has_slot else Obstacle.NO_SLOT)
+    if exits and not (case.query.avoid or case.busy_peers):
+        return NoHop(Obstacle.EXIT_BARRED, exits[0].hop.id)
     if exits or case.busy_peers:
         return NoHop(Obstacle.BACKING_OFF)
-    return _explain_dead_end(case, hops_max)
+    return _explain_dead_end(case)
 
 
-def _explain_dead_end(case: Case, hops_max: int) -> NoHop:
+def _explain_dead_end(case: Case) -> NoHop:
     """Return why a message waits that has found neither an exit nor a path, not even a busy one."""
     if case.may_wait and not case.query.peers_only:
         return NoHop(Obstacle.NO_SLOT)
     if not case.view.has_path():
         return _explain_no_path(case.view)
-    if len(case.query.trace) >= hops_max:
+    if not case.may_transfer:
         return NoHop(Obstacle.TOO_MANY_HOPS)
     return NoHop(Obstacle.BACKING_OFF if case.futile else Obstacle.EVERY_PATH_BACK)
 
@@ -51,7 +53,7 @@ def _explain_no_path(view: ClassView) -> NoHop:
     return NoHop(Obstacle.NO_PATH)
 
 
-def find_pin_obstacle(case: Case, link: MeasuredLink, hops_max: int) -> Obstacle | None:
+def find_pin_obstacle(case: Case, link: MeasuredLink) -> Obstacle | None:
     """Return why a message cannot take the usable link to which its class is pinned, or None if it can."""
     query = case.query
     if not link.is_exit:
@@ -59,7 +61,7 @@ def find_pin_obstacle(case: Case, link: MeasuredLink, hops_max: int) -> Obstacle
             return Obstacle.PIN_DOWN
         if link.hop.name in query.trace:
             return Obstacle.PIN_LEADS_BACK
-        if len(query.trace) >= hops_max:
+        if not case.may_transfer:
             return Obstacle.PIN_DOWN
     bar = gate.check(case, link, Chooser.PIN)
     if bar is None:

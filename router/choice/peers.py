@@ -55,6 +55,10 @@ class PeerChooser:
         """Set `hops_max`, the most transfers of one message. With two for each node, it can visit them all."""
         self.hops_max = min(self._settings.hops_max, 2 * max(2, node_count))
 
+    def may_transfer(self, trace: Sequence[str]) -> bool:
+        """Return True if a message that has visited these relays may go to a further one."""
+        return len(trace) < self.hops_max
+
     def choose(self, case: Case, tier: Tier, own_exit: MeasuredLink | None) -> Selected | None:
         """Return the best path to a tier if it beats `own_exit`, which is this node's exit that is free, if any.
 
@@ -77,7 +81,7 @@ class PeerChooser:
     def choose_towards(self, case: Case, exit_hop: Hop) -> MeasuredLink | None:
         """Return the best peer that leads to one particular exit, unless the message has been at this relay before."""
         trace = case.query.trace
-        if len(trace) >= self.hops_max or self._node_id in trace:
+        if not case.may_transfer or self._node_id in trace:
             return None
         paths = [path for tier in case.view.tiers for path in tier.list_paths(trace, detours=True)]
         return self._choose_shortest(case, [path for path in paths if exit_hop in path.exits], math.inf)
@@ -148,7 +152,7 @@ class PeerChooser:
         """Yield the rules by which a message may go to a peer, in the order in which they are tried."""
         query = case.query
         trace = query.trace
-        if not case.view.peers or len(trace) >= self.hops_max:
+        if not case.view.peers or not case.may_transfer:
             return
         if not trace:
             yield Rule.SHORTEST

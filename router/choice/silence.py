@@ -19,6 +19,8 @@ BACKLOG_MIN = 20
 """With this many messages of a class in the cluster, they may wait inside a host for those of other nodes."""
 MOVING_MPS = 0.2
 """Such a backlog moves if the cluster delivers at least this many of its messages a second."""
+QUEUE_GROWTH = 3.0
+"""A message may wait in a queue this many times as long as the last one that was answered."""
 LONG_S = 25.0
 """After this silence, a message no longer gives its hop the benefit of a doubt."""
 MAY_LEAVE = frozenset({Chooser.ROUTER, Chooser.SINK, Chooser.FALLBACK, Chooser.HAND_OVER})
@@ -32,6 +34,7 @@ def is_queued(link: MeasuredLink, class_id: str, silence: Silence, backlogs: Bac
     is_busy = link.peak_connections >= BURST_MIN and now - link.accepted_at < silence.patience_s
     if is_busy and (_lacks_sessions(link, silence) or _shows_queue(link, silence)):
         return True
+    # The mail of other nodes is weaker evidence, for which no message waits that could safely go elsewhere.
     if silence.can_leave or not link.is_exit or silence.silent_s >= LONG_S:
         return False
     total = backlogs.sum_cluster(class_id, now)
@@ -48,7 +51,8 @@ def should_leave(case: Case, link: MeasuredLink, silence: Silence) -> bool:
         return False
     if silence.silent_s >= LONG_S:
         mute = {other.hop for other in case.view.ejected if not other.answers_late}
-        return gate.has_working_hop(case, {link.hop, *mute})
+        has_recovered = not link.hangs.is_ejected  # so only this session is dead, and a new one is worth a try
+        return gate.has_working_hop(case, {link.hop} if has_recovered else {link.hop, *mute})
     if link.hangs.is_lasting(case.now):
         return False
     ejected = {other.hop for other in case.view.ejected}
@@ -65,4 +69,4 @@ def _lacks_sessions(link: MeasuredLink, silence: Silence) -> bool:
 def _shows_queue(link: MeasuredLink, silence: Silence) -> bool:
     """Return True if the hop's last reply has waited in a queue that is long enough to explain the silence."""
     waited_s = link.latency.last_s - link.latency.least_s
-    return 3 * waited_s >= silence.silent_s
+    return QUEUE_GROWTH * waited_s >= silence.silent_s

@@ -37,7 +37,7 @@ WITNESS_S = 60.0
 WORKING_S = 4.0
 """Others' reports do not eject a hop that has answered a message which this node has sent within this time."""
 FORGOTTEN_S = 600.0
-"""A hop that is due for a test counts as working again if no message has come for this long."""
+"""Evidence is dropped at this age, and an ejection ends if no message has come for its test for this long."""
 LASTING_S = 900.0
 """After an ejection of this length, tests wait longer for their replies, so that a new usual time can be learned."""
 
@@ -47,11 +47,13 @@ class Hangs:
     """What real mail has shown about whether one hop hangs. All times are monotonic seconds."""
 
     step: str = ""
-    """The step at which a message last went unanswered, in words."""
+    """The step at which a message last went unanswered, in words. It is empty while nothing is held against the hop."""
     unanswered: set[str] = field(default_factory=set)
     """The ids of the messages that have lately gone unanswered, at most `UNANSWERED_MIN`."""
     unanswered_at: float = -math.inf
     """When a message last went unanswered without a later one overtaking it. A timely reply resets it."""
+    counted_at: float = -math.inf
+    """When a message was last counted as unanswered, or the hop was ejected."""
     silent_since: float = math.inf
     """When the first message began that is unanswered and not overtaken, even if it is no evidence."""
     answered_began: float = -math.inf
@@ -84,6 +86,10 @@ class Hangs:
         is_overtaken = self.answered_began > began
         if is_overtaken and began < self.changed_at:
             return
+        if not self.is_ejected and now >= self.counted_at + FORGOTTEN_S:
+            self.unanswered.clear()
+            self.pause = Pause()
+        self.counted_at = now
         self.timely_count = 0
         if len(self.unanswered) < UNANSWERED_MIN:
             self.unanswered.add(message)
@@ -162,5 +168,6 @@ class Hangs:
     def _eject(self, now: float) -> None:
         self.is_ejected = True
         self.ejected_at = now
+        self.counted_at = now
         self.timely_count = 0
         self.pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)

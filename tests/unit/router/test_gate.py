@@ -414,6 +414,7 @@ def read_table():
 @pytest.mark.parametrize("chooser", Chooser)
 @pytest.mark.parametrize("reason", REASONS)
 def test_every_reason_with_every_chooser(reason, chooser):
+    assert reason in FAULTS, "a new reason needs a row in TABLE, and a function with @fault"
     cell = read_table()[reason][chooser]
     kinds, bring_about = FAULTS[reason]
     kind = next((kind for kind in kinds if kind in KINDS.get(chooser, ANY)), None)
@@ -427,4 +428,44 @@ def test_every_reason_with_every_chooser(reason, chooser):
         assert (hops.count(node.bad), hops.count(node.other)) == ATTEMPTS[cell]
         shown = {it.hop: it.verdict for it in node.engine.decide(node.build_query(), node.now).candidates}
         assert shown[node.bad] == ("chosen" if cell == "bad" else REASONS[reason].verdict)
+    assert node.pick() == node.bad
+
+
+LAST_EXIT_IS_USED = {"DOMAIN_CLOSED", "TOO_LARGE", "HANGS", "LINK_HANGS", "LEFT_SILENT"}
+"""The reasons that do not keep mail from its only hop. The suspensions in `FAULTS` are firm, so they do."""
+
+
+@pytest.mark.parametrize("reason", REASONS)
+def test_every_reason_at_the_only_named_hop(reason):
+    kinds, bring_about = FAULTS[reason]
+    node = Node(Chooser.SINK, kinds[0])
+    is_used = reason in LAST_EXIT_IS_USED or read_table()[reason]["sink"] == "bad"
+    with bring_about(node):
+        node.message |= {"named": (node.bad,)}
+        assert node.pick() == (node.bad if is_used else None)
+
+
+def test_a_large_message_waits_for_the_named_host_that_takes_its_size():
+    node = Node(Chooser.SINK, HOST)
+    node.reload(terms=Terms(size_bytes_max=1000))
+    node.engine.drain_hop(node.other, "by an operator", node.now)
+    assert node.pick() is None
+
+
+def test_a_hanging_host_is_the_last_exit_of_a_message_that_may_make_no_more_transfers():
+    node = Node(Chooser.ROUTER, HOST)
+    node.exits.pop()
+    node.peers = [record(2, [link(node.other)])]
+    node.reload()
+    next(hangs(node))
+    assert node.pick() == peer(2)
+    node.message = {"trace": (node_id(3),) * 25}
+    assert node.pick() == node.bad
+
+
+def test_two_unanswered_messages_days_apart_do_not_eject_a_host():
+    node = Node(Chooser.ROUTER, HOST)
+    leave_unanswered(node, "first")
+    node.wait(200_000)
+    leave_unanswered(node, "second")
     assert node.pick() == node.bad

@@ -22,6 +22,7 @@ SENTENCES: Mapping[Obstacle, str] = {
     Obstacle.OVER_QUOTA: "the quota for outgoing mail is used up",
     Obstacle.NO_PATH: _UNREACHABLE,
     Obstacle.BACKING_OFF: _UNREACHABLE,
+    Obstacle.EXIT_BARRED: _UNREACHABLE,
     Obstacle.EVERY_PATH_BACK: _UNREACHABLE,
     Obstacle.TOO_MANY_HOPS: _UNREACHABLE,
     Obstacle.SET_ASIDE: "the server that takes this mail does not deliver it",
