@@ -79,7 +79,8 @@ class Patience:
         if not times.latest_s:
             return times.first_s + allowance_s
         usual_s = _compute_usual(list(times.latest_s))
-        most_s = max(PATIENCE_MAX_S, SLOW_HOST_FACTOR * usual_s)
+        bound_s = PATIENCE_MAX_S if step in VERDICT_STEPS else usual_s + TRANSACTION_MIN_S  # leaving costs little
+        most_s = max(bound_s, SLOW_HOST_FACTOR * usual_s)
         return min(most_s, max(times.least_s, USUAL_FACTOR * usual_s)) + allowance_s
 
     def note_reply(self, step: Step, took_s: float) -> None:
@@ -116,6 +117,6 @@ class PatienceTable:
 
 
 def _compute_usual(times_s: Sequence[float]) -> float:
-    """Return the usual time, given the latest ones in order. The first stands in for those that are still missing."""
-    missing_s = [times_s[0]] * (TIMES_MAX - len(times_s))
+    """Return the usual time, given the latest ones in order. The least stands in for those that are still missing."""
+    missing_s = [min(times_s)] * (TIMES_MAX - len(times_s))
     return min(median_low([*missing_s, *times_s]), max(times_s[-QUICK_COUNT:]))

@@ -54,3 +54,11 @@ def test_departures_double_the_patience_until_a_time_is_known() -> None:
     patience.note_reply(Step.RCPT, 0.1)
     patience.note_departure(Step.RCPT, 5.5)
     assert patience.allow(Step.RCPT) == 5.5
+
+
+@pytest.mark.parametrize(("times_s", "expected_s"), [([0.9, 0.1], 2.5), ([1], 6.5), ([10], 30)])
+def test_a_message_that_can_leave_waits_only_seconds_longer_than_usual(times_s: list[float], expected_s: float) -> None:
+    patience = Patience()
+    for took_s in times_s:
+        patience.note_reply(Step.STARTTLS, took_s)
+    assert patience.allow(Step.STARTTLS) == expected_s
