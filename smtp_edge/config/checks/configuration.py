@@ -228,7 +228,9 @@ def _list_transport_hosts(settings: Settings) -> Iterator[tuple[int, str]]:
     """Yield each smart host that a `transport` sink names, after the number of the sink."""
     for number, sink in enumerate(settings.sink):
         if sink.use == "transport" and isinstance(hosts := sink.with_.get("hosts"), Mapping):
-            yield from ((number, name) for name in dict.fromkeys(map(str, hosts.values())) if name != MX_VIA)
+            lists = [value if isinstance(value, list | tuple) else [value] for value in hosts.values()]
+            names = dict.fromkeys(str(name) for names in lists for name in names)
+            yield from ((number, name) for name in names if name != MX_VIA)
 
 
 def _warn_policies(settings: Settings) -> Iterator[str]:

@@ -67,7 +67,7 @@ class Transport(Sink):
         sender_tables: Tables of [senders](tables.md), or `<>`, for mail that `tables` leave open. They never apply to a
             client that may not relay.
         hosts: The name of the `[[smart_host]]` for a value such as `slow:`, or for its next hop alone. `"mx"` means the
-            MX hosts.
+            MX hosts. A list of names is tried in its order.
         aliases: Tables of addresses that are not refused at RCPT, because an alias replaces them.
         parent_matches: `example.org` matches its subdomains too, in place of `.example.org`.
         plus: The characters that begin an address extension.
@@ -80,7 +80,7 @@ class Transport(Sink):
         self,
         tables: str | Sequence[str] = (),
         sender_tables: str | Sequence[str] = (),
-        hosts: Mapping[str, str] = {},
+        hosts: Mapping[str, str | Sequence[str]] = {},
         aliases: str | Sequence[str] = (),
         domains: Sequence[str] = (),
         plus: str = "",
@@ -91,7 +91,9 @@ class Transport(Sink):
         self._aliases = Tables(aliases)
         if not (self._tables or self._senders):
             raise ValueError("tables or sender_tables is required")
-        self._hosts = {_fold_next_hop(value): name for value, name in hosts.items()}
+        self._hosts = {
+            _fold_next_hop(value): [names] if isinstance(names, str) else names for value, names in hosts.items()
+        }
         self._local = MatchList(domains, "domains")
         self._plus = plus
         self._parent_matches = parent_matches
@@ -160,20 +162,24 @@ class Transport(Sink):
         return sorted(value for value in unknown if "$" not in value)
 
     def _find_hops(self, entry: Entry, domain: str) -> list[str]:
+        """Return the ids of an entry's hops in their order, with an empty string for each that is unknown."""
+        if names := self._find_names(entry):
+            return [_find_mx(entry.next_hop, domain) if name == "mx" else f"host:{name}" for name in names]
         next_hops = re.findall(r"[^\s,]+", entry.next_hop) or [""]
-        return [self._find_hop(entry.transport, next_hop, domain) for next_hop in next_hops]
+        if next_hops != [entry.next_hop]:
+            return [hop for each in next_hops for hop in self._find_hops(Entry(entry.transport, each), domain)]
+        return [_find_mx(entry.next_hop, domain) if entry.transport in _SMTP else ""]
 
-    def _find_hop(self, transport: str, next_hop: str, domain: str) -> str:
-        """Return the id of the hop for a transport and one of its next hops, or an empty string if it is unknown."""
-        for key in (f"{transport}:{next_hop}", next_hop):
-            name = self._hosts.get(_fold_next_hop(key))
-            if name == "mx":
-                transport = "smtp"
-            elif name:
-                return f"host:{name}"
-        domain = _fold_next_hop(next_hop) or domain
-        is_direct = _DOMAIN.fullmatch(domain) if next_hop else domain  # a recipient's domain may be an address literal
-        return f"mx:{canonical_domain(domain)}" if transport in _SMTP and is_direct else ""
+    def _find_names(self, entry: Entry) -> Sequence[str]:
+        """Return what `hosts` has for a whole entry, or else for its next hop alone."""
+        return self._hosts.get(_fold_next_hop(":".join(entry))) or self._hosts.get(_fold_next_hop(entry.next_hop), ())
+
+
+def _find_mx(next_hop: str, domain: str) -> str:
+    """Return the hop id for the MX hosts of a next hop, or else of the recipient's domain; empty if it is no domain."""
+    domain = _fold_next_hop(next_hop) or domain
+    is_direct = _DOMAIN.fullmatch(domain) if next_hop else domain  # a recipient's domain may be an address literal
+    return f"mx:{canonical_domain(domain)}" if is_direct else ""
 
 
 def _parse_entry(value: str) -> Entry:

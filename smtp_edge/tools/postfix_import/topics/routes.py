@@ -185,7 +185,7 @@ class Routes:
     def _add_transport_sink(self, tables: list[Table], hidden: list[Table]) -> None:
         """Add the `transport` sink, for `tables` of `transport_maps` and for those that `_add_classes` returned."""
         main = self._main
-        hosts: dict[str, str] = {}
+        hosts: dict[str, str | list[str]] = {}
         for table in [*tables, *hidden]:
             hosts |= self._add_transport_hosts(table)
         settings = {
@@ -201,26 +201,31 @@ class Routes:
         if tables:
             main.take("transport_maps", "the transport sink")
 
-    def _add_transport_hosts(self, table: Table) -> dict[str, str]:
-        """Add the smart hosts for the results of a transport table. Return the name of the host for each result."""
+    def _add_transport_hosts(self, table: Table) -> dict[str, str | list[str]]:
+        """Add the smart hosts for the results of a transport table. Return their names for each result."""
         main = self._main
         if _has_unknown_results(table):
             why = f"mail for a next hop from its {table.kind}: table waits until `hosts` of the sink has that hop"
             main.miss("transport_maps", why)
         entries = table.entries or {}
-        hosts = {}
+        hosts: dict[str, str | list[str]] = {}
         for result in dict.fromkeys(entries.values()):
             destination = Destination.parse(result, Destination.parse(main["default_transport"]).transport)
             if "$" in result or result.upper() in (":", "DUNNO") or destination.transport in BUILT_INTO_SINK:
                 continue
             via = self._hops.build_via(destination, "transport_maps")
-            hosts[result] = via[0]
-            if len(via) > 1:
-                main.miss("transport_maps", "the transport sink uses only the first next hop, and no fallback")
+            hosts[result] = self._name_hosts(via, "transport_maps")
             if via[0] == MX_VIA:
                 keys = [key for key, value in entries.items() if value == result]
                 self._direct |= dict.fromkeys(keys, destination.transport)
         return hosts
+
+    def _name_hosts(self, via: list[str], parameter: str) -> str | list[str]:
+        """Return a value for `hosts` of the sink. Only a route keeps domains that demand TLS from a fallback host."""
+        if len(via) > 1 and via[0] == MX_VIA:
+            self._main.miss(parameter, "mail that the transport sink sends to MX hosts has no fallback")
+            return MX_VIA
+        return via if len(via) > 1 else via[0]
 
     def _list_classes(self) -> Iterator[_DomainClass]:
         """Yield the classes of domains that have a transport, in the order in which Postfix tries them."""
@@ -463,7 +468,7 @@ class Routes:
     def _add_sender_sink(self, tables: Mapping[str, list[Table]]) -> None:
         """Leave the choice by sender to the `transport` sink, for the recipients that no route for a domain takes."""
         main = self._main
-        hosts: dict[str, str] = {}
+        hosts: dict[str, str | list[str]] = {}
         for name, opened in tables.items():
             main.take(name, "the transport sink")
             for table in opened:
@@ -483,18 +488,18 @@ class Routes:
         }
         self._draft.add_sink(BY_SENDER, values)
 
-    def _add_sender_hosts(self, parameter: str, table: Table) -> dict[str, str]:
-        """Add the smart hosts for a table that depends on the sender. Return the name of the host for each result."""
+    def _add_sender_hosts(self, parameter: str, table: Table) -> dict[str, str | list[str]]:
+        """Add the smart hosts for a table that depends on the sender. Return their names for each result."""
         main = self._main
         default = Destination.parse(main["default_transport"]).transport
         if _has_unknown_results(table):
             main.miss(parameter, "some next hops are unknown; mail waits until `hosts` of the sink has them")
-        hosts = {}
+        hosts: dict[str, str | list[str]] = {}
         for result in dict.fromkeys((table.entries or {}).values()):
             written = Destination(default, result) if parameter == SENDER_HOSTS else Destination.parse(result, default)
             if "$" not in result and _ignore_dunno(result) and written.transport not in BUILT_INTO_SINK:
                 destination = Destination(written.transport, written.next_hop or main["relayhost"])
-                hosts[result] = self._hops.build_via(destination, parameter)[0]
+                hosts[result] = self._name_hosts(self._hops.build_via(destination, parameter), parameter)
         return hosts
 
     def _report_gaps_of_sender_sink(self, tables: Mapping[str, list[Table]]) -> None:

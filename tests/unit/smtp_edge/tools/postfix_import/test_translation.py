@@ -731,3 +731,10 @@ def test_the_node_takes_no_imported_value_for_an_environment_variable(run: Impor
     imported = run(f"header_checks = static:{{WARN {text.replace('$', '$$')}}}\n")
     assert expand_environment(imported.toml, {"HOME": "/root"}) == []
     assert imported.sink("header_checks")["with"]["tables"] == [f"static:{{WARN {text}}}"]
+
+
+@pytest.mark.parametrize("parameter", ["transport_maps", "sender_dependent_default_transport_maps"])
+def test_a_table_that_becomes_a_sink_keeps_all_its_next_hops(run: Import, parameter: str) -> None:
+    result = run(f"{parameter} = regexp:/etc/postfix/table", table="/^ann/ smtp:[a.test],[b.test]\n")
+    hosts = [sink["with"].get("hosts") for sink in result.toml["sink"]]
+    assert {"smtp:[a.test],[b.test]": ["a.test", "b.test"]} in hosts
