@@ -303,7 +303,7 @@ class MeasuredLink:
             return math.inf
         score = (self.count_recently_sent(now) + 1) / self.compute_balance_weight(now)
         must_share_connection = self.inflight >= self.window.size
-        return score + LAST_CHOICE if self.watch.stalled or must_share_connection else score
+        return score + LAST_CHOICE if must_share_connection else score
 
     def compute_balance_weight(self, now: float) -> float:
         """Return the link's weight in its tier, whose exits get mail in proportion to their weights.
@@ -387,7 +387,7 @@ class MeasuredLink:
     def note_stall(self, now: float) -> str | None:
         """Mark the link as stalled because no reply came in time, and as suspect if one slow reply cannot explain that.
 
-        A stalled link is probed, and other exits are preferred meanwhile. Return the reason if its state changed.
+        A stalled link is probed, and gets hardly any more mail. Return the reason if its state changed.
         """
         if not self.stalled:
             self._make_probe_due(now)

@@ -1,6 +1,6 @@
 """Notices that the transactions on a link get no replies, long before their timeouts would.
 
-A link that is silent for too long is *stalled*: it is probed, and other exits come first. If one slow reply cannot
+A link that is silent for too long is *stalled*, and is probed. If one slow reply cannot
 explain the silence, the link is suspect until the probe succeeds. It stays stalled even then, and gets hardly any more
 mail, until a reply arrives or `router.links.hangs` has a verdict.
 """

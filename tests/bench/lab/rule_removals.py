@@ -287,11 +287,6 @@ REMOVALS = {
     "stall": Removal(
         scenarios.silent_cheap_host, "mean delay", Patch(MeasuredLink.stall_at, "if not self.inflight or", "if True or")
     ),
-    "stalled comes last": Removal(
-        scenarios.host_slows_down,
-        "mean delay",
-        Patch(MeasuredLink.compute_score, "if self.watch.stalled or", "if False or"),
-    ),
     "stalled holds mail": Removal(
         scenarios.host_hangs_after_dot,
         "mean delay",

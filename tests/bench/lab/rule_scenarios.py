@@ -94,16 +94,6 @@ def silent_cheap_host(mesh: Mesh) -> Span:
     return Span(5, 30)
 
 
-def host_slows_down(mesh: Mesh) -> Span:
-    """One of two hosts suddenly takes five seconds for each message."""
-    mesh.host("good", 20)
-    mesh.host("sick", 20)
-    mesh.relay("a", ["good", "sick"])
-    mesh.load("a", 15, until=40)
-    mesh.degrade("sick", speed=0.01, error_rate=0, at=5)
-    return Span(5, 40)
-
-
 def host_hangs_after_dot(mesh: Mesh, stage: str = "dot", relays: str = "a") -> Span:
     """A host with a backup answers probes, but no final dot, for a minute."""
     mesh.host("main", reply_delay_s=0.1)

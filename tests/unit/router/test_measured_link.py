@@ -310,7 +310,7 @@ def test_a_probe_does_not_end_a_stall_but_a_reply_does() -> None:
     adjacency.probes.take_due(now=11.0)
     adjacency.record(AttemptOutcome(A, OK, began=11.0, latency_s=0.01, probe=True), now=11.1)
     assert link.breaker.state is HopState.UP
-    assert 1e6 < link.compute_score(now=11.1) < float("inf"), "other exits come first meanwhile"
+    assert link.free_slots(now=11.1) == 1
     link.begin(now=11.1)
     assert (link.stalled, adjacency.next_timer()) == (True, None)
     adjacency.record(AttemptOutcome(A, OK, began=11.1, latency_s=0.9), now=12.0)
