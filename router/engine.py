@@ -73,7 +73,7 @@ from router.reading import About, Silence
 from router.refusals.blocks import Block
 from router.refusals.doubt import Repeat
 from router.refusals.runs import Refusal, is_firm
-from router.refusals.suspensions import Addressing, Suspensions
+from router.refusals.suspensions import DIRECT_CLASSES, Addressing, Suspensions
 from router.settings import BACKUP_COST, RouterSettings
 from router.sites.naming import SitePolicy
 from router.sites.sites import Sites
@@ -606,8 +606,11 @@ class RoutingEngine:
         self._standby.configure(table, exits)
         hop_ids = {hop.id for hop in (*added, *out_of_quota)}
         for class_id, destination in self.views.classes.items():
-            if (hop_ids and has_directed_mail) or hop_ids.intersection((*destination.exits, *destination.fallbacks)):
+            if (hop_ids and has_directed_mail) or hop_ids.intersection(destination.exits):
                 woken.add(class_id)
+        fallbacks = {Hop(HopKind.SMART_HOST, name).id for rule in rules if rule.direct for name in rule.via}
+        if (hop_ids and has_directed_mail) or hop_ids & fallbacks:
+            woken.add(DIRECT_CLASSES)
         return RoutingChanges(woken=tuple(sorted(woken)), routes_changed=True, links_changed=True, limits_changed=True)
 
     def restore_connections(self, known: Mapping[str, TakenConnections], listens_until: float) -> None:

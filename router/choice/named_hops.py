@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from router.choice import gate, obstacles
 from router.choice.bars import Bar
 from router.choice.case import Case, Choice, Selected
-from router.decision import Rule
+from router.decision import MX, Rule
 from router.links.measured_link import MeasuredLink
 from router.settings import BACKUP_COST
 from router.waiting import NoHop, Obstacle, WaitReason
@@ -35,6 +35,8 @@ def choose_named(case: Case) -> Choice:
         if bar is None:
             return Selected(link, Rule.NAMED)
         bars[link] = bar
+        if link.hop.kind is MX and link.is_insecure:  # the next hop would evade the domain's TLS policy
+            break
         if _opens_soon(link, bar, case.now) and not case.query.overdue:
             break
     return _explain_wait(case, bars)

@@ -73,11 +73,10 @@ def _judge_by_pin(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
 
 def _judge_by_route(case: Case, link: MeasuredLink) -> Finding | None:
     """Return a finding if a link leads to a hop that is not wanted for the message."""
-    if case.view.named and link not in case.view.named:
-        return Finding(CandidateVerdict.POLICY, "it is not among the hops that were named for the message")
     destination = case.view.destination
     if link.is_exit and link.hop.id not in (*destination.exits, *destination.fallbacks):
-        return Finding(CandidateVerdict.POLICY, f"the route {case.query.class_id} does not use it")
+        by_sink = ", but a route sink names it for some mail" if link.is_named else ""
+        return Finding(CandidateVerdict.POLICY, f"the route {case.query.class_id} does not use it{by_sink}")
     return None
 
 

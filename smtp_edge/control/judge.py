@@ -52,7 +52,7 @@ PINNED_S = 10.0
 """A pin is to blame for mail that has waited for this long although the pinned relay has a free connection."""
 EFFECT_OF: Mapping[str, Sequence[Cause]] = {
     Cause.MAIL_REFUSED: (Cause.EXIT_REFUSING, Cause.SENDER_REFUSED, Cause.RUN_OF_REFUSALS, Cause.ADDRESS_BLOCKED),
-    Cause.NAMED_HOSTS_OUT: [cause for cause, _ in EXIT_FAULTS.values()],
+    Cause.NAMED_HOSTS_OUT: (*(cause for cause, _ in EXIT_FAULTS.values()), Cause.SENDER_REFUSED),
     Cause.THROTTLED: (Cause.EXIT_REFUSING,),
     Cause.SINK_FAILED: (Cause.SERVER_OUT,),
     Cause.STATE_FILE: (Cause.QUEUE_FAILS,),

@@ -10,11 +10,13 @@ import asyncio
 
 import structlog
 
+from router.decision import Hop
 from smtp_edge.base.monitoring.findings import CRITICAL, Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.queue.wait import Holder, Stuck, Wait
+from smtp_edge.core.queue.sql.search import StuckMail
+from smtp_edge.core.queue.wait import Holder, Stuck
 
 log = structlog.get_logger()
 
@@ -34,6 +36,7 @@ CAUSES = {
     Stuck.REFUSED: (Cause.MAIL_REFUSED, "wait although they were refused with 5yz"),
     Stuck.ADDRESS_BLOCKED: (Cause.MAIL_REFUSED, "wait because MX hosts refuse this node's address"),
     Stuck.NAMED_HOPS_OUT: (Cause.NAMED_HOSTS_OUT, "wait for the hosts that a route sink or table has named"),
+    Stuck.NAMED_HOP_DEFERS: (Cause.NAMED_HOSTS_OUT, "wait for the hosts that a route sink or table has named"),
     Stuck.SINK_FAILED: (Cause.SINK_FAILED, "wait because a sink failed"),
     Stuck.ENDPOINT_REFUSED: (Cause.EVENTS_WAIT, "wait because their HTTP endpoint refuses them"),
     Stuck.RESTORED: (Cause.RESTORED_MAIL, "are held because they may have been sent before a restore"),
@@ -50,13 +53,14 @@ async def watch_stuck_mail(context: Context) -> None:
     Runs until cancelled.
     """
     shown = False
+    problems: set[tuple[Cause, str]] = set()
     while True:
         summary = await context.store.summary()
         began = context.now()
         count = summary.held + sum(backlog.deferred for backlog in summary.classes)
         if shown or count:
             try:
-                shown = await _report(context)
+                shown = await _report(context, problems)
             except StoreError as error:
                 log.error("queue.search_failed", reason=str(error))
                 shown = True
@@ -64,17 +68,14 @@ async def watch_stuck_mail(context: Context) -> None:
         await asyncio.sleep(max(CHECK_S, pause_s))
 
 
-async def _report(context: Context) -> bool:
-    """Report or clear the problem of each cause in `health`. Return True if any mail is stuck."""
+async def _report(context: Context, problems: set[tuple[Cause, str]]) -> bool:
+    """Update `health`, and the causes and keys of the `problems` that it shows. Return True if any mail is stuck."""
     counts = await context.store.count_stuck()
-    for stuck, (cause, words) in CAUSES.items():
-        if stuck in counts:
-            count, example = counts[stuck]
-            text = f"{count} {words}, such as {example.queue_id}: {example.wait.describe()}"
-            subject = _name_subject(cause, example.wait)
-            context.problems.show(cause, subject, text, level=CRITICAL if stuck in WITHOUT_WAY_OUT else None, key=stuck)
-        else:
-            context.problems.clear(cause, stuck)
+    current = {_show(context, mail) for mail in counts if _is_stuck(context, mail)}
+    for cause, key in problems - current:
+        context.problems.clear(cause, key)
+    problems.clear()
+    problems.update(current)
     held = 0
     for holds, count in (await context.store.count_held()).items():
         if any(hold.holder in ON_PURPOSE for hold in holds):
@@ -88,8 +89,21 @@ async def _report(context: Context) -> bool:
     return bool(counts or held)
 
 
-def _name_subject(cause: Cause, example: Wait) -> str:
-    """Return what a finding about stuck mail is about, or an empty string for the node itself."""
-    if cause is Cause.NAMED_HOSTS_OUT:
-        return example.awaited_host.partition(":")[2]
-    return EVENTS_CLASS if cause is Cause.EVENTS_WAIT else ""  # all relays have the same endpoint
+def _is_stuck(context: Context, mail: StuckMail) -> bool:
+    """Return False for mail that a named host has deferred, unless all its hosts defer everything."""
+    if mail.kind is not Stuck.NAMED_HOP_DEFERS:
+        return True
+    return all(context.observer.refuses_all(Hop.parse(hop_id)) for hop_id in mail.example.wait.named)
+
+
+def _show(context: Context, mail: StuckMail) -> tuple[Cause, str]:
+    """Report some stuck mail, and return the cause and the key of its problem."""
+    cause, words = CAUSES[mail.kind]
+    subject = EVENTS_CLASS if cause is Cause.EVENTS_WAIT else ""  # all relays have the same endpoint
+    if mail.hop_id:
+        cause = Cause.NAMED_HOSTS_OUT
+        subject = Hop.parse(mail.hop_id).name
+    text = f"{mail.total} {words}, such as {mail.example.queue_id}: {mail.example.wait.describe()}"
+    key = f"{mail.kind}/{mail.hop_id}"
+    context.problems.show(cause, subject, text, level=CRITICAL if mail.kind in WITHOUT_WAY_OUT else None, key=key)
+    return cause, key

@@ -26,7 +26,7 @@ from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent, MemberState
 from gossip.transport.local_member import Gossip
 from gossip.transport.state_file import STATE_FILE
-from router.decision import MX, PEER, Hop, Transition
+from router.decision import PEER, Hop, Transition
 from router.limits.limit import Limit
 from smtp_edge import __version__
 from smtp_edge.auth.api import AuthError
@@ -247,7 +247,7 @@ class Node:
             self.targets,
             self.outbound.client,
             backlogs=self.store.moving,
-            classes_of=self._list_classes_for,
+            classes_of=lambda hop: find_classes(self.table, hop, self.store.backlog_counts()),
             now=world.now,
             record_attempt=self.counters.record_attempt,
             on_transition=self._publish_transition,
@@ -326,15 +326,6 @@ class Node:
             protocols=self.hooks.listeners,
             problems=self.problems,
         )
-
-    def _list_classes_for(self, hop: Hop) -> tuple[str, ...]:
-        """Return the classes whose mail may wait for a hop. Sinks may have named any smart host before a restart."""
-        waiting = self.store.backlog_counts()
-        link = self.engine.link(hop)
-        may_be_named = hop.kind is not MX or (link is not None and link.is_named)
-        if may_be_named and self.configuration.sinks.mesh is None:
-            return tuple(waiting)
-        return find_classes(self.table, hop, waiting)
 
     def build_context(self) -> Context:
         """Collect what the acceptor and the dispatcher need of the other parts."""

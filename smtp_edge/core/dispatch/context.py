@@ -71,6 +71,9 @@ class AttemptObserver(Protocol):
     def find_forbidden(self, waiting: WaitingDelivery) -> ForbiddenHops | None:
         """Return the hops that the policy which a delivery carries forbids, or None if its class sees to that."""
 
+    def refuses_all(self, hop: Hop) -> bool:
+        """Return True if an exit refuses or defers all mail."""
+
     def is_cut_off(self, class_id: str) -> bool:
         """Return True if every path of a class has failed. Its deferred mail is woken when one works again."""
 

@@ -269,11 +269,11 @@ class Dispatcher:
         """Try again to find next hops for the waiting deliveries of one class."""
         self._scheduler.serve(*self._queues.of_class(class_id))
 
-    async def wake(self, class_ids: Sequence[str], returned: Collection[str] = ()) -> None:
+    async def wake(self, class_ids: Sequence[str], returned: Collection[str] = (), *, in_route: bool = True) -> None:
         """Make the deferred mail of these classes due now: all of it, or that which the `returned` hops can help."""
         self._committer.note_wake(class_ids)
         try:
-            woken = await self._context.store.wake(class_ids, self._context.clock(), returned)
+            woken = await self._context.store.wake(class_ids, self._context.clock(), returned, in_route=in_route)
         except StoreError as error:  # the mail is still retried at its old time
             # Event queue.wake_failed: Deferred mail could not be made due early. It is retried at its usual time.
             log.error("queue.wake_failed", classes=list(class_ids), reason=str(error))
@@ -294,6 +294,15 @@ class Dispatcher:
         now = self._context.now()
         waiting = self._active.find(claim.key) or WaitingDelivery(claim, now)
         return make_request(waiting, find_constraints(waiting, now), now)
+
+    @property
+    def has_route_sinks(self) -> bool:
+        """Whether anybody but the built-in router may choose next hops."""
+        return self._context.configuration.sinks.mesh is None
+
+    def list_classes(self) -> set[str]:
+        """Return the ids of the classes that have mail in the queue, including deferred mail."""
+        return set(self._context.store.backlog_counts())
 
     def list_named_hops(self, delivery: QueuedDelivery) -> tuple[Hop, ...]:
         """Return the hops that were last named for a delivery and still exist; none if the router has chosen."""

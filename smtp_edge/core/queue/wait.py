@@ -128,6 +128,7 @@ class Stuck(enum.StrEnum):
     ADDRESS_BLOCKED = "address blocked"
     REFUSED = "refused"
     NAMED_HOPS_OUT = "named hops out"
+    NAMED_HOP_DEFERS = "named hop defers"
     SINK_FAILED = "sink failed"
     ENDPOINT_REFUSED = "endpoint refused"
 
@@ -196,18 +197,28 @@ class Wait:
             return Stuck.ADDRESS_BLOCKED
         if reason is WaitReason.TLS_REFUSED or (note is not None and _is_spared(note)):
             return Stuck.REFUSED
-        if self.awaited_host:
-            return Stuck.NAMED_HOPS_OUT
         if self.sink_failures:
             return Stuck.SINK_FAILED
-        return Stuck.ENDPOINT_REFUSED if reason is WaitReason.ENDPOINT_REFUSED else Stuck.NOT
+        return Stuck.ENDPOINT_REFUSED if reason is WaitReason.ENDPOINT_REFUSED else self._classify_named()
 
     @property
     def awaited_host(self) -> str:
-        """The id of the first named smart host or peer, if all named hops are out. Dead domains are normal."""
-        if self.reason not in (WaitReason.NO_PATH, WaitReason.NO_HOP):
-            return ""
+        """The id of the first named smart host or peer, if any. MX hosts do not count: dead domains are normal."""
         return next((hop_id for hop_id in self.named if not hop_id.startswith(DIRECT_PREFIX)), "")
+
+    def _classify_named(self) -> Stuck:
+        if not self.awaited_host:
+            return Stuck.NOT
+        if self.reason in (WaitReason.NO_PATH, WaitReason.NO_HOP):
+            return Stuck.NAMED_HOPS_OUT
+        return Stuck.NAMED_HOP_DEFERS if self.reason is WaitReason.DEFERRED else Stuck.NOT
+
+    @property
+    def stuck_key(self) -> str:
+        """What stuck mail is counted by: its kind, and after a slash the named host that is to blame, if any."""
+        stuck = self.stuck
+        is_of_host = stuck in (Stuck.NAMED_HOPS_OUT, Stuck.NAMED_HOP_DEFERS, Stuck.EXITS_REFUSE)
+        return f"{stuck}/{self.awaited_host}" if is_of_host and self.awaited_host else stuck.value
 
     # -- for people ----------------------------------------------------------------------------------------------------
 

@@ -40,9 +40,14 @@ BY_REASON: Mapping[WaitReason, WokenBy] = {
 """What wakes a delivery, for each reason but `DEFERRED`. The first line has all the reasons of the router."""
 
 
-def is_helped(delivery: QueuedDelivery, returned: Collection[str]) -> bool:
-    """Return True if a deferred delivery may be able to leave because the hops with these ids work again."""
-    if delivery.wait.awaited_host and not set(delivery.wait.named).intersection(returned):
+def is_helped(delivery: QueuedDelivery, returned: Collection[str], *, in_route: bool = True) -> bool:
+    """Return True if a deferred delivery may be able to leave because the hops with these ids work again.
+
+    `in_route` says whether the delivery's route uses them. If a sink has named its hops, only those count.
+    """
+    named = delivery.wait.named
+    may_use = not set(named).isdisjoint(returned) if named else in_route
+    if not may_use:
         return False
     match _find_waker(delivery):
         case WokenBy.ANY_HOP:

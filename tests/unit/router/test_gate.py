@@ -469,3 +469,10 @@ def test_two_unanswered_messages_days_apart_do_not_eject_a_host():
     node.wait(200_000)
     leave_unanswered(node, "second")
     assert node.pick() == node.bad
+
+
+def test_mail_does_not_evade_the_tls_policy_of_a_named_domain():
+    node = Node(Chooser.SINK, MX)
+    node.attempt(OutcomeKind.TLS_FAILED)
+    node.message = {"avoid": (node.bad,)}
+    assert node.pick() is None

@@ -328,6 +328,10 @@ class RoutingShell(AttemptObserver):
             waiting.queue_key.class_id, policy, self._now(), named=named, ordered=bool(waiting.only)
         )
 
+    def refuses_all(self, hop: Hop) -> bool:
+        link = self._engine.link(hop)
+        return link is not None and self._engine.conditions.judge(link, self._now()).state is HopState.REFUSING
+
     def is_cut_off(self, class_id: str) -> bool:
         return self._engine.note_if_cut_off(class_id, self._now())
 
@@ -517,11 +521,21 @@ class RoutingShell(AttemptObserver):
         self._dispatcher.ask_again(links_changed=True, recovered=[hop.id for hop in changes.recovered])
         class_ids = set(changes.woken).union(*map(self._classes_of, changes.recovered))
         if DIRECT_CLASSES in class_ids:
-            class_ids.update(class_id for class_id in self._backlogs() if class_id.startswith(DIRECT_PREFIX))
+            class_ids.update(name for name in self._dispatcher.list_classes() if name.startswith(DIRECT_PREFIX))
         if class_ids:
             # A change that names no hop, such as a pin or a reload, wakes all mail of its classes.
             hops = (*changes.recovered, *(refusal.hop for refusal in changes.refusals))
             self._spawn(self._dispatcher.wake(sorted(class_ids), {hop.id for hop in hops}))
+        named = {hop.id for hop in changes.recovered if self._may_be_named(hop)}
+        if named and self._dispatcher.has_route_sinks:
+            self._spawn(
+                self._dispatcher.wake(sorted(self._dispatcher.list_classes() - class_ids), named, in_route=False)
+            )
+
+    def _may_be_named(self, hop: Hop) -> bool:
+        """Return True if mail of other classes may wait for a hop. For a smart host, it may predate a restart."""
+        link = self._engine.link(hop)
+        return hop.kind is HopKind.SMART_HOST or (link is not None and link.is_named)
 
 
 def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> AttemptOutcome:

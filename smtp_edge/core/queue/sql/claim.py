@@ -229,6 +229,7 @@ def wake(
     class_id: str,
     at: datetime,
     returned: Collection[str],
+    in_route: bool,
     limit: int,
     after: DeliveryRow | None,
 ) -> tuple[int, DeliveryRow | None]:
@@ -243,15 +244,15 @@ def wake(
         (class_id, *start, limit),
     )
     rows = [DeliveryRow(*columns) for columns in found]
-    keys = [(row.queue_id, row.copy) for row in rows if not returned or _is_helped(row, returned)]
+    keys = [(row.queue_id, row.copy) for row in rows if not returned or _is_helped(row, returned, in_route)]
     for part in split_rows(keys):
         condition, values = match_keys(part)
         connection.execute(f"UPDATE delivery SET due_at = ? WHERE {condition}", (to_us(at), *values))
     return len(keys), rows[-1] if len(rows) == limit else None
 
 
-def _is_helped(row: DeliveryRow, returned: Collection[str]) -> bool:
+def _is_helped(row: DeliveryRow, returned: Collection[str], in_route: bool) -> bool:
     try:
-        return is_helped(decode_delivery(row), returned)
+        return is_helped(decode_delivery(row), returned, in_route=in_route)
     except CorruptRow:  # counted and logged when it is claimed
         return True

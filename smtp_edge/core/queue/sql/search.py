@@ -155,19 +155,30 @@ def _build_window(connection: Connection, selection: Selection, after: SearchPos
     return _Window(condition, values, last and SearchPosition(last[0], _LAST_COPY))
 
 
-def count_stuck(connection: Connection) -> dict[Stuck, tuple[int, QueuedDelivery]]:
+class StuckMail(NamedTuple):
+    """The deliveries that are stuck in one way."""
+
+    kind: Stuck
+    hop_id: str
+    """The named host for which they wait, or an empty string."""
+    total: int
+    example: QueuedDelivery
+
+
+def count_stuck(connection: Connection) -> list[StuckMail]:
     """Count the deliveries that are stuck in each way, and return the oldest of them as an example."""
     parts = (  # one for each state, so that its index is used and finished deliveries are not read
         f"SELECT queue_id, stuck FROM delivery WHERE state = '{state}' AND stuck != ''"
         for state in (HELD, DEFERRED, CLAIMED)
     )
     query = f"SELECT stuck, count(*), min(queue_id) FROM ({' UNION ALL '.join(parts)}) AS found GROUP BY stuck"
-    counts = {}
+    counts = []
     for stuck, count, queue_id in connection.execute(query).fetchall():
+        kind, _, hop_id = stuck.partition("/")
         example = f"SELECT {DELIVERY_COLUMNS} FROM delivery d WHERE queue_id = ? AND stuck = ? LIMIT 1"
         for row in connection.execute(example, (queue_id, stuck)).fetchall():  # it may have ended meanwhile
             with contextlib.suppress(CorruptRow, ValueError):
-                counts[Stuck(stuck)] = count, decode_delivery(DeliveryRow(*row))
+                counts.append(StuckMail(Stuck(kind), hop_id, count, decode_delivery(DeliveryRow(*row))))
     return counts
 
 

@@ -40,7 +40,6 @@ from smtp_edge.core.queue.entry import (
     MessageHistory,
     NewEntry,
     OperatorDecision,
-    QueuedDelivery,
     QueueSummary,
     Reclassification,
     RestoredMail,
@@ -65,10 +64,11 @@ from smtp_edge.core.queue.sql.peer_offers import PeerOffers
 from smtp_edge.core.queue.sql.pick import SearchMarks
 from smtp_edge.core.queue.sql.rows import UNCLAIMED
 from smtp_edge.core.queue.sql.runs import QueueRuns
+from smtp_edge.core.queue.sql.search import StuckMail
 from smtp_edge.core.queue.sql.totals import Totals, TotalsChanges
 from smtp_edge.core.queue.sql.transfer import AddMessages, GiveUp, Message
 from smtp_edge.core.queue.tally import Tally
-from smtp_edge.core.queue.wait import Hold, Stuck
+from smtp_edge.core.queue.wait import Hold
 from smtp_edge.envelope import MailData
 
 log = structlog.get_logger()
@@ -477,16 +477,19 @@ class DatabaseStore:
             await self._cut.store(item.queue_id for item in items)
         return await self._commit(Call(maintain.regroup, items, self._incarnation, self._clock()))
 
-    async def wake(self, class_ids: Sequence[str], now_at: datetime, returned: Collection[str] = ()) -> int:
+    async def wake(
+        self, class_ids: Sequence[str], now_at: datetime, returned: Collection[str] = (), *, in_route: bool = True
+    ) -> int:
         """Make deferred deliveries of these classes due now, and return how many.
 
         If `returned` has the ids of hops that work again, only the mail that those can help is woken (waking.py).
+        `in_route` is False for classes whose mail can use those hops only if a sink has named them.
         """
         woken = 0
         for class_id in class_ids:
             after = None
             while True:
-                step = Call(sql_claim.wake, class_id, now_at, returned, STEP_COUNT_MAX, after)
+                step = Call(sql_claim.wake, class_id, now_at, returned, in_route, STEP_COUNT_MAX, after)
                 count, after = await self._commit(step)
                 woken += count
                 if after is None:
@@ -650,7 +653,7 @@ class DatabaseStore:
         """
         return await self._ask(partial(sql_search.list_selected, selection=selection, after=after))
 
-    async def count_stuck(self) -> dict[Stuck, tuple[int, QueuedDelivery]]:
+    async def count_stuck(self) -> Sequence[StuckMail]:
         """Count the deliveries that are stuck in each way, and return the oldest of them as an example."""
         return await self._ask(sql_search.count_stuck)
 

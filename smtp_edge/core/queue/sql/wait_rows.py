@@ -73,7 +73,7 @@ def encode_wait(wait: Wait) -> WaitColumns:
     return (
         text,
         wait.reason.value,
-        wait.stuck.value,
+        wait.stuck_key,
         to_json(holds) if holds else "",
         to_json(fields),
         _compute_checksum(text),

@@ -108,6 +108,9 @@ class Observer:
     def find_forbidden(self, waiting: WaitingDelivery) -> None:
         return None
 
+    def refuses_all(self, hop: Hop) -> bool:
+        return False
+
     def is_cut_off(self, class_id: str) -> bool:
         return False
 

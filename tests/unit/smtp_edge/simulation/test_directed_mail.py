@@ -95,11 +95,11 @@ def test_mail_waits_for_its_only_host_which_health_and_why_name(mesh, fault):
     assert (mesh.delivered, mesh.queued) == (0, 10)
     (finding,) = mesh.health()
     assert finding.subject == "first"
-    assert finding.level is CRITICAL or fault == "deferring"
+    assert finding.level is CRITICAL
     queue_id = ask(mesh, "GetQueue", pb.GetQueueRequest()).deliveries[0].queue_id
     (why,) = ask(mesh, "Why", pb.WhyRequest(queue_id=queue_id)).deliveries
     assert "first" in why.answer
-    assert {hop.label: hop.verdict for hop in why.route.next_hops}["usual"] == "policy"
+    assert [hop.label for hop in why.route.next_hops] == ["first"]
     end(mesh)
     assert mesh.run_until(lambda: mesh.taken("a", "first") == 10, 2 if fault in ("dead", "drained") else 60)
     assert not mesh.run(5).health()
@@ -138,3 +138,53 @@ def test_the_refusals_of_a_stranger_do_not_suspend_a_named_host(mesh):
     mesh.load("a", 5, since=1, until=3, even=True, sender="eve@example.net", stranger=True)
     mesh.send("a", "ann@example.org", at=3)
     assert mesh.run(4).taken("a", "first") == 1
+
+
+def add_table_by_domain(mesh):
+    hosts = {"one:": "first", "two:": "second", "smtp:[a],[b]": ["first", "second"]}
+    mesh.sink(
+        "transport", tables="inline:{one.example=one:, two.example=two:, {both.example=smtp:[a],[b]}}", hosts=hosts
+    )
+
+
+def test_a_whole_value_of_a_table_may_stand_for_a_list_of_hosts(mesh):
+    declare(mesh)
+    add_table_by_domain(mesh)
+    mesh.send("a", "ann@both.example", at=1)
+    mesh.kill("first", at=2)
+    mesh.send("a", "ann@both.example", at=3)
+    assert mesh.run(4).shares() == {"usual": 0, "first": 0.5, "second": 0.5}
+
+
+def test_health_is_critical_for_each_host_that_mail_waits_for(mesh):
+    declare(mesh)
+    add_table_by_domain(mesh)
+    mesh.drain("first", at=1)
+    mesh.drain("second", at=1)
+    mesh.send("a", ["ann@one.example", "ann@two.example"], at=2)
+    assert [(it.subject, it.level) for it in mesh.run(8).health()] == [("first", CRITICAL), ("second", CRITICAL)]
+
+
+def test_the_return_of_a_named_host_does_not_wake_the_mail_of_other_hosts(mesh):
+    declare(mesh)
+    add_table_by_domain(mesh)
+    for name in ("usual", "second"):
+        mesh.answer(name, HostReply("451 4.3.0 internal server error", "mail"), at=0.5)
+    mesh.send("a", ["ann@example.org", "ann@two.example"], at=1)
+    mesh.drain("first", at=2)
+    mesh.undrain("first", at=3)
+    mesh.run(2)
+    attempts = [count_attempts(mesh, name) for name in ("usual", "second")]
+    mesh.run(4)
+    assert attempts == [[], []]
+
+
+def test_the_mail_of_all_domains_leaves_together_when_a_paused_host_accepts_again(mesh):
+    begin, end = FAULTS["paused"]
+    declare(mesh, ["mx"])
+    add_table(mesh, "smtp:[first]")
+    mesh.load("a", 10, since=2, until=3.05, even=True, domains=10)
+    begin(mesh.run(1))
+    end(mesh.run(40))
+    assert mesh.run_until(lambda: mesh.delivered > 0, 90)
+    assert mesh.run(1).delivered == 10

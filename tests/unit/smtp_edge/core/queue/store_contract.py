@@ -124,7 +124,7 @@ class StoreContract:
         await store.settle([build_end(held, DeliveryState.HELD, wait=failed.hold([BY_OPERATOR]))])
         await store.settle([build_deferral(usual, 9)])
         assert len(await store.claim(10, AT + timedelta(minutes=1))) == 1
-        ((stuck, (count, example)),) = (await store.count_stuck()).items()
+        ((stuck, _, count, example),) = await store.count_stuck()
         assert (stuck, count, example.wait) == (Stuck.SINK_FAILED, 2, failed)
 
     async def test_all_that_a_delivery_remembers_is_stored(self, store: DatabaseStore) -> None:
