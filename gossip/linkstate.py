@@ -251,6 +251,8 @@ class LinkState:
     """The part of the mail of its routes that the smart host gets at least, in millionths."""
     taken: TakenConnections | None = None
     hang: HangReport | None = None
+    awaits_large_mail: bool = False
+    """Whether the smart host has been busy with a large message of the node for some seconds."""
 
     @property
     def hangs(self) -> bool:

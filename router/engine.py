@@ -369,11 +369,17 @@ class RoutingEngine:
     def is_queued(self, hop: Hop, class_id: str, report: Silence, now: float) -> bool:
         """Return True if a queue inside a busy hop explains its silence, so that the attempt is not unanswered."""
         link = self._adjacency.get(hop)
-        return link is not None and silence.is_queued(link, class_id, report, self.backlogs, now)
+        return link is not None and silence.is_queued(
+            link, class_id, report, self.backlogs, self._adjacency.reports, now
+        )
 
     def note_unanswered(self, attempt: Unanswered, now: float) -> RoutingChanges:
         """Record, once for each attempt, that it has gone unanswered. Its outcome must still be recorded."""
         return self._reweigh_changed(self._adjacency.note_unanswered(attempt, now), now)
+
+    def note_false_alarm(self, hop: Hop, now: float) -> RoutingChanges:
+        """Drop the evidence that a hop hangs, because its silences have turned out to be its usual time."""
+        return self._reweigh_changed(self._adjacency.note_false_alarm(hop), now)
 
     def should_leave(self, hop: Hop, query: RouteQuery, report: Silence, now: float) -> bool:
         """Return True if an unanswered message that can leave its session has another hop that works."""

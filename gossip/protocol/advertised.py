@@ -85,7 +85,7 @@ def _compare(was: LinkState, link: LinkState) -> Urgency | None:
         _count_ratio_steps(was.capacity_mmps, link.capacity_mmps),
         _count_ratio_steps(link.latency_us, was.latency_us),
     )
-    if min(steps) <= -LEVELS_MIN or was.hang != link.hang:
+    if min(steps) <= -LEVELS_MIN or was.hang != link.hang or was.awaits_large_mail != link.awaits_large_mail:
         return Urgency.DEGRADE
     if max(steps) >= LEVELS_MIN or was.distance != link.distance or _configured(was) != _configured(link):
         return Urgency.RECOVER

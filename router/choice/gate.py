@@ -341,7 +341,7 @@ def _list_hang_bars(case: Case) -> Iterator[dict[Hop, Bar]]:
     query = case.query
     view = case.view
     spared_s = hangs.SPARED_S if query.urgent or query.stranger else 0.0
-    paused = [link for link in view.ejected if case.now < link.hangs.pause.until + spared_s]
+    paused = [link for link in view.ejected if link.is_clogged or case.now < link.hangs.pause.until + spared_s]
     mute = [link for link in paused if not link.answers_late]
     slow = [link for link in paused if link.answers_late]
     for links in (mute, slow):

@@ -10,6 +10,7 @@ from router.choice import gate
 from router.choice.backlog import Backlogs
 from router.choice.bars import Chooser
 from router.choice.case import Case
+from router.links.exit_reports import ExitReports
 from router.links.measured_link import MeasuredLink
 from router.reading import Silence, Step
 
@@ -27,16 +28,20 @@ MAY_LEAVE = frozenset({Chooser.ROUTER, Chooser.SINK, Chooser.FALLBACK, Chooser.H
 """The choosers that may have another hop for a message."""
 
 
-def is_queued(link: MeasuredLink, class_id: str, silence: Silence, backlogs: Backlogs, now: float) -> bool:
+def is_queued(
+    link: MeasuredLink, class_id: str, silence: Silence, backlogs: Backlogs, reports: ExitReports, now: float
+) -> bool:
     """Return True if a silent message probably waits behind other mail, which the hop is working off."""
     if link.hangs.is_ejected:
         return False
     is_busy = link.peak_connections >= BURST_MIN and now - link.accepted_at < silence.patience_s
     if is_busy and (_lacks_sessions(link, silence) or _shows_queue(link, silence)):
         return True
-    # The mail of other nodes is weaker evidence, for which no message waits that could safely go elsewhere.
+    # The rest is weaker evidence, for which no message waits that could safely go elsewhere.
     if silence.can_leave or not link.is_exit or silence.silent_s >= LONG_S:
         return False
+    if link.awaits_large_mail(now) or reports.has_large_mail(link.hop):
+        return True
     total = backlogs.sum_cluster(class_id, now)
     return total.backlog >= BACKLOG_MIN and total.exit_mps >= MOVING_MPS
 
@@ -53,8 +58,6 @@ def should_leave(case: Case, link: MeasuredLink, silence: Silence) -> bool:
         mute = {other.hop for other in case.view.ejected if not other.answers_late}
         has_recovered = not link.hangs.is_ejected  # so only this session is dead, and a new one is worth a try
         return gate.has_working_hop(case, {link.hop} if has_recovered else {link.hop, *mute})
-    if link.hangs.is_lasting(case.now):
-        return False
     ejected = {other.hop for other in case.view.ejected}
     may_try_peer = link.hangs.is_ejected and not query.trace  # the fault may be that of this node's link
     hopeless = {*query.hung_at, *case.view.hanging, *(() if may_try_peer else (link.hop,))}

@@ -242,6 +242,14 @@ class Adjacency:
             self.reports.count_witnesses(link, now)
         return RoutingChanges(tuple(self._note_ejection(link)), routes_changed=True, links_changed=True)
 
+    def note_false_alarm(self, hop: Hop) -> RoutingChanges:
+        """Drop the evidence that a hop hangs."""
+        link = self.get(hop)
+        if link is None:
+            return NO_CHANGES
+        link.hangs.forget()
+        return RoutingChanges(tuple(self._note_ejection(link)), routes_changed=True, links_changed=True)
+
     def note_session(self, node_id: str, up: bool, now: float) -> RoutingChanges:
         """Record that the gossip session with a peer began or was lost."""
         hop = Hop(PEER, node_id)

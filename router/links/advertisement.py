@@ -55,6 +55,7 @@ class Levels(NamedTuple):
     latency_s: float = 0.0
     distance: float = 0.0
     hang: HangReport | None = None
+    awaits_large_mail: bool = False
 
 
 class Advertiser:
@@ -176,6 +177,7 @@ def describe_link(link: MeasuredLink, classes: tuple[str, ...], now: float) -> L
         sustained_mmps=round(1000 * link.capacity.sustained(now)) if carries_mail else 0,
         revealed=link.revealed,
         taken=link.taken,
+        awaits_large_mail=link.hop.kind is HopKind.SMART_HOST and link.awaits_large_mail(now),
         hang=link.hangs.build_report(now) if link.is_exit else None,
     )
     return add_terms(measured, link.terms) if link.hop.kind is HopKind.SMART_HOST else measured
@@ -197,6 +199,7 @@ def compute_levels(link: MeasuredLink, before: Levels | None, now: float) -> Lev
         capacity_mps=_follow(before.capacity_mps, link.effective_capacity_mps(now), capacity_ratio),
         latency_s=_follow(before.latency_s, latency_s, ESTIMATE_RATIO),
         distance=link.distance,
+        awaits_large_mail=link.hop.kind is HopKind.SMART_HOST and link.awaits_large_mail(now),
         hang=link.hangs.build_report(now),
     )
 

@@ -100,6 +100,12 @@ class ExitReports:
         if link.usable and len(steps) + link.hangs.is_witness(now) >= UNANSWERED_MIN:
             link.hangs.adopt(min(steps.values()), now)
 
+    def has_large_mail(self, hop: Hop) -> bool:
+        """Return True if another relay that is present reports that an exit is busy with a large message."""
+        return any(
+            link.awaits_large_mail for node_id, link in self.get_links(hop).items() if node_id in self._witnesses
+        )
+
     def get_links(self, hop: Hop) -> Mapping[str, LinkState]:
         """Return the links to an exit that the other relays advertise, by node id."""
         return self._links_by_exit.get(hop.id, {})

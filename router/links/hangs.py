@@ -24,7 +24,7 @@ UNANSWERED_MIN = 2
 """So many different unanswered messages eject a hop. With 1, a single bad message would."""
 FORGIVEN_AFTER = 8
 """Unanswered messages are forgotten after this many timely replies in a row. With more, rare hangs eject a hop."""
-RELIABILITY_MIN = 0.8
+RELIABILITY_MIN = 0.9
 """A hop that answers later messages while some hang is ejected only below this reliability."""
 PAUSE_FIRST_S = 30.0
 """The time until an ejected hop is first tested. A test that hangs after its final dot is delayed for minutes."""
@@ -38,8 +38,6 @@ WORKING_S = 4.0
 """Others' reports do not eject a hop that has answered a message which this node has sent within this time."""
 FORGOTTEN_S = 600.0
 """Evidence is dropped at this age, and an ejection ends if no message has come for its test for this long."""
-LASTING_S = 900.0
-"""After an ejection of this length, tests wait longer for their replies, so that a new usual time can be learned."""
 
 
 @dataclass(slots=True)
@@ -100,7 +98,7 @@ class Hangs:
         if self.is_ejected:
             self.pause.repeat(now)
         elif is_repeated and (not is_overtaken or reliability < RELIABILITY_MIN):
-            self._eject(now)
+            self.eject(now)
 
     def note_timely(self, began: float, count: int = 1) -> None:
         """Record that the hop has answered messages in its usual time, the last of which began at `began`."""
@@ -124,7 +122,7 @@ class Hangs:
         """Eject the hop because several nodes have seen it hang, unless it has just worked for this one."""
         if not self.is_ejected and now - self.answered_began >= WORKING_S:
             self.step = self.step or step
-            self._eject(now)
+            self.eject(now)
 
     def put_off_test(self, now: float) -> None:
         """Begin the next pause, because another node is testing the hop."""
@@ -161,11 +159,8 @@ class Hangs:
         """Return True if the hop is ejected, but no mail has come to test it for `FORGOTTEN_S`."""
         return self.is_ejected and now >= self.pause.until + FORGOTTEN_S
 
-    def is_lasting(self, now: float) -> bool:
-        """Return True if the hop has been ejected for so long that it may simply have become slow."""
-        return self.is_ejected and now >= self.ejected_at + LASTING_S
-
-    def _eject(self, now: float) -> None:
+    def eject(self, now: float) -> None:
+        """Keep mail from the hop until its first test."""
         self.is_ejected = True
         self.ejected_at = now
         self.counted_at = now

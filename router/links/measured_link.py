@@ -41,7 +41,7 @@ from router.links.deferrals import Deferrals, is_own_deferral
 from router.links.estimators import FAILURE_S, Availability, Capacity, Delay, Latency, Reliability, Speed
 from router.links.hangs import Hangs
 from router.links.stall import StallWatch
-from router.reading import Stage
+from router.reading import Stage, Step
 from router.settings import RouterSettings
 from router.terms import NO_TERMS, Terms
 
@@ -82,6 +82,10 @@ PIPELINE_SAVING_MIN = 0.03
 PIPELINE_LATENCY_MAX_S = 1.0
 """Pipelining ties a message to its connection for one more transaction, which must typically take at most this long."""
 
+LARGE_BYTES = 1_000_000
+"""This much mail data can keep a host busy for seconds."""
+LARGE_SILENCE_S = 3.0
+"""Other relays are told of large mail after this silence, before their own messages count as unanswered."""
 SUDDEN_FACTOR = 10.0
 """A hop that was ejected has become quick again when it replies this many times sooner than its least latency."""
 HEADROOM_FULL = 1000
@@ -427,9 +431,22 @@ class MeasuredLink:
             self.reliability.observe(False, now)
             self.is_deferring = False
             self.hangs.note_unanswered(attempt.message, attempt.began, self.reliability.value, now)
+            if self.is_clogged and attempt.step in (Step.DOT, Step.REQUEST) and not self.hangs.is_ejected:
+                self.hangs.eject(now)  # no second message can show whether the first is the cause
         if not self.inflight:
             self.watch.note_reply(now)
         self._update_fullness(now)
+
+    @property
+    def is_clogged(self) -> bool:
+        """Whether unanswered messages have all the connections that the hop may get."""
+        learned_max = self.limiter.connections.most if self.limiter is not None else 0
+        return self.stranded >= (learned_max or self.window.size_max)
+
+    def awaits_large_mail(self, now: float) -> bool:
+        """Return True if the hop is silent while it has large mail, behind which other messages may have to wait."""
+        has_large_mail = self.inflight > 0 and self.watch.inflight_bytes >= LARGE_BYTES
+        return has_large_mail and now - self.watch.progress_at >= LARGE_SILENCE_S
 
     @property
     def answers_late(self) -> bool:

@@ -53,6 +53,9 @@ class AttemptObserver(Protocol):
     def hear_silence(self, waiting: WaitingDelivery, hop: Hop, silence: Silence) -> bool:
         """Record that the hop of a running attempt is silent, and return True if the message should leave it."""
 
+    def note_false_alarm(self, hop: Hop) -> None:
+        """Record that a hop which has seemed to hang is always that slow."""
+
     def free_slots(self, hop: Hop) -> int:
         """Return how many more transactions may begin with the hop now."""
 

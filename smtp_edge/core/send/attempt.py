@@ -106,6 +106,8 @@ class DeliveryJob:
     It is called again about every second while the silence lasts. If it returns True and the message can leave, the
     attempt ends as TIMEOUT.
     """
+    on_false_alarm: Callable[[], None] = lambda: None
+    """Is called if the hop answers after the message has left, in what has turned out to be its usual time."""
 
 
 class SoftenedRefusal(Reply):

@@ -54,6 +54,7 @@ from smtp_edge.core.send.connection.pool import ConnectionPool
 from smtp_edge.core.send.connection.reply_stream import ConnectionLost
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.dns.mx import NoExchanger
+from smtp_edge.core.send.late_replies import LateReplies
 from smtp_edge.core.send.patience import PatienceTable
 from smtp_edge.core.send.readings import add_readings
 from smtp_edge.core.send.tls.policy import RequestedTls, wish_of
@@ -147,6 +148,7 @@ class DeliveryClient:
         self._streams = PeerStreams()
         self._refused_at: dict[Hop, tuple[str, tuple[str, ...]]] = {}
         """For each domain that has refused this relay's address, the MX host that did, and the setting `source`."""
+        self._late_replies = LateReplies()
         self._transactions: dict[OutboundTransaction, None] = {}
         """The transactions under way, oldest first."""
         self._pipelines = Pipelines(self._pool, self._transactions, self._register)
@@ -304,6 +306,7 @@ class DeliveryClient:
     async def close(self) -> None:
         """Close all idle connections. Attempts by SMTP that are under way continue until they end."""
         self._pool.close()
+        self._late_replies.close()
         self._streams.close()
         for other in self._exits:
             await other.close()
@@ -539,20 +542,33 @@ class DeliveryClient:
         A busy connection to a peer may instead be switched to the streaming protocol between relays.
         """
         del self._transactions[transaction]
-        if transaction.has_left:  # the idle connections may lead to the same machine
-            self._pool.drop(transaction.connection.target.hop)
-            self._address_finder.failed_addresses.note_failure(transaction.connection.server.address, time.monotonic())
+        if transaction.has_left:
+            self._abandon(transaction)
         if transaction.mishandled:
             self._pipelines.pause(transaction.connection.target.hop)
         if transaction.ahead is not None or transaction.behind is not None:
             return  # the other transaction still uses the connection
         if self._pipelines.backlogs:
             self._pipelines.serve_soon()
+        if transaction.has_left:
+            return
         connection = transaction.connection
         busy = transaction.progress.at_once
         may_stream = accepted and transaction.job.transfer is not None
         if not (may_stream and self._streams.adopt(connection, busy=busy, timeout_s=self._final_timeout_s)):
             self._pool.give_back(connection)
+
+    def _abandon(self, transaction: OutboundTransaction) -> None:
+        """Give up a connection whose message has left, and the idle ones, which may lead to the same machine."""
+        connection = transaction.connection
+        hop = connection.target.hop
+        watch = transaction.watch
+        self._pool.drop(hop)
+        self._address_finder.failed_addresses.note_failure(connection.server.address, time.monotonic())
+        if watch is not None and watch.has_left_envelope:
+            self._late_replies.listen(hop, connection.stream, lambda: watch.note_late_reply(time.monotonic()))
+        else:
+            connection.stream.abort()
 
     def _check_timeouts(self) -> None:
         """End the transactions and streams that have timed out, and schedule the next check if any were open."""

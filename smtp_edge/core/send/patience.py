@@ -4,10 +4,10 @@ That time is the *patience*. It is no timeout: a longer silence is reported to `
 whether the message leaves. This module does no I/O, and the simulator's client uses it too.
 
     step                               least patience        while the usual time is unknown
-    each step of opening a session     OPENING_MIN_S         the least, doubled by each message that leaves
-    MAIL, RCPT, DATA, the mail data    TRANSACTION_MIN_S     the least, doubled by each message that leaves
+    each step of opening a session     OPENING_MIN_S         the least
+    MAIL, RCPT, DATA, the mail data    TRANSACTION_MIN_S     the least
     the final dot, a request           TRANSACTION_MIN_S     FIRST_VERDICT_S
-    a peer's transaction or transfer   PEER_MIN_S            the least, doubled by each message that leaves
+    a peer's transaction or transfer   PEER_MIN_S            the least
 
 The steps from MAIL to the mail data share one usual time, because pipelined commands are often answered together.
 """
@@ -91,14 +91,6 @@ class Patience:
         """Record how long the hop took to answer the whole envelope of a message, and then its end."""
         self._envelope.latest_s.append(envelope_s)
         self._verdict.latest_s.append(verdict_s)
-
-    def note_departure(self, step: Step, patience_s: float) -> None:
-        """Record that a message has left after this patience, so that a hop that is always slow is heard in the end.
-
-        Messages that had the same patience double it once, instead of once each.
-        """
-        times = self._times[step]
-        times.first_s = min(PATIENCE_MAX_S, max(times.first_s, 2 * patience_s))
 
 
 class PatienceTable:

@@ -40,6 +40,7 @@ class SilenceWatch:
         self._silent_s = UNWATCHED_S
         self._checked_at = now
         self._reported_at = -math.inf
+        self._left: Silence | None = None
 
     @property
     def has_reported(self) -> bool:
@@ -59,8 +60,21 @@ class SilenceWatch:
         silence = Silence(step, self._silent_s, patience_s, can_leave=step not in VERDICT_STEPS)
         if not (self._job.on_silence(silence) and silence.can_leave):
             return None
-        self._patience.note_departure(step, patience_s)
+        self._left = silence
         return silence
+
+    @property
+    def has_left_envelope(self) -> bool:
+        """Whether the message has left at MAIL, RCPT or DATA, whose usual time no probe can measure."""
+        return self._left is not None and self._left.step in (Step.MAIL, Step.RCPT, Step.DATA)
+
+    def note_late_reply(self, now: float) -> None:
+        """Learn from the reply to a message that has left, and tell the job if such a time is usual for the hop."""
+        assert self._left is not None
+        took_s = self._left.silent_s + now - self._checked_at
+        self._patience.note_reply(self._left.step, took_s)
+        if self._patience.allow(self._left.step) > took_s:
+            self._job.on_false_alarm()
 
 
 class StepWatch:

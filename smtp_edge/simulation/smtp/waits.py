@@ -11,6 +11,7 @@ from router.decision import OutcomeKind
 from router.reading import Silence, Step
 from smtp_edge.base.runtime.timeouts import TICK_S
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
+from smtp_edge.core.send.late_replies import LISTEN_S
 from smtp_edge.core.send.patience import Patience
 from smtp_edge.core.send.silence import UNWATCHED_S, SilenceWatch
 from smtp_edge.simulation.smtp.hang import Hang
@@ -33,6 +34,8 @@ class Waits:
         self._timer: asyncio.TimerHandle | None = None
         self.left: Silence | None = None
         """The silence because of which the message has left, if it has."""
+        self._answer_at = math.inf
+        """When a server that is only slow answers the current step."""
         self.may_be_stale = False
         """True while a connection from the pool has answered nothing."""
         self.is_stale = False
@@ -45,6 +48,7 @@ class Waits:
         """Begin to wait for the answer to a step, unless that is the current one."""
         if step is not self._step:
             self._step = step
+            self._answer_at = math.inf
             self._since = self._loop.time()
 
     def learn(self, round_trip_s: float) -> None:
@@ -78,6 +82,7 @@ class Waits:
         if hang.delay_s == math.inf:
             return await self.wait(until, False, (*registers, hang.waiting))
         answer_at = self._loop.time() + hang.delay_s
+        self._answer_at = answer_at
         return await self.wait(min(answer_at, until), answer_at <= until, registers)
 
     async def await_peer(self, peer: ModelledServer, work: Awaitable[T], until: float, register: Register) -> T:
@@ -115,6 +120,8 @@ class Waits:
     def _check(self, watch: SilenceWatch) -> None:
         self._timer = self._loop.call_later(TICK_S, self._check, watch)
         left = watch.check(self._step, self._since, self._loop.time())
+        if left is not None and watch.has_left_envelope and self._answer_at <= self._loop.time() + LISTEN_S:
+            self._loop.call_at(self._answer_at, watch.note_late_reply, self._answer_at)
         is_stale = self.may_be_stale and watch.has_reported
         if left is None and not is_stale:
             return

@@ -294,7 +294,7 @@ REMOVALS = {
     ),
     # Hangs
     "ejection": Removal(
-        scenarios.host_hangs_after_dot, "mean delay", Patch(Hangs._eject, "self.is_ejected = True", "return")
+        scenarios.host_hangs_after_dot, "mean delay", Patch(Hangs.eject, "self.is_ejected = True", "return")
     ),
     "leaving": Removal(
         scenarios.host_hangs_at_rcpt,

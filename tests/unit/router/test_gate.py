@@ -476,3 +476,12 @@ def test_mail_does_not_evade_the_tls_policy_of_a_named_domain():
     node.attempt(OutcomeKind.TLS_FAILED)
     node.message = {"avoid": (node.bad,)}
     assert node.pick() is None
+
+
+def test_mail_does_not_wait_for_the_only_connection_while_a_message_hangs_in_it():
+    node = Node(Chooser.ROUTER, HOST)
+    node.reload(window_max=1)
+    node.engine.begin(node.bad, CLASS, node.now)
+    node.engine.note_unanswered(Unanswered(node.bad, Step.DOT, node.now, message="only"), node.now)
+    node.wait(100)
+    assert node.pick() == node.other

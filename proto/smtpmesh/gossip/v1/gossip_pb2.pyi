@@ -854,6 +854,7 @@ class LinkPayload(_message.Message):
     SHARE_PPM_FIELD_NUMBER: _builtins.int
     TAKEN_FIELD_NUMBER: _builtins.int
     HANG_FIELD_NUMBER: _builtins.int
+    AWAITS_LARGE_MAIL_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     status: _builtins.int
     availability_permille: _builtins.int
@@ -872,6 +873,8 @@ class LinkPayload(_message.Message):
     """to a peer: the round-trip time as a percentage of 100 ms, in steps of 25"""
     share_ppm: _builtins.int
     """the least part of its routes' mail that a smart host gets, in millionths"""
+    awaits_large_mail: _builtins.bool
+    """the smart host has been busy with a large message of the origin for some seconds"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -914,10 +917,11 @@ class LinkPayload(_message.Message):
         share_ppm: _builtins.int = ...,
         taken: Global___TakenConnectionsPayload | None = ...,
         hang: Global___HangReportPayload | None = ...,
+        awaits_large_mail: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hang", b"hang", "revealed", b"revealed", "taken", b"taken"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "capacity_mmps", b"capacity_mmps", "classes", b"classes", "cost", b"cost", "distance_percent", b"distance_percent", "hang", b"hang", "hop", b"hop", "latency_us", b"latency_us", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "capacity_mmps", b"capacity_mmps", "classes", b"classes", "cost", b"cost", "distance_percent", b"distance_percent", "hang", b"hang", "hop", b"hop", "latency_us", b"latency_us", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -41,7 +41,7 @@ from router.engine import RoutingEngine
 from router.links.breaker import FAILED
 from router.policy import ANY_WAY, DIRECT_PREFIX
 from router.priority import Priority
-from router.reading import ABOUT_THE_MESSAGE, About, Silence
+from router.reading import ABOUT_THE_MESSAGE, About, Silence, Step
 from router.refusals.doubt import Repeat
 from router.refusals.runs import Refusal
 from router.refusals.suspensions import DIRECT_CLASSES
@@ -292,6 +292,9 @@ class RoutingShell(AttemptObserver):
         changes = self._engine.note_unanswered(attempt, self._now())
         asyncio.get_running_loop().call_soon(self.act, changes)  # the client is in the middle of its own work
 
+    def note_false_alarm(self, hop: Hop) -> None:
+        self.act(self._engine.note_false_alarm(hop, self._now()))
+
     def free_slots(self, hop: Hop) -> int:
         return self._engine.free_slots(hop, self._now())
 
@@ -455,7 +458,10 @@ class RoutingShell(AttemptObserver):
         now = self._now()
         if not target.user:
             return target
-        if self._engine.state_of(hop) is HopState.UP and now < self._login_due_at.get(hop, now):
+        link = self._engine.link(hop)
+        hangs_at_login = link is not None and link.hangs.is_ejected and link.hangs.step is Step.AUTH
+        is_up = self._engine.state_of(hop) is HopState.UP and not hangs_at_login
+        if is_up and now < self._login_due_at.get(hop, now):
             return replace(target, user="", password_file=None, oauth=None)
         self._login_due_at[hop] = now + PROBE_LOGIN_S
         return target

@@ -296,6 +296,7 @@ class Attempts:
             last_resort,
             is_own=lambda: not waiting.lost and store.owns(delivery.queue_id),
             on_silence=partial(context.observer.hear_silence, waiting, target.hop),
+            on_false_alarm=partial(context.observer.note_false_alarm, target.hop),
             surplus=surplus,
             stranger=entry.stranger,
             reader=context.configuration.reader,

@@ -98,11 +98,11 @@ class OutboundTransaction(msgspec.Struct, eq=False):
     deadline: float = math.inf
     """The earliest monotonic time at which the transaction can be late. Call `check_timeout` from then on."""
     has_left: bool = False
-    """Whether the message has left because the server was silent."""
+    """Whether the message has left because the server was silent. `release` must then close the connection."""
     _followed: bool = False
     _stale_at: float = math.inf
     """When a pooled connection to an MX host is given up if it has not replied to anything."""
-    _watch: SilenceWatch | None = None
+    watch: SilenceWatch | None = None
     _large_at: float = 0.0
     """When large mail data began to be sent; 0 for a small message."""
     _dialogue: Dialogue | None = None
@@ -179,10 +179,10 @@ class OutboundTransaction(msgspec.Struct, eq=False):
         connection = self.connection
         if connection.patience is None or self.ahead is not None:  # the silence is that of the message ahead
             return None
-        self._watch = self._watch or SilenceWatch(connection.patience, self.job, now)
+        self.watch = self.watch or SilenceWatch(connection.patience, self.job, now)
         step = self._find_step()
         awaits_own_disk = step is reading.Step.MAIL_DATA and not (connection.stream.full or self.progress.chunk_sent)
-        return self._watch.check(step, now if awaits_own_disk else silent_since, now)
+        return self.watch.check(step, now if awaits_own_disk else silent_since, now)
 
     def _find_step(self) -> reading.Step:
         progress = self.progress
@@ -195,9 +195,9 @@ class OutboundTransaction(msgspec.Struct, eq=False):
         is_from_pool = self.connection.used_count and not self.early
         if not is_from_pool or self.progress.answered or self.progress.dot_sent:
             return False
-        if self._watch is None:
+        if self.watch is None:
             return self._stale_at <= now
-        return self._watch.has_reported or (self.connection.target.hop.kind is PEER and self.has_vanished(now))
+        return self.watch.has_reported or (self.connection.target.hop.kind is PEER and self.has_vanished(now))
 
     def has_vanished(self, now: float) -> bool:
         """Return True if the server has not acknowledged the packets of the envelope, so that it is probably gone."""
@@ -294,7 +294,7 @@ class OutboundTransaction(msgspec.Struct, eq=False):
                 self.ahead.progress.out_of_step = True
         else:
             connection.stream.follower = None
-            if progress.out_of_step or isinstance(cause, Exception):
+            if (progress.out_of_step or isinstance(cause, Exception)) and not self.has_left:
                 connection.stream.abort()
         try:
             if isinstance(cause, (ConnectionLost, OSError)):  # a TimeoutError is an OSError

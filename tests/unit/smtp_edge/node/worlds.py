@@ -86,6 +86,9 @@ class Observer:
     def hear_silence(self, waiting, hop, silence) -> bool:
         return False
 
+    def note_false_alarm(self, hop) -> None:
+        pass
+
     def extra_slots(self, hop: Hop) -> int:
         return 0
 

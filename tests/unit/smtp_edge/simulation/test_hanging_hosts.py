@@ -117,7 +117,7 @@ def test_urgent_mail_is_no_test_while_other_mail_comes(mesh):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("stage", "until"), [("dot", 400), ("rcpt", 1500)])
+@pytest.mark.parametrize(("stage", "until"), [("dot", 400), ("rcpt", 400)])
 def test_a_lasting_change_becomes_the_usual_time(mesh, stage, until):
     declare(mesh, rate_mps=0.1)
     mesh.hang("main", stage, delay_s=8, since=BEGINS)
@@ -180,3 +180,30 @@ def test_the_backup_gets_nothing_without_an_outage(mesh, play):
 def test_a_host_that_is_always_slow_keeps_its_mail(mesh):
     declare(mesh, reply_delay_s=12)
     assert (mesh.run(50).taken("a", "backup"), list_findings(mesh)) == (0, [])
+
+
+def declare_cold(mesh, relays):
+    mesh.host("main")
+    mesh.host("backup", cost=100)
+    for name in relays:
+        mesh.relay(name, exits=["main", "backup"])
+        mesh.load(name, 0.15, even=True)
+
+
+def test_mail_leaves_a_host_that_has_hung_since_before_the_start(mesh):
+    declare_cold(mesh, "a")
+    mesh.hang("main", "rcpt")
+    assert count_late(mesh.run(70)) == 0
+
+
+def test_a_host_that_is_always_slow_at_rcpt_loses_only_the_first_message_of_each_node(mesh):
+    declare_cold(mesh, "ab")
+    mesh.hang("main", "rcpt", delay_s=6.5)
+    assert mesh.run(35).ledger.count_of("backup", since=0) == 2
+
+
+def test_mail_that_waits_behind_the_large_message_of_another_node_ejects_no_host(mesh):
+    declare(mesh, "ab")
+    mesh.send("b", "ann@example.org", size_bytes=5_000_000, at=BEGINS + 0.1)
+    mesh.hang("main", "dot", since=BEGINS, until=BEGINS + 14)
+    assert mesh.run(26).shares()["backup"] == 0

@@ -165,3 +165,23 @@ def test_a_pause_of_this_process_is_no_silence_and_reports_are_a_second_apart() 
     for quarter in range(28):
         watch.check(Step.RCPT, 0, 60 + quarter / 4)
     assert [report.silent_s for report in listener.heard] == pytest.approx([5.65, 6.65, 7.65])
+
+
+async def test_a_late_reply_to_a_message_that_has_left_is_heard_and_gets_no_mail_data(client: DeliveryClient) -> None:
+    has_left, is_heard = asyncio.Event(), asyncio.Event()
+    rest = asyncio.get_running_loop().create_future()
+
+    async def serve(reader, writer):
+        for reply in (b"220 ready\r\n", b"250 hello\r\n", b"250 sender\r\n", b"250 recipient\r\n"):
+            writer.write(reply)
+            await reader.readline()
+        await has_left.wait()
+        writer.write(b"354 go on\r\n")
+        rest.set_result(await reader.read())
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        leaving = replace(job(), on_silence=Listener(), on_false_alarm=is_heard.set)
+        result = await send_and_wait(client, build_target(HOST, *server.sockets[0].getsockname()), leaving)
+        has_left.set()
+        assert (result.silence.step, await rest, is_heard.is_set()) == (Step.DATA, b"", True)

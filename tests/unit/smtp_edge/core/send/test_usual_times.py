@@ -43,19 +43,6 @@ def test_size_counts_from_the_mail_data_on() -> None:
     assert [Patience().allow(step, 1_000_000) for step in (Step.RCPT, Step.MAIL_DATA, Step.DOT)] == [5.5, 9.5, 24]
 
 
-def test_departures_double_the_patience_until_a_time_is_known() -> None:
-    patience = Patience()
-    allowed_s = []
-    for _ in range(5):
-        allowed_s.append(patience.allow(Step.RCPT))
-        for _together in range(3):
-            patience.note_departure(Step.RCPT, allowed_s[-1])
-    assert allowed_s == [5.5, 11, 22, 44, 60]
-    patience.note_reply(Step.RCPT, 0.1)
-    patience.note_departure(Step.RCPT, 5.5)
-    assert patience.allow(Step.RCPT) == 5.5
-
-
 @pytest.mark.parametrize(("times_s", "expected_s"), [([0.9, 0.1], 2.5), ([1], 6.5), ([10], 30)])
 def test_a_message_that_can_leave_waits_only_seconds_longer_than_usual(times_s: list[float], expected_s: float) -> None:
     patience = Patience()
