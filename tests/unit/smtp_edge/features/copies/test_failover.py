@@ -991,12 +991,11 @@ def test_a_cut_through_attempt_keeps_its_file_when_the_message_gets_no_copy() ->
         mesh.relay("a", exits=["s1"])
         mesh.relay("b")
         mesh.kill("b", at=1)
-        mesh.block("a", "s1", at=1.9)
+        mesh.hang("s1", "rcpt", delay_s=10)
         mesh.send("a", "ann@example.org", size_bytes=KEPT_BYTES_MAX + 100, at=2)
         relay = mesh.run(9).relays["a"]
         spool = relay.disk.folder / "queue" / "spool"
         assert (relay.read_queue(), len(list(spool.glob("?" * 32)))) == ([], 1)
-        mesh.unblock("a", "s1")
         assert (mesh.run(30).accepted, mesh.delivered, list(spool.glob("?" * 32))) == (1, 1, [])
 
 
