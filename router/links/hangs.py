@@ -67,10 +67,6 @@ class Hangs:
     test_count: int = 0
     """How many tests this node has begun. Other nodes put off their own when it grows."""
 
-    @property
-    def was_ejected(self) -> bool:
-        return self.ejected_at > -math.inf
-
     # -- this node's mail ----------------------------------------------------------------------------------------------
 
     def note_silence(self, step: str, began: float) -> None:

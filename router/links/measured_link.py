@@ -257,7 +257,7 @@ class MeasuredLink:
             size = min(size, self.inflight + self.limiter.free_slots(now))
         if self.stranded:
             size = min(size, self.window.size_max - self.stranded)
-        if self.watch.holds_mail(now) and not self.hangs.is_ejected:
+        if now < self.watch.holds_until and not self.hangs.is_ejected:
             may_blame_message = self.is_exit and not self.hangs.is_witness(now)
             size = min(size, 2 if may_blame_message else 1)  # a second message may overtake a bad one
         breaker = self.breaker
@@ -395,8 +395,7 @@ class MeasuredLink:
         """
         if not self.stalled:
             self._make_probe_due(now)
-            self.watch.stalled_at = now
-        self.watch.stalled = True
+        self.watch.note_stall(now)
         self.extra_slots = 0
         if now < self._compute_suspect_at():
             return None
@@ -610,7 +609,7 @@ class MeasuredLink:
         count = len(latencies_s)
         mean_s = sum(latencies_s) / count
         self.hangs.silent_since = math.inf
-        if self.hangs.was_ejected:
+        if self.hangs.ejected_at > -math.inf:
             self._follow_sudden_change(mean_s, now)
         self.accepted_at = now
         self.reliability.observe(True, now, count)

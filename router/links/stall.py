@@ -1,12 +1,13 @@
 """Notices that the transactions on a link get no replies, long before their timeouts would.
 
-A link that is silent for too long is *stalled*, and is probed. If one slow reply cannot
-explain the silence, the link is suspect until the probe succeeds. It stays stalled even then, and gets hardly any more
-mail, until a reply arrives or `router.links.hangs` has a verdict.
+A link that is silent for too long is *stalled*, and is probed. If one slow reply cannot explain the silence, the link
+is suspect until the probe succeeds. It stays stalled even then, and gets hardly any more mail, until a reply arrives
+or `router.links.hangs` has a verdict.
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from router.settings import RouterSettings
@@ -27,17 +28,14 @@ class StallWatch:
     """When the number of transactions in flight last rose above one."""
     inflight_bytes: int = 0
     """The total size of the messages that are being sent."""
-    stalled_at: float = 0.0
+    holds_until: float = -math.inf
+    """Until when the stall holds mail back, because the messages in flight will show whether the hop hangs."""
     answers_probes: bool = False
     """Whether a probe has succeeded during this stall, so that another one would show nothing."""
 
     @property
     def needs_probe(self) -> bool:
         return self.stalled and not self.answers_probes
-
-    def holds_mail(self, now: float) -> bool:
-        """Return True if the link is stalled, and the messages in flight will soon show whether its hop hangs."""
-        return self.stalled and now < self.stalled_at + HOLD_S
 
     def begin(self, inflight: int, size_bytes: int, now: float) -> None:
         """Record that transactions begin while `inflight` others are under way."""
@@ -48,10 +46,17 @@ class StallWatch:
             self.several_since = now
         self.inflight_bytes += size_bytes
 
+    def note_stall(self, now: float) -> None:
+        """Record that the silence has lasted too long."""
+        if not self.stalled:
+            self.holds_until = now + HOLD_S
+        self.stalled = True
+
     def note_reply(self, now: float) -> None:
         """Record that the hop has replied to a message, or that no reply is awaited any more."""
         self.progress_at = now
         self.stalled = False
+        self.holds_until = -math.inf
         self.answers_probes = False
 
     def note_probe(self, now: float, *, succeeded: bool) -> None:

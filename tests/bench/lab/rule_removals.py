@@ -290,7 +290,7 @@ REMOVALS = {
     "stalled holds mail": Removal(
         scenarios.host_hangs_after_dot,
         "mean delay",
-        Patch(StallWatch.holds_mail, "return self.stalled and", "return False and"),
+        Patch(StallWatch.note_stall, "now + HOLD_S", "now"),
     ),
     # Hangs
     "ejection": Removal(
