@@ -12,6 +12,9 @@ from router.links.measured_link import MeasuredLink
 from router.value import value
 from router.waiting import NoHop
 
+OPINIONS_MAX = 3
+"""Most relays whose exits are tried for one refused message. If so many refuse it, the message itself is the cause."""
+
 
 @value
 class Selected:
@@ -68,6 +71,11 @@ class Case:
     def is_free(self) -> bool:
         """Whether the router may choose any exit or path of the class."""
         return self.chooser is Chooser.ROUTER
+
+    @property
+    def has_all_opinions(self) -> bool:
+        """Whether the message has been refused, and has visited all the relays that such a message may."""
+        return self.query.about is not None and len(self.query.trace) + 1 >= OPINIONS_MAX
 
     @property
     def must_hand_over(self) -> bool:

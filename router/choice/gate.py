@@ -23,6 +23,7 @@ from typing import Final
 from router.choice.bars import Bar, Chooser, Reason
 from router.choice.case import Case
 from router.choice.class_view import ClassView
+from router.choice.tier import PeerPath
 from router.decision import MX, UP, CandidateVerdict, Hop, HopState, RouteQuery
 from router.links import hangs
 from router.links.breaker import FAILED
@@ -160,7 +161,9 @@ def list_open_exits(case: Case) -> set[Hop]:
     return {hop for hop in exits if not any(map(_closes_exit, case.bars.get(hop, ())))}
 
 
-def has_working_hop(case: Case, hopeless: Collection[Hop], not_from_here: Collection[Hop] = ()) -> bool:
+def has_working_hop(
+    case: Case, hopeless: Collection[Hop], not_from_here: Collection[Hop] = (), *, may_go_back: bool = True
+) -> bool:
     """Return True if a message can leave now or in a moment without the `hopeless` hops.
 
     The hops `not_from_here` count only through other nodes. The message's bars for hangs do not count unless they are
@@ -175,8 +178,17 @@ def has_working_hop(case: Case, hopeless: Collection[Hop], not_from_here: Collec
         own += view.peers
     if any(link.usable and link.hop not in closed_here for link in own):
         return True
-    paths = [path for path in view.list_paths() if path.link.usable and path.link.hop not in closed_here]
-    return case.may_transfer and any(path.exits - closed for path in paths)
+    paths = _list_allowed_paths(case, may_go_back=may_go_back) if case.may_transfer else ()
+    return any(path.exits - closed for path in paths if path.link.usable and path.link.hop not in closed_here)
+
+
+def _list_allowed_paths(case: Case, *, may_go_back: bool) -> Iterator[PeerPath]:
+    """Yield the paths that a message may take. It goes back to avoid an exit that hangs, but not one that refuses."""
+    for tier in case.view.tiers:
+        if may_go_back:
+            yield from tier.list_untried_paths(case.query.trace)
+        elif not case.has_all_opinions:
+            yield from tier.list_paths(case.query.trace, detours=True)
 
 
 def _outlasts_moment(bar: Bar) -> bool:
@@ -420,4 +432,5 @@ def _has_exit_beside(case: Case, bars: Mapping[Hop, Bar]) -> bool:
     of_hangs = [(hop, bar) for hop, earlier in case.bars.items() for bar in earlier if bar.reason in OF_HANGS]
     barred = [*bars.items(), *of_hangs]
     hopeless = {hop for hop, bar in barred if bar.reason.at_every_node or hop in case.view.hanging}
-    return has_working_hop(case, hopeless, not_from_here={hop for hop, _ in barred})
+    may_go_back = all(bar.reason in OF_HANGS for bar in bars.values())
+    return has_working_hop(case, hopeless, not_from_here={hop for hop, _ in barred}, may_go_back=may_go_back)

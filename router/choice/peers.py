@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator, Sequence
-from itertools import pairwise
 from operator import attrgetter
 
 from router.choice import gate
 from router.choice.backlog import Backlogs
-from router.choice.case import Case, Selected
+from router.choice.case import OPINIONS_MAX, Case, Selected
 from router.choice.class_view import ClassView
 from router.choice.credit import Credits
 from router.choice.tier import PeerPath, Tier, Trace
@@ -37,8 +36,6 @@ DIRECT_WAITING_MAX = 16
 
 With a higher value a backlog leaves from fewer addresses, and more slowly.
 """
-OPINIONS_MAX = 3
-"""Most relays whose exits are tried for one refused message. If so many refuse it, the message itself is the cause."""
 
 
 class PeerChooser:
@@ -158,8 +155,7 @@ class PeerChooser:
             yield Rule.SHORTEST
             return
         has_exit = _has_own_exit(case, tier)
-        was_refused = query.about is not None and bool(case.futile)
-        if has_exit and was_refused and len(trace) + 1 >= OPINIONS_MAX:
+        if has_exit and case.futile and case.has_all_opinions:
             return
         has_returned = self._node_id in trace
         has_gone_back = has_returned or len(set(trace)) < len(trace)
@@ -179,8 +175,7 @@ class PeerChooser:
             case Rule.DETOUR:
                 return tier.list_paths(trace, detours=True)
             case Rule.STEP_BACK:
-                sent_to = {receiver for sender, receiver in pairwise(trace) if sender == self._node_id}
-                return [path for path in tier.list_paths(()) if path.link.hop.name not in sent_to]
+                return tier.list_untried_paths(trace)
             case Rule.OVERDUE:
                 back = [path for path in tier.list_paths(()) if path.link.hop.name in trace]
                 return sorted([*tier.list_paths(trace, detours=True), *back], key=attrgetter("length"))

@@ -12,6 +12,7 @@ import math
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 
 from router.choice.peer_network import PeerNetwork
 from router.decision import MX, Hop
@@ -100,6 +101,11 @@ class Tier:
                 behind = list_within_reach(self.network.topology, trace)
                 self._paths[key] = self._search_paths(avoided=behind, feeders=behind - self.excluded_relays)
         return self._paths[key]
+
+    def list_untried_paths(self, trace: Trace) -> Sequence[PeerPath]:
+        """Return the paths on which this node has not sent a message before, including those that lead back."""
+        sent_to = {receiver for sender, receiver in pairwise(trace) if sender == self.network.node_id}
+        return [path for path in self.list_paths(()) if path.link.hop.name not in sent_to]
 
     def _search_paths(self, avoided: frozenset[str], feeders: frozenset[str]) -> Sequence[PeerPath]:
         """Return the paths that enter no `avoided` relay, to the exits that none of the `feeders` feeds."""

@@ -485,3 +485,17 @@ def test_mail_does_not_wait_for_the_only_connection_while_a_message_hangs_in_it(
     node.engine.note_unanswered(Unanswered(node.bad, Step.DOT, node.now, message="only"), node.now)
     node.wait(100)
     assert node.pick() == node.other
+
+
+@pytest.mark.parametrize("reason", sorted(LAST_EXIT_IS_USED - {"TOO_LARGE"}))
+@pytest.mark.parametrize("visited", [(), (2,), (3,), (3, 2), (3, 4), (1, 2), (2, 1, 2)], ids=str)
+@pytest.mark.parametrize("about", [None, About.RECIPIENT])
+def test_mail_is_not_kept_from_its_last_exit_for_a_path_that_it_may_not_take(reason, visited, about):
+    node = Node(Chooser.ROUTER, HOST)
+    node.exits.pop()
+    node.peers = [record(2, [link(node.other)]), record(3), record(4)]
+    node.reload()
+    _, bring_about = FAULTS[reason]
+    with bring_about(node):
+        node.message |= {"trace": tuple(map(node_id, visited)), "about": about}
+        assert node.pick() in (node.bad, peer(2))
