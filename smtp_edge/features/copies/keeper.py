@@ -155,6 +155,15 @@ class _Shelf:
         """The messages taken over here that no witness has recorded; None when the witnesses know everything."""
         self.inform_at = 0.0
 
+    def has_session_with(self, opening: pb.Opening) -> bool:
+        """Return True if the process that has built `opening` sends copies now.
+
+        After a power cut, the session of the owner's previous process can still seem open.
+        """
+        if self.opening is None:
+            return False
+        return [mark.start for mark in self.opening.lineage] == [mark.start for mark in opening.lineage]
+
     async def run(self, function: Callable[..., T], *values: Any) -> T:
         """Call a blocking method of the `KeptQueue` in the thread that is reserved for it."""
         return await asyncio.get_running_loop().run_in_executor(self._thread, function, *values)
@@ -472,8 +481,9 @@ class Keeper:
 
     async def _will_rescue(self, shelf: _Shelf, question: pb.Question) -> bool:
         """Return True if a question shows that the owner was restored, so that the copies have to be taken over."""
-        is_ahead = question.HasField("opening") and shelf.opening is None and shelf.kept.is_ahead_of(question.opening)
-        return is_ahead and await shelf.run(shelf.kept.count_copies) > 0
+        if not question.HasField("opening") or shelf.has_session_with(question.opening):
+            return False
+        return shelf.kept.is_ahead_of(question.opening) and await shelf.run(shelf.kept.count_copies) > 0
 
     async def find_transfers(self, request: pb.Transfers) -> pb.Received:
         """Tell a relay that is taking over mail which of the messages it need not deliver. Raises RefusedError.

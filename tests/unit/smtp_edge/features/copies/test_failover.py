@@ -1176,6 +1176,24 @@ def test_a_restored_relay_waits_for_a_keeper_whose_full_disk_delays_the_takeover
     assert site.deliver() == [1]
 
 
+def test_a_restored_relay_waits_for_a_keeper_that_had_not_noticed_its_absence(build) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    site.send()
+    backup = site.relays["a"].disk.back_up()
+    site.send()
+    site.mesh.destroy("a")
+    site.mesh.run(2)
+    site.relays["a"].disk.replace(backup)
+    site.mesh.restart("a")
+    site.until(lambda: site.waiting(keeper))
+    site.mesh.kill(keeper)
+    assert site.waiting("a")
+    assert site.deliver() == [0]
+    site.mesh.restart(keeper)
+    assert site.deliver() == [1]
+
+
 def test_a_keeper_that_could_not_record_its_restore_does_not_deliver_its_old_copies(build, monkeypatch) -> None:
     site = build()
     keeper = site.keeper_of("a")
