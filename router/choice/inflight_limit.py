@@ -38,8 +38,8 @@ With a higher value, a slow cheap host is idle for longer at the end of a burst.
 
 
 def count_allowed(link: MeasuredLink, view: ClassView, backlogs: Backlogs, now: float) -> float:
-    """Return how many more messages an exit may get. There is no limit without peers, or without a second exit."""
-    if not view.peers or len(view.destination.exits) < 2:
+    """Return how many more messages an exit may get. There is no limit without peers, or a second working exit."""
+    if not view.peers or len(view.destination.exits) - len(view.hanging) < 2:
         return math.inf
     horizon_s = min(compute_horizon_s(link), estimate_time_left_s(backlogs, view.destination.class_id, now))
     return count_finished_within(link, max(horizon_s, compute_tier_horizon_s(view, link.terms.cost)), now)

@@ -207,3 +207,12 @@ def test_mail_that_waits_behind_the_large_message_of_another_node_ejects_no_host
     mesh.send("b", "ann@example.org", size_bytes=5_000_000, at=BEGINS + 0.1)
     mesh.hang("main", "dot", since=BEGINS, until=BEGINS + 14)
     assert mesh.run(26).shares()["backup"] == 0
+
+
+def test_the_last_working_host_gets_its_full_window(mesh):
+    declare(mesh, relays="ab")
+    mesh.load("b", 0.5, since=BEGINS, even=True)
+    for host in ("main", "backup"):
+        mesh.hang(host, "rcpt", delay_s=8, since=BEGINS)
+    mesh.run(40)
+    assert count_late(mesh, 25) == 0
