@@ -29,6 +29,8 @@ TRANSACTION_MIN_S = 5.5
 """The least patience from MAIL on. Many hosts delay their refusal of an unknown recipient by 5 seconds."""
 PEER_MIN_S = 3.0
 """The least patience with a peer from MAIL on. A peer delays no reply on purpose."""
+LAST_FACTOR = 1.5
+"""Up to `TRANSACTION_MIN_S`, a step may also take this many times as long as it has just taken, even in a probe."""
 FIRST_VERDICT_S = 20.0
 """The patience after the end of a message with a smart host that has not yet answered any."""
 PATIENCE_MAX_S = 60.0
@@ -81,7 +83,8 @@ class Patience:
         usual_s = _compute_usual(list(times.latest_s))
         bound_s = PATIENCE_MAX_S if step in VERDICT_STEPS else usual_s + TRANSACTION_MIN_S  # leaving costs little
         most_s = max(bound_s, SLOW_HOST_FACTOR * usual_s)
-        return min(most_s, max(times.least_s, USUAL_FACTOR * usual_s)) + allowance_s
+        as_last_s = min(TRANSACTION_MIN_S, LAST_FACTOR * times.latest_s[-1])
+        return min(most_s, max(times.least_s, as_last_s, USUAL_FACTOR * usual_s)) + allowance_s
 
     def note_reply(self, step: Step, took_s: float) -> None:
         """Record how long a step took. For the steps from MAIL to the mail data, record one time for all."""

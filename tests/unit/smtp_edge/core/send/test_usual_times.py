@@ -49,3 +49,11 @@ def test_a_message_that_can_leave_waits_only_seconds_longer_than_usual(times_s: 
     for took_s in times_s:
         patience.note_reply(Step.STARTTLS, took_s)
     assert patience.allow(Step.STARTTLS) == expected_s
+
+
+@pytest.mark.parametrize(("took_s", "expected_s"), [(1, 2.5), (3, 4.5), (30, 5.5)])
+def test_a_step_that_has_just_been_a_little_slow_may_be_so_again(took_s: float, expected_s: float) -> None:
+    patience = Patience()
+    patience.note_reply(Step.GREETING, 0.01)
+    patience.note_reply(Step.GREETING, took_s)
+    assert patience.allow(Step.GREETING) == expected_s
