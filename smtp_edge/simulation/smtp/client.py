@@ -230,11 +230,14 @@ class ModelledClient:
         began = loop.time()
         endpoint = _name_endpoint(server)
         allowed_s = self._timeouts.allow_step(endpoint, server.hop.kind)
+        until = began + allowed_s
         waits.learn(2 * link.latency_s)
         for stage, step in OPENING.items():
             waits.begin(step)
             hang = server.draw_hang(stage, self._node_id)
-            until = began + allowed_s * (1 if step is Step.GREETING else SESSION_STEPS)
+            if step is Step.EHLO:
+                setup_s = self._timeouts.allow_setup(server.hop.kind)
+                until = min(began + allowed_s * SESSION_STEPS, loop.time() + setup_s)
             if hang is None or await waits.sit_out(hang, until, server.transactions):
                 waits.learn(2 * link.latency_s)
                 continue

@@ -61,6 +61,8 @@ SIZE_DIGITS_MAX = 20
 """Most digits in the argument of SIZE (RFC 1870 section 4)."""
 PROBED_GREETING_MAX_S = 60.0
 """Longest wait for the greeting of a smart host."""
+PROBED_SETUP_MAX_S = 30.0
+"""Longest wait for all the steps of a smart host or peer between its greeting and MAIL."""
 ALLOWED_MIN_S = 1.0
 """The shortest timeout for one step of opening a session, however fast the host usually is."""
 SESSION_STEPS = 3
@@ -234,6 +236,12 @@ class ConnectTimeouts:
     def allow_step(self, endpoint: Endpoint, kind: HopKind) -> float:
         """Return the result of `allow`, within the limit for this kind of hop."""
         return min(self.allow(endpoint), self._select_most_s(kind))
+
+    def allow_setup(self, kind: HopKind) -> float:
+        """Return the most seconds for EHLO, STARTTLS and AUTH together, however often the timeout has doubled."""
+        if kind is HopKind.MX:
+            return SESSION_STEPS * self.most_s
+        return max(SESSION_STEPS * self.first_s, PROBED_SETUP_MAX_S)
 
     def _select_most_s(self, kind: HopKind) -> float:
         """Return the longest timeout for one step of opening a session with a hop of this kind, in seconds.
@@ -427,8 +435,9 @@ class Connector:
         handshake = None
         try:
             handshake = await self._greet(opening, allowed_s)
-            with opening.watch.during(Step.EHLO):
-                return await self._prepare(handshake, opening)
+            async with within(self._timeouts.allow_setup(opening.target.hop.kind)):
+                with opening.watch.during(Step.EHLO):
+                    return await self._prepare(handshake, opening)
         except BaseException as error:
             if handshake is not None:
                 handshake.stream.abort()

@@ -96,6 +96,21 @@ async def test_a_host_that_greets_late_gets_its_mail_after_some_attempts() -> No
         assert results[-1].kind is OutcomeKind.ACCEPTED
 
 
+async def test_a_probe_that_hangs_after_the_greeting_ends_however_long_the_outage_is(monkeypatch) -> None:
+    async def greet(reader, writer) -> None:
+        writer.write(b"220 sink.test\r\n")
+        await reader.read()
+        writer.close()
+
+    monkeypatch.setattr("smtp_edge.core.send.connection.connector.PROBED_SETUP_MAX_S", 0.1)
+    monkeypatch.setattr("smtp_edge.core.send.connection.connector.ConnectTimeouts.allow_step", lambda *_: 3600)
+    server = await asyncio.start_server(greet, "127.0.0.1", 0)
+    async with server, client_of(connect_timeout_s=0.5) as client, asyncio.timeout(30):
+        sink = SmtpServer(Script())
+        sink.port = server.sockets[0].getsockname()[1]
+        assert (await client.probe(target(sink))).kind is OutcomeKind.TIMEOUT
+
+
 async def test_the_kernel_asks_a_silent_host_but_does_not_hang_up_within_the_ten_minutes() -> None:
     connector = build_connector(connect_timeout_s=30)
     async with smtp_server() as server:
