@@ -41,7 +41,11 @@ def count_allowed(link: MeasuredLink, view: ClassView, backlogs: Backlogs, now: 
     """Return how many more messages an exit may get. There is no limit without peers, or a second working exit."""
     if not view.peers or len(view.destination.exits) - len(view.hanging) < 2:
         return math.inf
-    horizon_s = min(compute_horizon_s(link), estimate_time_left_s(backlogs, view.destination.class_id, now))
+    time_left_s = estimate_time_left_s(backlogs, view.destination.class_id, now)
+    if HORIZON_USUAL_MAX_S < link.latency.least_s < math.inf:  # if all exits are slow, holding mail back gains nothing
+        quickest_s = min(tier.estimate_latency_s() for tier in view.tiers)
+        time_left_s = max(time_left_s, HORIZON_LATENCIES * quickest_s)
+    horizon_s = min(compute_horizon_s(link), time_left_s)
     return count_finished_within(link, max(horizon_s, compute_tier_horizon_s(view, link.terms.cost)), now)
 
 

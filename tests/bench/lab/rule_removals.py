@@ -68,6 +68,11 @@ REMOVALS = {
         "longest delay",
         Patch(inflight_limit.estimate_time_left_s, "if not total.exit_mps", "if True"),
     ),
+    "time left of slow hosts": Removal(
+        scenarios.all_hosts_are_slow,
+        "mean delay",
+        Patch(inflight_limit.count_allowed, "HORIZON_LATENCIES * quickest_s", "0"),
+    ),
     "horizon of a slow tier": Removal(
         scenarios.slow_cheap_tier,
         "cost",

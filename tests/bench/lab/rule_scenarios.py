@@ -138,6 +138,16 @@ def all_hosts_slow_down(mesh: Mesh) -> Span:
     return Span(10, 100)
 
 
+def all_hosts_are_slow(mesh: Mesh) -> Span:
+    """Both hosts of two relays always take 15 s for each message, side by side."""
+    for name in ("first", "second"):
+        mesh.host(name, reply_delay_s=15, reply_spread=0.05)
+    for name in "ab":
+        mesh.relay(name, ["first", "second"])
+        mesh.load(name, 0.5, until=150)
+    return Span(75, 150)
+
+
 def flapping_host(mesh: Mesh) -> Span:
     """One of two hosts dies every three seconds."""
     for name in ("good", "flapping"):
