@@ -24,8 +24,8 @@ from smtp_edge.simulation.gossip.world import GossipWorld
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop, run
 from smtp_edge.simulation.mesh import Mesh
 from smtp_edge.simulation.scenario import read_mesh
-from smtp_edge.simulation.smtp.host import HostReply
 from smtp_edge.simulation.topology import MeshError
+from smtp_edge.testing.faults import HostReply
 
 __all__ = [
     "GossipWorld",

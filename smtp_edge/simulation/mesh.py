@@ -85,8 +85,8 @@ from smtp_edge.simulation.relay import OPERATOR, SimulatedRelay
 from smtp_edge.simulation.route_sinks import name_sink, simulate_sink
 from smtp_edge.simulation.runner import Runner
 from smtp_edge.simulation.settings import QUEUE, adapt, adapt_file
-from smtp_edge.simulation.smtp.hang import Hang, HangStage
-from smtp_edge.simulation.smtp.host import HostReply, ModelledHost
+from smtp_edge.simulation.smtp.hang import Hang
+from smtp_edge.simulation.smtp.host import ModelledHost
 from smtp_edge.simulation.smtp.late_bounces import LateBounce, LateBounces, Post
 from smtp_edge.simulation.smtp.message import build_data, build_message, is_report, read_name, reports_failure
 from smtp_edge.simulation.smtp.mx import ModelledMx
@@ -96,6 +96,7 @@ from smtp_edge.simulation.topology import MeshError, Topology, check_number
 from smtp_edge.simulation.world import Environment, Strategy
 from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.chain import SinkError
+from smtp_edge.testing.faults import HangStage, HostReply
 
 WARM_UP_S = 3.0
 """The time before the first mail, in which the relays measure their sessions and probe their next hops."""

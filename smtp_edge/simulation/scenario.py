@@ -28,10 +28,9 @@ from smtp_edge.config.values.section import Section, SectionError, parse_section
 from smtp_edge.config.values.types import Name, Seconds, Tags
 from smtp_edge.simulation.clients import DOMAIN
 from smtp_edge.simulation.mesh import Mesh
-from smtp_edge.simulation.smtp.hang import HangStage
-from smtp_edge.simulation.smtp.host import HostReply, Stage
 from smtp_edge.simulation.smtp.server import REPLY_SPREAD
 from smtp_edge.simulation.topology import MeshError
+from smtp_edge.testing.faults import HangStage, HostReply, Stage
 
 HOUR_S = 3600.0
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import DemoProcess
+from smtp_edge.testing.process import ChildProcess
 from tests.e2e import forked
 from tests.e2e.complaints import WARNINGS, Complaints
 
@@ -46,7 +46,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def complaints() -> Iterator[Complaints]:
     """Make clusters start their processes as forks, and watch the output of the relays of this checkout."""
 
-    def spawn(server: DemoProcess) -> None:
+    def spawn(server: ChildProcess) -> None:
         with pytest.MonkeyPatch.context() as environment:
             # A relay of an earlier release is started with `env`.
             if {"smtp_edge.cli", "run"} <= set(server.command) and "env" not in server.command:
@@ -55,7 +55,7 @@ def complaints() -> Iterator[Complaints]:
             forked.spawn(server)
 
     with pytest.MonkeyPatch.context() as patch, closing(Complaints()) as watched:
-        patch.setattr(DemoProcess, "spawn", spawn)
+        patch.setattr(ChildProcess, "spawn", spawn)
         yield watched
         watched.check()
 

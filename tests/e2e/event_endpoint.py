@@ -9,7 +9,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.conftest import PEERS
 
 LIBRARY = PEERS / "standardwebhooks" / "bin" / "python"

@@ -15,7 +15,7 @@ import subprocess
 from pathlib import Path
 from types import TracebackType
 
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
 from tests.e2e.scene import wait_until
 

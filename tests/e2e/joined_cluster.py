@@ -9,8 +9,8 @@ from typing import Any
 from aiosmtpd.controller import Controller
 
 from smtp_edge.config.load import load_configuration
-from smtp_edge.tools.demo.cluster import find_port
-from tests.e2e.forked import Fork
+from smtp_edge.testing.forks import Fork
+from smtp_edge.testing.ports import find_port
 from tests.e2e.machines import Machines
 from tests.e2e.scene import wait_until
 

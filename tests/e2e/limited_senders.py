@@ -13,7 +13,8 @@ from typing import Any
 
 from smtp_edge.admin.client.connection import METHODS, AdminClient
 from smtp_edge.auth.users import hash_password
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.bench.lab.host import DOT, Host, Mail, listening
 from tests.e2e.scene import admin_calls, wait_members
@@ -50,8 +51,8 @@ async def three_relays(folder: Path, host: Provider, settings: str, exits_at: st
             for relay in cluster.relays.values():
                 text = relay.config.read_text().replace("[admin]\n", '[admin]\npeers = "change"\n')
                 text = text.replace("[[listener]]\n", f"[[listener]]\n{LOGINS}")
-                if relay.letter not in exits_at:
-                    text = text.replace(f"port = {port}", f"port = {cluster._take_port()}")
+                if relay.name[-1] not in exits_at:
+                    text = text.replace(f"port = {port}", f"port = {cluster.take_port()}")
                 relay.config.write_text(text)
             await asyncio.to_thread(cluster.start)
             await asyncio.to_thread(wait_members, cluster, admin_calls(cluster), 60)

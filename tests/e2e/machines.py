@@ -8,7 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.e2e.forked import Fork, run_command
+from smtp_edge.testing.forks import Fork
+from tests.e2e.forked import run_command, start_fork
 
 NETWORK = f"127.{79 + os.getpid() // 250 // 250 % 40}.{os.getpid() // 250 % 250}"
 """Addresses of this process alone, so that the usual ports are free on them."""
@@ -38,7 +39,7 @@ class Machines:
     def serve(self, name: str) -> None:
         log = self.folder / f"{name}.log"
         log.write_text("")
-        self.processes.append(Fork([*SMTPMESH, "run", "--config", f"{name}/node.toml"], log, log, self.folder))
+        self.processes.append(start_fork([*SMTPMESH, "run", "--config", f"{name}/node.toml"], log, log, self.folder))
 
     def invite(self, *words: str) -> tuple[subprocess.Popen[str], str]:
         """Start `invite`, and return its process and the token that it printed."""

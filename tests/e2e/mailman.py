@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.conftest import PEERS
 from tests.e2e.keeper import Keeper, Kept
 from tests.e2e.scene import wait_until

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.testing.admin_calls import AdminCalls
 from smtp_edge.tools.demo.cluster import Cluster
-from smtp_edge.tools.demo.relay_watch import AdminCalls
 from tests.e2e.keeper import Keeper
 from tests.e2e.scene import wait_empty, wait_until
 

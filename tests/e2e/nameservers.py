@@ -19,7 +19,7 @@ import dns.message
 import dns.query
 import dns.rcode
 
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
 from tests.e2e.scene import wait_until
 

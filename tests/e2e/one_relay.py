@@ -11,7 +11,8 @@ import smtplib
 from collections.abc import Iterator
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper, Kept
 from tests.e2e.operator_commands import smtpmesh
 from tests.e2e.scene import wait_until

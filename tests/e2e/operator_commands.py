@@ -9,7 +9,7 @@ from typing import Any
 from click.testing import CliRunner, Result
 
 from smtp_edge.cli import cli
-from smtp_edge.tools.demo.cluster import Relay
+from smtp_edge.testing.cluster import Relay
 from tests.e2e.forked import run_command
 
 

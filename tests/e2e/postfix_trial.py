@@ -387,7 +387,7 @@ def _try_site(site: Site, folder: Path, world: World) -> dict[str, Any]:
     from click.testing import CliRunner
 
     from smtp_edge.cli import cli
-    from smtp_edge.tools.demo.relay_watch import AdminCalls
+    from smtp_edge.testing.admin_calls import AdminCalls
 
     def is_postfix_idle() -> bool:
         queues = [folder / "queue" / name for name in ("maildrop", "incoming", "active") * 2]  # mail moves between them

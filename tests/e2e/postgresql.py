@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
 from tests.e2e.scene import wait_until
 

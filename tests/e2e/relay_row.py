@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from smtp_edge.tools.demo.cluster import SMART_HOST, Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import SMART_HOST, Cluster
 from tests.bench.lab.namespaces import Row
 from tests.e2e.keeper import Kept
 
@@ -17,14 +18,14 @@ def settle_in(cluster: Cluster, relay: Relay, row: Row, exits: Mapping[str, int]
     text = relay.config.read_text().replace("127.0.0.0/8", "10.99.1.0/24")
     for other in cluster.relays.values():
         for port in other.ports.values():
-            text = text.replace(f'"127.0.0.1:{port}"', f'"{row.host(other.letter)}:{port}"')
-    if relay.letter != row.members[-1]:
+            text = text.replace(f'"127.0.0.1:{port}"', f'"{row.host(other.name[-1])}:{port}"')
+    if relay.name[-1] != row.members[-1]:
         for name, port in exits.items():
             exit_ = SMART_HOST.format(name=name, port=port)
             assert exit_ in text
             text = text.replace(exit_, f'[[smart_host]]\nname = "{name}"\nelsewhere = true\n')
     relay.config.write_text(text)
-    relay.server.command = [*row.inside(relay.letter), *relay.server.command]
+    relay.server.command = [*row.inside(relay.name[-1]), *relay.server.command]
 
 
 def visited(message: Kept) -> list[bytes]:

@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT
+from smtp_edge.testing.process import SOURCE_ROOT
 
 RELEASES = ("7ca9517", "0c7fa85", "c872b52f", "1d3bd2c9", "3f25531a", "7d6a66ec")
 """Their commits, oldest first."""

@@ -11,9 +11,11 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
+from smtp_edge.testing.admin_calls import AdminCalls
+from smtp_edge.testing.log_reader import LogReader
 from smtp_edge.tools.demo.cluster import Cluster
 from smtp_edge.tools.demo.ledger import Ledger, build_ledger
-from smtp_edge.tools.demo.relay_watch import AdminCalls, LogReader, find_doubts, read_attempts
+from smtp_edge.tools.demo.relay_watch import find_doubts, read_attempts
 from smtp_edge.tools.demo.submit import Submitter
 from tests.closed_port import closed_port
 
@@ -105,13 +107,13 @@ def drain(cluster: Cluster, calls: AdminCalls, submitter: Submitter, timeout_s: 
 
 def account(cluster: Cluster, *submitters: Submitter) -> Ledger:
     """The ledger of all that was submitted."""
-    host_names = {host.plan.hop: name for name, host in cluster.hosts.items()}
+    host_names = {plan.hop: name for name, plan in cluster.plans.items()}
     return build_ledger(
         [submission for submitter in submitters for submission in submitter.submissions()],
         cluster.arrivals(),
         kills=cluster.kills,
         doubts=find_doubts(read_attempts(cluster.logs()), host_names),
-        rates={name: host.plan.rate_mps for name, host in cluster.hosts.items()},
+        rates={name: plan.rate_mps for name, plan in cluster.plans.items()},
     )
 
 

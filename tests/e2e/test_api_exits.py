@@ -12,7 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import Cluster, Relay, find_port
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.api_provider import Call, Fault, Provider
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send, wait_kept

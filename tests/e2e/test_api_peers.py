@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT
+from smtp_edge.testing.process import SOURCE_ROOT
 from tests.conftest import PEERS
 
 ENVIRONMENT = {

@@ -17,7 +17,8 @@ from typing import Any
 import pytest
 
 from smtp_edge.features.applications.replication.table_changes import build_message
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.operator_commands import smtpmesh
 from tests.e2e.postgresql import PostgreSQL, postgresql

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.submit import Submitter
 from tests.conftest import find_command
 from tests.e2e.forked import run_command

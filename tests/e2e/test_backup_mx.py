@@ -11,7 +11,9 @@ import smtplib
 from collections.abc import Sequence
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import Cluster, Relay, find_port
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.scene import admin_calls, wait_members, wait_until
 from tests.long_form import FULL

@@ -10,7 +10,8 @@ import socket
 from collections import Counter
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.closed_port import closed_port
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send

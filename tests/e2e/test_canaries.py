@@ -19,7 +19,8 @@ from aiosmtpd.controller import Controller
 
 from smtp_edge.features.canary.message import build_canary
 from smtp_edge.features.canary.record import Canary
-from smtp_edge.tools.demo.cluster import Cluster, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.dovecot import dovecot, make_mailbox
 from tests.e2e.forked import run_command
 from tests.e2e.scene import admin_calls, events, wait_members, wait_until

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from gossip.pki.identity import Authority, TrustBundle, certificate_der
-from smtp_edge.tools.demo.cluster import find_port
-from smtp_edge.tools.demo.relay_watch import AdminCalls
+from smtp_edge.testing.admin_calls import AdminCalls
+from smtp_edge.testing.ports import find_port
 from tests.e2e.scene import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -21,7 +21,8 @@ import pytest
 from smtp_edge.features.applications.restrictions.sink import Restrictions
 from smtp_edge.features.applications.srs import Scheme
 from smtp_edge.sinks.testing import CLIENT, ask
-from smtp_edge.tools.demo.cluster import Cluster, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.conftest import find_command
 from tests.e2e.scene import wait_until
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server

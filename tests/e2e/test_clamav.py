@@ -23,7 +23,8 @@ import structlog
 
 from smtp_edge.features.applications.clamav.sink import ClamAV
 from smtp_edge.sinks.testing import ask
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.closed_port import closed_port
 from tests.e2e.clamd import LIMITS, MALWARE, clamd, lie
 from tests.e2e.keeper import Keeper

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.testing.admin_calls import AdminCalls
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from smtp_edge.tools.demo.relay_watch import AdminCalls
 from tests.e2e import postfix
 from tests.e2e.keeper import Keeper
 from tests.e2e.postfix import Postfix

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import wait_kept
 from tests.e2e.scene import wait_until

@@ -17,7 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import Cluster, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.corpora import (
     BARE,
     FOLDERS,

@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.namespaces import Halves, call_inside, ip, unavailable
 from tests.e2e.operator_commands import smtpmesh
 from tests.e2e.scene import admin_calls, events, wait_members, wait_until
@@ -44,13 +45,13 @@ def build(folder: Path, net: Halves) -> Cluster:
         cluster.add_relay(letter)
     for relay in cluster.relays.values():
         text = relay.config.read_text().replace("127.0.0.0/8", "10.99.0.0/24")
-        joined = ", ".join(f'"{net.host(other.letter)}:{other.ports["gossip"]}"' for other in cluster.relays.values())
+        joined = ", ".join(f'"{net.host(other.name[-1])}:{other.ports["gossip"]}"' for other in cluster.relays.values())
         text = "\n".join(f"join = [{joined}]" if line.startswith("join") else line for line in text.splitlines())
         for port in relay.ports.values():
-            text = text.replace(f'"127.0.0.1:{port}"', f'"{net.host(relay.letter)}:{port}"')
+            text = text.replace(f'"127.0.0.1:{port}"', f'"{net.host(relay.name[-1])}:{port}"')
         relay.config.write_text(text + "\n")
-        relay.server.command = [*net.inside(relay.letter), *relay.server.command]
-        ip("-n", net.inside(relay.letter)[-1], "link", "set", "lo", "up")
+        relay.server.command = [*net.inside(relay.name[-1]), *relay.server.command]
+        ip("-n", net.inside(relay.name[-1])[-1], "link", "set", "lo", "up")
     return cluster
 
 
@@ -80,11 +81,11 @@ def submit(net: Halves, relay: Relay, numbers: range) -> None:
     """Each is answered 250."""
 
     def send() -> None:
-        with smtplib.SMTP(net.host(relay.letter), relay.ports["smtp"], local_hostname="c.test", timeout=60) as client:
+        with smtplib.SMTP(net.host(relay.name[-1]), relay.ports["smtp"], local_hostname="c.test", timeout=60) as client:
             for number in numbers:
                 client.sendmail("s@demo.test", ["r@demo.test"], MAIL % (number, number))
 
-    call_inside(net.inside(relay.letter)[-1], send)
+    call_inside(net.inside(relay.name[-1])[-1], send)
 
 
 def test_each_message_arrives_once(folder: Path, net: Halves) -> None:

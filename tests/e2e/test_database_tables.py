@@ -23,7 +23,7 @@ from smtp_edge.base.runtime import outside_server
 from smtp_edge.base.tables import servers
 from smtp_edge.base.tables.database import Database
 from smtp_edge.sinks.api import LookupFailed, Tables
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
 from tests.e2e.postgresql import postgresql
 from tests.e2e.table_servers import PASSWORD, ROWS, Server, start_mariadb, start_slapd, write_certificates

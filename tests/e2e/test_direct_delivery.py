@@ -17,7 +17,8 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e import nameservers, postfix
 from tests.e2e.nameservers import Nameservers
 from tests.e2e.postfix import Postfix

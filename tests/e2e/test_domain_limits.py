@@ -32,7 +32,7 @@ async def test_a_domain_gets_no_more_than_it_takes_and_others_do_not_wait(folder
             await asyncio.to_thread(cluster.start)
             await asyncio.to_thread(wait_members, cluster, admin_calls(cluster), 60)
             for relay in cluster.relays.values():
-                await submit(relay, [(f"{relay.letter}{n}@a.test", "ann@slow.test") for n in range(5)], 1)
+                await submit(relay, [(f"{relay.name[-1]}{n}@a.test", "ann@slow.test") for n in range(5)], 1)
             async with connect(relay) as client:
                 await client.sendmail("sue@a.test", [f"r{n}@few.test" for n in range(5)], "Subject: x\r\n\r\nx\r\n")
             assert await until(lambda: host.copies >= 4 + 3, 30)

@@ -7,9 +7,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, is_serving
+from smtp_edge.testing.admin_calls import AdminCalls, is_serving
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
-from smtp_edge.tools.demo.relay_watch import AdminCalls
 from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.operator_commands import list_deliveries, smtpmesh
 from tests.e2e.scene import account, admin_calls, drain, events, wait_members, wait_until

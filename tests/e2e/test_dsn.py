@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from smtp_edge.testing.admin_calls import AdminCalls
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from smtp_edge.tools.demo.relay_watch import AdminCalls
 from tests.e2e.scene import admin_calls, events, records, wait_until
 
 SENDER = "sender@example.test"

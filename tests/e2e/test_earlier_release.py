@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.closed_port import closed_port
 from tests.e2e.one_relay import send
 from tests.e2e.operator_commands import list_deliveries, smtpmesh

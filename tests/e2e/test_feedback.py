@@ -9,7 +9,8 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import Cluster, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.event_endpoint import EventEndpoint
 from tests.e2e.keeper import Keeper
 from tests.e2e.operator_commands import smtpmesh

@@ -23,7 +23,8 @@ from typing import Any
 import pytest
 
 from smtp_edge.auth.users import hash_password
-from smtp_edge.tools.demo.cluster import Cluster, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.conftest import PEERS, find_command
 from tests.e2e import postfix
 from tests.e2e.foreign import PASSWORD, USER, Foreign, missing

@@ -10,7 +10,8 @@ import grpc
 from gossip.linkstate import Key, Kind, Links, LinkState, LinkStatus, NodeId, NodeInfo, Payload, Version
 from gossip.pki.identity import Identity, node_id_of, server_name
 from gossip.wire.codec import encode_body
-from smtp_edge.tools.demo.cluster import CLUSTER_NAME, Cluster, HostPlan, Relay
+from smtp_edge.testing.cluster import CLUSTER_NAME, Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 from tests.e2e.scene import admin_calls, events, wait_members, wait_until

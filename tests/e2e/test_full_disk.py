@@ -9,7 +9,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, is_serving
+from smtp_edge.testing.admin_calls import is_serving
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.relay_watch import read_attempts
 from smtp_edge.tools.demo.submit import Submitter

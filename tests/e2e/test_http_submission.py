@@ -19,7 +19,8 @@ import pytest
 
 from gossip.pki.identity import Authority
 from smtp_edge.auth.users import hash_password
-from smtp_edge.tools.demo.cluster import Cluster, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.fuzzers.http_schema import LISTENER
 from tests.e2e.event_endpoint import EventEndpoint
 from tests.e2e.keeper import Keeper

@@ -6,7 +6,8 @@ import shutil
 from collections import Counter
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.one_relay import send
 from tests.e2e.operator_commands import list_deliveries, smtpmesh
 from tests.e2e.scene import admin_calls, events, wait_members, wait_until

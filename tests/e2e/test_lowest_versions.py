@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT, Cluster
+from smtp_edge.testing.process import SOURCE_ROOT
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.closed_port import closed_port
 from tests.e2e.one_relay import send
 from tests.e2e.scene import admin_calls, wait_members, wait_until

@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.scene import admin_calls, wait_until
 from tests.e2e.small_disk import fill, small_disk
 from tests.long_form import FULL

@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import Cluster, DemoProcess, HostPlan, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.testing.process import ChildProcess
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.forked import run_command
 from tests.e2e.scene import admin_calls, cut_off, events, wait_members, wait_no_way, wait_until
 
@@ -92,7 +94,7 @@ def test_a_copy_of_a_relay_is_refused_and_changes_no_session(cluster: Cluster, f
         text = re.sub(rf":{port}\b", f":{find_port(taken)}", text)
     (copy / "node.toml").write_text(text)
     command = [sys.executable, "-m", "smtp_edge.cli", "run", "--config", str(copy / "node.toml")]
-    second = DemoProcess("copy", command, folder / "copy.log")
+    second = ChildProcess("copy", command, folder / "copy.log")
     second.spawn()
     try:
         wait_until(lambda: events(second.log, "gossip.duplicate_identity"), WAIT_S, "the copy says so")

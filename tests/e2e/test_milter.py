@@ -22,7 +22,9 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from smtp_edge.envelope import Client
 from smtp_edge.sinks.testing import ask
-from smtp_edge.tools.demo.cluster import Cluster, Relay, find_port
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.clamd import MALWARE, clamd, lie
 from tests.e2e.keeper import Keeper
 from tests.e2e.milter_daemon import Filter

@@ -15,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.testing.process import SOURCE_ROOT
 from tests.e2e.one_relay import POLICIES, check_policy, one_relay, send, wait_kept
 from tests.e2e.scene import records, wait_until
 

@@ -15,8 +15,9 @@ import pytest
 
 from gossip.pki.identity import Authority, Identity, server_name
 from gossip.pki.revocation_files import build_text
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
-from smtp_edge.tools.demo.relay_watch import AdminCalls
+from smtp_edge.testing.admin_calls import AdminCalls
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.closed_port import closed_port

@@ -15,7 +15,9 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT, Cluster, HostPlan, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.testing.process import SOURCE_ROOT
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.forked import run_command
 from tests.e2e.scene import admin_calls, wait_members, wait_until
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from gossip.pki.identity import Authority
-from smtp_edge.tools.demo.cluster import CLUSTER_NAME, Cluster, HostPlan, Relay
+from smtp_edge.testing.cluster import CLUSTER_NAME, Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.outsiders import call
 from tests.e2e.scene import admin_calls, events, wait_members, wait_until
 

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT, Cluster
+from smtp_edge.testing.process import SOURCE_ROOT
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.scene import wait_until
 from tests.unit.smtp_edge.sinks.page import block

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.testing.records import ID_HEADER
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
-from smtp_edge.tools.demo.smart_host import ID_HEADER
 from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.postfix import Postfix, missing
 from tests.e2e.scene import account, records, wait_until

@@ -16,7 +16,8 @@ import pytest
 
 from smtp_edge.features.applications.disclaimer.sink import Disclaimer
 from smtp_edge.sinks.testing import ask
-from smtp_edge.tools.demo.cluster import Cluster, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.corpora import FOLDERS, SETTINGS, TAKEN, Scene, Sender, files_of, with_crlf
 from tests.e2e.keeper import Keeper
 

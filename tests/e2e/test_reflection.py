@@ -14,7 +14,9 @@ from google.protobuf import json_format, message_factory
 from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT, Cluster, HostPlan, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.testing.process import SOURCE_ROOT
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.scene import admin_calls, wait_members, wait_until
 
 SERVICE = "smtpmesh.admin.v1.Admin"

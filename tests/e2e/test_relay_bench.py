@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.testing.process import SOURCE_ROOT
 from smtp_edge.tools.demo.ledger import Kill
 from tests.bench.lab.namespaces import unavailable
 from tests.bench.lab.relays.accounting import RELAY, Sent, classes_of_doubles, draw_up, receiving, sending

@@ -20,7 +20,9 @@ import pytest
 from gossip.durable_file import replace_file
 from gossip.pki.identity import Authority
 from smtp_edge.auth.users import hash_password
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, find_port
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.submit import Connections, Submitter
 from tests.e2e.operator_commands import smtpmesh

@@ -11,7 +11,8 @@ import pytest
 from gossip.durable_file import replace_file
 from gossip.pki.identity import certificate_der, node_id_of
 from gossip.pki.revocation_files import build_text
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.scene import admin_calls, events, wait_members, wait_until
 
 

@@ -6,7 +6,8 @@ import asyncio
 from pathlib import Path
 
 from smtp_edge.features.senders.stops import FILE
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.fault_trials.deferred import until
 from tests.e2e.limited_senders import LIMIT, Provider, call, log_in, three_relays
 from tests.e2e.operator_commands import smtpmesh
@@ -22,7 +23,7 @@ async def send(relay: Relay, user: str, messages: int = 1, recipients: int = 1) 
         with log_in(relay, user) as client:
             for number in range(messages):
                 to = [f"r{n}@example.net" for n in range(recipients)]
-                client.sendmail(f"{relay.letter}{number}@{user.lower()}.test", to, "Subject: x\r\n\r\nx\r\n")
+                client.sendmail(f"{relay.name[-1]}{number}@{user.lower()}.test", to, "Subject: x\r\n\r\nx\r\n")
 
     await asyncio.to_thread(work)
 

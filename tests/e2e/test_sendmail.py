@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.base.smtp.drop_folder import prepare_folder
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.conftest import find_command
 from tests.e2e.keeper import Keeper, Kept
 from tests.e2e.scene import wait_until

@@ -20,7 +20,8 @@ from smtp_edge.features.applications.dkim import DKIM
 from smtp_edge.features.applications.lists.store import Store
 from smtp_edge.features.applications.milter.sink import Milter
 from smtp_edge.sinks.testing import ask
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.namespaces import Row, call_inside, unavailable
 from tests.e2e.dkim_verifiers import ask_dkimpy, opendkim
 from tests.e2e.keeper import Keeper

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send
 from tests.e2e.operator_commands import smtpmesh

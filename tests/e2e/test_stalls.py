@@ -13,7 +13,8 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import Cluster, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.dovecot import listens
 from tests.e2e.one_relay import one_relay, send, wait_kept
 from tests.e2e.scene import admin_calls, wait_until

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.one_relay import send
 from tests.e2e.operator_commands import smtpmesh
 from tests.e2e.postgresql import PostgreSQL, postgresql

@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, find_port
-from smtp_edge.tools.demo.relay_watch import AdminCalls
+from smtp_edge.testing.admin_calls import AdminCalls
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.outsiders import call
 from tests.e2e.scene import CALL_MAX_S, events, wait_until
 

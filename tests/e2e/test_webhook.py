@@ -18,7 +18,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT, Cluster, Relay, find_port
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.testing.ports import find_port
+from smtp_edge.testing.process import SOURCE_ROOT
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.operator_commands import smtpmesh
 from tests.e2e.scene import admin_calls, records, wait_until

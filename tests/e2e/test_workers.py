@@ -14,9 +14,11 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.base.runtime.python_build import NOT_OPTIMISED
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, find_port, is_serving
+from smtp_edge.testing.admin_calls import AdminCalls, is_serving
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import Kill, Ledger, to_text
-from smtp_edge.tools.demo.relay_watch import AdminCalls
 from smtp_edge.tools.demo.submit import Connections, Submitter
 from tests.bench.lab.account import is_alive
 from tests.e2e.operator_commands import smtpmesh

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from gossip.pki.identity import Authority, certificate_der, node_id_of, write_new
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.faults.fork_server import ForkServer
 from tests.faults.strace import Call, Point, read_calls
 from tests.faults.trial import Scenario, Trial, check_promises, read_disk, submit_until_accepted, wait_for

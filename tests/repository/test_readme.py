@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.setup.new_node.provision import PORT_STEP
-from smtp_edge.tools.demo.cluster import PORT_TRIES_MAX, _reserve, find_port
+from smtp_edge.testing.ports import PORT_TRIES_MAX, _reserve, find_port
 from tests.e2e.scene import wait_until
 from tests.repository.pages import ROOT, list_blocks
 

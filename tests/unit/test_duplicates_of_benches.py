@@ -12,7 +12,7 @@ import pytest
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.simulation.faults.excuses import Excuse
 from smtp_edge.simulation.faults.history import FaultHistory, Spell, Trouble
-from smtp_edge.tools.demo.cluster import DemoProcess
+from smtp_edge.testing.process import ChildProcess
 from tests.bench.lab.duplicates import DECLARED_DEAD, LOST_COMMITS, Tracer
 from tests.bench.lab.testbed import DATABASE, Relay
 from tests.bench.lab.traffic import Handover, Ledger, read_path
@@ -65,7 +65,7 @@ def trace(
     """Return the cause of each duplicate, if the log of the relay `a` has these lines."""
     (folder / "a").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
     relays = {
-        it: Relay(it, folder, None, DemoProcess(it, [], folder / it), "", {"copies": copies}, [it]) for it in "abc"
+        it: Relay(it, folder, None, ChildProcess(it, [], folder / it), "", {"copies": copies}, [it]) for it in "abc"
     }
     history = FaultHistory(lambda: BASE + 200)
     history.spells = spells

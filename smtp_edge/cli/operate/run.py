@@ -27,7 +27,7 @@ def run(config: Path, number: int | None, count: int | None, supervisor: int | N
     Without a configuration file, SMTPMESH_SMART_HOSTS and further variables set up a single node; see
     `smtpmesh docs deploy`.
     """
-    _import_structlog()
+    import_structlog()
     sys.exit(run_node(config, hold=hold) if number is None else run_worker(config, number, count, supervisor))
 
 
@@ -44,7 +44,7 @@ def run_node(config: Path, *, hold: bool = False) -> int:
     return _run_process(settings, config)
 
 
-def _import_structlog() -> None:
+def import_structlog() -> None:
     """Import structlog without rich and greenlet, two large packages that it loads if they are installed.
 
     rich takes a second to format each traceback, so a node prints plain ones. A node does not use greenlets.

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 
-from smtp_edge.simulation.smtp.hang import HOST_STAGES, OPENING, PEER_STAGES, Hang, HangStage
+from smtp_edge.simulation.smtp.hang import HOST_STAGES, PEER_STAGES, Hang
 from smtp_edge.simulation.topology import MeshError, Topology, check_number
+from smtp_edge.testing.faults import HangStage
 
 
 def list_stages(topology: Topology, name: str) -> tuple[HangStage, ...]:
@@ -20,15 +21,9 @@ def check_hang(topology: Topology, name: str, hang: Hang, since: float) -> None:
     stages = list_stages(topology, topology.check_name(name))
     if hang.at not in stages:
         raise MeshError(f"{name} can hang at {', '.join(stages)}, not at {hang.at!r}; `since` gives the time")
-    check_number(hang.share, "share", high=1, above=True)
-    check_number(hang.delay_s, "delay_s", above=True)
     check_number(hang.until, "until", since, above=True)
-    if hang.at in OPENING and hang.sender != "*":
-        raise MeshError(f"at {hang.at}, {name} does not know the sender: let it hang at mail")
-    if hang.at in (*OPENING, "mail") and hang.recipient != "*":
-        raise MeshError(f"at {hang.at}, {name} does not know the recipients: let it hang at rcpt")
-    if hang.at != "dot" and not hang.keeps:
-        raise MeshError(f"at {hang.at}, {name} has no message to keep: `keeps` is for a hang at dot")
+    if mistake := hang.find_mistake(name):
+        raise MeshError(mistake)
 
 
 def check_slowdown(topology: Topology, name: str, to: str) -> None:

@@ -11,9 +11,9 @@ from smtp_edge.simulation.gossip.adapters import WorldClock
 from smtp_edge.simulation.machine.disk import Backup
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.smtp.hang import Hang
-from smtp_edge.simulation.smtp.host import HostReply
 from smtp_edge.simulation.smtp.server import finish
 from smtp_edge.simulation.topology import Topology
+from smtp_edge.testing.faults import HostReply
 
 
 class FaultInjector:

@@ -6,13 +6,11 @@ import asyncio
 import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
-from typing import Literal
 
 from router.reading import Step
 from smtp_edge.envelope import Envelope
+from smtp_edge.testing.faults import HangRule, HangStage
 
-HangStage = Literal["greeting", "ehlo", "starttls", "auth", "mail", "rcpt", "data", "dot"]
 OPENING: dict[HangStage, Step] = {
     "greeting": Step.GREETING,
     "ehlo": Step.EHLO,
@@ -26,32 +24,16 @@ PEER_STAGES = tuple(stage for stage in HOST_STAGES if stage not in ("starttls", 
 
 
 @dataclass(eq=False, kw_only=True)
-class Hang:
+class Hang(HangRule):
     """One hang of a host or relay. `Mesh.hang` describes the fields that are its arguments."""
 
-    at: HangStage
-    share: float = 1.0
-    sender: str = "*"
-    recipient: str = "*"
     clients: Collection[str] = ()
     """The node ids of the relays whose sessions hang. If there are none, those of all relays do."""
-    delay_s: float = math.inf
-    keeps: bool = True
     until: float = math.inf
     on_met: Callable[[], None] = lambda: None
     """Is called whenever a session begins to hang."""
     waiting: dict[asyncio.Future[bool], None] = field(default_factory=dict)
     """The sessions that get their answer when the hang ends."""
-
-    def __str__(self) -> str:
-        parts = [f"at {self.at}"]
-        if self.delay_s < math.inf:
-            parts.append(f"for {self.delay_s:g} s")
-        if self.share < 1:
-            parts.append(f"in {self.share:.0%} of its sessions")
-        if (self.sender, self.recipient) != ("*", "*"):
-            parts.append(f"with mail from {self.sender} to {self.recipient}")
-        return " ".join(parts)
 
     def concerns(self, client: str, envelope: Envelope | None = None) -> bool:
         """Return True if a session of this relay may hang, with this message if it has one."""
@@ -59,8 +41,7 @@ class Hang:
             return False
         if envelope is None:
             return True
-        has_recipient = any(fnmatchcase(to.address.lower(), self.recipient.lower()) for to in envelope.recipients)
-        return has_recipient and fnmatchcase(envelope.sender.lower(), self.sender.lower())
+        return self.selects(envelope.sender, [to.address for to in envelope.recipients])
 
     def compute_silence_s(self, now: float) -> float:
         """Return the planned wait of a session that begins to hang at the mesh's time `now`."""

@@ -1,88 +1,21 @@
-"""Simulates smart hosts, which can refuse mail, greylist, throttle and reply slowly. These are examples of rules:
-
-HostReply(550, recipient="gone@example.org")              no such mailbox
-HostReply(451, "mail", sender="*@bulk.test")              one sender has to wait
-HostReply(450, "mail", beyond_per_minute=10)              more than ten messages a minute
-HostReply(554, "greeting")                                we are on its blocklist
-HostReply(554, "dot", status="5.7.1", text="spam")        a content filter
-HostReply("554 Sending paused for this account", "data")  a reply exactly as a provider gives it
-"""
+"""Simulates smart hosts, which can refuse mail, greylist, throttle and reply slowly."""
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from dataclasses import KW_ONLY, dataclass, field
-from fnmatch import fnmatchcase
-from typing import Literal, get_args
+from dataclasses import dataclass, field
 
 from router.limits.limit import Limit
-from smtp_edge.base.replies.parsing import parse_refusal
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.smtp.server import EnvelopeReplies, ModelledServer
+from smtp_edge.testing.faults import SESSION_STAGES, HostReply, ReplyChooser, Stage
 
-Stage = Literal["connect", "greeting", "ehlo", "auth", "mail", "rcpt", "data", "dot"]
-"""The point of an SMTP session at which a host replies. `connect` is another name for `greeting`."""
-SESSION_STAGES: tuple[Stage, ...] = ("connect", "greeting", "ehlo", "auth")
-MINUTE_S = 60.0
-NO_MAILBOX = "5.1.1"
 GREYLISTED = Reply(451, "Greylisted, come back later", "4.7.1")
 TOO_FAST = Reply(454, "Sending rate exceeded", "4.7.0")
 TOO_CROWDED = Reply(432, "Too many concurrent connections", "4.3.2")
 TOO_LARGE = Reply(552, "Message too large", "5.3.4")
-
-
-@dataclass(frozen=True, slots=True)
-class HostReply:
-    """A rule that makes a simulated smart host give a negative reply. Raises ValueError if the reply is impossible."""
-
-    code: int | str
-    """The SMTP reply code, which must be 4yz or 5yz, or the whole reply. After 421 the host closes the connection.
-
-    A whole reply is given as it is written, and may have several lines. `status` and `text` are not used then.
-    """
-    at: Stage = "rcpt"
-    _: KW_ONLY
-    sender: str = "*"
-    """The reply is given only for this reverse-path. `*` stands for any characters."""
-    recipient: str = "*"
-    """The reply is given only for this forward-path. This needs the stage `rcpt`, `data` or `dot`."""
-    beyond_per_minute: int = 0
-    """A rate limit: if it is not 0, the reply is given only once this many commands were accepted in the last minute.
-
-    Depending on the stage, it counts connections, messages or recipients.
-    """
-    status: str = ""
-    """The enhanced status code. The default is 5.1.1 for a 550 to RCPT, and otherwise x.7.1."""
-    text: str = "Refused"
-
-    def __post_init__(self) -> None:
-        if isinstance(self.code, int) and not 400 <= self.code <= 599:
-            raise ValueError(f"a host refuses with 4yz or 5yz, not with {self.code}")
-        if self.at not in get_args(Stage):
-            raise ValueError(f"at {self.at!r}: a host answers at {', '.join(get_args(Stage))}")
-        if self.at in SESSION_STAGES and self.sender != "*":
-            raise ValueError(f"at the {self.at} a host does not know the sender: refuse it at mail")
-        if self.at in (*SESSION_STAGES, "mail") and self.recipient != "*":
-            raise ValueError(f"at {self.at} a host does not know the recipients: refuse them at rcpt")
-        if self.beyond_per_minute < 0:
-            raise ValueError(f"beyond_per_minute is a number of messages, not {self.beyond_per_minute}")
-        self.reply  # noqa: B018  (an enhanced status that does not fit the code)
-
-    @property
-    def reply(self) -> Reply:
-        """The reply as the client reads it."""
-        if isinstance(self.code, str):
-            return parse_refusal(self.code)
-        status = self.status or (NO_MAILBOX if (self.code, self.at) == (550, "rcpt") else f"{self.code // 100}.7.1")
-        return Reply(self.code, self.text, status)
-
-    def concerns(self, sender: str, recipient: str) -> bool:
-        """Return True if the reply applies to this sender and recipient."""
-        return fnmatchcase(sender.lower(), self.sender.lower()) and fnmatchcase(
-            recipient.lower(), self.recipient.lower()
-        )
 
 
 @dataclass(eq=False, kw_only=True)
@@ -107,8 +40,7 @@ class ModelledHost(ModelledServer):
     _counted: dict[tuple[Limit, str], deque[float]] = field(default_factory=lambda: defaultdict(deque))
     """The times of the messages or recipients that count now, by limit and by the relay that it is for, if any."""
     _first_seen: dict[tuple[str, str], float] = field(default_factory=dict)
-    _recent: dict[HostReply, deque[float]] = field(default_factory=lambda: defaultdict(deque))
-    """For each reply with `beyond_per_minute`, the times of the recent commands that were within that limit."""
+    _chooser: ReplyChooser = field(default_factory=ReplyChooser)
 
     def greet(self, client: str) -> tuple[str, Reply] | None:
         """Return the command at which a new session is refused, with the reply, or None."""
@@ -175,20 +107,4 @@ class ModelledHost(ModelledServer):
 
     def _refuse(self, stage: Stage, sender: str, recipient: str) -> Reply | None:
         """Return the reply of the first rule that applies at this stage, or None."""
-        for answer in self.replies:
-            if answer.at == stage and answer.concerns(sender, recipient) and not self._is_within_limit(answer):
-                return answer.reply
-        return None
-
-    def _is_within_limit(self, answer: HostReply) -> bool:
-        """Return True, and count the command, if a rule with `beyond_per_minute` still lets it pass."""
-        if not answer.beyond_per_minute:
-            return False
-        now = self.now()
-        recent = self._recent[answer]
-        while recent and recent[0] <= now - MINUTE_S:
-            recent.popleft()
-        if len(recent) >= answer.beyond_per_minute:
-            return False
-        recent.append(now)
-        return True
+        return self._chooser.choose(self.replies, stage, sender, recipient, self.now())

@@ -13,7 +13,8 @@ from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.core.send.transaction.result import choose_worst, find_closing
 from smtp_edge.envelope import Envelope
 from smtp_edge.reply import Reply
-from smtp_edge.simulation.smtp.hang import Hang, HangStage
+from smtp_edge.simulation.smtp.hang import Hang
+from smtp_edge.testing.faults import HangStage
 
 REPLY_SPREAD = 0.45
 """How much the reply times of a simulated smart host vary by default: 90 % are between 0.43 and 1.9 times the mean."""

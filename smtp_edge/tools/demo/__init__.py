@@ -3,12 +3,12 @@
     run             plays one of the two scenes, and cleans up afterwards
     failover        the default scene: a smart host and a relay are killed, a host swallows mail, and a burst comes
     replication     the second scene: a database table is copied by mail, over `cuttable_links`
-    cluster         creates, starts, kills and restarts the processes of relays and smart hosts
-    smart_host      an SMTP server, throttled by `service_rate`, that records each message before its 250
+    cluster         configures the relays and smart hosts, which `smtp_edge.testing` runs
+    smart_host      the command with which the compose file starts a stand-in for a provider
     submit          smtplib clients that count a message as accepted only after its 250
     relay_watch     reads the relays' routing tables and logs
     ledger          compares accepted with delivered mail, and explains duplicates
     screen          prints the timeline and the live table
 
-The end-to-end tests also use `cluster`, `submit`, `smart_host` and `ledger`. This package is quick to import.
+The end-to-end tests also use `cluster`, `submit` and `ledger`. This package is quick to import.
 """

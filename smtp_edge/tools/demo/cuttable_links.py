@@ -10,7 +10,8 @@ import json
 import re
 import threading
 
-from smtp_edge.tools.demo.cluster import Cluster, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 
 CHUNK_BYTES = 256 * 1024
 """Most bytes that a forwarder reads at once."""

@@ -21,16 +21,12 @@ from pathlib import Path
 
 from smtp_edge.admin import messages as pb
 from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.testing.admin_calls import AdminCalls
+from smtp_edge.testing.faults import Faults
+from smtp_edge.testing.log_reader import LogReader
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import Ledger, build_ledger, to_json, to_text
-from smtp_edge.tools.demo.relay_watch import (
-    AdminCalls,
-    DownWatch,
-    LogReader,
-    find_doubts,
-    measure_reroute,
-    read_attempts,
-)
+from smtp_edge.tools.demo.relay_watch import DownWatch, find_doubts, measure_reroute, read_attempts
 from smtp_edge.tools.demo.screen import DemoSnapshot, Screen, describe_routes
 from smtp_edge.tools.demo.submit import Submitter
 
@@ -117,7 +113,7 @@ class Story:
     def tell(self) -> Ledger:
         """Start the cluster, play the whole scene, and return the ledger. Raises ClusterError."""
         say = self._screen.say
-        rates = "/".join(f"{host.plan.rate_mps:.0f}" for host in self._cluster.hosts.values())
+        rates = "/".join(f"{plan.rate_mps:.0f}" for plan in self._cluster.plans.values())
         say(f"3 nodes, 3 smart hosts of {rates} msg/s, all on 127.0.0.1; queues and logs in {self._cluster.directory}")
         say("Ctrl-C stops everything. Starting six processes ...")
         started = time.monotonic()
@@ -149,7 +145,7 @@ class Story:
     # -- chapters ------------------------------------------------------------------------------------------------------
 
     def _host_dies(self) -> None:
-        hop = self._cluster.hosts[VICTIM_HOST].plan.hop
+        hop = self._cluster.plans[VICTIM_HOST].hop
         self._until(KILL_HOST_S)
         watch = DownWatch(self._calls, self._cluster.relays, hop)
         watch.start()
@@ -178,11 +174,11 @@ class Story:
 
     def _host_swallows(self) -> None:
         self._until(SWALLOW_S)
-        self._cluster.set_swallowing(SWALLOWING_HOST, True)
+        self._cluster.hosts[SWALLOWING_HOST].set_faults(Faults(swallowed_share=1))
         self._say(f"{SWALLOWING_HOST} answers 250 but delivers nothing; only canaries can tell")
         finding = self._await_verdict(is_set_aside=True)
         self._say(f"health: {finding or 'nothing was noticed'}")
-        self._cluster.set_swallowing(SWALLOWING_HOST, False)
+        self._cluster.hosts[SWALLOWING_HOST].set_faults(Faults())
         outcome = "is still set aside" if self._await_verdict(is_set_aside=False) else "delivers and gets mail again"
         self._say(f"{SWALLOWING_HOST} {outcome}")
 
@@ -231,7 +227,7 @@ class Story:
         attempts = read_attempts(cluster.logs())
         waiting = [self._calls.waiting(relay) for relay in cluster.relays]
         watch, killed_at, hop = self._watched
-        host_names = {host.plan.hop: name for name, host in cluster.hosts.items()}
+        host_names = {plan.hop: name for name, plan in cluster.plans.items()}
         return build_ledger(
             self._submitter.submissions(),
             cluster.arrivals(),
@@ -239,7 +235,7 @@ class Story:
             kills=cluster.kills,
             doubts=find_doubts(attempts, host_names),
             reroutes=[measure_reroute(VICTIM_HOST, hop, killed_at, watch.seen_at, attempts)],
-            rates={name: host.plan.rate_mps for name, host in cluster.hosts.items()},
+            rates={name: plan.rate_mps for name, plan in cluster.plans.items()},
             window=(self._began_at + WARM_UP_S, killed_at),
             waiting=None if None in waiting else sum(count or 0 for count in waiting),
         )

@@ -25,9 +25,11 @@ from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.admin_calls import AdminCalls, await_relays
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.testing.log_reader import LogReader
+from smtp_edge.tools.demo.cluster import Cluster
 from smtp_edge.tools.demo.cuttable_links import CuttableLinks, link_relays
-from smtp_edge.tools.demo.relay_watch import AdminCalls, LogReader, await_relays
 from smtp_edge.tools.demo.screen import Screen
 
 CHANGES = 10_000

@@ -8,8 +8,8 @@ import sqlite3
 import tempfile
 from pathlib import Path
 
+from smtp_edge.testing.errors import ClusterError
 from smtp_edge.tools.demo import failover, replication
-from smtp_edge.tools.demo.cluster import ClusterError
 from smtp_edge.tools.demo.screen import choose_screen
 
 EXIT_BALANCED = 0

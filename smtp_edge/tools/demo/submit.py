@@ -16,8 +16,8 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
+from smtp_edge.testing.records import ID_HEADER
 from smtp_edge.tools.demo.ledger import Submission
-from smtp_edge.tools.demo.smart_host import ID_HEADER
 
 REPLY_TIMEOUT_S = 20.0
 """How long a client waits for a reply before it tries the next relay."""

@@ -31,7 +31,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from smtp_edge.sinks.api import Command, DeliveryOutcome, Reply, Sink, Verb
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.bench.lab.figures import table
 
 SMTPMESH = (sys.executable, "-m", "smtp_edge.cli")

@@ -34,7 +34,7 @@ from pathlib import Path
 from router.decision import OutcomeKind
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.simulation.faults.history import Trouble
-from smtp_edge.tools.demo.cluster import DemoProcess
+from smtp_edge.testing.process import ChildProcess
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.cluster import LabError
 from tests.bench.lab.duplicates import report_duplicates, show_time
@@ -381,7 +381,7 @@ def main() -> int:
     for name, deck in CHOICES.items():
         parser.add_argument(f"--{name}", nargs="+", choices=sorted(set(deck)), default=deck, help="draw only these")
     options = parser.parse_args()
-    DemoProcess.spawn = forked.spawn  # a relay then starts in a tenth of the time
+    ChildProcess.spawn = forked.spawn  # a relay then starts in a tenth of the time
     return run_in_folder("database_failover", options, set_up_and_run)
 
 

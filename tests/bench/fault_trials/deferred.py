@@ -27,7 +27,8 @@ from pathlib import Path
 
 import aiosmtplib
 
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.figures import percentile, spread
 from tests.bench.lab.host import DOT, MAIL, RCPT, Host, Mail, listening

@@ -18,7 +18,8 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.fault_trials.dead_hops import DIRECT, HOST, name_server
 from tests.bench.fault_trials.deferred import connect, submit
 from tests.bench.lab.bars import Row, bar, exit_code, show

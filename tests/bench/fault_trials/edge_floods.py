@@ -28,7 +28,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT, Cluster, HostPlan, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.testing.process import SOURCE_ROOT
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.bench.lab.figures import percentile, table
 
 MIB = 1024 * 1024

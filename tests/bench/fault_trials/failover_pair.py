@@ -118,7 +118,7 @@ def run_processes(folder: Path, steps: Sequence[Step]) -> tuple[Figures, list[Pa
         began, began_at = time.monotonic(), time.time()
         first = steps[0].what
         survivors = [name for name in cluster.relays if Step(FAIL_S, "kill", name) not in steps]
-        hop = cluster.hosts[first].plan.hop if first in cluster.hosts else f"peer:{cluster.relays[first].folder.name}"
+        hop = cluster.plans[first].hop if first in cluster.hosts else f"peer:{cluster.relays[first].folder.name}"
         killed_at = 0.0
         happened = []
         for step in sorted(steps, key=lambda item: item.at):

@@ -28,7 +28,8 @@ from pathlib import Path
 
 import aiosmtplib
 
-from smtp_edge.tools.demo.cluster import Cluster, find_port
+from smtp_edge.testing.ports import find_port
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.stand_ins import StandIns
 from tests.e2e import forked
 from tests.e2e.event_endpoint import SECRET

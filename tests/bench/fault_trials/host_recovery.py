@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Iterator
 
 from smtp_edge.simulation import HostReply, Mesh
-from smtp_edge.simulation.smtp.host import Stage
+from smtp_edge.testing.faults import Stage
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.unit.smtp_edge.simulation.refusing_host import DOMAINS, NAMED_S, USED_AGAIN_S, is_named
 

@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from smtp_edge.features.senders.ledger import Demand, Ledger
-from smtp_edge.tools.demo.cluster import Relay
+from smtp_edge.testing.cluster import Relay
 from tests.bench.fault_trials.deferred import until
 from tests.e2e.limited_senders import LIMIT, Provider, call, log_in, three_relays
 

@@ -25,7 +25,10 @@ from pathlib import Path
 
 import psycopg
 
-from smtp_edge.tools.demo.cluster import Cluster, DemoProcess, HostPlan, Relay, find_port
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.testing.ports import find_port
+from smtp_edge.testing.process import ChildProcess
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.cuttable_links import CuttableLinks
 from smtp_edge.tools.demo.ledger import Kill, Ledger
 from smtp_edge.tools.demo.submit import Submitter
@@ -190,7 +193,7 @@ def main() -> int:
     words = parser.parse_args()
     own = [name for name in sys.modules if name.startswith("tests.")]  # each fork imports the benchmark again
     forked.preload("smtp_edge.features.postgres.store", *own)
-    DemoProcess.spawn = forked.spawn
+    ChildProcess.spawn = forked.spawn
     with postgresql() as server, open_place(words.folder) as folder:
         rows, ledger = run(words, server, Path(folder) / "cluster")
     unexplained = ledger.doubled_in_mesh

@@ -15,7 +15,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.e2e.one_relay import one_relay
 
 REQUIREMENT = "schemathesis>=4,<5"

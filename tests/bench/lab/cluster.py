@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from gossip.pki.identity import Authority, write_new
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.bench.lab.account import own_s
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -11,9 +11,9 @@ from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from pathlib import Path
 
+from smtp_edge.testing.log_reader import LogReader
 from smtp_edge.tools.demo.cluster import Cluster
 from smtp_edge.tools.demo.ledger import Ledger
-from smtp_edge.tools.demo.relay_watch import LogReader
 
 SHOWN_MAX = 20
 PREFIX = "smtpmesh-bench-"

@@ -31,8 +31,10 @@ from gossip.pki.identity import Authority
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import list_workers
 from smtp_edge.simulation.faults.history import FaultHistory, Trouble
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT, DemoProcess, issue_identity
-from smtp_edge.tools.demo.relay_watch import AdminCalls, LogReader
+from smtp_edge.testing.admin_calls import AdminCalls
+from smtp_edge.testing.cluster import issue_identity
+from smtp_edge.testing.log_reader import LogReader
+from smtp_edge.testing.process import SOURCE_ROOT, ChildProcess
 from tests.bench.lab.account import descendants, is_alive
 from tests.bench.lab.cluster import LabError
 from tests.bench.lab.namespaces import Halves, call_inside, unavailable
@@ -109,7 +111,7 @@ class Relay:
     folder: Path
     release: Path | None
     """The root of the earlier release that it runs, or None for this checkout."""
-    server: DemoProcess
+    server: ChildProcess
     common: str
     """Its configuration up to the keys in `queue`."""
     queue: dict[str, object]
@@ -248,7 +250,7 @@ class Testbed:
             FORWARDED_PORT=FORWARDED_PORT,
         )
         command = [*self.net.inside(name), *build_command(folder, releases[name], "run")]
-        server = DemoProcess(name, command, folder / "log.json")
+        server = ChildProcess(name, command, folder / "log.json")
         nodes = [worker.name_of(name) for worker in self._workers]
         return Relay(name, folder, releases[name], server, common, {"retry_max_s": 10} | queue, nodes)
 

@@ -27,7 +27,8 @@ from pathlib import Path
 
 from deploy.release import Build, clone_commit
 from deploy.version import find_version
-from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
+from smtp_edge.testing.cluster import Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.releases import RELEASES
 from tests.e2e.scene import admin_calls, wait_members, wait_until

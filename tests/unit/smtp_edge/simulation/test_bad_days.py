@@ -13,7 +13,7 @@ from smtp_edge.admin.responses.explain_delivery import DeliveryContext, explain_
 from smtp_edge.config.sections.replies import ReplySettings
 from smtp_edge.core.queue.entry import MessageHistory
 from smtp_edge.simulation import HostReply, Mesh, read_mesh
-from smtp_edge.simulation.smtp.host import Stage
+from smtp_edge.testing.faults import Stage
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 PAUSED, VIRUS, ODD = "554 this account is paused", "550 5.7.1 a virus was found", "554 5.7.0 rule 17 says so"

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from smtp_edge.simulation import HostReply, Mesh
-from smtp_edge.simulation.smtp.host import Stage
+from smtp_edge.testing.faults import Stage
 from tests.long_form import FULL
 
 SECONDS = 120 if FULL else 6

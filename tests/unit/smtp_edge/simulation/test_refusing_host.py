@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from smtp_edge.simulation import HostReply, Mesh
-from smtp_edge.simulation.smtp.host import Stage
+from smtp_edge.testing.faults import Stage
 from tests.unit.smtp_edge.simulation.refusing_host import DOMAINS, NAMED_S, REFUSES_UNTIL, USED_AGAIN_S, is_named
 
 

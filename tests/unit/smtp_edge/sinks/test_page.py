@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.sinks import api, testing
-from smtp_edge.tools.demo.cluster import SOURCE_ROOT
+from smtp_edge.testing.process import SOURCE_ROOT
 from tests.unit.smtp_edge.sinks.page import PAGE, blocks
 
 CODE = "\n\n".join(blocks("python"))

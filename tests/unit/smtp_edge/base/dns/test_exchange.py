@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from smtp_edge.base.dns.exchange import Exchange, read_response
 from smtp_edge.base.dns.message import Question, Response, build_query
 from smtp_edge.config.values.endpoints import Endpoint
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 
 QUESTION = Question(dns.name.from_text("good.test"), RdataType.A)
 NAMES = st.lists(st.binary(min_size=1, max_size=40), max_size=5).map(lambda labels: dns.name.Name([*labels, b""]))

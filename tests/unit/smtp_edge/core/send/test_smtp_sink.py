@@ -10,7 +10,7 @@ import pytest
 
 from router.decision import Hop, OutcomeKind
 from smtp_edge.core.send.attempt import DeliveryTarget
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
 from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import ANN, BOB, codes, job

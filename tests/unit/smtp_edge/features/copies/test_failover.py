@@ -36,7 +36,7 @@ from smtp_edge.node.node import Node
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.machine.disk import Backup, DiskFault
 from smtp_edge.simulation.settings import QUEUE
-from smtp_edge.simulation.smtp.host import HostReply
+from smtp_edge.testing.faults import HostReply
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from gossip.status import Standing
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.features.copies.feed import Feed
 from smtp_edge.simulation import Mesh
-from smtp_edge.simulation.smtp.host import HostReply
+from smtp_edge.testing.faults import HostReply
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from smtp_edge.base.replies.reader import ReplyReader
 from smtp_edge.config.sections.replies import ReplySettings, parse_phrase
 from smtp_edge.features.provider_apis.provider import Response
 from smtp_edge.features.provider_apis.results import find_wait_s
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.bench.fuzzers import api_fuzz
 from tests.e2e.api_provider import Call, Fault, Provider
 from tests.unit.smtp_edge.core.send.certificates import issue, server_context

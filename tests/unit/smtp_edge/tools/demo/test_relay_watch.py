@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.testing.log_reader import LogReader
 from smtp_edge.tools.demo.ledger import Doubt
-from smtp_edge.tools.demo.relay_watch import Attempt, LogReader, find_doubts, measure_reroute, read_attempts
+from smtp_edge.tools.demo.relay_watch import Attempt, find_doubts, measure_reroute, read_attempts
 
 
 def attempt(relay: str, began_at: float, *, hop: str = "host:c", outcome: str = "connect-failed") -> Attempt:

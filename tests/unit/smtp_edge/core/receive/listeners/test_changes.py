@@ -20,7 +20,7 @@ from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.receive.inbound import Inbound
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
 from smtp_edge.core.receive.listeners.listener import Listener
-from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.testing.ports import find_port
 from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.receive.listening import (
     HOSTNAME,

@@ -5,7 +5,7 @@ import statistics
 
 import pytest
 
-from smtp_edge.tools.demo.service_rate import ServiceRate
+from smtp_edge.testing.service_rate import ServiceRate
 
 
 def test_an_idle_host_answers_after_one_turn() -> None:

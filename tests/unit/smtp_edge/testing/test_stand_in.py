@@ -1,6 +1,7 @@
 """The smart host as its clients see it, over real sockets."""
 
 import asyncio
+import base64
 import hashlib
 import json
 from collections.abc import AsyncIterator
@@ -9,8 +10,9 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.tools.demo import smart_host
-from smtp_edge.tools.demo.smart_host import SmartHost, parse_arguments, read_data
+from smtp_edge.testing import stand_in
+from smtp_edge.testing.faults import Faults, HangRule, HostReply
+from smtp_edge.testing.stand_in import StandIn, parse_arguments
 from smtp_edge.tools.demo.submit import build_message, stuff
 
 DEADLINE_S = 10.0
@@ -36,7 +38,7 @@ class Client:
 
 
 class Bench:
-    def __init__(self, host: SmartHost, ledger: Path) -> None:
+    def __init__(self, host: StandIn, ledger: Path) -> None:
         self.host, self.ledger = host, ledger
         self.port = 0
         self.clients: list[Client] = []
@@ -54,9 +56,9 @@ class Bench:
 @pytest.fixture
 async def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bench]:
     ledger = tmp_path / "ledger"
-    monkeypatch.setattr(smart_host, "GREYLIST_S", 0.05)
-    options = parse_arguments([f"--ledger={ledger}", "--refuse=nobody", "--greylist=later"])
-    bench = Bench(SmartHost(options), ledger)
+    monkeypatch.setattr(stand_in, "GREYLIST_S", 0.05)
+    options = parse_arguments([f"--ledger={ledger}", "--refuse=nobody", "--greylist=later", "--keep-data"])
+    bench = Bench(StandIn(options), ledger)
     server = await bench.host.listen()
     bench.port = server.sockets[0].getsockname()[1]
     yield bench
@@ -96,7 +98,7 @@ async def test_a_pipelined_transaction_in_one_write(bench: Bench) -> None:
     client = await bench.connect()
     await client.ask("EHLO client.test")
     client.writer.write(b"MAIL FROM:<>\r\nRCPT TO:<b@y.test>\r\nRCPT TO:<nobody@y.test>\r\nDATA\r\n")
-    assert [(await client.reply())[:9] for _ in range(4)] == ["250 2.1.0", "250 2.1.5", "550 5.1.1", "354 Go on"]
+    assert [(await client.reply())[:9] for _ in range(4)] == ["250 2.1.0", "250 2.1.5", "550 5.1.1", "354 End d"]
     client.writer.write(b"Subject: one\r\n\r\nbody\r\n.\r\nQUIT\r\n")
     assert [(await client.reply())[:3] for _ in range(2)] == ["250", "221"]
 
@@ -133,21 +135,41 @@ async def test_data_without_recipients_is_out_of_order(bench: Bench) -> None:
     assert (await client.ask("MAIL FROM:<a@x> SIZE=999999999")).startswith("552")
 
 
-@pytest.mark.parametrize("cut", [1, 2, 3, 5, 7, 1000])
-async def test_mail_data_survives_any_cut(cut: int) -> None:
-    data = b".dot first\r\n\r\n..two dots\r\n.\r\nlast.\r\n"
-    wire_bytes = stuff(data) + b"NOOP\r\n"
-    reader = asyncio.StreamReader()
-    for start in range(0, len(wire_bytes), cut):
-        reader.feed_data(wire_bytes[start : start + cut])
-    assert await read_data(reader) == data
-    assert await reader.readline() == b"NOOP\r\n"
+@pytest.mark.parametrize(
+    "data", [b"", b".dot first\r\n\r\n..two dots\r\n.\r\nlast.\r\n", b"\xff" * 5000 + b"\r\n"], ids=len
+)
+async def test_mail_data_is_kept_as_it_was_sent(bench, data):
+    client = await bench.connect()
+    await begin(client)
+    client.writer.write(stuff(data) if data else b".\r\n")
+    assert (await client.reply()).startswith("250")
+    assert base64.b64decode(bench.records()[0]["data"]) == data
 
 
-async def test_empty_mail_data() -> None:
-    reader = asyncio.StreamReader()
-    reader.feed_data(b".\r\n")
-    assert await read_data(reader) == b""
+async def test_after_421_no_pipelined_command_is_answered(bench):
+    bench.host.set_faults(Faults(replies=(HostReply("421-4.7.0 Try\n421 4.7.0 later", "mail"),)))
+    client = await bench.connect()
+    await client.ask("EHLO client.test")
+    assert await client.ask("MAIL FROM:<>\r\nRCPT TO:<b@y.test>") == "421-4.7.0 Try\n421 4.7.0 later"
+    assert await client.reader.read() == b""
+
+
+@pytest.mark.parametrize(("keeps", "kept"), [(True, 1), (False, 0)])
+async def test_a_hang_at_the_dot_is_answered_when_it_ends(bench, keeps, kept):
+    bench.host.set_faults(Faults(hangs=(HangRule(at="dot", keeps=keeps),)))
+    client = await bench.connect()
+    await begin(client)
+    reply = asyncio.ensure_future(client.ask("."))
+    await begin(await bench.connect())
+    assert (reply.done(), len(bench.records())) == (False, kept)
+    bench.host.set_faults(Faults())
+    assert ((await reply)[:3], len(bench.records())) == ("250", 1)
+
+
+async def test_a_fault_before_mail_ends_the_open_sessions(bench):
+    client = await bench.connect()
+    bench.host.set_faults(Faults(hangs=(HangRule(at="greeting"),)))
+    assert await client.reply() == ""
 
 
 async def test_a_greylisted_recipient_is_taken_later(bench: Bench) -> None:
@@ -165,21 +187,21 @@ async def test_a_greylisted_recipient_is_taken_later(bench: Bench) -> None:
 def test_messages_beyond_the_limit_for_a_second_are_not_admitted(
     tmp_path: Path, limit: int, admitted: list[bool]
 ) -> None:
-    host = SmartHost(parse_arguments([f"--ledger={tmp_path}/ledger", f"--per-second-max={limit}"]))
+    host = StandIn(parse_arguments([f"--ledger={tmp_path}/ledger", f"--per-second-max={limit}"]))
     assert [host.admits(now) for now in (0.0, 0.5, 0.9, 1.0, 1.4)] == admitted
 
 
 async def test_a_message_above_the_size_limit_is_refused(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stand_in, "SIZE_BYTES_MAX", 1000)
     client = await bench.connect()
     await begin(client)
-    monkeypatch.setattr(smart_host, "SIZE_BYTES_MAX", 1000)
     client.writer.write(stuff(build_message("m-4")))
     assert (await client.reply()).startswith("552")
     assert bench.records() == []
 
 
 async def test_a_message_waits_while_all_workers_are_busy(tmp_path: Path) -> None:
-    host = SmartHost(parse_arguments([f"--ledger={tmp_path}/ledger", "--rate=20", "--workers=2"]))
+    host = StandIn(parse_arguments([f"--ledger={tmp_path}/ledger", "--rate=20", "--workers=2"]))
     admitted: list[str] = []
 
     async def send(name: str) -> None:

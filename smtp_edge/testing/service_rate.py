@@ -1,4 +1,4 @@
-"""Throttles a demo smart host with a few workers, so that latency grows as soon as work queues up.
+"""Throttles a provider's stand-in with a few workers, so that latency grows as soon as work queues up.
 
 A message takes a worker at DATA and holds it for a turn of `workers / rate` seconds, until the final reply. At most
 `workers` messages are therefore in progress, as in a real server whose content filter has that many processes. This

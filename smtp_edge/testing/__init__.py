@@ -1,0 +1,1 @@
+"""Runs real nodes and stand-ins for their providers on loopback, for tests and the demo."""
