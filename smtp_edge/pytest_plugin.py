@@ -1,18 +1,20 @@
-"""A pytest plugin that provides the fixture `mesh`, a simulated cluster, and prints its timeline when a test fails.
+"""A pytest plugin with two fixtures for failover tests, whose timelines it prints when a test fails.
 
-    def test_failover(mesh):
-        mesh.host("s1", capacity_mps=40)
-        ...
+    smtp_cluster    real nodes and stand-in providers on loopback, to which an application can send mail
+    mesh            a simulated cluster in virtual time
 
-`@pytest.mark.mesh(seed=7)` passes arguments to `Mesh`; `topology="mesh.toml", scenario="failover.toml"` are files as
-`smtpmesh simulate` takes them, relative to pytest's root folder. pytest loads this module in every project that has
-smtpmesh installed, so it imports the simulator only when a test asks for the fixture.
+The marker of the same name gives a fixture its arguments, with paths relative to pytest's root folder. pytest loads
+this module in every project that has smtpmesh installed, so it imports the rest only when a test asks for a fixture.
 """
 
 from __future__ import annotations
 
+import contextlib
+import inspect
+import os
 import sys
-from collections.abc import Generator, Iterator
+import warnings
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,9 +25,14 @@ import smtp_edge
 
 if TYPE_CHECKING:
     from smtp_edge.simulation import Mesh
+    from smtp_edge.testing import SmtpCluster
+    from smtp_edge.testing.fixture.launcher import Launcher
+    from smtp_edge.testing.fixture.values import Request
 
 SIBLING_PACKAGES = ("gossip", "router")
 """Packages that smtpmesh installs beside `smtp_edge`, under names that a project may use for its own modules."""
+DEFAULT_FILE = Path(__file__).parent / "testing" / "fixture" / "default.toml"
+CLUSTER = pytest.StashKey["SmtpCluster"]()
 NAMES = ("smtpmesh", __name__)
 """The names under which pytest may load this module: that of the entry point, and that of `-p` or `pytest_plugins`."""
 
@@ -38,20 +45,77 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the `mesh` marker with pytest."""
+    """Register the markers with pytest."""
     config.addinivalue_line("markers", "mesh(**arguments): arguments of smtp_edge.simulation.Mesh for the fixture mesh")
+    config.addinivalue_line("markers", "smtp_cluster(path, nodes=2, sinks=[], settings=''): configures that fixture")
+
+
+@pytest.fixture(scope="session")
+def _smtp_cluster_launcher() -> Iterator[Launcher]:
+    """Provide the process that starts the clusters of all tests, so that only the first one waits for imports."""
+    if sys.platform != "linux":
+        pytest.fail(f"the fixture smtp_cluster needs Linux, and this system is {sys.platform}", pytrace=False)
+    from smtp_edge.testing.fixture.launcher import Launcher
+
+    with contextlib.closing(Launcher()) as launcher:
+        yield launcher
+
+
+@pytest.fixture
+def smtp_cluster(request: pytest.FixtureRequest, _smtp_cluster_launcher: Launcher) -> Iterator[SmtpCluster]:
+    """Provide new nodes and stand-in providers on loopback. `smtpmesh docs testing-failover` describes them."""
+    from smtp_edge.testing import ClusterError, LeftOutWarning, SmtpCluster
+
+    marker = request.node.get_closest_marker("smtp_cluster", pytest.mark.smtp_cluster.mark)
+    try:
+        arguments = inspect.signature(_build_request).bind(request.config.rootpath, *marker.args, **marker.kwargs)
+    except TypeError as error:
+        raise pytest.fail.Exception(f"the marker smtp_cluster: {error}", pytrace=False) from None
+    wanted = _build_request(*arguments.args, **arguments.kwargs)
+    try:
+        cluster = SmtpCluster(_smtp_cluster_launcher, wanted)
+        if cluster.left_out:
+            text = f"the test runs without these parts of the file: {'; '.join(cluster.left_out)}"
+            warnings.warn_explicit(text, LeftOutWarning, str(wanted.path), 0)
+        request.node.stash[CLUSTER] = cluster
+        yield cluster
+    except ClusterError as error:
+        raise pytest.fail.Exception(str(error), pytrace=False) from None
+    finally:
+        with contextlib.suppress(ClusterError):
+            _smtp_cluster_launcher.call("close")
+
+
+def _build_request(
+    root: Path,
+    path: str | Path = DEFAULT_FILE,
+    *,
+    nodes: int | Mapping[str, Sequence[str]] = 2,
+    sinks: Sequence[str] = (),
+    settings: str = "",
+) -> Request:
+    """Build the request for a cluster from the arguments of its marker."""
+    from smtp_edge.testing.fixture.values import Request
+
+    import_paths = list(map(os.path.abspath, sys.path)) if sinks else []
+    return Request(root / path, nodes, sinks, settings, dict(os.environ), import_paths)
 
 
 @pytest.fixture
 def mesh(request: pytest.FixtureRequest) -> Iterator[Mesh]:
     """Provide a simulated mesh, empty or read from a file, and close it after the test."""
+    if sys.platform == "win32":
+        pytest.fail("the fixture mesh needs Linux or another Unix, and this system is Windows", pytrace=False)
     hiding = [f"{name!r}, which {file} hides" for name in SIBLING_PACKAGES if (file := find_hiding_file(name))]
     if hiding:
-        pytest.fail(f"the fixture mesh needs smtpmesh's own package {' and '.join(hiding)}", pytrace=False)
+        remedy = "`smtpmesh docs testing-failover` has the remedy"
+        pytest.fail(f"the fixture mesh needs smtpmesh's own package {' and '.join(hiding)}; {remedy}", pytrace=False)
     from smtp_edge.simulation import Mesh, read_mesh
 
     marker = request.node.get_closest_marker("mesh")
     arguments = dict(marker.kwargs) if marker is not None else {}
+    if marker is not None and marker.args:
+        (arguments["topology"],) = marker.args
     if "topology" in arguments:
         for key in {"topology", "scenario"} & arguments.keys():
             arguments[key] = request.config.rootpath / arguments[key]
@@ -73,11 +137,13 @@ def find_hiding_file(package: str) -> Path | None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
-    """Show what the mesh did when a test of it fails."""
+    """Show what the cluster or the mesh did when a test of it fails."""
     outcome = yield
     report = outcome.get_result()
     if call.when != "call" or report.passed:
         return
+    if report.failed and CLUSTER in item.stash:
+        report.sections += _describe_cluster(item.stash[CLUSTER])
     simulated = getattr(item, "funcargs", {}).get("mesh")
     if simulated is None or not type(simulated).__module__.startswith("smtp_edge.simulation"):
         return
@@ -86,3 +152,13 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     simulated.close()  # the test ended early, so a simulated failure that never happened is not an error
     if report.failed and simulated.now > 0:
         report.sections.append(("simulated mesh", render(build_report(simulated))))
+
+
+def _describe_cluster(cluster: SmtpCluster) -> Iterator[tuple[str, str]]:
+    """Yield the title and the text of each section that a cluster adds to the report of a failed test."""
+    from smtp_edge.testing import ClusterError
+
+    with contextlib.suppress(ClusterError):
+        yield "smtp_cluster: timeline", cluster.timeline()
+        for name, node in cluster.nodes.items():
+            yield f"smtp_cluster: log of {name}", node.log

@@ -4,6 +4,7 @@ reports        the values that are shown
 explanations   the answers to operators' questions
 candidates     the measurements of each link in a decision
 verdicts       why each link was or was not chosen
-whatif         the forecast for failures
+whatif         the forecast of one class after failures
+outlook        the forecast of all classes within rates and quotas
 user_graph     the read-only graph for sinks and operators
 """

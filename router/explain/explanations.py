@@ -6,7 +6,9 @@ functions that another thread can call.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+import math
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -24,15 +26,20 @@ from router.choice.tier import PeerPath, Tier
 from router.decision import PEER, Hop, Rule
 from router.explain.candidates import Candidates, add_condition, add_site
 from router.explain.conditions import Conditions
+from router.explain.outlook import PERIOD_S, Account, ClassDemand, estimate_capacities, forecast_period
 from router.explain.reports import Candidate, Decision, Explanation, TierRow, TierState
 from router.explain.verdicts import DecidedCase
-from router.explain.whatif import Hypothesis, WhatIfAnswer, exit_capacities, forecast
+from router.explain.whatif import Hypothesis, WhatIfAnswer
+from router.limits.direct_users import list_standby, rank_users
+from router.limits.limiter import Limiter
+from router.limits.presence import name_machine
 from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import MeasuredLink
 from router.planning.flow import compute_bound, find_paths
-from router.planning.topology import Arc, without_backups
+from router.planning.topology import without_backups
 from router.policy import DIRECT_PREFIX
+from router.priority import Priority
 from router.sites.sites import Sites
 from router.waiting import NoHop
 
@@ -197,33 +204,57 @@ class Explanations:
         load_mps: float | None = None,
         at: Sequence[str] = (),
         offered_mps: Mapping[str, Mapping[str, float]] | None = None,
+        period_s: float = PERIOD_S,
     ) -> Callable[[], tuple[WhatIfAnswer, ...]]:
         """Return a function, for any thread, that forecasts where each class goes now and under a hypothesis.
 
         `load_mps` is the load of each class, or None for as much as can be delivered now. It is spread evenly over the
-        node ids in `at`, by default over all relays that are not draining. `offered_mps` replaces both: it gives the
-        messages a second by class id and node id. Classes of single domains are left out.
+        node ids in `at`, by default over all relays that are not draining. `offered_mps` replaces both for the classes
+        that it has, with the messages a second by node id. The results are means over `period_s`, in which quotas may
+        run out. Classes of single domains are left out.
         """
         serving = self._list_names().keys() - self._list_draining()
         loaded = sorted(at or serving)
         successors = set(at) - hypothesis.relays_down or serving
         drained = {self.node_id} if self.views.draining else set()
+        accounts = dict(self._list_accounts(now, period_s, serving))
 
-        def prepare(class_id: str) -> Callable[[], WhatIfAnswer]:
+        def prepare(class_id: str) -> Callable[[], ClassDemand]:
             list_arcs = self.views.select_links(class_id, now).freeze_arcs()
             no_transit = self._list_no_transit(class_id) | drained
+            is_urgent = self.views.get_class(class_id).priority is Priority.HIGH
 
-            def compute() -> WhatIfAnswer:
+            def describe() -> ClassDemand:
                 arcs = list_arcs()
-                demand = _spread(load_mps, arcs, loaded) if offered_mps is None else offered_mps.get(class_id, {})
-                predict = partial(forecast, arcs, demand, no_transit=no_transit, relays=successors)
-                return WhatIfAnswer(class_id, predict(Hypothesis()), predict(hypothesis))
+                mps = sum(estimate_capacities(arcs, accounts).values()) if load_mps is None else load_mps
+                demand = (offered_mps or {}).get(class_id, _spread(mps, loaded))
+                return ClassDemand(arcs, demand, no_transit, successors, is_urgent)
 
-            return compute
+            return describe
 
         class_ids = sorted(class_id for class_id in self.views.classes if not class_id.startswith(DIRECT_PREFIX))
-        forecasts = [prepare(class_id) for class_id in class_ids]
-        return lambda: tuple(compute() for compute in forecasts)
+        prepared = [prepare(class_id) for class_id in class_ids]
+
+        def compute() -> tuple[WhatIfAnswer, ...]:
+            predict = partial(forecast_period, [describe() for describe in prepared], accounts, period_s=period_s)
+            return tuple(map(WhatIfAnswer, class_ids, predict(Hypothesis()), predict(hypothesis)))
+
+        return compute
+
+    def _list_accounts(self, now: float, period_s: float, serving: Collection[str]) -> Iterator[tuple[Hop, Account]]:
+        """Yield each exit of this node that has configured limits. Only `serving` members can leave their standby."""
+        standby: dict[str, dict[str, str]] = defaultdict(dict)
+        for node in self.views.snapshot.nodes:
+            if node.node_id in serving:
+                for hop_id in list_standby(node):
+                    standby[hop_id][node.node_id] = name_machine(node)
+        for hop_id, link in self.adjacency.standing.items():
+            limiter = link.limiter or Limiter(hop_id)
+            rate_mps = min((pace.cluster_mps for pace in limiter.paces), default=math.inf)
+            budgets = (quota.estimate_budget(now + limiter.wall_offset_s, period_s) for quota in limiter.quotas)
+            account = Account(rate_mps, min(budgets, default=math.inf), tuple(rank_users(hop_id, standby[hop_id])))
+            if account != Account():
+                yield link.hop, account
 
     def _list_no_transit(self, class_id: str) -> frozenset[str]:
         """Return the other relays that take no mail of a class from their peers."""
@@ -255,8 +286,6 @@ def _list_awaited(decided: DecidedCase) -> tuple[Hop, ...]:
     return tuple(sorted(exits.union(*(path.exits for path in decided.paths.values())), key=lambda hop: hop.id))
 
 
-def _spread(load_mps: float | None, arcs: Sequence[Arc], relays: Sequence[str]) -> dict[str, float]:
-    """Divide a load evenly among some relays. None stands for the capacity of all exits."""
-    if load_mps is None:
-        load_mps = sum(exit_capacities(arcs).values())
+def _spread(load_mps: float, relays: Sequence[str]) -> dict[str, float]:
+    """Divide a load evenly among some relays."""
     return {relay: load_mps / len(relays) for relay in relays}

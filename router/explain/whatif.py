@@ -51,6 +51,8 @@ class ExitForecast:
     hop: Hop
     delivered_mps: float
     capacity_mps: float
+    runs_out_s: float | None = None
+    """The time until a quota of the exit is used up, if that happens within the period of the forecast."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,10 +69,13 @@ class Forecast:
     stranded: tuple[str, ...]
     """The node ids of the relays that get mail from clients but would have no path to an exit."""
 
+    def get_delivered_mps(self, hop: Hop) -> float:
+        """Return the messages a second that leave by a hop."""
+        return sum(item.delivered_mps for item in self.exits if item.hop == hop)
+
     def share(self, hop: Hop) -> float:
         """Return a hop's share of the delivered mail, from 0 to 1."""
-        mps = sum(item.delivered_mps for item in self.exits if item.hop == hop)
-        return mps / self.delivered_mps if self.delivered_mps else 0.0
+        return self.get_delivered_mps(hop) / self.delivered_mps if self.delivered_mps else 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,14 +94,17 @@ def forecast(
     *,
     no_transit: frozenset[str] = frozenset(),
     relays: Collection[str] = (),
+    capacities_mps: Mapping[Hop, float] | None = None,
+    limits_mps: Mapping[Hop, float] | None = None,
 ) -> Forecast:
     """Forecast one class. `arcs` are its current links, and `demand_mps` is what clients submit, by node id.
 
     The clients of relays that fail turn in equal parts to the remaining `relays`, by default those in `demand_mps`.
+    `capacities_mps` replaces the exits' measured capacities, and `limits_mps` is the most that the class gets of some.
     """
     remaining = [arc for arc in arcs if _survives(arc, hypothesis)]
     demand = _move_clients(demand_mps, relays or demand_mps.keys(), hypothesis.relays_down)
-    capacities = _assume_capacities(arcs, remaining, hypothesis)
+    capacities = _assume_capacities(capacities_mps or exit_capacities(arcs), limits_mps or {}, remaining, hypothesis)
     fluid = _Fluid(remaining, demand, dict(capacities), no_transit)
     _serve(fluid, [arc for arc in remaining if arc.hop.kind is not PEER], demand, capacities)
     transfers = [(sender, receiver, mps) for (sender, receiver), mps in fluid.moved.items() if mps >= NEGLIGIBLE_MPS]
@@ -119,11 +127,13 @@ def exit_capacities(arcs: Iterable[Arc]) -> dict[Hop, float]:
     return capacities
 
 
-def _assume_capacities(arcs: Sequence[Arc], remaining: Sequence[Arc], hypothesis: Hypothesis) -> dict[Hop, float]:
+def _assume_capacities(
+    capacities: Mapping[Hop, float], limits: Mapping[Hop, float], remaining: Sequence[Arc], hypothesis: Hypothesis
+) -> dict[Hop, float]:
     """Return the capacities under a hypothesis of the exits to which one of the `remaining` links leads."""
     reached = {arc.hop for arc in remaining}
-    capacities = {hop: mps for hop, mps in exit_capacities(arcs).items() if hop in reached}
-    return {hop: mps * hypothesis.factors.get(hop, 1) for hop, mps in capacities.items()}
+    slowed = {hop: mps * hypothesis.factors.get(hop, 1) for hop, mps in capacities.items() if hop in reached}
+    return {hop: min(mps, limits.get(hop, mps)) for hop, mps in slowed.items()}
 
 
 def _serve(fluid: _Fluid, exits: Sequence[Arc], demand: Mapping[str, float], capacities: Mapping[Hop, float]) -> None:

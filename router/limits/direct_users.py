@@ -11,6 +11,7 @@ import hashlib
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 
+from gossip.linkstate import NodeRecord
 from router.limits.limit import Limit
 
 USERS_USUAL = 3
@@ -47,6 +48,11 @@ def rank_users(hop_id: str, machines: Mapping[str, str]) -> list[str]:
         for turn, node_id in enumerate(node_ids):
             places[node_id] = (turn, _hash(hop_id, machine))
     return sorted(places, key=places.__getitem__)
+
+
+def list_standby(node: NodeRecord) -> list[str]:
+    """Return the hop ids of the accounts for which a member is on standby. It advertises no links to those."""
+    return sorted(set(node.info.accounts).difference(link.hop for link in node.links))
 
 
 @lru_cache(maxsize=16_384)

@@ -62,6 +62,11 @@ class Pace:
         self._span_s = limit.period_s * (1 + MARGIN_SHARE) + MARGIN_S
         self._tau_s = max(USE_TAU_S, USE_TAU_GAPS * limit.period_s / limit.count)
 
+    @property
+    def cluster_mps(self) -> float:
+        """The messages a second that all relays together send at most, after the margin."""
+        return self.limit.count / self._span_s
+
     def spend(self, cost: int, now: float) -> None:
         """Count a message that begins now, and delay the next one in proportion to `cost`."""
         if self.part:

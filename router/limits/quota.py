@@ -130,6 +130,19 @@ class Quota:
         """Return True if the remaining quota is too small for this cost, so that a short wait would not help."""
         return min(cost, self._compute_size(urgent)) > self._compute_remaining(urgent)
 
+    def estimate_budget(self, wall: float, span_s: float) -> int:
+        """Estimate how much mail without urgency all relays may send in the next `span_s` seconds.
+
+        What has been sent under a rolling quota is assumed to count for a whole period from now.
+        """
+        limit = self.limit
+        size = self._compute_size(urgent=False)
+        if limit.calendar:
+            renewals = limit.slot(wall + span_s) - limit.slot(wall)
+        else:
+            renewals = math.ceil(span_s / limit.period_s) - 1
+        return max(0, size - self.used) + renewals * size
+
     def is_spent(self, cost: int = 1, *, urgent: bool = False) -> bool:
         """Return True if a message of this cost would not fit even if all transactions in flight failed."""
         in_flight = self.pending + self._pending_elsewhere

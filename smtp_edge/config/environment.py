@@ -81,6 +81,11 @@ def escape_variables(text: str) -> str:
     return _VARIABLE.sub(lambda match: f"${match[0]}", text)
 
 
+def escape_values(raw: dict[str, Any]) -> dict[str, Any]:
+    """Return a parsed configuration that `expand_environment` turns into the given one."""
+    return dict(_expand(raw, "", lambda text, _key: escape_variables(text)))
+
+
 def list_required_variables(text: str) -> list[str]:
     """Return the sorted names of the variables that a text uses without a default."""
     matches = _VARIABLE.finditer(text)

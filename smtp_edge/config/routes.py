@@ -76,10 +76,11 @@ def build_table(settings: Settings) -> RouteTable:
 
 def find_accounts(settings: Settings) -> frozenset[str]:
     """Return the names of the smart hosts with a login or client certificate, or with settings only at other nodes."""
-    return frozenset(host.name for host in settings.smart_host if _has_credentials(host) or host.elsewhere)
+    return frozenset(host.name for host in settings.smart_host if has_credentials(host) or host.elsewhere)
 
 
-def _has_credentials(host: SmartHostSettings) -> bool:
+def has_credentials(host: SmartHostSettings) -> bool:
+    """Return True if the node logs in at a smart host, or shows it a certificate."""
     return bool(host.user or host.is_api or host.certificate)
 
 

@@ -3,14 +3,13 @@
     from smtp_edge.simulation import Mesh
 
     with Mesh(seed=1) as mesh:
-        mesh.host("s1", capacity_mps=40)
-        mesh.host("s2", capacity_mps=80)
-        mesh.relay("a", exits=["s1", "s2"])
-        mesh.load("a", rate_mps=50)
-        mesh.kill("s2", at=10.0)
+        mesh.host("main")
+        mesh.host("second", cost=10)
+        mesh.relay("a", exits=["main", "second"])
+        mesh.load("a", rate_mps=5)
+        mesh.kill("main", at=10.0)
         mesh.run(20)
-        assert mesh.lost == 0
-        assert mesh.reroute_s < 1
+        assert mesh.delay_s(100) < 2
 
 `GossipWorld` simulates the gossip alone, for thousands of nodes. `run` runs asyncio code in virtual time, and
 `SimulatedGossip` lets such code gossip in a world. The same arguments give the same run.

@@ -4,6 +4,7 @@
     hosts      every smart host to which one of the relays has a link, with its cost and share
     capacity   for a host, the sum of all relays' measurements, as in `smtpmesh what-if`; a host that was never seen
                at its limit may carry more
+    limits     the rates of the hosts that the asked node has, and what is left of their quotas
     links      latency and losses as measured; a link that is down is blocked from the beginning
     routes     one for each destination class, with a domain of its own
     load       what clients submit now, or the requested rate divided in the same proportions
@@ -15,11 +16,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from msgspec.structs import asdict
 
 from router.decision import HopKind
+from router.limits.limit import parse_limit
 from smtp_edge.base.monitoring.amounts import count_of
 from smtp_edge.config.toml_text import format_value
 from smtp_edge.config.values.section import Section, list_keys
@@ -85,27 +87,38 @@ class LiveMesh:
 
     def assumptions(self) -> str:
         """Return a text for the operator that lists what the simulation assumes about the running cluster."""
-        hosts = ", ".join(f"{host.name} {host.capacity_mps:g}/s" for host in self.mesh.host)
+        hosts = ", ".join(map(_describe_host, self.mesh.host))
         return (
             f"assumed capacities, as far as relays have seen them (a host that was never full may take more): {hosts}\n"
-            "left out: all other settings of the relays, such as limits, copies and sinks; [[node]] reads a node.toml"
+            "left out: all other settings of the relays, such as copies and sinks; simulate your cluster.toml for these"
         )
 
 
-def read_live(nodes: pb.ListNodesResponse, links: pb.ListLinksResponse, load_mps: float | None = None) -> LiveMesh:
-    """Describe a running cluster as a mesh to simulate, given its nodes and links from the admin service.
+def _describe_host(host: HostSection) -> str:
+    limits = f" (within {' and '.join(host.limits)})" if host.limits else ""
+    return f"{host.name} {host.capacity_mps:g}/s{limits}"
+
+
+def read_live(
+    nodes: pb.ListNodesResponse,
+    links: pb.ListLinksResponse,
+    load_mps: float | None = None,
+    limits: Sequence[pb.ExitLimit] = (),
+) -> LiveMesh:
+    """Describe a running cluster as a mesh to simulate, given its nodes, links and limits from the admin service.
 
     Raises LiveError if the cluster has no relays, no smart hosts or no mail.
     """
     names = _name_relays(node for node in nodes.nodes if node.state != LOST)
     known = [link for link in links.links if link.origin in names]
     exits = [link for link in known if link.hop.startswith(f"{HopKind.SMART_HOST.value}:")]
-    hosts = _build_hosts(exits)
+    hosts = _build_hosts(exits, limits)
     if not names or not hosts:
         raise LiveError("no relay of the cluster has a link to a smart host: there is nothing to simulate")
     classes = _list_classes(exits)
     ways, blocks = _read_links(known, names, hosts)
-    relays = [_build_relay(node_id, names[node_id], exits) for node_id in sorted(names, key=names.__getitem__)]
+    relays = _build_relays(nodes.nodes, names, exits)
+    blocks += _block_spent(relays, limits)
     routes = [RouteSection(name=name, domains=(_build_domain(name),), via=via) for name, via in sorted(classes.items())]
     mesh = MeshFile(
         duration_s=DURATION_S,
@@ -145,20 +158,35 @@ def _name_relays(nodes: Iterable[pb.Node]) -> dict[str, str]:
     return names
 
 
-def _build_hosts(exits: Iterable[pb.Link]) -> dict[str, HostSection]:
-    """Describe each smart host by name. Its capacity is the sum of what the relays have measured."""
+def _build_hosts(exits: Iterable[pb.Link], limits: Sequence[pb.ExitLimit]) -> dict[str, HostSection]:
+    """Describe each smart host by name."""
     by_host: dict[str, list[pb.Link]] = {}
     for link in exits:
         by_host.setdefault(link.hop.partition(":")[2], []).append(link)
-    return {
-        name: HostSection(
-            name=name,
-            capacity_mps=max(CAPACITY_MIN_MPS, round(sum(link.capacity_mps for link in links), 1)),
-            cost=min(link.cost for link in links),
-            share=min(link.share_min for link in links),
-        )
-        for name, links in by_host.items()
-    }
+    return {name: _build_host(name, links, limits) for name, links in by_host.items()}
+
+
+def _build_host(name: str, links: Sequence[pb.Link], limits: Iterable[pb.ExitLimit]) -> HostSection:
+    """Describe a smart host. Its capacity is the sum of what the relays have measured, or else twice its rate."""
+    own = [item for item in limits if item.hop == links[0].hop]
+    left = [replace(parse_limit(item.limit), count=max(1, item.count - item.used)) for item in own]
+    rates = [limit.count / limit.period_s for limit in left if not limit.is_quota]
+    is_untried = rates and not any(link.samples for link in links)
+    capacity_mps = 2 * min(rates) if is_untried else sum(link.capacity_mps for link in links)
+    return HostSection(
+        name=name,
+        capacity_mps=max(CAPACITY_MIN_MPS, round(capacity_mps, 1)),
+        limits=tuple(map(str, left)),
+        cost=min(link.cost for link in links),
+        share=min(link.share_min for link in links),
+    )
+
+
+def _block_spent(relays: Iterable[RelaySection], limits: Iterable[pb.ExitLimit]) -> list[EventSection]:
+    """Return events that block all links to the hosts with a quota that is used up."""
+    spent = {item.hop.partition(":")[2] for item in limits if item.used >= item.count}
+    links = ((relay.name, host) for relay in relays for host in relay.exits if host in spent)
+    return [EventSection(at=0, do="block", what=relay, to=host) for relay, host in links]
 
 
 def _list_classes(exits: Iterable[pb.Link]) -> dict[str, tuple[str, ...]]:
@@ -175,9 +203,15 @@ def _build_domain(class_id: str) -> str:
     return f"{_NOT_IN_NAMES.sub('-', class_id).strip('.-') or 'class'}.test"
 
 
-def _build_relay(node_id: str, name: str, exits: Iterable[pb.Link]) -> RelaySection:
-    own = sorted({link.hop.partition(":")[2] for link in exits if link.origin == node_id})
-    return RelaySection(name=name, exits=tuple(own))
+def _build_relays(nodes: Iterable[pb.Node], names: Mapping[str, str], exits: Sequence[pb.Link]) -> list[RelaySection]:
+    """Describe the relays, sorted by name. Their exits include the hosts for which they are on standby."""
+    relays = []
+    for node in nodes:
+        if node.node_id in names:
+            own = [link for link in exits if link.origin == node.node_id or link.hop in node.standby]
+            hosts = sorted({link.hop.partition(":")[2] for link in own})
+            relays.append(RelaySection(name=names[node.node_id], exits=tuple(hosts)))
+    return sorted(relays, key=lambda relay: relay.name)
 
 
 def _build_way(origin: str, to: str, link: pb.Link) -> WaySection:

@@ -121,6 +121,17 @@ class NodeSection(Section):
     path: Path
 
 
+class ClusterSection(Section):
+    """[cluster]: relays that share a cluster.toml, whose path is relative to this file. See `Mesh.cluster`."""
+
+    path: Path
+    nodes: int = 2
+    sinks: tuple[str, ...] = ()
+    settings: str = ""
+    rate_mps: Annotated[float, Meta(ge=0, le=1_000_000)] = 0.0
+    """The messages a second that clients submit to all these relays together, besides those of `[[load]]`."""
+
+
 class RouteSection(Section):
     """A `[[route]]` section of a simulation's mesh.toml, whose keys mean the same as in node.toml."""
 
@@ -189,6 +200,7 @@ class MeshFile(Section):
     mx: tuple[MxSection, ...] = ()
     relay: tuple[RelaySection, ...] = ()
     node: tuple[NodeSection, ...] = ()
+    cluster: ClusterSection | None = None
     route: tuple[RouteSection, ...] = ()
     way: tuple[WaySection, ...] = ()
     load: tuple[LoadSection, ...] = ()
@@ -261,9 +273,23 @@ class ScenarioFile(Section):
 
 
 def load_mesh(path: Path) -> MeshFile:
-    """Read a file of hosts, relays and loads. Raises ConfigurationError, which lists all mistakes."""
+    """Read a file of hosts, relays and loads, or a cluster.toml. Raises ConfigurationError with all mistakes."""
+    keys = read_toml(path).keys()
+    if keys & {"listener", "smart_host", "include"} and "relay" not in keys:
+        return MeshFile(cluster=ClusterSection(path))
     mesh_file = _load(path, MeshFile)
+    if mesh_file.cluster is not None:
+        mesh_file = change_cluster(mesh_file, path=path.parent / mesh_file.cluster.path)
     return replace(mesh_file, node=tuple(NodeSection(path.parent / node.path) for node in mesh_file.node))
+
+
+def change_cluster(mesh_file: MeshFile, **keys: Any) -> MeshFile:
+    """Return a mesh with other values in its `[cluster]`. Raises MeshError if there are values, but no such section."""
+    if mesh_file.cluster is not None:
+        return replace(mesh_file, cluster=replace(mesh_file.cluster, **keys))
+    if keys:
+        raise MeshError(f"only a cluster.toml takes {' and '.join(keys)}; this file declares its own relays and loads")
+    return mesh_file
 
 
 def load_scenario(path: Path) -> ScenarioFile:
@@ -281,9 +307,12 @@ def _load(path: Path, model: type[Model]) -> Model:
 def read_mesh(topology: str | Path, scenario: str | Path | None = None, **arguments: Any) -> Mesh:
     """Return a mesh from the files that `smtpmesh simulate` takes, ready to run.
 
-    `arguments` are passed to `Mesh`. Raises ConfigurationError, which lists the mistakes of a file.
+    `arguments` are passed to `Mesh`, except for those of `Mesh.cluster`. Raises ConfigurationError, which lists the
+    mistakes of a file, or MeshError.
     """
-    return build(load_mesh(Path(topology)), None if scenario is None else load_scenario(Path(scenario)), **arguments)
+    of_cluster = {key: arguments.pop(key) for key in ("nodes", "sinks", "settings") if key in arguments}
+    mesh_file = change_cluster(load_mesh(Path(topology)), **of_cluster)
+    return build(mesh_file, None if scenario is None else load_scenario(Path(scenario)), **arguments)
 
 
 def build(
@@ -314,6 +343,8 @@ def declare(mesh: Mesh, topology: MeshFile) -> None:
         mesh.relay(**asdict(relay))
     for node in topology.node:
         mesh.node(node.path)
+    if topology.cluster is not None:
+        _declare_cluster(mesh, topology.cluster)
     for route in topology.route:
         mesh.route(**asdict(route))
     if topology.canary is not None:
@@ -322,6 +353,14 @@ def declare(mesh: Mesh, topology: MeshFile) -> None:
         mesh.way(way.pop("from_"), way.pop("to"), **way)
     for load in topology.load:
         mesh.load(**asdict(load))
+
+
+def _declare_cluster(mesh: Mesh, cluster: ClusterSection) -> None:
+    """Add the relays of a cluster.toml, and clients that turn to the other relays when theirs is down."""
+    names = mesh.cluster(cluster.path, cluster.nodes, sinks=cluster.sinks, settings=cluster.settings)
+    if cluster.rate_mps:
+        for name in names:
+            mesh.load(name, cluster.rate_mps / len(names), fallback=[other for other in names if other != name])
 
 
 def plan(mesh: Mesh, scenario: ScenarioFile) -> None:
@@ -338,25 +377,18 @@ def plan(mesh: Mesh, scenario: ScenarioFile) -> None:
                 del mesh.failures_to_come[planned:]
 
 
-def _plan(mesh: Mesh, event: EventSection) -> None:  # noqa: C901
+def _plan(mesh: Mesh, event: EventSection) -> None:
     match event.do:
-        case "kill" | "restart" | "silence" | "destroy" | "stop" | "drain" | "undrain" | "hold" | "release":
-            getattr(mesh, event.do)(event.what, at=event.at)
         case "freeze":
             mesh.freeze(event.what, event.for_s or HOUR_S, at=event.at)
         case "degrade":
             mesh.degrade(event.what, to=event.to, speed=event.speed, error_rate=event.error_rate, at=event.at)
         case "hang":
-            keys = {key: getattr(event, key) for key in ("share", "sender", "recipient", "relays", "keeps")}
-            delay_s = math.inf if event.delay_s is None else event.delay_s
-            until = event.at + (event.for_s or math.inf)
-            mesh.hang(event.what, event.stage, delay_s=delay_s, since=event.at, until=until, **keys)
+            _plan_hang(mesh, event)
         case "hang_disk":
             mesh.hang_disk(event.what, at=event.at)
             if event.for_s:
                 mesh.recover(event.what, at=event.at + event.for_s)
-        case "recover":
-            mesh.recover(event.what, at=event.at)
         case "delay_replies":
             if event.delay_s is None:
                 raise MeshError(f"the event at {event.at:g} s (delay_replies) does not say delay_s")
@@ -369,6 +401,20 @@ def _plan(mesh: Mesh, event: EventSection) -> None:  # noqa: C901
             mesh.deliver_late(
                 event.what, HOUR_S if event.delay_s is None else event.delay_s, share=event.share, at=event.at
             )
+        case _:
+            _plan_plain(mesh, event)
+
+
+def _plan_hang(mesh: Mesh, event: EventSection) -> None:
+    keys = {key: getattr(event, key) for key in ("share", "sender", "recipient", "relays", "keeps")}
+    delay_s = math.inf if event.delay_s is None else event.delay_s
+    until = event.at + (event.for_s or math.inf)
+    mesh.hang(event.what, event.stage, delay_s=delay_s, since=event.at, until=until, **keys)
+
+
+def _plan_plain(mesh: Mesh, event: EventSection) -> None:
+    """Schedule an event that concerns the network, or that needs only the name of a relay or host."""
+    match event.do:
         case "partition":
             mesh.partition(event.one, event.other, at=event.at)
         case "heal":
@@ -379,6 +425,8 @@ def _plan(mesh: Mesh, event: EventSection) -> None:  # noqa: C901
             mesh.unblock(event.what, event.to, at=event.at)
         case "pin":
             mesh.pin(event.what, event.class_id, event.to, for_s=event.for_s or HOUR_S, at=event.at)
+        case _:
+            getattr(mesh, event.do)(event.what, at=event.at)
 
 
 def _read_replies(sections: Sequence[ReplySection]) -> list[HostReply]:

@@ -21,6 +21,7 @@ from smtp_edge.simulation.ledger import Endpoint
 from smtp_edge.simulation.route_sinks import ROUTING_EVENTS, OnAnswer, simulate_sink
 from smtp_edge.sinks.api import EVENTS
 from smtp_edge.sinks.engine.chain import SinkError
+from smtp_edge.testing.errors import LeftOutWarning
 
 QUEUE = QueueSettings(connect_timeout_s=1.0)
 """The default of `Mesh(queue=)`. A real node waits 10 s for a connection, and so for longer at a silent host."""
@@ -30,8 +31,8 @@ LEFT_OUT = ("[limits]", "[[access]]", "[[auth]]", "[[oauth]]", "[[tls]]", "[dns]
 PLAIN_TLS = ("none", "opportunistic")
 
 
-def adapt_file(settings: Settings, endpoint: Endpoint, on_answer: OnAnswer) -> Settings:
-    """Adapt the settings of a node.toml, with a warning if that leaves something out."""
+def adapt_file(settings: Settings, endpoint: Endpoint, on_answer: OnAnswer) -> tuple[Settings, list[str]]:
+    """Adapt the settings of a file. Return them, and a description of each part that is left out."""
     left_out = list(find_left_out(settings))
     route_sinks = []
     for section, name in zip(settings.sink, sink_names(settings.sink), strict=True):
@@ -46,9 +47,13 @@ def adapt_file(settings: Settings, endpoint: Endpoint, on_answer: OnAnswer) -> S
         unused = [event for event in EVENTS if sample.handles(event) and event not in ROUTING_EVENTS]
         if unused and section.use != "transport":  # its `route` bounces the mail that its `rcpt` would refuse
             left_out.append(f"the events {', '.join(unused)} of [[sink]] {name}")
-    if left_out:
-        warnings.warn(f"the simulation of {settings.node.name} leaves out {'; '.join(left_out)}", stacklevel=3)
-    return adapt(settings, endpoint, route_sinks)
+    return adapt(settings, endpoint, route_sinks), left_out
+
+
+def warn_left_out(name: str, parts: Sequence[str]) -> None:
+    """Give one warning that names the parts of a file that are not simulated, if there are any."""
+    if parts:
+        warnings.warn(f"the simulation of {name} leaves out {'; '.join(parts)}", LeftOutWarning, stacklevel=3)
 
 
 def adapt(settings: Settings, endpoint: Endpoint, route_sinks: Sequence[SinkSettings]) -> Settings:

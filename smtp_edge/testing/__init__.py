@@ -1,1 +1,26 @@
-"""Runs real nodes and stand-ins for their providers on loopback, for tests and the demo."""
+"""Runs real nodes and stand-ins for their providers on loopback, for the fixture `smtp_cluster` and the demo.
+
+    cluster                 the processes of one cluster, with `process`, `forks`, `ports` and `admin_calls`
+    stand_in                the server in place of a provider, with `faults`, `records` and `service_rate`
+    cluster_file            reads a team's cluster.toml for a test, with `allowed` and `local_tables`
+    fixture                 what only the fixture needs
+
+The names below are public. Importing them imports neither `router` nor `gossip`.
+"""
+
+from smtp_edge.testing.errors import ClusterError, LeftOutWarning
+from smtp_edge.testing.faults import HostReply
+from smtp_edge.testing.fixture.smtp_cluster import Node, Provider, SmtpCluster
+from smtp_edge.testing.fixture.values import Address, Mail, RouteRow
+
+__all__ = [
+    "Address",
+    "ClusterError",
+    "HostReply",
+    "LeftOutWarning",
+    "Mail",
+    "Node",
+    "Provider",
+    "RouteRow",
+    "SmtpCluster",
+]

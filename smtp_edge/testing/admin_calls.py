@@ -10,10 +10,11 @@ from typing import Any
 from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.grpc_target import open_target
 from smtp_edge.testing.errors import ClusterError
+from smtp_edge.testing.process import POLL_S
 
 CALL_TIMEOUT_S = 1.0
 """How long a relay may take to answer. It is short, so that a killed relay does not stall the display."""
-SETTLE_MAX_S = 15.0
+SETTLE_MAX_S = 60.0
 """How long the relays may take after their start until they work together."""
 
 
@@ -91,7 +92,7 @@ def await_relays(condition: Callable[[], bool], what: str) -> None:
     while not condition():
         if time.monotonic() > deadline:
             raise ClusterError(f"the nodes did not {what} within {SETTLE_MAX_S:.0f} s")
-        time.sleep(0.1)
+        time.sleep(POLL_S)
 
 
 def is_serving(admin: str, timeout_s: float = 1.0) -> bool:

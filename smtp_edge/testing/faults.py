@@ -161,6 +161,11 @@ class Faults:
         return {reply.at for reply in self.replies} | {hang.at for hang in self.hangs}
 
 
+def describe_replies(rules: Sequence[HostReply]) -> str:
+    """Return what a host answers with these rules, for a timeline."""
+    return ", ".join(f"{rule.reply} at {rule.at}" for rule in rules) or "all mail with 250"
+
+
 def matches(text: str, pattern: str) -> bool:
     """Return True if a text fits a pattern in which `*` stands for any characters. Case is ignored."""
     return fnmatchcase(text.lower(), pattern.lower())

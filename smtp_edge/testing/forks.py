@@ -16,6 +16,7 @@ import runpy
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -76,6 +77,20 @@ class Fork:
         if (code := self.poll()) is None:
             raise subprocess.TimeoutExpired(self.args, timeout or 0)
         return code
+
+
+def run_command(words: Sequence[str], folder: Path, timeout_s: float) -> subprocess.CompletedProcess[str]:
+    """Run `smtpmesh WORDS` in a folder, and return its exit code and its output. Raises TimeoutExpired."""
+    command = [sys.executable, "-m", "smtp_edge.cli", *map(str, words)]
+    with tempfile.TemporaryDirectory() as files:
+        output = Path(files, "output")
+        errors = Path(files, "errors")
+        fork = Fork(command, output, errors, folder)
+        try:
+            code = fork.wait(timeout_s)
+        finally:
+            fork.kill()
+        return subprocess.CompletedProcess(command, code, output.read_text("utf-8"), errors.read_text("utf-8"))
 
 
 def _run(

@@ -213,11 +213,12 @@ class Handler:
         if hang and not hang.keeps:
             await host.sit_out(hang)
         try:
-            await asyncio.sleep(max(host.faults.reply_delay_s, self.turn_ends_at - time.monotonic()))
+            await asyncio.sleep(self.turn_ends_at - time.monotonic())
         finally:  # aiosmtpd cancels this call if the client leaves
             host.accept(self.sender, envelope.rcpt_tos, session.host_name or "", envelope.original_content or b"")
         if hang and hang.keeps:
             await host.sit_out(hang)
+        await asyncio.sleep(host.faults.reply_delay_s)
         return "250 2.0.0 Ok, written"
 
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import tempfile
 import warnings
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from smtp_edge.testing import forks
 from smtp_edge.testing.forks import FORKS, Fork
 from smtp_edge.testing.process import SOURCE_ROOT, ChildProcess
 from tests.bench.lab.namespaces import enter
@@ -46,15 +46,7 @@ def run_command(
     *words: str | Path, folder: Path = SOURCE_ROOT, timeout_s: float = 60
 ) -> subprocess.CompletedProcess[str]:
     """Run `smtpmesh WORDS` in a folder, and return its exit code and its output."""
-    command = [sys.executable, "-m", "smtp_edge.cli", *map(str, words)]
-    with tempfile.TemporaryDirectory() as files:
-        output, errors = Path(files, "output"), Path(files, "errors")
-        fork = start_fork(command, output, errors, folder)
-        try:
-            code = fork.wait(timeout_s)
-        finally:
-            fork.kill()
-        return subprocess.CompletedProcess(command, code, output.read_text("utf-8"), errors.read_text("utf-8"))
+    return forks.run_command(list(map(str, words)), folder, timeout_s)
 
 
 def start_fork(command: Sequence[str], output: Path, errors: Path, folder: Path | None = None) -> Fork:

@@ -35,6 +35,7 @@ PYTHON_MODULES = (
     "smtp_edge.simulation",
     "smtp_edge.sinks.api",
     "smtp_edge.sinks.testing",
+    "smtp_edge.testing",
 )
 
 

@@ -119,7 +119,11 @@ def test_the_cluster_sends_a_message_and_shows_its_routing_table_by_command_and_
 @pytest.mark.slow
 def test_the_failover_test_passes(desk: Path) -> None:
     (desk / "test_failover.py").write_text(FAILOVER_TEST)
-    assert "1 passed" in succeed(PYTEST, desk)
+    (desk / "mx1").mkdir()
+    (desk / "mx1" / "cluster.toml").write_text(CLUSTER.partition("<<'EOF'")[2].partition("EOF")[0])
+    done = run(PYTEST, desk)
+    assert "1 passed in" in done.stdout
+    assert done.stderr == ""
 
 
 @pytest.mark.alone

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from gossip.linkstate import Snapshot
 from router.decision import RouteQuery
+from router.explain.outlook import PERIOD_S
 from router.explain.whatif import WhatIfAnswer
 from router.planning.graph_copy import FORMATS
 from router.policy import DIRECT_PREFIX, DestinationClass, Submission
@@ -117,9 +118,13 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
         at = [names.node(name) for name in request.at]
     except HypothesisError as error:
         raise CallError(str(error), INVALID_ARGUMENT) from error
-    offered = read_load(snapshot, at) if request.current_load and not request.load_mps else {}
+    current = read_load(snapshot, at)
+    is_current = bool(current) and request.current_load and not request.load_mps
+    loaded = [] if is_current else [name for name in node.engine.class_ids if request.class_id in ("", name)]
+    offered = {name: current.get(name, {}) for name in node.engine.class_ids if name not in loaded}
+    period_s = request.period_s or PERIOD_S
     forecast = node.engine.explanations.what_if(
-        hypothesis, node.context.now(), load_mps=request.load_mps or None, at=at, offered_mps=offered or None
+        hypothesis, node.context.now(), load_mps=request.load_mps or None, at=at, offered_mps=offered, period_s=period_s
     )
     chosen = _select_class(await asyncio.to_thread(forecast), request.class_id)
     return pb.WhatIfResponse(
@@ -127,7 +132,8 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
         node_name=node.settings.node.name,
         database_root=snapshot.root,
         classes=[convert_answer(answer, nodes) for answer in chosen],
-        current_load=bool(offered),
+        current_load=is_current,
+        period_s=period_s,
     )
 
 

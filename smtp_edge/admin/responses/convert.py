@@ -15,6 +15,7 @@ from gossip.wire.payloads import read_fields
 from router.decision import PEER, HopKind
 from router.explain.conditions import Conditions
 from router.explain.reports import Candidate, Explanation, RouteRow
+from router.limits.direct_users import list_standby
 from router.links.cluster_limits import describe_limits
 from router.links.measured_link import MeasuredLink
 from router.priority import WORDS
@@ -125,6 +126,7 @@ def convert_node(
         node_id=node.node_id,
         name=info.name,
         machine=info.machine,
+        standby=list_standby(node),
         zone=info.zone,
         gossip_address=info.gossip_address,
         mesh_address=info.mesh_address,

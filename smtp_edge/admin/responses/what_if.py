@@ -12,6 +12,7 @@ from gossip.linkstate import Snapshot
 from gossip.wire.payloads import read_fields
 from router.decision import Hop, HopKind
 from router.explain.whatif import Forecast, Hypothesis, WhatIfAnswer
+from router.limits.limit import PERIOD_MAX_S
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
@@ -65,6 +66,8 @@ def read_hypothesis(request: pb.WhatIfRequest, names: NameLookup) -> Hypothesis:
             raise HypothesisError(f"{change.host}: the factor {change.factor:g} is not valid; it is 0 or more")
     if not (math.isfinite(request.load_mps) and request.load_mps >= 0):
         raise HypothesisError(f"a load of {request.load_mps:g} messages a second is not valid; it is more than 0")
+    if not 0 <= request.period_s <= PERIOD_MAX_S:
+        raise HypothesisError(f"a period of {request.period_s:g} s is not valid; it is a year at most")
     return Hypothesis(
         relays_down=frozenset(item for item in down if isinstance(item, str)),
         exits_down=frozenset(item for item in down if isinstance(item, Hop)),

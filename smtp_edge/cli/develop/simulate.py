@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     from smtp_edge.simulation.scenario import MeshFile
     from smtp_edge.simulation.search import Experiment
 
+CLUSTER_LOAD_MPS = 5.0
+"""The messages a second that clients submit to the nodes of a cluster.toml by default."""
+
 
 @click.command()
 @click.argument("mesh", type=FILE, required=False)
@@ -43,8 +46,9 @@ if TYPE_CHECKING:
     "--load",
     "load_mps",
     type=Rate(),
-    help="With --from-live: the rate at which clients submit mail, such as 400/s. [default: the current rate]",
+    help="The rate at which clients submit mail, such as 400/s. [default: 5/s for a cluster.toml, or the live rate]",
 )
+@click.option("--nodes", type=click.IntRange(min=1), help="With a cluster.toml: the number of nodes. [default: 2]")
 @click.option(
     "--write",
     type=FILE,
@@ -74,6 +78,7 @@ def simulate(
     live: str | None,
     config: Path,
     load_mps: float | None,
+    nodes: int | None,
     write: Path | None,
     scenario: Path | None,
     duration: float | None,
@@ -87,11 +92,11 @@ def simulate(
 ) -> None:
     """Simulate a cluster and its failures in virtual time.
 
-    MESH is a TOML file that describes smart hosts, nodes, links and loads. Every message is tracked. The exit code is
-    1 if a message was lost, or if random faults broke another guarantee. The same files and seed always give the same
-    run.
+    MESH is your cluster.toml, or a TOML file that describes smart hosts, nodes, links and loads. Every message is
+    tracked. The exit code is 1 if a message was lost, or if random faults broke another guarantee. The same files and
+    seed always give the same run.
     """
-    _check_source_options(mesh, live, load_mps, write)
+    _check_source_options(mesh, live, nodes, write)
     _check_fault_options(random_faults, kinds, seeds, only, wants_report=bool(plots or as_json))
     from msgspec.structs import replace
 
@@ -99,7 +104,7 @@ def simulate(
     from smtp_edge.simulation import MeshError
     from smtp_edge.simulation.faults.audit import Tally
     from smtp_edge.simulation.plot import check_plots
-    from smtp_edge.simulation.scenario import ScenarioFile, build, load_mesh, load_scenario
+    from smtp_edge.simulation.scenario import ScenarioFile, build, load_scenario
     from smtp_edge.simulation.search import Experiment
 
     _print_warnings()
@@ -107,7 +112,7 @@ def simulate(
         check_plots(plots)
     try:
         if mesh is not None:
-            topology = load_mesh(mesh)
+            topology = _read_file(mesh, nodes, load_mps)
             events: tuple[Any, ...] = ()
         else:
             topology, events = _read_cluster(live or "", config, load_mps, write)
@@ -121,7 +126,7 @@ def simulate(
                 built.run(duration_s)
             show(built)
             return
-        command = _build_replay_command(mesh or write, scenario, duration_s, random_faults, kinds)
+        command = _build_replay_command(mesh or write, topology, scenario, duration_s, random_faults, kinds)
         seed_count = seeds or 1
         excused = Tally()
         for number in range(first_seed, first_seed + seed_count):
@@ -133,12 +138,28 @@ def simulate(
         fail(str(error), EXIT_BAD_CONFIGURATION)
 
 
-def _check_source_options(mesh: Path | None, live: str | None, load_mps: float | None, write: Path | None) -> None:
+def _check_source_options(mesh: Path | None, live: str | None, nodes: int | None, write: Path | None) -> None:
     """Raise UsageError unless the options name exactly one thing to simulate, and suit it."""
     if (mesh is None) == (live is None):
         raise click.UsageError("name what to simulate: a file MESH, or --from-live ADDRESS")
-    if live is None and (load_mps is not None or write is not None):
-        raise click.UsageError("--load and --write need --from-live; a file has its own loads")
+    if live is None and write is not None:
+        raise click.UsageError("--write needs --from-live")
+    if live is not None and nodes is not None:
+        raise click.UsageError("--nodes needs a cluster.toml; a running cluster has its own nodes")
+
+
+def _read_file(path: Path, nodes: int | None, load_mps: float | None) -> MeshFile:
+    """Read the file MESH, and apply the options that are for a cluster.toml."""
+    from smtp_edge.simulation.scenario import change_cluster, load_mesh
+
+    topology = load_mesh(path)
+    cluster = topology.cluster
+    if cluster is None:
+        if nodes or load_mps:
+            raise click.UsageError("--nodes and --load need a cluster.toml; this file has its own nodes and loads")
+        return topology
+    default_mps = 0.0 if topology.load else CLUSTER_LOAD_MPS
+    return change_cluster(topology, nodes=nodes or cluster.nodes, rate_mps=load_mps or cluster.rate_mps or default_mps)
 
 
 def _check_fault_options(
@@ -169,10 +190,14 @@ def _build_title(mesh: Path | None, scenario: Path | None) -> str:
 
 
 def _build_replay_command(
-    mesh: Path | None, scenario: Path | None, duration_s: float, fault_count: int, kinds: str | None
+    mesh: Path | None, topology: MeshFile, scenario: Path | None, duration_s: float, fault_count: int, kinds: str | None
 ) -> str:
     """Return the command line, without --seed, that repeats a run with random faults."""
     words = ["smtpmesh", "simulate", str(mesh or "MESH")]
+    if topology.cluster is not None:
+        words += ["--nodes", str(topology.cluster.nodes)]
+        if topology.cluster.rate_mps:
+            words += ["--load", str(topology.cluster.rate_mps)]
     if scenario:
         words += ["--scenario", str(scenario)]
     words += ["--duration", f"{duration_s:g}", "--random-faults", str(fault_count)]
@@ -230,7 +255,8 @@ def _read_cluster(
         with open_client(config, address, hint="--from-live") as client:
             nodes = client.ListNodes(pb.ListNodesRequest())
             links = client.ListLinks(pb.ListLinksRequest())
-        live = read_live(nodes, links, load_mps)
+            routes = client.GetRoutes(pb.GetRoutesRequest(domains_max=1))
+        live = read_live(nodes, links, load_mps, routes.limits)
         if write is not None:
             write.write_text(write_toml(live), "utf-8")
     except UnreachableError as error:

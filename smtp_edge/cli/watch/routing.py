@@ -19,6 +19,7 @@ from smtp_edge.admin.wording import (
     reword_routing,
 )
 from smtp_edge.cli.shared.all_nodes import CALL_ONE, Caller
+from smtp_edge.cli.shared.common import Duration
 from smtp_edge.cli.shared.tables import duration, latency, percent, table, wrap
 from smtp_edge.cli.watch.what_if import Rate, Slow, show_what_if
 
@@ -111,6 +112,14 @@ def explain(
     help="A node to which clients submit. Can be repeated. [default: as now; with --load, all nodes equally]",
 )
 @click.option("--class", "class_id", default="", metavar="CLASS", help="Only this class of mail.")
+@click.option(
+    "--for",
+    "for_s",
+    type=Duration(),
+    default="1h",
+    show_default=True,
+    help="How long the failure lasts, which matters to quotas.",
+)
 @CALL_ONE
 def what_if(
     down: tuple[str, ...],
@@ -118,6 +127,7 @@ def what_if(
     load: float | None,
     at: tuple[str, ...],
     class_id: str,
+    for_s: float,
     caller: Caller,
 ) -> None:
     """Predict where mail would go if something failed.
@@ -132,6 +142,7 @@ def what_if(
         at=at,
         class_id=class_id,
         current_load=load is None,
+        period_s=for_s,
     )
     caller.show_one(lambda client: client.WhatIf(request), show_what_if)
 

@@ -9,6 +9,7 @@ import click
 
 from smtp_edge.admin import messages as pb
 from smtp_edge.admin.wording import name_hop, name_node
+from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.cli.shared.tables import table
 
 PER_S = "/s"
@@ -54,7 +55,7 @@ def show_what_if(answer: pb.WhatIfResponse) -> str:
     return "\n\n".join(
         [
             f"messages per second, as {answer.node_name} sees the cluster (database {answer.database_root[:8]})",
-            *(_show_class(item) for item in answer.classes),
+            *(_show_class(item, answer.period_s) for item in answer.classes),
             f"{_show_load(answer)}{ASSUMED}",
         ]
     )
@@ -64,7 +65,7 @@ def _show_load(answer: pb.WhatIfResponse) -> str:
     return "The offered load is what clients submit now.\n" if answer.current_load else ""
 
 
-def _show_class(item: pb.ClassForecast) -> str:
+def _show_class(item: pb.ClassForecast, period_s: float) -> str:
     """Format the table of one class: its totals, its exits, and the transfers between relays, now and after."""
     rows = [("class " + item.class_id, "now", "after")]
     rows += [
@@ -78,12 +79,26 @@ def _show_class(item: pb.ClassForecast) -> str:
     lines = [table(rows[0], rows[1:], fit=False)]
     if item.then.stranded:
         lines.append(f"no exit left: mail of {', '.join(name_node(node) for node in item.then.stranded)} waits")
+    lines += _show_quotas("now", item.now, period_s)
+    lines += _show_quotas("after", item.then, period_s)
     return "\n".join(lines)
+
+
+def _show_quotas(column: str, part: pb.Forecast, period_s: float) -> list[str]:
+    """Return the lines about the quotas that run out in a column of the table, if there are any."""
+    spent = [item for item in part.exits if item.HasField("runs_out_s")]
+    lines = [f"{column}: the quota of {name_hop(it.hop)} runs out in {duration(it.runs_out_s)}" for it in spent]
+    if spent:
+        counts = f"{part.delivered_mps * period_s:.0f} of {part.offered_mps * period_s:.0f} messages"
+        lines.append(f"{column}: {counts} are delivered in {duration(period_s)}; the rates are means of that time")
+    return lines
 
 
 def _left_waiting(part: pb.Forecast) -> str:
     waiting = part.offered_mps - part.delivered_mps
-    return f"{waiting:.1f}" if waiting >= 0.05 else "nothing"
+    if waiting >= 0.05:
+        return f"{waiting:.1f}"
+    return f"{waiting:.3f}" if waiting > max(0.001, 0.05 * part.offered_mps) else "nothing"
 
 
 def _compare(

@@ -29,7 +29,7 @@ import structlog
 
 from smtp_edge.simulation.faults.audit import Tally
 from smtp_edge.simulation.gossip.world import BEGIN_S
-from smtp_edge.simulation.mesh import WARM_UP_S
+from smtp_edge.simulation.mesh.running import WARM_UP_S
 from smtp_edge.simulation.search import Trial, describe_failure
 from tests.bench.lab.planted import BUGS, plant
 from tests.bench.lab.random_mesh import plan_experiment

@@ -1206,12 +1206,15 @@ class WhatIfRequest(_message.Message):
     AT_FIELD_NUMBER: _builtins.int
     CLASS_ID_FIELD_NUMBER: _builtins.int
     CURRENT_LOAD_FIELD_NUMBER: _builtins.int
+    PERIOD_S_FIELD_NUMBER: _builtins.int
     load_mps: _builtins.float
     """for each class; 0: as much as can be delivered now"""
     class_id: _builtins.str
     """empty: all"""
     current_load: _builtins.bool
     """with load_mps = 0: what clients submit now, unless they submit nothing"""
+    period_s: _builtins.float
+    """the rates are means over this time, in which quotas may run out; 0: an hour"""
     @_builtins.property
     def down(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """nodes and smart hosts by name; `host:NAME` if a node has the same name"""
@@ -1231,10 +1234,11 @@ class WhatIfRequest(_message.Message):
         at: _abc.Iterable[_builtins.str] | None = ...,
         class_id: _builtins.str = ...,
         current_load: _builtins.bool = ...,
+        period_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "class_id", b"class_id", "current_load", b"current_load", "down", b"down", "load_mps", b"load_mps", "slow", b"slow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "class_id", b"class_id", "current_load", b"current_load", "down", b"down", "load_mps", b"load_mps", "period_s", b"period_s", "slow", b"slow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1272,11 +1276,14 @@ class WhatIfResponse(_message.Message):
     DATABASE_ROOT_FIELD_NUMBER: _builtins.int
     CLASSES_FIELD_NUMBER: _builtins.int
     CURRENT_LOAD_FIELD_NUMBER: _builtins.int
+    PERIOD_S_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_name: _builtins.str
     database_root: _builtins.str
     current_load: _builtins.bool
     """the load is what clients submit now"""
+    period_s: _builtins.float
+    """as in the request; 0 from earlier releases, which ignore limits"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassForecast]: ...
     def __init__(
@@ -1287,10 +1294,11 @@ class WhatIfResponse(_message.Message):
         database_root: _builtins.str = ...,
         classes: _abc.Iterable[Global___ClassForecast] | None = ...,
         current_load: _builtins.bool = ...,
+        period_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["classes", b"classes", "current_load", b"current_load", "database_root", b"database_root", "node_id", b"node_id", "node_name", b"node_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["classes", b"classes", "current_load", b"current_load", "database_root", b"database_root", "node_id", b"node_id", "node_name", b"node_name", "period_s", b"period_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1371,12 +1379,15 @@ class ExitForecast(_message.Message):
     DELIVERED_MPS_FIELD_NUMBER: _builtins.int
     CAPACITY_MPS_FIELD_NUMBER: _builtins.int
     SHARE_FIELD_NUMBER: _builtins.int
+    RUNS_OUT_S_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     delivered_mps: _builtins.float
     capacity_mps: _builtins.float
-    """what all nodes together measured"""
+    """what all nodes together measured, within the class's part of a configured rate"""
     share: _builtins.float
     """of what is delivered, 0..1"""
+    runs_out_s: _builtins.float
+    """the time until a quota is used up; absent if none is within the period"""
     def __init__(
         self,
         *,
@@ -1384,12 +1395,15 @@ class ExitForecast(_message.Message):
         delivered_mps: _builtins.float = ...,
         capacity_mps: _builtins.float = ...,
         share: _builtins.float = ...,
+        runs_out_s: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_runs_out_s", b"_runs_out_s", "runs_out_s", b"runs_out_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_mps", b"capacity_mps", "delivered_mps", b"delivered_mps", "hop", b"hop", "share", b"share"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_runs_out_s", b"_runs_out_s", "capacity_mps", b"capacity_mps", "delivered_mps", b"delivered_mps", "hop", b"hop", "runs_out_s", b"runs_out_s", "share", b"share"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__runs_out_s: _TypeAlias = _typing.Literal["runs_out_s"]  # noqa: Y015
+    _WhichOneofArgType__runs_out_s: _TypeAlias = _typing.Literal["_runs_out_s", b"_runs_out_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__runs_out_s) -> _WhichOneofReturnType__runs_out_s | None: ...
 
 Global___ExitForecast: _TypeAlias = ExitForecast  # noqa: Y015
 
@@ -1504,6 +1518,7 @@ class Node(_message.Message):
     KEEPS_COPIES_FIELD_NUMBER: _builtins.int
     COPIED_HERE_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     name: _builtins.str
     zone: _builtins.str
@@ -1569,6 +1584,10 @@ class Node(_message.Message):
     def heirs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Takeover]:
         """it stopped, and these nodes have taken over its mail; then `waiting` is empty"""
 
+    @_builtins.property
+    def standby(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """hop ids of the smart hosts that it would use if a direct user of theirs failed"""
+
     def __init__(
         self_,  # pyright: ignore[reportSelfClsParameterName]
         *,
@@ -1607,10 +1626,11 @@ class Node(_message.Message):
         keeps_copies: _builtins.bool = ...,
         copied_here: _builtins.bool = ...,
         machine: _builtins.str = ...,
+        standby: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "in_sync", b"in_sync", "lag_s", b"lag_s", "round_trip_s", b"round_trip_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "accept_capacity_mps", b"accept_capacity_mps", "admin_address", b"admin_address", "age_s", b"age_s", "backlogs", b"backlogs", "copied_here", b"copied_here", "draining", b"draining", "duplicate_reporters", b"duplicate_reporters", "gossip_address", b"gossip_address", "heirs", b"heirs", "in_sync", b"in_sync", "keeps_copies", b"keeps_copies", "lag_s", b"lag_s", "machine", b"machine", "mesh_address", b"mesh_address", "name", b"name", "no_transit", b"no_transit", "node_id", b"node_id", "overloaded", b"overloaded", "reason", b"reason", "root", b"root", "round_trip_s", b"round_trip_s", "routes_differ", b"routes_differ", "routes_digest", b"routes_digest", "self", b"self", "session", b"session", "since_s", b"since_s", "sinks_differ", b"sinks_differ", "sinks_digest", b"sinks_digest", "software", b"software", "sources", b"sources", "state", b"state", "tags", b"tags", "version", b"version", "waiting", b"waiting", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "accept_capacity_mps", b"accept_capacity_mps", "admin_address", b"admin_address", "age_s", b"age_s", "backlogs", b"backlogs", "copied_here", b"copied_here", "draining", b"draining", "duplicate_reporters", b"duplicate_reporters", "gossip_address", b"gossip_address", "heirs", b"heirs", "in_sync", b"in_sync", "keeps_copies", b"keeps_copies", "lag_s", b"lag_s", "machine", b"machine", "mesh_address", b"mesh_address", "name", b"name", "no_transit", b"no_transit", "node_id", b"node_id", "overloaded", b"overloaded", "reason", b"reason", "root", b"root", "round_trip_s", b"round_trip_s", "routes_differ", b"routes_differ", "routes_digest", b"routes_digest", "self", b"self", "session", b"session", "since_s", b"since_s", "sinks_differ", b"sinks_differ", "sinks_digest", b"sinks_digest", "software", b"software", "sources", b"sources", "standby", b"standby", "state", b"state", "tags", b"tags", "version", b"version", "waiting", b"waiting", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__in_sync: _TypeAlias = _typing.Literal["in_sync"]  # noqa: Y015
     _WhichOneofArgType__in_sync: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync"]  # noqa: Y015

@@ -141,7 +141,9 @@ def test_a_mesh_read_from_a_live_cluster_loses_no_mail() -> None:
 
 @contextmanager
 def fake_client(*_: object, **__: object) -> Iterator[SimpleNamespace]:
-    yield SimpleNamespace(ListNodes=lambda _: NODES, ListLinks=lambda _: LINKS)
+    yield SimpleNamespace(
+        ListNodes=lambda _: NODES, ListLinks=lambda _: LINKS, GetRoutes=lambda _: pb.GetRoutesResponse()
+    )
 
 
 @pytest.mark.slow
@@ -161,7 +163,8 @@ def test_from_live_summarises_runs_and_writes_the_mesh(monkeypatch: pytest.Monke
     [
         ([], "name what to simulate"),
         (["mesh.toml", "--from-live", "unix:x"], "name what to simulate"),
-        (["mesh.toml", "--load", "4/s"], "need --from-live"),
+        (["deploy/scenarios/mesh.toml", "--load", "4/s"], "need a cluster.toml"),
+        (["mesh.toml", "--write", "other.toml"], "needs --from-live"),
         (["--from-live", "nowhere"], "--from-live"),
     ],
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,20 +13,53 @@ import smtp_edge.simulation  # pytester would forget it after each run, and impo
 pytest_plugins = ["pytester"]
 TESTING = Path(smtp_edge.__file__).parents[1] / "docs" / "testing-failover.md"
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", TESTING.read_text("utf-8"), re.DOTALL | re.MULTILINE)
+(CLUSTER_FILE,) = re.findall(r"^```toml\n(.*?)^```", TESTING.read_text("utf-8"), re.DOTALL | re.MULTILINE)
+WITHOUT_FAILOVER = """
+from router.policy import RoutePolicy
+from smtp_edge.config import routes
+from smtp_edge.simulation import Mesh
+from smtp_edge.sinks import api
+from smtp_edge.testing import SmtpCluster
+
+routes.build_policy = lambda route: RoutePolicy(transit=False)
+api.Route = lambda hops, build=api.Route: build(hops[:1])
+Mesh.__init__ = lambda self, copies=None, create=Mesh.__init__, **arguments: create(self, **arguments)
+SmtpCluster.wait_for.__kwdefaults__["timeout_s"] = 7
+"""
+"""Takes away the paths through other relays, the second host of a sink, and second copies."""
 QUIET = ("-p", "no:cacheprovider", "-p", "no:asyncio")
 PLUGIN = "smtp_edge.pytest_plugin"
 OTHER_NAME = "smtp_edge.simulation.pytest_plugin"
 
 
-def test_there_are_nine_examples() -> None:
-    assert len(EXAMPLES) == 9
+def run_examples(pytester, cluster_file):
+    (pytester.mkdir("mail") / "cluster.toml").write_text(cluster_file)
+    pytester.makeini("[pytest]\nasyncio_default_fixture_loop_scope = function\nfilterwarnings = error")
+    pytester.makepyfile(**{f"test_example_{number}": example for number, example in enumerate(EXAMPLES)})
+    return pytester.runpytest_subprocess("-p", PLUGIN, "--strict-markers")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("example", EXAMPLES, ids=lambda text: re.findall(r"def (\w+)", text)[0])
-def test_the_examples_of_the_documentation_pass(pytester: pytest.Pytester, example: str) -> None:
-    pytester.makepyfile(test_example=example)
-    pytester.runpytest_inprocess("-p", PLUGIN, *QUIET, "--strict-markers").assert_outcomes(passed=1)
+def test_the_examples_of_the_documentation_pass(pytester):
+    run_examples(pytester, CLUSTER_FILE).assert_outcomes(passed=6)
+
+
+@pytest.mark.slow
+def test_every_example_fails_without_failover(pytester):
+    pytester.makeconftest(WITHOUT_FAILOVER)
+    result = run_examples(pytester, CLUSTER_FILE.replace('["main", "second"]', '["main"]'))
+    result.assert_outcomes(failed=6)
+    errors = re.findall(r"(?m)^test_example_\d.py:\d+: (\w+)$", result.stdout.str())
+    assert errors == ["TimeoutError"] * 2 + ["AssertionError"] * 4
+    result.stdout.fnmatch_lines(["*smtp_cluster: timeline*", "* s  main hangs at rcpt", "*log of mx1*", "*node.ready*"])
+
+
+@pytest.mark.parametrize(("fixture", "system"), [("smtp_cluster", "darwin"), ("mesh", "win32")])
+def test_a_fixture_says_in_one_line_that_it_cannot_run_on_a_system(pytester, monkeypatch, fixture, system):
+    monkeypatch.setattr(f"{PLUGIN}.sys", SimpleNamespace(platform=system))
+    pytester.makepyfile(f"def test_it({fixture}): pass")
+    result = pytester.runpytest_inprocess("-p", PLUGIN, *QUIET)
+    result.stdout.fnmatch_lines(["*ERROR at setup*", f"the fixture {fixture} needs Linux*", "=*"], consecutive=True)
 
 
 @pytest.mark.parametrize("entry_point", [True, False], ids=["with the entry point", "alone"])
@@ -77,11 +111,15 @@ def test_a_project_with_modules_of_the_same_names_is_not_disturbed(pytester: pyt
             assert router.route(WORD) == "HELLO"
             assert "smtp_edge.pytest_plugin" in sys.modules
             assert not {"smtp_edge.simulation", "grpc", "networkx"} & set(sys.modules)
+
+        def test_the_real_cluster(smtp_cluster):
+            assert smtp_cluster.routes()["default"]["main"].state == "up"
+            test_own_modules()
         """,
         test_mesh="def test_that_needs_the_simulator(mesh): mesh.host('s1')",
     )
     result = pytester.runpytest_subprocess("-p", PLUGIN, *QUIET)
-    result.assert_outcomes(passed=1, errors=1)
+    result.assert_outcomes(passed=2, errors=1)
     gossip, router = pytester.path / "gossip" / "__init__.py", pytester.path / "router.py"
     hidden = f"'gossip', which {gossip} hides and 'router', which {router} hides"
     assert f"the fixture mesh needs smtpmesh's own package {hidden}" in result.stdout.str()

@@ -1,0 +1,133 @@
+"""The fixture `smtp_cluster`, as the tests of an application use it."""
+
+import asyncio
+import contextlib
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import aiosmtplib
+import pytest
+
+from smtp_edge.testing import ClusterError
+from tests.e2e.provider_faults import FAULTS, send
+from tests.e2e.scene import wait_until
+
+EVERYTHING = Path(__file__).parents[1] / "unit" / "smtp_edge" / "testing" / "everything.toml"
+PYTEST = [sys.executable, "-B", "-m", "pytest", "-qs", "-p", "no:asyncio", "-p", "no:cacheprovider"]
+
+
+@pytest.mark.smtp_cluster(nodes=1)
+@pytest.mark.parametrize("fault", FAULTS)
+def test_each_test_begins_afresh_and_its_fault_moves_the_mail(smtp_cluster, fault):
+    method, arguments, provider = FAULTS[fault]
+    assert (smtp_cluster.mail, smtp_cluster.routes()["default"]["main"].state) == ([], "up")
+    getattr(smtp_cluster.provider("main"), method)(*arguments)
+    send(smtp_cluster.address)
+    assert smtp_cluster.wait_for(timeout_s=90).provider == provider
+
+
+def test_waiting_mail_survives_a_kill_of_its_node_but_not_the_loss_of_its_disk(smtp_cluster):
+    for provider in smtp_cluster.providers.values():
+        provider.kill()
+    smtp_cluster.node("mx2").stop()
+    node = smtp_cluster.node()
+    for fault in ("destroy", "kill"):
+        send(node.address, subject=fault)
+        getattr(node, fault)()
+        node.restart()
+    assert "waiting=1 " in node.run("health").stdout
+    smtp_cluster.provider("main").recover()
+    assert smtp_cluster.wait_for().subject == "kill"
+
+
+@pytest.mark.smtp_cluster(nodes=1)
+async def test_a_wait_lets_other_tasks_run_and_returns_a_message_once_for_each_recipient(smtp_cluster):
+    host, port = smtp_cluster.address
+    to = ["ann@example.org", "bob@example.org"]
+    data = "Subject: [Shop] =?utf-8?q?Gr=C3=BC=C3=9Fe?=\n\ncode 4711\n"
+    sending = asyncio.create_task(aiosmtplib.send(data, sender="a@b.example", recipients=to, hostname=host, port=port))
+    mail = await smtp_cluster.wait_for("ANN@example.org", subject="[Shop] *")
+    await sending
+    assert (mail.subject, mail.text, mail.node, mail.recipients) == ("[Shop] Grüße", "code 4711\n", "mx1", to)
+    for wrong in ({"to": "ann@*"}, {"sender": "b@*"}, {"subject": "S *"}, {"provider": "second"}):
+        with pytest.raises(TimeoutError, match="no further mail to"):
+            await smtp_cluster.wait_for(**wrong, timeout_s=0)
+    assert await smtp_cluster.wait_for("bob@*") is mail
+    with pytest.raises(ClusterError, match="no provider 'third'; there are: main, second, mx"):
+        smtp_cluster.provider("third")
+    with pytest.raises(ClusterError, match="sessions with mx have no stage 'auth'"):
+        smtp_cluster.provider("mx").hang(at="auth")
+
+
+@pytest.mark.smtp_cluster(settings='canary = { to = "c@a.test", from = "c@b.test", interval_s = 1, timeout_s = 2 }')
+def test_canaries_find_a_provider_that_swallows_mail(smtp_cluster):
+    smtp_cluster.provider("main").swallow()
+    wait_until(lambda: smtp_cluster.routes()["default"]["second"].verdict == "chosen", 90, "main is set aside")
+    assert smtp_cluster.mail == []
+
+
+def list_processes_in(folder):
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if os.readlink(process / "cwd").startswith(str(folder)):
+                found.append(process.name)
+    return found
+
+
+def test_no_process_or_file_outlives_a_pytest_that_is_killed(tmp_path):
+    (tmp_path / "test_it.py").write_text("def test_it(smtp_cluster): input(f'{smtp_cluster.folder.parent}\\n')")
+    with subprocess.Popen(PYTEST, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as running:
+        folder = Path(running.stdout.readline().strip())
+        assert len(list_processes_in(folder)) >= 7
+        running.kill()
+    wait_until(lambda: not list_processes_in(folder) and not folder.exists(), 60, "all is gone")
+
+
+USES_EVERYTHING = f"""
+import pytest, smtplib, ssl
+
+@pytest.mark.smtp_cluster({str(EVERYTHING)!r})
+def test_it(smtp_cluster):
+    print("FOLDER", smtp_cluster.folder.parent)
+    exits = {{f"ann@{{name}}.example": name for name in smtp_cluster.providers}} | {{"ann@table.example": "mx"}}
+    with smtplib.SMTP(*smtp_cluster.listener("submission"), "client.test") as client:
+        client.starttls(context=ssl.create_default_context(cafile=smtp_cluster.ca_file))
+        client.login("shop", "anything")
+        for address in (*exits, "ann@[192.0.2.1]", "ann@[IPv6:2001:db8::1]"):
+            client.sendmail("shop@example.org", address, "From: shop@example.org\\r\\n\\r\\ntext")
+    for address, name in exits.items():
+        mail = smtp_cluster.wait_for(address)
+        assert mail.provider == name and "Example Ltd" in mail.text and mail.message["DKIM-Signature"]
+    for _ in range(2):
+        assert b"Status: 5.4.4" in smtp_cluster.wait_for("shop@example.org", sender="").data
+    assert smtp_cluster.address == smtp_cluster.listener("smtp")
+"""
+
+
+@pytest.mark.peer("strace")
+@pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
+def test_a_file_with_every_feature_reaches_and_writes_nothing_outside(tmp_path):
+    (tmp_path / "test_it.py").write_text(USES_EVERYTHING)
+    calls = "connect,bind,getsockname,sendto,sendmsg,sendmmsg,openat,mkdir,execve"
+    strace = ["strace", "-f", "--seccomp-bpf", "-s0", "-e", calls, "-o", tmp_path / "trace"]
+    command = ["unshare", "-n", "sh", "-c", 'ip link set lo up && exec "$@"', "sh", *strace, *PYTEST]
+    proxies = dict.fromkeys(("https_proxy", "grpc_proxy"), "http://192.0.2.8:3128")
+    environment = os.environ | proxies | {"PYTHONDONTWRITEBYTECODE": "1", "NOTIFY_SOCKET": "/outside/systemd"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=600)
+    assert "1 passed, 1 warning" in done.stdout, done.stdout + done.stderr
+    folder = re.search(r"FOLDER (\S+)", done.stdout)[1]
+    trace = (tmp_path / "trace").read_text()
+    of_pytest = trace.split()[0] + " "
+    trace = "\n".join(line for line in trace.splitlines() if not line.startswith(of_pytest))
+    connects = "\n".join(re.findall(r" connect\(.*", trace))
+    sends = "\n".join(re.findall(r" send\w+\(.*", trace))
+    own_ports = re.findall(r"(?:bind|getsockname).*htons\((\d+)\)", trace)
+    assert set(re.findall(r"htons\((\d+)\)", connects)) <= set(own_ports)
+    assert set(re.findall(r'inet_\w+\(.*?"(?:::ffff:)?(.*?)"', connects + sends)) == {"127.0.0.1"}
+    paths = re.findall(r'(?:sun_path=|mkdir\()"(.*?)"', trace) + re.findall(r'"(.*?)", O_(?:WRONLY|RDWR)', trace)
+    assert {path for path in paths if not path.startswith(folder)} <= {os.devnull}
+    assert not re.findall(r'.*/outside[/."].*', trace)

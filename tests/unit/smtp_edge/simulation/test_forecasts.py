@@ -1,0 +1,41 @@
+"""`what-if` and `simulate --from-live` agree with what then happens at an account with limits."""
+
+import pytest
+
+from smtp_edge.admin.calls.table import Calls
+from smtp_edge.cli.watch.what_if import show_what_if
+from smtp_edge.simulation.live import read_live
+from smtp_edge.simulation.scenario import ScenarioFile, build
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+pytestmark = pytest.mark.slow
+
+
+def ask(mesh, method, **fields):
+    request = getattr(pb, f"{method}Request")(**fields)
+    return mesh._runner.run(mesh.relays["a"].call(lambda node: Calls(node).answer(method, request)))
+
+
+@pytest.mark.parametrize(("limit", "names"), [("60/minute", "abcde"), ("50/day", "ab"), ("1/second", "abc")])
+def test_both_forecasts_are_within_15_percent(mesh, limit, names):
+    mesh.host("spare", limits=[limit])
+    for name in names:
+        mesh.relay(name, exits=["spare"])
+    mesh.load("a", 0.5, until=20, even=True)
+    mesh.run(25)
+    members = ask(mesh, "ListNodes")
+    users = [node.name for node in members.nodes if not node.standby]
+    down = users if len(users) == 1 else []
+    assert bool(down) == (limit == "1/second")
+
+    answer = ask(mesh, "WhatIf", down=down, load_mps=3, period_s=60)
+    live = read_live(members, ask(mesh, "ListLinks"), 3, ask(mesh, "GetRoutes").limits)
+    with build(live.mesh, ScenarioFile(live.events)) as model:
+        for name in down:
+            model.kill(name)
+            mesh.kill(name)
+        simulated_mps = model.run(60).throughput_mps()
+    mesh.load(names[0], 3, fallback=list(names[1:]))
+    seen_mps = mesh.run(60).throughput_mps(25)
+    assert (answer.classes[0].then.delivered_mps, simulated_mps) == pytest.approx((seen_mps, seen_mps), rel=0.15)
+    assert ("runs out in 1" in show_what_if(answer)) == (limit == "50/day")
