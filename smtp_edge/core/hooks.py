@@ -5,7 +5,9 @@
     admit       before a message is accepted                           sender limits and stops, canaries, feedback
     webhooks    for a request that a provider posts to a listener      feedback
     hold        before a delivery is routed                            sender stops, mail that crashes the node
+    pause       before `bar`, whether its answer has to be awaited     suppressed addresses
     bar         before a delivery is routed, for recipients that fail  suppressed addresses
+    mark        before an attempt, for header fields to add            feedback
     exits       for the attempts at an exit that is not SMTP           provider APIs
     attempted   when an attempt has ended                              feedback
     settling    before an outcome is stored, to add to its commit      delivery events
@@ -98,8 +100,12 @@ class Hooks:
     webhooks: dict[str, Webhook] = field(default_factory=dict)
     """The webhooks by their paths."""
     hold: Hook[Callable[[QueueEntry], Hold | None]] = field(default_factory=Hook)
+    pause: Hook[Callable[[Claim], bool]] = field(default_factory=Hook)
+    """Each function returns True to keep a delivery in memory until `Dispatcher.resume`, which must follow soon."""
     bar: Hook[Callable[[Claim], Mapping[Recipient, Reply]]] = field(default_factory=Hook)
     """Each function returns the recipients that bounce without an attempt, with their replies."""
+    mark: Hook[Callable[[Hop, str, bytes], bytes]] = field(default_factory=Hook)
+    """Each function gets the next hop, the queue id and the header, and returns the fields to send before it."""
     exits: Hook[ExitClient] = field(default_factory=Hook)
     attempted: Hook[Callable[[Hop, Claim, AttemptResult], None]] = field(default_factory=Hook)
     settling: Hook[Callable[[Claim, Settlement, datetime], Settlement]] = field(default_factory=Hook)

@@ -377,7 +377,7 @@ class Node:
         self.canaries: Canaries = Canaries(
             self.context, self.engine, self.routing, self.gossip, self.outbound, self.world.create_key
         )
-        self.feedback: FeedbackSwitch = FeedbackSwitch(self._build_feedback, self.gossip, self.problems)
+        self.feedback: FeedbackSwitch = FeedbackSwitch(self._build_feedback, self.gossip, self.context)
         self._http: HttpOptions | None = None
         self._event_writer: EventWriter | None = None
         self._apis: ApiClient | None = None

@@ -18,7 +18,7 @@ KEPT = _split(
     canary="to from interval_s timeout_s",
     domain="name messages_per_minute limits recipients_max connections_max",
     dsn="return_bytes_max double_bounces_to author",
-    feedback="suppress_s suppress_complaints",
+    feedback="suppress_s suppress_first_s suppress_complaints",
     limits="""
         command_line_bytes_max mail_line_bytes_max header_bytes_max header_fields_max hops_max bad_commands_max
         idle_commands_max refused_recipients_max messages_per_session_max session_s_max greeting_delay_s

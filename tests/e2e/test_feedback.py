@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import email
 import json
 import re
+import shutil
 import smtplib
 import urllib.error
 import urllib.request
 from pathlib import Path
 
+import pytest
+
+from smtp_edge.testing.cluster import Relay
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.event_endpoint import EventEndpoint
 from tests.e2e.keeper import Keeper
-from tests.e2e.operator_commands import smtpmesh
+from tests.e2e.operator_commands import edit, smtpmesh
+from tests.e2e.postgresql import postgresql
+from tests.e2e.releases import from_release, unpack_release
 from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.unit.smtp_edge.features.feedback import samples
 from tests.unit.smtp_edge.features.feedback.samples import ANN, MESSAGE_ID, NO_USER, REQUESTS, bounce_mail
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "feedback.md").read_text()
@@ -93,3 +101,131 @@ def test_a_report_is_shown_told_and_remembered_by_the_whole_cluster(folder: Path
         a.config.write_text(a.config.read_text().replace(settings, ""))
         assert smtpmesh(a, "reload").returncode == 0
         assert "there is no section [feedback]" in smtpmesh(a, "suppression", "list").stdout
+
+
+class NumberingKeeper(Keeper):
+    """A host that gives each transaction an id of its own."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.contents: list[bytes] = []
+
+    def refuse_data(self, data: bytes) -> str:
+        self.contents.append(data)
+        return f"250 Ok part-id-{len(self.contents)}"
+
+
+def add_webhook(relay: Relay, kind: str) -> int:
+    """Give a relay feedback with a webhook of a format, and return the port of its listener."""
+    port = find_port(set())
+    (relay.folder / "webhook.secret").write_text(SECRET)
+    relay.config.write_text(
+        f'{relay.config.read_text()}\n[feedback]\n[[feedback_webhook]]\nsmart_host = "provider"\nformat = "{kind}"\n'
+        f'secret_file = "{relay.folder}/webhook.secret"\n'
+        f'[[listener]]\nname = "webhooks"\nprotocol = "http"\nlisten = "127.0.0.1:{port}"\nallow_networks = []\n'
+    )
+    return port
+
+
+def submit(relay: Relay, recipients: list[str], header: str = "Subject: hello") -> None:
+    with smtplib.SMTP(*relay.smtp, "client.example.org", timeout=30) as client:
+        client.sendmail(APP, recipients, f"{header}\r\n\r\nhello\r\n")
+
+
+def list_entries(relay: Relay) -> dict[str, float]:
+    """Return the end of each entry, by its address."""
+    listed = json.loads(smtpmesh(relay, "suppression", "list", "--json").stdout)
+    return {item["address"]: item["until_unix_s"] for item in listed["addresses"]}
+
+
+@pytest.mark.parametrize("kind", ["postmark", "mailgun", "smtpmesh"])
+def test_a_drained_node_finds_the_earlier_of_two_split_messages(folder: Path, kind: str) -> None:
+    with NumberingKeeper() as keeper, Cluster(folder, relays="A", hosts=(), external={"provider": keeper.port}) as mesh:
+        (relay,) = mesh.relays.values()
+        edit(relay, 'name = "provider"\n', 'name = "provider"\nrecipients_max = 1\n')
+        port = add_webhook(relay, kind)
+        mesh.start()
+        for count, subject in ((3, "first"), (6, "second")):
+            submit(relay, [f"{subject}@example.net", ANN, "bob@example.net"])
+            wait_until(lambda count=count: len(keeper.contents) == count, 60, "all parts")
+        fields = email.message_from_bytes(keeper.contents[1])
+        assert ("Message-ID" in fields, "X-PM-Metadata-smtpmesh" in fields) == (kind == "mailgun", kind == "postmark")
+        report = json.dumps(
+            {**REQUESTS[kind], "Metadata": {"smtpmesh": fields["X-PM-Metadata-smtpmesh"]}, "provider_id": "part-id-2"}
+        ).replace(MESSAGE_ID, fields.get("Message-ID", "").strip("<>"))
+        assert smtpmesh(relay, "node", "drain").returncode == 0
+        assert (post(port, report.encode()), post(port, b"{}", "/v1/messages")) == (200, 503)
+        wait_until(lambda: ANN in list_entries(relay), 60, "the entry")
+        found = ["bounced-later" in smtpmesh(relay, "find", f"part-id-{number}").stdout for number in (1, 2, 3, 5)]
+        assert found == [True, True, True, False]
+
+
+@pytest.mark.peer("initdb")
+def test_the_list_outlives_the_data_folder_and_its_export_restores_it(folder: Path) -> None:
+    with postgresql() as server, Keeper() as keeper:
+        settings = f'[feedback]\n[queue]\nstore = "{server.url()}"\nstore_password_file = "{server.password_file}"\n'
+        with Cluster(folder / "c", relays="A", hosts=(), external={"provider": keeper.port}, settings=settings) as mesh:
+            (relay,) = mesh.relays.values()
+            mesh.start()
+
+            def run(*words: str) -> str:
+                return smtpmesh(relay, "suppression", *words).stdout
+
+            file = folder / "list.csv"
+            addresses = "".join(f"user{number}@example.net\n" for number in range(1200))
+            file.write_text(addresses + "wrong@@example.net\n")
+            assert (run("add", "--file", str(file)), list_entries(relay)) == ("", {})
+            file.write_text(addresses + '"=a b"@example.net.test\n')
+            assert run("add", "--file", str(file), "--reason", "=1+1") == "1201 addresses suppressed\n"
+            run("remove", "user7@example.net")
+            exported = run("export")
+            mesh.kill("relay A")
+            shutil.rmtree(next(relay.folder.rglob("feedback.sqlite")).parent)
+            mesh.restart("relay A")
+            wait_until(lambda: run("export") == exported, 60, "the list from the database")
+
+            assert run("remove", "--until", "1h") == "0 addresses removed from the list\n"
+            assert run("remove", "--domain", "Example.NET", "--since", "1h") == "1199 addresses removed from the list\n"
+            assert run("remove", "--origin", "operator") == "1 address removed from the list\n"
+            file.write_text(exported)
+            assert (run("add", "--file", str(file)), run("export")) == ("1200 addresses suppressed\n", exported)
+
+
+def test_the_list_and_the_reports_of_the_last_release_are_kept_and_shared(folder: Path) -> None:
+    if (release := unpack_release("7d6a66ec")) is None:
+        pytest.skip("this checkout lacks the release")
+    with Keeper() as keeper, Cluster(folder, relays="AB", hosts=(), external={"provider": keeper.port}) as mesh:
+        a, b = mesh.relays.values()
+        port = add_webhook(a, "smtpmesh")
+        add_webhook(b, "smtpmesh")
+        current = a.server.command
+        for relay in (a, b):
+            relay.server.command = from_release(release, relay.server.command)
+        earlier = a.server.command
+        mesh.start()
+
+        def restart(command: list[str]) -> None:
+            mesh.kill("relay A")
+            a.server.command = command
+            mesh.restart("relay A")
+
+        def wait_for(*names: str) -> None:
+            addresses = {f"{name}@example.net" for name in names}
+            wait_until(lambda: set(list_entries(a)) == set(list_entries(b)) == addresses, 90, f"the entries {names}")
+            assert list_entries(a) == list_entries(b)
+
+        mesh.kill("relay B")
+        smtpmesh(a, "suppression", "add", "old@example.net", "removed@example.net")
+        before = list_entries(a)
+        assert post(port, json.dumps([samples.own(), samples.own("bob@example.net")]).encode()) == 200
+        restart(current)
+        assert list_entries(a) == before
+        submit(a, [ANN], f"Message-ID: <{MESSAGE_ID}>")
+        mesh.restart("relay B")
+        submit(b, ["bob@example.net"], f"Message-ID: <{MESSAGE_ID}>")
+        wait_for("old", "removed", "ann", "bob")
+        smtpmesh(a, "suppression", "remove", "removed@example.net")
+        smtpmesh(b, "suppression", "remove", ANN)
+        wait_for("old", "bob")
+        restart(earlier)
+        wait_for("old", "bob")

@@ -62,6 +62,7 @@ def build_families(sample: MetricsSample) -> Iterator[Metric]:
     yield _gauge("smtpmesh_copies_missing", text, float(sample.copies.wanted and not sample.copies.keeper))
     yield from _build_relay(sample.counters)
     yield from _build_senders(sample.counters)
+    yield from _build_feedback(sample)
     yield from _build_attempts(sample.counters)
     text = "Time from acceptance at the first node until an exit takes a recipient. Direct delivery is named mx."
     yield _histograms("smtpmesh_delivery_delay_seconds", text, ("route", "exit"), sample.delays.items())
@@ -149,6 +150,23 @@ def _build_senders(counters: Counters) -> Iterator[Metric]:
     text = "Deliveries that are held because their sender was above a limit."
     yield _gauge("smtpmesh_sender_held_deliveries", text, counters.held_above_limit)
     yield _gauge("smtpmesh_senders_stopped", "Senders that an operator has stopped.", counters.senders_stopped)
+
+
+def _build_feedback(sample: MetricsSample) -> Iterator[Metric]:
+    yield _gauge("smtpmesh_suppressed_addresses", "Addresses that get no mail.", sample.suppressed_count)
+    text = "Later bounces and complaints whose message no node has found yet."
+    yield _gauge("smtpmesh_feedback_waiting_reports", text, sample.waiting_reports_count)
+    text = "Reports that were received, matched, ambiguous, displaced or expired. Those by mail have no exit."
+    yield _count_results("smtpmesh_feedback_reports", text, sample.counters.reports)
+    text = "Requests to a provider's webhook that were accepted, refused or unauthorized."
+    yield _count_results("smtpmesh_feedback_requests", text, sample.counters.webhook_requests)
+
+
+def _count_results(name: str, text: str, counts: Mapping[tuple[str, str], int]) -> Metric:
+    family = CounterMetricFamily(name, text, labels=["exit", "result"])
+    for labels, count in sorted(counts.items()):
+        family.add_metric(labels, count)
+    return family
 
 
 def _build_attempts(counters: Counters) -> Iterator[Metric]:

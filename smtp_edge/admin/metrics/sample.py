@@ -95,12 +95,15 @@ class MetricsSample:
     """The times from first acceptance to delivery, by route and exit."""
     round_trips: Mapping[str, Histogram] = dataclasses.field(default_factory=dict)
     """The round trips of canaries, by the name of the smart host."""
+    suppressed_count: int = 0
+    waiting_reports_count: int = 0
 
 
 async def read_sample(node: Node) -> MetricsSample:
     """Read all metrics of a node. Long lists are read in slices, so that mail does not wait for a scrape."""
     queue = await node.store.summary()
     hops, states = await _read_hops(node)
+    feedback = node.feedback.running
     return MetricsSample(
         node_id=node.identity.node_id,
         name=node.settings.node.name,
@@ -127,6 +130,8 @@ async def read_sample(node: Node) -> MetricsSample:
         departed=_list_departed(node),
         round_trips=node.canaries.round_trips,
         delays=node.store.tally.delays,
+        suppressed_count=len(feedback.suppression) if feedback else 0,
+        waiting_reports_count=len(feedback.inbox) if feedback else 0,
     )
 
 

@@ -44,6 +44,10 @@ class Counters:
     """The number of deliveries that are held now because their sender was above a limit."""
     senders_stopped: int = 0
     """The number of senders that are stopped now."""
+    reports: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """Later bounces and complaints, by the name of their webhook and by what has happened to them."""
+    webhook_requests: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """The requests to webhooks, by the name of the webhook and their result."""
     attempts: Counter[tuple[str, str, str]] = field(default_factory=Counter)
     """The number of finished delivery attempts for each class id, next hop id and outcome."""
 

@@ -88,6 +88,12 @@ class Cause(enum.StrEnum):
     COMPLAINT_SHARE = "complaint-share"
     WEBHOOK_FAILS = "webhook-fails"
     WEBHOOK_UNCONFIRMED = "webhook-unconfirmed"
+    WEBHOOK_SECRET = "webhook-secret"
+    WEBHOOK_UNMATCHED = "webhook-unmatched"
+    DOMAIN_OUTAGE = "domain-outage"
+    SUPPRESSION_FULL = "suppression-full"
+    SUPPRESSION_UNSAVED = "suppression-unsaved"
+    SUPPRESSION_BEHIND = "suppression-behind", NOTE
 
     # -- mail in the queue --
     MAIL_WAITS = "mail-waits", NOTE

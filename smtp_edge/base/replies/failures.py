@@ -18,6 +18,7 @@ WORDS_CHARACTERS_MAX = 500
 """The words of a report are cut to this length."""
 UNKNOWN_USER_STATUSES = ("5.1.1", "5.1.6")
 """The status codes for a mailbox that does not exist, and for one that has moved for good (RFC 3463 section 3.2)."""
+FULL_MAILBOX_STATUS = "5.2.2"
 POLICY_STATUS = "5.7."
 """The beginning of the status codes for security and policy (RFC 3463 section 3.8)."""
 _UNKNOWN_USER = (
@@ -43,16 +44,34 @@ _OTHER_CAUSE = (
     "full|quota|overquota|storage|space|temporar~|disabled|suspended|locked|frozen|suppress~",
     "spam|blocked|blacklist~|blocklist~|policy|preferences|sender|relaying",
     "domain * exist|found",
+    "allowed|permi~|authori~|unauthori~|authenticat~|later|maintenance|forward~|expan~|member|members",
+    "relay access|denied",
 )
 """Words with which a reply names or hints at a cause that may pass, or that does not lie in the address."""
+_NO_CAUSE = re.compile(
+    r"user|recipient|mailbox|address|account|customer|name|e|mail|email|destination|server|rcpt|to|smtp|command|table"
+    r"|unknown|invalid|bad|inactive|unallocated|unavailable|undeliverable|rejected|refused|found|known|misspelled"
+    r"|requested|action|taken|sorry|no|not|longer|here|this|that|the|our|is|was|does|could|be|or|on|in|reply|\w*\d\w*"
+)
+"""Matches a word that says no more than that an address is refused. Any other word may name another cause."""
+_LISTED = Phrase("suppress~")
 _CLEAR = tuple(map(Phrase, _UNKNOWN_USER))
 _UNCLEAR = tuple(map(Phrase, _OTHER_CAUSE))
 _TYPE = re.compile(r"^[\w-]{1,20} ?; ?")
 """Matches the type of a diagnostic code (RFC 3464 section 2.3.6)."""
 _CODE = re.compile(r"(?:^|said: | (?=\d{3}-'))([45][0-5]\d)(?=[ :-]|$)[ :'-]*")
 """Matches the code of a reply at the start, or after the words with which Postfix and Cisco's gateways quote it."""
-_SUBJECT = re.compile(r"<([^\s<>@]+@[^\s<>@]+)>")
-"""Matches the address with which Postfix and Sendmail begin a refusal."""
+_ADDRESS = re.compile(r"""(?:"[^"@]*"|(?<!\w)\w[\w.+=%&'-]*|\*+)@[\w-]+(?:\.[\w-]+)*""")
+_NAME = r"(\w+(?:[.+-]\w+)*)"
+_LOCAL_NAMES = (
+    re.compile(rf"""[<"'`]{_NAME}[>"']"""),
+    re.compile(rf"(?:^|: ){_NAME}(?:\.\.\.|: user)"),
+    re.compile(rf"\b(?:user|recipient|mailbox|account):? [(\[]?{_NAME}(?:[)\]]|\W*$| does| not\b| unknown)"),
+)
+"""Match the places at which servers name a mailbox without its domain, as they do for the target of an alias."""
+_QUOTED_HOST = re.compile(r"(?:\bhost )?(?<!\S)\S+(?: ?\[[\w.:]+\])? said:")
+"""Matches the words with which a gateway names the server whose reply it quotes."""
+_IP_ADDRESS = re.compile(r"\b\d{1,3}(?:\.\d{1,3}){3}\b|\[[\w.]*:[\w.:]+\]")
 _STATUS = re.compile(r"(?<![\w.])[45]\.\d{1,3}\.\d{1,3}(?!\.?\d)")
 
 
@@ -64,6 +83,8 @@ class Failure:
     reply: Reply
     is_unknown_user: bool
     """True if the words clearly say that the address does not exist."""
+    is_listed: bool
+    """True if the words say that the address is on a provider's own suppression list."""
 
     @property
     def may_be_of_address(self) -> bool:
@@ -83,26 +104,50 @@ def join_failure(words: str, status: str = "") -> str:
 
 
 def read_failure(words: str, recipient: str = "", reader: ReplyReader = SHIPPED_READER) -> Failure:
-    """Read the result of `join_failure`. Words without any code count as a permanent failure."""
+    """Read the result of `join_failure`. Words without any code count as a permanent failure.
+
+    This is the one rule by which words show a dead address, in a report or at RCPT. They must deny the mailbox for
+    good, and name no other address and no other cause. Words that were cut short may have named either.
+    """
     reply = _build_reply(words)
+    text = _QUOTED_HOST.sub(" ", reply.text)
+    denies_mailbox = _denies_mailbox(extract_words(text, (recipient,)), reply.status)
+    if denies_mailbox:  # a bare network address is then that of a server on the way, and not a blocked one
+        text = _IP_ADDRESS.sub(" ", text)
+    about = _read_cause(Reply(reply.code, text, reply.status), recipient, reader)
+    all_words = extract_words(_QUOTED_HOST.sub(" ", words), (recipient,))
+    is_final = reply.permanent and len(words) < WORDS_CHARACTERS_MAX
+    is_of_recipient = is_final and not _names_other_address(words, text, recipient)
+    has_no_other_cause = about is About.RECIPIENT and not any(phrase.find(all_words) for phrase in _UNCLEAR)
+    is_unknown_user = denies_mailbox and is_of_recipient and has_no_other_cause
+    return Failure(about, reply, is_unknown_user, is_of_recipient and bool(_LISTED.find(all_words)))
+
+
+def _read_cause(reply: Reply, recipient: str, reader: ReplyReader) -> About:
     context = ReplyContext(from_destination=True, addresses=(recipient,))
     # The phrases for the final dot come first, because a listed link must not be taken for a listed address.
     about = reader.read(reply, Stage.DOT, context).about
-    if about is About.UNKNOWN:
-        about = reader.read(reply, Stage.RCPT, context).about
-    return Failure(about, reply, about is About.RECIPIENT and names_unknown_user(reply, recipient))
+    return reader.read(reply, Stage.RCPT, context).about if about is About.UNKNOWN else about
 
 
-def names_unknown_user(reply: Reply, recipient: str) -> bool:
-    """Return True if a reply about a recipient clearly says that the address does not exist."""
-    words = extract_words(reply.text, (recipient,))
-    if not reply.permanent or any(phrase.find(words) for phrase in _UNCLEAR):
+def _denies_mailbox(words: str, status: str) -> bool:
+    """Return True if words say that a mailbox does not exist, or if the status does and the words add nothing."""
+    phrases = (*_CLEAR, _BY_STATUS[status]) if status in _BY_STATUS else _CLEAR
+    if any(phrase.find(words) for phrase in phrases):
+        return status != FULL_MAILBOX_STATUS
+    return status in UNKNOWN_USER_STATUSES and all(map(_NO_CAUSE.fullmatch, words.split()))
+
+
+def _names_other_address(words: str, reply_text: str, recipient: str) -> bool:
+    """Return True if a failure may be that of a group's member, or of the target of a forward."""
+    if not recipient:
         return False
-    subject = _SUBJECT.match(reply.text)
-    if subject and recipient and canonical_address(subject[1]) != canonical_address(recipient):
-        return False  # the recipient exists, and forwards its mail to an address that does not
-    phrases = (*_CLEAR, _BY_STATUS[reply.status]) if reply.status in _BY_STATUS else _CLEAR
-    return reply.status in UNKNOWN_USER_STATUSES or any(phrase.find(words) for phrase in phrases)
+    own = canonical_address(recipient)
+    if any(canonical_address(address) != own for address in _ADDRESS.findall(words)):
+        return True
+    rest = _ADDRESS.sub("@", reply_text.lower())
+    names = {name for pattern in _LOCAL_NAMES for name in pattern.findall(rest)} - set(own.rsplit("@", 1))
+    return not all(name.isalpha() and _NO_CAUSE.fullmatch(name) for name in names)
 
 
 def _build_reply(words: str) -> Reply:

@@ -23,9 +23,14 @@ class FeedbackSettings(Section):
     """[feedback]: learn of later bounces and complaints, and suppress dead addresses. It needs no key."""
 
     suppress_s: Annotated[float, Meta(ge=0, le=SUPPRESS_MAX_S)] = 30 * 86400.0
-    """How long a dead address gets no mail. With a longer time, a mailbox that is created later waits longer.
+    """The longest time for which a dead address gets no mail. A mailbox that is created later may wait this long.
 
     0 = only an operator suppresses addresses.
+    """
+    suppress_first_s: Annotated[float, Meta(ge=0, le=SUPPRESS_MAX_S)] = 4 * 3600.0
+    """How long a dead address gets no mail at first. Each confirmation makes that four times as long.
+
+    With a longer time, a wrong bounce costs more mail. 0 = each entry lasts `suppress_s` at once.
     """
     suppress_complaints: bool = False
     """If true, an address is also suppressed when a webhook reports that its owner has complained of a message."""

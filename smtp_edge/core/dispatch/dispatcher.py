@@ -60,6 +60,8 @@ class Dispatcher:
         self._scheduler = Scheduler(context, self._queues, self._committer)
         self._sweeper = Sweeper(context, self._queues, self._committer, self._scheduler)
         self._arrived = Batch(self._scheduler.append)
+        self._paused: list[WaitingDelivery] = []
+        """The deliveries that wait because of the hook `pause`. They count as in memory, which bounds them."""
         self._check_class: Callable[[Claim], Reclassification | None] | None = None
 
     # -- starting and stopping -----------------------------------------------------------------------------------------
@@ -144,6 +146,19 @@ class Dispatcher:
         now = self._context.now()
         self._admit([WaitingDelivery(claim, now, notes=[note], early=True, only=hop) for claim in claims])
 
+    def resume(self) -> None:
+        """Ask the hook `pause` again about the deliveries that wait because of it."""
+        if self._paused and not self._context.tasks.stopping:
+            self._admit(self._take_paused(lambda _claim: True))
+
+    def _take_paused(self, wanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
+        paused = self._paused
+        self._paused = []
+        taken: list[WaitingDelivery] = []
+        for waiting in paused:
+            (taken if wanted(waiting.claim) else self._paused).append(waiting)
+        return taken
+
     def note_unclaimed(self) -> None:
         """Have due mail loaded from the store soon, because some was stored without being passed to the dispatcher."""
         self._fetcher.note_unclaimed()
@@ -187,7 +202,7 @@ class Dispatcher:
                 self._committer.run_for(waiting, self._committer.write(waiting, plan))
 
     def _divert_barred(self, waiting: WaitingDelivery) -> bool:
-        """Bounce a delivery whose recipients the hook `bar` names, or split it if they differ. Return True if so.
+        """Pause a delivery, bounce it or split it, as the hooks `pause` and `bar` demand. Return True if so.
 
         Mail that is only handed to a peer is left to that peer, and so is mail that a next hop may have already.
         """
@@ -195,6 +210,10 @@ class Dispatcher:
         delivery = claim.delivery
         if waiting.early or delivery.in_doubt_hop or delivery.class_id in OWN_CLASSES:
             return False
+        for must_wait in self._context.hooks.pause:
+            if must_wait(claim):
+                self._paused.append(waiting)
+                return True
         bars = self._context.hooks.find_bars(claim)
         if not bars:
             return False
@@ -226,7 +245,7 @@ class Dispatcher:
         The caller has to end their claims, or call `take_back`.
         """
         self._arrived.flush()
-        taken = self._queues.take(unwanted)
+        taken = self._queues.take(unwanted) + self._take_paused(unwanted)
         for waiting in taken:
             self._active.leave(waiting)
         return taken
@@ -239,7 +258,8 @@ class Dispatcher:
         """Put deliveries that were removed with `take_out` back into their queues in memory."""
         for waiting in taken:
             self._active.enter(waiting)
-            self._scheduler.requeue(waiting)
+            if not (self._context.hooks.bar and self._divert_barred(waiting)):
+                self._scheduler.requeue(waiting)
 
     def forget(self, lost: Callable[[Claim], bool]) -> list[Claim]:
         """Drop the deliveries whose claims are lost, and return the others. A lost attempt sends no final dot."""
@@ -325,6 +345,9 @@ class Dispatcher:
     def standing(self, queue_id: str, copy: int) -> QueuePosition | None:
         """Return where a delivery is and why it waits, or None if it is not in memory."""
         waiting = self._active.find((queue_id, copy))
+        if waiting is not None and waiting in self._paused:
+            reason = "waits until this node has fetched the suppression list"
+            return QueuePosition("waiting", reason, self._context.now() - waiting.since)
         return find_position(waiting, self._queues.get(waiting.queue_key), self._context.now()) if waiting else None
 
     @property

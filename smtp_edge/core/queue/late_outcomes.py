@@ -18,6 +18,8 @@ from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, MessageHistor
 
 FATE = re.compile(r"delivery \d+ to (?P<addresses>.*?)(?P<more> and \d+ more)?: (?P<reply>.*)")
 """Matches the history line for some of a delivery's recipients, which `settle.settlement` writes."""
+PART = "part"
+"""The event of a history line with the reply to a further transaction of an attempt, which has an id of its own."""
 UNVERIFIED = " (unverified)"
 """Ends the event of a history line whose report came by mail. The lines are stored, so this must not change."""
 
@@ -80,7 +82,7 @@ def list_handovers(mail: MessageHistory, addresses: Container[str]) -> Iterator[
 
     A recipient can have several, because the history does not say which recipients each attempt had.
     """
-    taken = [note for note in mail.notes if note.event == DeliveryState.RELAYED and _is_exit(note.hop)]
+    taken = [note for note in mail.notes if note.event in (DeliveryState.RELAYED, PART) and _is_exit(note.hop)]
     refused = _list_refused(mail.notes)
     deliveries = {who.address: delivery for delivery in mail.deliveries for who in delivery.recipients}
     for recipient in mail.entry.envelope.recipients:

@@ -6,41 +6,51 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import structlog
+from msgspec.structs import replace
 
 from router.addresses import canonical_address, canonical_domain
 from router.decision import PEER, Hop, HopKind
 from router.patterns import DOMAINS, PatternSet
 from router.policy import Submission
+from router.priority import Priority
 from router.reading import About, Reading, Stage
 from router.refusals.blocks import Block
-from smtp_edge.base.monitoring.findings import Finding
-from smtp_edge.base.replies.failures import Failure, join_failure, names_unknown_user, read_failure
+from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding
+from smtp_edge.base.replies.failures import Failure, join_failure, read_failure
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.base.runtime.content_threads import run_in_content_thread
 from smtp_edge.base.smtp.report_mail import READ_BYTES_MAX, may_be_report, parse_report_mail
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import MailDataLost
-from smtp_edge.config.sections.feedback import FEEDBACK_PATH, FeedbackSettings
+from smtp_edge.config.sections.feedback import FEEDBACK_PATH, SUPPRESS_MAX_S, FeedbackSettings, Format
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.dsn import is_report
 from smtp_edge.core.hooks import Ticket, WebhookRefusal
 from smtp_edge.core.queue.entry import Claim, HistoryNote, NewEntry, QueueEntry
-from smtp_edge.core.queue.late_outcomes import LateOutcome, Later
+from smtp_edge.core.queue.late_outcomes import LateOutcome, Later, list_handovers, list_late_outcomes
+from smtp_edge.core.queue.query import Query, Status
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Client, MailData, ReceivedMessage, Recipient
-from smtp_edge.features.feedback import inbox, steering, suppression
-from smtp_edge.features.feedback.inbox import Inbox, InboxFull, Match
-from smtp_edge.features.feedback.journal import Fact, Journal, JournalError
+from smtp_edge.features.feedback import archive, inbox, steering, suppression
+from smtp_edge.features.feedback.archive import Archive
+from smtp_edge.features.feedback.catch_up import CatchUp
+from smtp_edge.features.feedback.inbox import Inbox, Match
+from smtp_edge.features.feedback.journal import ENTRY_KIND, PAGE_COUNT, Fact, Journal, JournalError, decode_body
+from smtp_edge.features.feedback.marks import MARKED_FORMATS, build_mark
+from smtp_edge.features.feedback.outages import TAKEN_MAX, Denial
 from smtp_edge.features.feedback.report import Report, is_usable, list_mailed_reports
 from smtp_edge.features.feedback.sharing import Sharing
 from smtp_edge.features.feedback.steering import KnownBlock, Steering
-from smtp_edge.features.feedback.suppression import Entry, Origin, Strike, Suppression, decode_entry
+from smtp_edge.features.feedback.suppression import Entry, Origin
 from smtp_edge.features.feedback.traffic import Traffic
+from smtp_edge.features.feedback.verdicts import Sign, Verdicts
 from smtp_edge.features.feedback.webhook import ProviderWebhook
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.message.new_body import read_stuffed
@@ -50,6 +60,14 @@ log = structlog.get_logger()
 REVIEW_S = 5.0
 """The time between two checks whether a blocked exit has recovered."""
 PRUNE_S = 3600.0
+EXPIRED_PER_S = 2000
+"""A longer list is searched less often for entries that have ended: so many entries for each second between."""
+OUTAGE_REVIEW_S = 1.0
+"""The time between two looks for outages, in which the evidence of all nodes has to arrive."""
+RESUME_S = 0.05
+"""The time between two checks whether the node has caught up, while mail waits for that."""
+RECALLED_PAGES_MAX = 200
+"""So many pages of the history are read to learn which addresses took mail before the node's start."""
 READING_MAX = 200
 """The most bounces and complaints by mail that wait to be parsed. Further ones only pass through."""
 
@@ -65,6 +83,10 @@ class SuppressedAddress:
     entry: Entry
     since_s: float
     until_s: float
+
+
+class ListFull(Exception):
+    """Raised if the list has no room for an operator's entries."""
 
 
 class Feedback:
@@ -85,7 +107,9 @@ class Feedback:
         self._dispatcher = dispatcher
         self._steer = steer
         self._build_events = build_events
-        self._settings = FeedbackSettings()
+        self._webhooks: Sequence[str] = ()
+        self._marked: Mapping[str, Format] = {}
+        """The formats of the webhooks that need a field in each message, by the ids of their exits."""
         self._own_domains = PatternSet.parse(DOMAINS, ())
         """The domains for which the listeners take mail from anybody. Their hosts are mail stores."""
         self._tasks = BackgroundTasks()
@@ -93,13 +117,19 @@ class Feedback:
         self.journal = Journal(folder, self._wall, context.problems, self._apply)
         self._traffic = Traffic()
         self._steering = Steering(self._traffic, steer)
-        self.suppression = Suppression(self._traffic)
+        self._started_at = context.clock()
+        self._verdicts = Verdicts(self._traffic, f"{context.node_id} {self._wall()}", self._share)
+        self.suppression = self._verdicts.suppression
+        self._catch_up = CatchUp(context.now)
+        self._has_paused = asyncio.Event()
+        self._refilled_count = 0
+        table = context.store.fact_table
+        self._archive = Archive(table, self.journal, self._wall, context.problems) if table else None
         self.inbox = Inbox(context, self.journal, self._act)
         self._appliers: Mapping[str, Callable[[Fact], None]] = {
             inbox.KIND: self.inbox.apply,
             steering.KIND: self._steering.apply,
-            suppression.KIND: self.suppression.apply,
-            suppression.STRIKE_KIND: self.suppression.apply_strike,
+            inbox.MATCHED_KIND: self.inbox.apply_matched,
         }
 
     # -- life ----------------------------------------------------------------------------------------------------------
@@ -110,7 +140,14 @@ class Feedback:
             await self.journal.replay()
         self._attach(when=True)
         self._tasks.start("feedback journal", self.journal.run)
-        self._tasks.start("feedback sharing", lambda: sharing.run(self.journal))
+        sharing.expect_neighbours(self._catch_up)
+        self._tasks.start("feedback sharing", lambda: sharing.run(self.journal, self._catch_up))
+        if self._archive is not None:
+            self._catch_up.expect(archive.SOURCE)
+            self._tasks.start("feedback archive", partial(self._archive.run, self._catch_up))
+        self._tasks.start("paused mail", self._resume_mail)
+        self._tasks.start("outages", self._review_outages)
+        self._tasks.start("earlier mail", self._recall_mail)
         self._tasks.start("new reports", self.inbox.search_recent)
         self._tasks.start("waiting reports", self.inbox.search_all)
         self._tasks.start("feedback review", self._review)
@@ -118,7 +155,12 @@ class Feedback:
     def configure(self, settings: Settings, webhooks: Sequence[ProviderWebhook]) -> None:
         """Use the settings and the webhooks of a new configuration."""
         assert settings.feedback is not None
-        self._settings = settings.feedback
+        self._verdicts.settings = settings.feedback
+        formats = {webhook.smart_host: webhook.format for webhook in settings.feedback_webhook}
+        self._webhooks = list(formats)
+        by_smtp = (Hop(HopKind.SMART_HOST, host.name) for host in settings.smart_host if host.protocol == "smtp")
+        self._marked = {hop.id: formats[hop.name] for hop in by_smtp if formats.get(hop.name) in MARKED_FORMATS}
+        self._context.hooks.mark.attach(self._mark, when=bool(self._marked))
         plain = [listener for listener in settings.listener if not listener.uses_tables]
         self._own_domains = PatternSet.parse(DOMAINS, [name for listener in plain for name in listener.relay_domains])
         self._context.hooks.webhooks.clear()
@@ -128,32 +170,103 @@ class Feedback:
         """Detach from the node, end all blocks here, and close the journal."""
         self._attach(when=False)
         self._context.hooks.webhooks.clear()
+        self._context.hooks.mark.attach(self._mark, when=False)
+        self._dispatcher.resume()
         await asyncio.gather(self._tasks.stop(), *self._reading)
+        with contextlib.suppress(JournalError):
+            await self._refill()
+            await self._save([])
+        self._context.problems.clear(Cause.SUPPRESSION_UNSAVED)
         await self.journal.close()
         self._steer(())
 
     def _attach(self, *, when: bool) -> None:
         hooks = self._context.hooks
         hooks.admit.attach(self, when=when)
+        hooks.pause.attach(self._must_wait, when=when)
         hooks.bar.attach(self._find_bars, when=when)
         hooks.attempted.attach(self._note_attempt, when=when)
 
     async def _review(self) -> None:
         """End the blocks from which exits have recovered, and forget what has expired, until cancelled."""
         prune_at = self._context.now() + PRUNE_S
+        expire_at = 0.0
         while True:
             await asyncio.sleep(REVIEW_S)
+            if self._context.now() >= expire_at:
+                expire_at = self._context.now() + len(self.suppression) / EXPIRED_PER_S
+                self.suppression.expire(self._wall())
             with contextlib.suppress(JournalError):
+                await self._refill()
+                await self.journal.flush()
                 await self.journal.write(self._steering.review(self._wall()))
+                await self.inbox.delete_displaced()
                 if self._context.now() >= prune_at:
                     prune_at = self._context.now() + PRUNE_S
                     self.inbox.prune(self._wall())
-                    self.suppression.prune(self._wall())
+                    self._verdicts.prune(self._wall())
                     await self.journal.prune()
 
+    async def _refill(self) -> None:
+        """Write the entries and reports in memory into a file that has replaced a damaged one."""
+        replaced_count = self.journal.replaced_count
+        if replaced_count == self._refilled_count:
+            return
+        addresses = self.suppression.list_addresses()
+        for start in range(0, len(addresses), PAGE_COUNT):
+            some = addresses[start : start + PAGE_COUNT]
+            await self.journal.write([fact for address in some for fact in self.suppression.recall(address)])
+        await self.journal.write(self.inbox.list_facts())
+        self._refilled_count = replaced_count
+
+    async def _review_outages(self) -> None:
+        """Look for outages of domains, until cancelled. A node that is catching up has only a part of the evidence."""
+        while True:
+            began = self._context.now()
+            if not self._catch_up.is_behind():
+                self._verdicts.review(self._wall())
+            await asyncio.sleep(OUTAGE_REVIEW_S + inbox.PAUSE_FACTOR * (self._context.now() - began))
+
+    async def _recall_mail(self) -> None:
+        """Learn from the history which addresses took mail before the start, once a domain may have an outage."""
+        is_recalled = False
+        while True:
+            await asyncio.sleep(OUTAGE_REVIEW_S)
+            if self._verdicts.outages.has_suspicion and not is_recalled:
+                with contextlib.suppress(StoreError):  # the store reports its own trouble
+                    self._verdicts.outages.recall(await self._read_earlier_mail())
+                    is_recalled = True
+
+    async def _read_earlier_mail(self) -> list[tuple[str, str, float]]:
+        query = Query(statuses=frozenset({Status.DELIVERED}), until_at=self._started_at)
+        taken: list[tuple[str, str, float]] = []
+        before = ""
+        for _ in range(RECALLED_PAGES_MAX):
+            page = await self._context.store.finder.search(query, before, inbox.PAGE_COUNT)
+            taken += (item for mail in page.found if isinstance(mail, FoundMail) for item in _list_passed(mail))
+            before = page.before
+            if not before or len(taken) >= TAKEN_MAX:
+                break
+        return taken
+
     def _apply(self, fact: Fact) -> None:
-        if fact.kind in self._appliers:  # a later release may have further kinds
+        if fact.kind in self._appliers:
             self._appliers[fact.kind](fact)
+        else:
+            self._verdicts.apply(fact, self._wall())
+
+    def _share(self, fact: Fact) -> None:
+        """Have a fact of this node's own verdicts stored, and log it if it changes the list."""
+        self.journal.write_soon(fact)
+        if fact.kind != ENTRY_KIND:
+            return
+        if (entry := decode_body(fact, Entry)) is not None:
+            # Event feedback.suppressed: An address gets no more mail. `origin` is bounce, refusal or complaint.
+            log.info("feedback.suppressed", to=fact.key, origin=entry.origin.value, host=entry.by, reply=entry.reason)
+        else:
+            # Event feedback.withdrawn: An address gets mail again, because its domain has had an outage, or because an
+            #   exit has accepted it after its refusals.
+            log.info("feedback.withdrawn", to=fact.key)
 
     def _wall(self) -> float:
         return self._context.clock().timestamp()
@@ -164,8 +277,6 @@ class Feedback:
         """Store the reports of a webhook on disk. Raises WebhookRefusal, after which the provider repeats them."""
         try:
             await self.inbox.store(reports)
-        except InboxFull as error:
-            raise WebhookRefusal(503, str(error)) from None
         except JournalError:
             raise WebhookRefusal(503, "the reports cannot be stored now") from None
 
@@ -186,7 +297,7 @@ class Feedback:
             content = await _read_beginning(data)
             mail = await run_in_content_thread(parse_report_mail, content)
             await self.inbox.store(list(filter(is_usable, list_mailed_reports(mail))))
-        except (MailDataLost, InboxFull, JournalError) as error:
+        except (MailDataLost, JournalError) as error:
             # Event feedback.not_stored: A bounce or a complaint by mail was passed on without being evaluated.
             log.info("feedback.not_stored", reason=str(error))
 
@@ -197,21 +308,26 @@ class Feedback:
 
         The history decides what counts once. After a crash an event may be repeated, with the same id.
         """
-        store = self._context.store
         reader = self._context.configuration.reader
         read = [(match, read_failure(match.report.words, match.report.recipient, reader)) for match in matches]
         new = [(match, failure) for match, failure in read if match.is_new]
-        events = [entry for match, failure in new for entry in self._list_events(match, failure)]
+        await self._record([(match, failure) for match, failure in new if match.is_exact])
+        for match, failure in new:
+            self._count(match, failure)
+        blocks = [fact for match, failure in new for fact in self._plan_block(match, failure)]
+        for match, failure in read:
+            self._judge_report(match, failure)
+        await self.journal.write(blocks)
+        await self.journal.flush()
+
+    async def _record(self, exact: Sequence[tuple[Match, Failure]]) -> None:
+        store = self._context.store
+        events = [entry for match, failure in exact for entry in self._list_events(match, failure)]
         await asyncio.gather(*(store.put(entry, claim=False) for entry in events))
         if events:
             self._dispatcher.note_unclaimed()
-        if new:
-            await store.finder.add_late_notes([(match.mail.queue_id, match.outcome.build_note()) for match, _ in new])
-        for match, failure in new:
-            self._count(match, failure)
-        facts = [fact for match, failure in new for fact in self._plan_block(match, failure)]
-        facts += [fact for match, failure in read for fact in self._plan_suppression(match, failure)]
-        await self.journal.write(facts)
+        if exact:
+            await store.finder.add_late_notes([(match.mail.queue_id, match.outcome.build_note()) for match, _ in exact])
 
     def _list_events(self, match: Match, failure: Failure) -> Sequence[NewEntry]:
         about = failure.about.value if match.report.kind is Later.BOUNCED else ""
@@ -221,10 +337,13 @@ class Feedback:
         """Log a late outcome, and count it for reports. A block is the provider's matter, and is in no share."""
         outcome = match.outcome
         is_hard = match.report.is_hard and failure.reply.permanent and failure.about is not About.ADDRESS
-        self._context.store.tally.add_late(match.mail.entry, outcome, is_hard=is_hard)
-        fields = {"queue_id": match.mail.queue_id, "next_hop": outcome.hop, "to": outcome.recipient}
+        self._context.store.tally.add_late(match.mail.entry, outcome, is_hard=is_hard and not match.is_ambiguous)
+        self._context.counters.reports[match.report.exit, "matched" if match.is_exact else "ambiguous"] += 1
+        queue_id = "" if match.is_ambiguous else match.mail.queue_id
+        to = "" if match.report.complaint_id else outcome.recipient
+        fields = {"queue_id": queue_id, "next_hop": outcome.hop, "to": to}
         # Event feedback.report: A report says that a message has bounced after its exit accepted it, or has drawn a
-        #   complaint. It is not `verified` if it came by mail.
+        #   complaint. It is not `verified` if it came by mail. `queue_id` or `to` is empty if several fit.
         log.info(
             "feedback.report", **fields, kind=outcome.kind.value, reply=outcome.words, verified=outcome.is_verified
         )
@@ -242,22 +361,40 @@ class Feedback:
             self._steering.apply(fact)  # the next report builds on it
             yield fact
 
-    def _plan_suppression(self, match: Match, failure: Failure) -> list[Fact]:
-        """Return the fact that suppresses the recipient of a report, if the report calls for that."""
+    def _judge_report(self, match: Match, failure: Failure) -> None:
+        """Pass on what a report says about its address. Only a webhook is believed."""
         report = match.report
+        if not report.is_verified or report.complaint_id:
+            return
         if report.kind is Later.COMPLAINED:
-            origin = Origin.COMPLAINT
-            is_due = self._settings.suppress_complaints
-        else:
-            origin = Origin.BOUNCE
-            is_due = report.is_hard and failure.is_unknown_user
-        if not (is_due and report.is_verified):
-            return []
-        entry = Entry(origin, report.exit, report.words)
-        facts = self.suppression.plan_entry(report.recipient, entry, self._settings.suppress_s, self._wall())
-        return _log_entries(facts)
+            self._verdicts.note_complaint(report.recipient, report.exit, report.words, self._wall())
+            return
+        sign = _read_sign(failure, Sign.BOUNCE) if report.is_hard else None
+        if sign := Sign.LISTED if report.is_listed else sign:
+            denial = Denial(report.recipient, _name_message(match.mail.entry), match.taken.at.timestamp())
+            self._verdicts.note_denial(sign, denial, match.taken.hop, report.words, self._wall())
 
     # -- mail that leaves ----------------------------------------------------------------------------------------------
+
+    def _must_wait(self, claim: Claim) -> bool:
+        """Return True if a delivery has to wait until this node has the newer entries of the others."""
+        if not self._catch_up.is_behind() or claim.delivery.priority == Priority.HIGH:
+            return False
+        self._has_paused.set()
+        return True
+
+    async def _resume_mail(self) -> None:
+        """Let the mail go on that has waited for the list, until cancelled."""
+        while True:
+            await self._has_paused.wait()
+            await asyncio.sleep(RESUME_S)
+            if not self._catch_up.is_behind():
+                self._has_paused.clear()
+                self._dispatcher.resume()
+
+    def _mark(self, hop: Hop, queue_id: str, header: bytes) -> bytes:
+        kind = self._marked.get(hop.id)
+        return build_mark(kind, header, queue_id, self._context.configuration.hostname) if kind else b""
 
     def _find_bars(self, claim: Claim) -> Mapping[Recipient, Reply]:
         """Return the suppressed recipients of a delivery. The cluster's own bounces go to any address."""
@@ -269,29 +406,31 @@ class Feedback:
         if hop.kind is PEER:
             return
         recipients = claim.delivery.recipients
+        message = _name_message(claim.entry)
+        now_s = self._wall()
         for recipient, reply in zip(recipients, result.replies, strict=False):
             if reply is not None and reply.positive:
                 pair = hop.id, canonical_domain(recipient.domain)
-                self._traffic.note_taken(pair, self._wall(), is_smart_host=hop.kind is HopKind.SMART_HOST)
+                self._traffic.note_taken(pair, now_s, is_smart_host=hop.kind is HopKind.SMART_HOST)
+                self._verdicts.note_taken(_name_address(recipient), message, now_s)
         for recipient, reply, reading in zip(recipients, result.replies, result.readings, strict=False):
-            if reply is not None and reading is not None:
-                self._note_refusal(hop, claim.entry, recipient, reply, reading)
+            if reply is None or reading is None:
+                continue
+            if reading.stage in (Stage.DATA, Stage.DOT):  # the exit has accepted the address at RCPT
+                self._verdicts.clear_refusals(_name_address(recipient), now_s)
+            elif self._may_deny(hop, claim.entry, recipient, reading):
+                self._judge_refusal(hop, Denial(_name_address(recipient), message, now_s), reply)
 
-    def _note_refusal(self, hop: Hop, entry: QueueEntry, recipient: Recipient, reply: Reply, reading: Reading) -> None:
-        """Count a refusal against an address if it clearly says that the address does not exist."""
+    def _may_deny(self, hop: Hop, entry: QueueEntry, recipient: Recipient, reading: Reading) -> bool:
+        """Return True if a refusal is of a kind that can count against its address."""
         is_at_rcpt = reading.stage is Stage.RCPT and reading.about is About.RECIPIENT
         is_of_stranger = reading.of_stranger or entry.stranger
-        if not is_at_rcpt or is_of_stranger or self._is_mail_store(hop, recipient):
-            return
-        if not names_unknown_user(reply, recipient.address):
-            return
-        address = canonical_address(recipient.address).encode("utf-8", "replace").decode()
-        strike = Strike(entry.origin or entry.queue_id, self._wall())
-        refused = Entry(Origin.REFUSAL, hop.id.removeprefix("host:"), join_failure(reply.line))
-        facts = self.suppression.plan_refusal(address, strike, hop.id, refused, self._settings.suppress_s)
-        for fact in _log_entries(facts):
-            self._apply(fact)  # the next message must not wait for the disk
-            self.journal.write_soon(fact)
+        return is_at_rcpt and not is_of_stranger and not self._is_mail_store(hop, recipient)
+
+    def _judge_refusal(self, hop: Hop, denial: Denial, reply: Reply) -> None:
+        words = join_failure(reply.line)
+        if sign := _read_sign(read_failure(words, denial.address, self._context.configuration.reader), Sign.REFUSAL):
+            self._verdicts.note_denial(sign, denial, hop.id, words, denial.sent_s)
 
     def _is_mail_store(self, hop: Hop, recipient: Recipient) -> bool:
         """Return True if an exit has the recipient's mailbox, which may be created at any time."""
@@ -303,31 +442,66 @@ class Feedback:
 
     async def list_suppressed(self, text: str, count_max: int) -> tuple[list[SuppressedAddress], int]:
         """Return the newest entries whose addresses contain `text`, and the number of all such entries."""
-        facts, count = await self.journal.search(suppression.KIND, text, count_max)
-        entries = ((fact, decode_entry(fact)) for fact in facts)
-        return [
-            SuppressedAddress(fact.key, entry, fact.version, fact.expires_s) for fact, entry in entries if entry
-        ], count
+        facts, count = await self.journal.search_entries(text, count_max)
+        return list(_decode_entries(facts)), count
+
+    async def list_by_address(self, text: str, after: str, count_max: int) -> list[SuppressedAddress]:
+        """Return the entries whose addresses contain `text` and follow `after`, ordered by address."""
+        await self._refill()
+        return list(_decode_entries(await self.journal.list_entries(text, after, count_max)))
 
     async def suppress(self, addresses: Collection[str], by: str, reason: str, for_s: float) -> int:
-        """Suppress canonical addresses at all nodes, and return how many were added. 0 s is the configured time."""
+        """Suppress canonical addresses at all nodes, as `restore` does. 0 s is the configured time."""
         entry = Entry(Origin.OPERATOR, by, join_failure(reason))
-        for_s = for_s or self._settings.suppress_s or FeedbackSettings().suppress_s
+        until_s = self._wall() + (for_s or self._verdicts.settings.suppress_s or FeedbackSettings().suppress_s)
+        return await self.restore([SuppressedAddress(address, entry, 0.0, until_s) for address in addresses])
+
+    async def restore(self, items: Sequence[SuppressedAddress]) -> int:
+        """Add the entries that have not ended, all or none, and return their number. Raises ListFull."""
         now_s = self._wall()
-        facts = [fact for address in addresses for fact in self.suppression.plan_entry(address, entry, for_s, now_s)]
-        await self.journal.write(facts)
+        if sum(not self.suppression.has(item.address, now_s) for item in items) > self.suppression.room:
+            raise ListFull(f"the list is full: it takes {suppression.ADDRESSES_MAX} addresses")
+        facts = []
+        for item in items:
+            until_s = min(item.until_s, now_s + SUPPRESS_MAX_S)
+            facts += self.suppression.plan_entry(
+                item.address, replace(item.entry, since_s=item.since_s), until_s, now_s
+            )
+        await self._save(facts)
         return len(facts)
 
     async def unsuppress(self, addresses: Collection[str]) -> int:
         """Let canonical addresses get mail again at all nodes, and return how many of them were suppressed."""
         now_s = self._wall()
-        removals = [self.suppression.plan_removal(address, now_s) for address in addresses]
-        await self.journal.write([fact for facts in removals for fact in facts])
-        return sum(map(bool, removals))
+        count = sum(self.suppression.has(address, now_s) for address in addresses)
+        facts = []
+        for address in addresses:
+            facts += self.suppression.plan_removal(address, now_s) + self._verdicts.plan_pardon(address, now_s)
+        await self._save(facts)
+        return count
+
+    async def _save(self, facts: Sequence[Fact]) -> None:
+        """Store these facts and all earlier ones, also in the queue's database if there is one."""
+        await self.journal.flush()
+        await self.journal.write(facts)
+        if self._archive is not None:
+            await self._archive.save_now()
 
     def list_findings(self) -> list[Finding]:
-        """Return the findings about blocked exits."""
-        return list(self._steering.list_findings())
+        """Return the findings about blocked exits, domains, webhooks and the list."""
+        findings = [
+            *self._steering.list_findings(),
+            *self._verdicts.outages.list_findings(self._wall()),
+            *self.inbox.list_findings(self._webhooks, self._wall()),
+        ]
+        if not self.suppression.room:
+            text = f"the suppression list is full with {len(self.suppression)} addresses, so no further one is added"
+            advice = "# Make room with `smtpmesh suppression remove`, which selects entries by domain and by time."
+            findings.append(Finding(Cause.SUPPRESSION_FULL, "", WARNING, text, advice))
+        if self._has_paused.is_set():
+            text = "mail waits for up to half a minute, while this node fetches the suppression list"
+            findings.append(Finding(Cause.SUPPRESSION_BEHIND, "", NOTE, text, ""))
+        return findings
 
 
 async def _read_beginning(data: MailData) -> bytes:
@@ -341,10 +515,29 @@ async def _read_beginning(data: MailData) -> bytes:
     return content
 
 
-def _log_entries(facts: list[Fact]) -> list[Fact]:
-    """Log the addresses that these facts suppress, and return the facts."""
+def _read_sign(failure: Failure, if_dead: Sign) -> Sign | None:
+    if failure.is_unknown_user:
+        return if_dead
+    return Sign.LISTED if failure.is_listed else None
+
+
+def _name_message(entry: QueueEntry) -> str:
+    return entry.origin or entry.queue_id
+
+
+def _name_address(recipient: Recipient) -> str:
+    return canonical_address(recipient.address).encode("utf-8", "replace").decode()
+
+
+def _list_passed(mail: FoundMail) -> Iterator[tuple[str, str, float]]:
+    """Yield the address, message and time for each recipient whom an exit has accepted without a later bounce."""
+    bounced = {outcome.recipient for outcome in list_late_outcomes(mail.notes) if outcome.kind is Later.BOUNCED}
+    addresses = {_name_address(who) for who in mail.entry.envelope.recipients if who.address not in bounced}
+    for handover in list_handovers(mail.history, addresses):
+        yield handover.address, _name_message(mail.entry), handover.note.at.timestamp()
+
+
+def _decode_entries(facts: Sequence[Fact]) -> Iterator[SuppressedAddress]:
     for fact in facts:
-        if fact.kind == suppression.KIND and (entry := decode_entry(fact)) is not None:
-            # Event feedback.suppressed: An address gets no more mail. `origin` is bounce, refusal or complaint.
-            log.info("feedback.suppressed", to=fact.key, origin=entry.origin.value, host=entry.by, reply=entry.reason)
-    return facts
+        if (entry := decode_body(fact, Entry)) is not None:
+            yield SuppressedAddress(fact.key, entry, entry.since_s or fact.version, fact.expires_s)

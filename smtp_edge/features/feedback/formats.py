@@ -6,6 +6,7 @@ reader skips what it does not know. It refuses only a request that cannot be of 
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -16,11 +17,13 @@ from msgspec.structs import replace
 from smtp_edge.base.replies.failures import join_failure
 from smtp_edge.config.sections.feedback import Format
 from smtp_edge.core.queue.late_outcomes import Later
-from smtp_edge.features.feedback.report import Report, build_report, is_usable, strip_brackets
+from smtp_edge.features.feedback.marks import MARK_NAME
+from smtp_edge.features.feedback.report import Report, build_report, is_usable, join_candidates, strip_brackets
 
 REPORTS_MAX = 10_000
 """The most reports in one request."""
-SES_OWN_BOUNCES = ("Suppressed", "OnAccountSuppressionList", "OnTenantSuppressionList", "EmailValidationSuppressed")
+SES_LISTS = ("Suppressed", "OnAccountSuppressionList", "OnTenantSuppressionList")
+SES_OWN_BOUNCES = (*SES_LISTS, "EmailValidationSuppressed")
 """The subtypes of the bounces for which SES has not asked the recipient's server."""
 SES_NO_COMPLAINTS = ("not-spam", "auth-failure")
 MAILGUN_HARD_REASONS = ("bounce", "generic", "hardfail")
@@ -118,7 +121,8 @@ def _read_ses_bounce(bounce: Json, mail: Json) -> Iterator[Report]:
             continue
         words = join_failure(diagnostic or f"{kind} bounce: {subtype}", status)
         report = _build_ses(Later.BOUNCED, recipient.get_text("emailAddress"), words, mail)
-        yield replace(report, is_hard=kind == "Permanent" and subtype not in SES_OWN_BOUNCES)
+        is_hard = kind == "Permanent" and subtype not in SES_OWN_BOUNCES
+        yield replace(report, is_hard=is_hard, is_listed=subtype in SES_LISTS)
 
 
 def _read_ses_complaint(complaint: Json, mail: Json) -> Iterator[Report]:
@@ -129,8 +133,9 @@ def _read_ses_complaint(complaint: Json, mail: Json) -> Iterator[Report]:
         return
     kind = Later.BOUNCED if subtype else Later.COMPLAINED
     words = join_failure(f"not sent by SES: {subtype}" if subtype else feedback_type)
-    for recipient in complaint["complainedRecipients"]:
-        yield _build_ses(kind, recipient.get_text("emailAddress"), words, mail)
+    recipients = itertools.islice(complaint["complainedRecipients"], REPORTS_MAX + 1)
+    reports = [_build_ses(kind, recipient.get_text("emailAddress"), words, mail) for recipient in recipients]
+    yield from reports if subtype else join_candidates(reports, complaint.get_text("feedbackId"))
 
 
 def _build_ses(kind: Later, recipient: str, words: str, mail: Json) -> Report:
@@ -158,7 +163,8 @@ def _read_sendgrid(document: Json) -> Iterator[Report]:
                 yield replace(_build_sendgrid(Later.BOUNCED, words, event), is_hard=is_hard)
             case "dropped":
                 words = join_failure(f"dropped by SendGrid: {event.get_text('reason')}")
-                yield _build_sendgrid(Later.BOUNCED, words, event)
+                is_listed = event.get_text("reason") == "Bounced Address"
+                yield replace(_build_sendgrid(Later.BOUNCED, words, event), is_listed=is_listed)
             case "spamreport":
                 yield _build_sendgrid(Later.COMPLAINED, "", event)
 
@@ -183,7 +189,8 @@ def _read_mailgun(document: Json) -> Iterator[Report]:
     match event.get_text("event"):
         case "failed" if event.get_text("severity") == "permanent":
             report = build_report(Later.BOUNCED, recipient, _join_mailgun_failure(event["delivery-status"]), *ids)
-            yield replace(report, is_hard=event.get_text("reason") in MAILGUN_HARD_REASONS)
+            reason = event.get_text("reason")
+            yield replace(report, is_hard=reason in MAILGUN_HARD_REASONS, is_listed=reason == "suppress-bounce")
         case "rejected":
             words = join_failure(f"rejected by Mailgun: {event['reject'].get_text('reason')}")
             yield build_report(Later.BOUNCED, recipient, words, *ids)
@@ -214,7 +221,11 @@ def _read_postmark(document: Json) -> Iterator[Report]:
         return
     words = join_failure(document.get_text("Details") or document.get_text("Name") or kind)
     report = build_report(later, document.get_text("Email"), words, provider_id=document.get_text("MessageID"))
-    yield replace(report, is_hard=kind == "HardBounce", has_private_id=True)
+    queue_id = strip_brackets(document["Metadata"].get_text(MARK_NAME))
+    # Postmark has no type for a hit in its own list, but calls such a recipient inactive.
+    is_listed = kind == "SMTPApiError" and "inactive" in words + document.get_text("Content")
+    report = replace(report, is_hard=kind == "HardBounce", is_listed=is_listed)
+    yield replace(report, queue_id=queue_id, has_private_id=not queue_id)
 
 
 def _read_own(document: Json) -> Iterator[Report]:

@@ -3,9 +3,11 @@
 Of two facts with the same kind and key, the one with the higher version is valid, so nodes can merge what they know in
 any order. A fact is withdrawn by a later version with an empty body, which stays until it expires.
 
-Each stored fact gets a position, by which other nodes ask for what is new. Positions follow the clock, so that they go
-on rising when the file is restored from a backup or lost. The file is separate from the queue, because a new table in
-PostgreSQL would need a privilege that the node may lack.
+An entry of the suppression list stays after its end, so that a node which was away cannot bring back a longer entry
+that it has replaced.
+
+Each stored fact gets a position, by which other nodes ask for what is new. Positions follow the clock, and the file
+records the ranges that it has given out. A reader whose position is from another file, as after a restore, starts over.
 """
 
 from __future__ import annotations
@@ -14,22 +16,30 @@ import asyncio
 import contextlib
 import os
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+import msgspec
 import structlog
 
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.config.sections.feedback import SUPPRESS_MAX_S
 
 log = structlog.get_logger()
 T = TypeVar("T")
 
 FILE = "feedback.sqlite"
+ENTRY_KIND = "address"
+"""The kind of the facts that make up the suppression list."""
+REMEMBERED_S = 90 * 86400
+"""An entry is kept at least this long after its end, so that a further bounce can confirm it."""
 PAGE_COUNT = 1000
 """The most facts that are read at once. The event loop needs a few milliseconds for them."""
+UNWRITTEN_MAX = 10_000
+"""The most facts that wait while the file cannot be written. Older ones are then known only in memory."""
 DAMAGED_SHOWN_S = 3600.0
 _TABLES = """
 PRAGMA journal_mode = WAL;
@@ -39,8 +49,14 @@ CREATE TABLE IF NOT EXISTS fact (
     expires_s REAL NOT NULL, body TEXT NOT NULL, UNIQUE (kind, key)
 );
 CREATE TABLE IF NOT EXISTS source (node_id TEXT PRIMARY KEY, position INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS run (first INTEGER PRIMARY KEY, last INTEGER NOT NULL);
 """
 _COLUMNS = "kind, key, version, expires_s, body"
+_KEPT_S = f"iif(kind = '{ENTRY_KIND}', max(expires_s + {REMEMBERED_S}, version + {SUPPRESS_MAX_S}), expires_s)"
+"""`Fact.kept_s` in SQL."""
+_ENTRIES = f"FROM fact WHERE kind = '{ENTRY_KIND}' AND instr(key, ?) > 0 AND expires_s > ? AND body != ''"
+_SINCE_S = "coalesce(iif(json_valid(body), json_extract(body, '$.since_s'), NULL), version)"
+_IS_LAST = "position = (SELECT max(position) FROM fact)"
 _DAMAGE = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
@@ -55,8 +71,15 @@ class Fact(NamedTuple):
     key: str
     version: float
     expires_s: float
-    """The Unix time at which the fact is forgotten."""
+    """The Unix time at which the fact ends."""
     body: str = ""
+
+    @property
+    def kept_s(self) -> float:
+        """The Unix time at which the fact is forgotten. By then, all entries with lower versions have ended."""
+        if self.kind != ENTRY_KIND:
+            return self.expires_s
+        return max(self.expires_s + REMEMBERED_S, self.version + SUPPRESS_MAX_S)
 
 
 class Page(NamedTuple):
@@ -64,12 +87,15 @@ class Page(NamedTuple):
 
     facts: list[Fact]
     position: int
+    has_more_entries: bool = False
+    """True if later pages may have entries of the suppression list."""
 
 
 class Source(NamedTuple):
-    """Another node, and the position up to which its facts have been copied."""
+    """Another node, and the positions between which a page of its facts lies."""
 
     node_id: str
+    after: int
     position: int
 
 
@@ -89,6 +115,12 @@ class Journal:
         self._thread = ThreadPoolExecutor(1, "feedback")
         self._connection: sqlite3.Connection | None = None
         self._position = 0
+        self._first_position = 0
+        """The first position that was given out since the file was opened, or 0."""
+        self._entry_position = 0
+        """The position of the newest entry of the suppression list."""
+        self.replaced_count = 0
+        """How often a damaged file was replaced with an empty one."""
         self._unwritten: list[Fact] = []
         self._has_unwritten = asyncio.Event()
         self._news = asyncio.Event()
@@ -120,11 +152,19 @@ class Journal:
         """Store the facts from `write_soon`, until cancelled."""
         while True:
             await self._has_unwritten.wait()
-            self._has_unwritten.clear()
-            facts = self._unwritten
-            self._unwritten = []
             with contextlib.suppress(JournalError):
-                await self.write(facts)
+                await self.flush()
+
+    async def flush(self) -> None:
+        """Store the facts from `write_soon` now. After a failure, they wait for the next call."""
+        self._has_unwritten.clear()
+        facts = self._unwritten
+        self._unwritten = []
+        try:
+            await self.write(facts)
+        except JournalError:
+            self._unwritten[:0] = facts[-UNWRITTEN_MAX:]
+            raise
 
     async def read_after(self, position: int, wait_s: float = 0.0) -> Page:
         """Return the facts that were stored after a position. If there are none, wait up to `wait_s` for some."""
@@ -138,26 +178,40 @@ class Journal:
                 return await self.read_after(position)
         return page
 
-    async def read_source(self, node_id: str) -> int:
-        """Return the position up to which the facts of another node have been copied."""
-        query = "SELECT coalesce(max(position), 0) FROM source WHERE node_id = ?"
-        return int(await self._run(lambda connection: connection.execute(query, (node_id,)).fetchone()[0]))
+    async def copy_page(self, node_id: str, fetch: Callable[[int], Awaitable[Page]]) -> Page:
+        """Store the next facts of another node, and return them. `fetch` gets the position reached so far."""
+        after = await self._run(_select_source, node_id)
+        page = await fetch(after)
+        if page.position != after:
+            await self.write(page.facts, Source(node_id, after, page.position))
+        return page
 
-    async def search(self, kind: str, text: str, count_max: int) -> tuple[list[Fact], int]:
-        """Return the newest valid facts of a kind whose keys contain `text`, and the number of all such facts."""
-        rows = "FROM fact WHERE kind = ? AND instr(key, ?) > 0 AND expires_s > ? AND body != ''"
-        values = (kind, text, self._wall())
+    async def search_entries(self, text: str, count_max: int) -> tuple[list[Fact], int]:
+        """Return the newest valid entries whose addresses contain `text`, and the number of all such entries."""
+        values = (text, self._wall())
 
         def select(connection: sqlite3.Connection) -> tuple[list[Fact], int]:
-            newest = f"SELECT {_COLUMNS} {rows} ORDER BY version DESC, key LIMIT ?"
+            newest = f"SELECT {_COLUMNS} {_ENTRIES} ORDER BY {_SINCE_S} DESC, key LIMIT ?"
             facts = [Fact(*row) for row in connection.execute(newest, (*values, count_max))]
-            return facts, connection.execute(f"SELECT count(*) {rows}", values).fetchone()[0]
+            return facts, connection.execute(f"SELECT count(*) {_ENTRIES}", values).fetchone()[0]
 
         return await self._run(select)
 
+    async def list_entries(self, text: str, after: str, count_max: int) -> list[Fact]:
+        """Return the valid entries whose addresses contain `text` and follow `after`, ordered by address."""
+        query = f"SELECT {_COLUMNS} {_ENTRIES} AND key > ? ORDER BY key LIMIT ?"
+        values = (text, self._wall(), after, count_max)
+        return await self._run(lambda connection: [Fact(*row) for row in connection.execute(query, values)])
+
+    async def forget(self, kind: str, keys: Sequence[str]) -> None:
+        """Delete facts at this node only, unless they are withdrawn."""
+        statement = f"DELETE FROM fact WHERE kind = ? AND key = ? AND body != '' AND NOT {_IS_LAST}"
+        if keys:
+            await self._run(lambda connection: connection.executemany(statement, [(kind, key) for key in keys]).close())
+
     async def prune(self) -> None:
-        """Delete the facts that have expired. The last one stays, because its position must not be used again."""
-        statement = "DELETE FROM fact WHERE expires_s <= ? AND position < (SELECT max(position) FROM fact)"
+        """Delete the facts that are no longer kept. The last one stays, because its position must not be used again."""
+        statement = f"DELETE FROM fact WHERE {_KEPT_S} <= ? AND NOT {_IS_LAST}"
         wall = self._wall()
         await self._run(lambda connection: connection.execute(statement, (wall,)).close())
 
@@ -190,7 +244,8 @@ class Journal:
             #   damaged, it is replaced, and the other nodes fill the new one.
             log.error("feedback.file_failed", path=str(self._path), reason=str(error))
             if _is_damage(error):
-                text = f"{self._path} was damaged ({error}), and has only what other nodes know now"
+                self.replaced_count += 1
+                text = f"{self._path} was damaged ({error}), and is filled again with what the cluster still knows"
                 self._problems.show(Cause.STATE_FILE, FILE, text, lasts_s=DAMAGED_SHOWN_S, key=f"damaged {FILE}")
             else:
                 self._problems.show(
@@ -217,35 +272,65 @@ class Journal:
         connection = sqlite3.connect(self._path, check_same_thread=False)
         self._connection = connection
         connection.executescript(_TABLES)
-        self._position = connection.execute("SELECT coalesce(max(position), 0) FROM fact").fetchone()[0]
+        newest = "SELECT coalesce(max(position), 0) FROM fact"
+        self._position = connection.execute(newest).fetchone()[0]
+        self._entry_position = connection.execute(f"{newest} WHERE kind = ?", (ENTRY_KIND,)).fetchone()[0]
+        self._first_position = 0
         return connection
 
     def _select_after(self, connection: sqlite3.Connection, position: int, wall: float) -> Page:
-        if position > self._position:  # the file is not the one that the caller has read
+        own = "SELECT 1 FROM fact WHERE position = ? UNION ALL SELECT 1 FROM run WHERE ? BETWEEN first AND last"
+        if not connection.execute(own, (position, position)).fetchall():
             position = 0
-        query = f"SELECT position, {_COLUMNS} FROM fact WHERE position > ? AND expires_s > ? ORDER BY position LIMIT ?"
+        query = f"SELECT position, {_COLUMNS} FROM fact WHERE position > ? AND {_KEPT_S} > ? ORDER BY position LIMIT ?"
         rows = connection.execute(query, (position, wall, PAGE_COUNT)).fetchall()
-        return Page([Fact(*row[1:]) for row in rows], rows[-1][0] if rows else position)
+        position = rows[-1][0] if rows else position
+        has_more_entries = len(rows) == PAGE_COUNT and position < self._entry_position
+        return Page([Fact(*row[1:]) for row in rows], position, has_more_entries)
 
     def _merge(
         self, connection: sqlite3.Connection, facts: Sequence[Fact], source: Source | None, wall: float
     ) -> list[Fact]:
-        if source is not None:
-            connection.execute("INSERT OR REPLACE INTO source VALUES (?, ?)", source)
+        # If the file was replaced while the page was under way, it lacks the earlier pages.
+        if source is not None and _select_source(connection, source.node_id) == source.after:
+            connection.execute("INSERT OR REPLACE INTO source VALUES (?, ?)", (source.node_id, source.position))
         stored = []
         for fact in _select_newer(connection, facts, wall):
             self._position = max(self._position + 1, int(wall * 1_000_000))
+            self._first_position = self._first_position or self._position
+            if fact.kind == ENTRY_KIND:
+                self._entry_position = self._position
             connection.execute("INSERT OR REPLACE INTO fact VALUES (?, ?, ?, ?, ?, ?)", (self._position, *fact))
             stored.append(fact)
+        if stored:
+            connection.execute("INSERT OR REPLACE INTO run VALUES (?, ?)", (self._first_position, self._position))
         return stored
 
 
+def encode_body(body: msgspec.Struct) -> str:
+    """Return the body of a fact as JSON."""
+    return msgspec.json.encode(body).decode()
+
+
+def decode_body(fact: Fact, kind: type[T]) -> T | None:
+    """Return the body of a fact, or None if it is withdrawn or unreadable."""
+    try:
+        return msgspec.json.decode(fact.body, type=kind)
+    except msgspec.DecodeError:
+        return None
+
+
+def _select_source(connection: sqlite3.Connection, node_id: str) -> int:
+    query = "SELECT coalesce(max(position), 0) FROM source WHERE node_id = ?"
+    return int(connection.execute(query, (node_id,)).fetchone()[0])
+
+
 def _select_newer(connection: sqlite3.Connection, facts: Sequence[Fact], wall: float) -> Iterator[Fact]:
-    """Yield the facts that replace the stored ones. Equal versions are ordered by their bodies, as at all nodes."""
-    query = "SELECT version, body FROM fact WHERE kind = ? AND key = ? AND expires_s > ?"
+    """Yield the facts that replace the stored ones. Equal versions are ordered by their contents, as at all nodes."""
+    query = f"SELECT version, body, expires_s FROM fact WHERE kind = ? AND key = ? AND {_KEPT_S} > ?"
     for fact in facts:
         known = connection.execute(query, (fact.kind, fact.key, wall)).fetchone()
-        if fact.expires_s > wall and (known is None or (fact.version, fact.body) > known):
+        if fact.kept_s > wall and (known is None or (fact.version, fact.body, fact.expires_s) > known):
             yield fact
 
 

@@ -5,32 +5,38 @@ from __future__ import annotations
 import enum
 import hashlib
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from router.addresses import canonical_address
 from router.decision import Hop, HopKind
 from smtp_edge.base.replies.failures import join_failure
 from smtp_edge.base.smtp.report_mail import ReportMail
 from smtp_edge.core.queue.late_outcomes import Later
+from smtp_edge.features.feedback.marks import find_queue_id
 
 ID_CHARACTERS_MAX = 1000
 ADDRESS_CHARACTERS_MAX = 320
 PROVIDER_ID_CHARACTERS_MIN = 6
 """A shorter word in an exit's reply, such as its code, is not taken for the id of a message."""
+OTHER_ID_CHARACTERS_MIN = 20
+"""A word of a reply that is as long as the report's id, and at least this long, is the id of another message."""
 SECRET_ID_CHARACTERS_MIN = 32
 """A report by mail may name a message by the provider's id only if that is too long to be guessed."""
 _WORD = re.compile(r"""[^\s<>\[\](),;:="']+""")
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
 
-class Fit(enum.Enum):
+class Fit(enum.IntEnum):
     """How well a report fits a message that its exit has taken for its recipient."""
 
     NONE = enum.auto()
     POSSIBLE = enum.auto()
-    """The history cannot have the report's id. The report is about the last such message in the whole cluster."""
+    """The history cannot have the report's id, so any message to the recipient in the whole cluster may be meant."""
+    NAMED = enum.auto()
+    """The message has the report's Message-ID, which a client may have used twice."""
     CERTAIN = enum.auto()
 
 
@@ -50,6 +56,12 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     provider_id: str = ""
     has_private_id: bool = False
     """True if the provider need not have told `provider_id` when it accepted the message."""
+    queue_id: str = ""
+    """The queue id, if the provider has returned it as metadata."""
+    is_listed: bool = False
+    """True if the provider has not tried the address, because it has bounced there before."""
+    complaint_id: str = ""
+    """Set only for a complaint whose author is one of several recipients. `recipient` is then the first of them."""
 
     @property
     def is_verified(self) -> bool:
@@ -59,17 +71,26 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def key(self) -> str:
         """A digest that is the same for each repeat of the report."""
-        parts = (self.kind, self.recipient, self.exit, self.message_id, self.provider_id)
+        parts = [self.kind, self.recipient, self.exit, self.message_id, self.provider_id]
+        if self.complaint_id:
+            parts.append(self.complaint_id)
         return hashlib.sha256(msgspec.json.encode(parts)).hexdigest()[:32]
 
-    def fit(self, message_id: str, hop_id: str, reply: str) -> Fit:
+    def fit(self, message_id: str, hop_id: str, reply: str, queue_id: str = "") -> Fit:
         """Compare the report with a message that the hop has accepted for the recipient with `reply`."""
         if self.exit and hop_id != Hop(HopKind.SMART_HOST, self.exit).id:
             return Fit.NONE
-        has_message_id = bool(self.message_id) and self.message_id == strip_brackets(message_id)
-        if has_message_id or any(map(self._is_named_by, _WORD.findall(reply))):
+        words = _WORD.findall(reply)
+        mark = self.queue_id or find_queue_id(self.message_id)
+        if (mark and mark == queue_id) or any(map(self._is_named_by, words)):
             return Fit.CERTAIN
+        if self.message_id and self.message_id == strip_brackets(message_id):
+            return Fit.NONE if any(map(self._is_other_id, words)) else Fit.NAMED
         return Fit.POSSIBLE if self.has_private_id and not _UUID.search(reply) else Fit.NONE
+
+    def _is_other_id(self, word: str) -> bool:
+        has_own_id = self.is_verified and self.provider_id != self.message_id
+        return has_own_id and len(word) == len(self.provider_id.partition(".")[0]) >= OTHER_ID_CHARACTERS_MIN
 
     def _is_named_by(self, word: str) -> bool:
         """Return True if a word of a reply is the provider's id. SendGrid appends further parts to it in reports."""
@@ -96,8 +117,16 @@ def list_mailed_reports(mail: ReportMail) -> Iterator[Report]:
     for failed in mail.failed:
         words = join_failure(failed.diagnostic, failed.status)
         yield build_report(Later.BOUNCED, failed.recipient, words, mail.message_id, provider_id)
-    for recipient in mail.complainers:
-        yield build_report(Later.COMPLAINED, recipient, "", mail.message_id, provider_id)
+    candidates = [build_report(Later.COMPLAINED, who, "", mail.message_id, provider_id) for who in mail.complainers]
+    yield from join_candidates(candidates, "")
+
+
+def join_candidates(candidates: Sequence[Report], complaint_id: str) -> list[Report]:
+    """Return one report for a complaint, given one for each recipient who may have made it."""
+    usable = {report.recipient: report for report in candidates if is_usable(report)}
+    if len(usable) <= 1:
+        return list(usable.values())
+    return [replace(usable[min(usable)], complaint_id=strip_brackets(complaint_id) or "unknown")]
 
 
 def strip_brackets(text: str) -> str:

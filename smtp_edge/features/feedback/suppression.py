@@ -1,31 +1,25 @@
-"""Keeps the addresses that get no mail, and decides when refusals at RCPT add one. This module does no I/O.
+"""Keeps the list of the addresses that get no mail. This module does no I/O, and all its times are Unix times.
 
-An address is suppressed by a verified report, by an operator, or by its second refusal. The first refusal is a
-*strike*, which all nodes learn, since the next message may leave from any of them. All times are Unix times.
+An *order* is an operator's change or a complaint, and its version is its time. An entry for a dead address (`verdicts`)
+is only a conclusion, so its version is as low as it can be. A node that has missed an order thus cannot undo it.
 """
 
 from __future__ import annotations
 
-import contextlib
 import enum
-from collections import Counter
 from collections.abc import Mapping, Sequence
 
 import msgspec
 
 from router.addresses import canonical_address
+from smtp_edge.config.sections.feedback import SUPPRESS_MAX_S
 from smtp_edge.envelope import Recipient
-from smtp_edge.features.feedback.journal import Fact
-from smtp_edge.features.feedback.traffic import Traffic
+from smtp_edge.features.feedback.journal import ENTRY_KIND, Fact, decode_body, encode_body
 from smtp_edge.reply import Reply
 
-KIND = "address"
-STRIKE_KIND = "strike"
 ADDRESSES_MAX = 1_000_000
 """The most suppressed addresses. No further one is added until some have expired or are removed."""
-STRIKES_MAX = 100_000
-STRIKE_S = 8 * 86400.0
-"""How long a first refusal is remembered. This covers mail that is sent once a week."""
+VERSION_STEP = 0.001
 
 
 class Origin(enum.StrEnum):
@@ -47,137 +41,124 @@ REPLIES: Mapping[Origin, Reply] = {
 """The reply with which mail to a suppressed address bounces."""
 
 
-class Entry(msgspec.Struct, frozen=True):
+class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why one address is suppressed. The names of the fields are stored."""
 
     origin: Origin
     by: str
     """The exit that has reported or refused the address, or the operator's name."""
     reason: str
+    since_s: float = 0.0
+    """When the entry was made, or 0 if that is the version of its fact."""
+    term_s: float = 0.0
+    """The length of an entry that grows with each confirmation, or 0 for an entry with a fixed end."""
+    denied_s: float = 0.0
+    """For a growing entry, when the first of the messages left that have failed in a row."""
 
 
-class Strike(msgspec.Struct, frozen=True, gc=False):
-    """A refusal that clearly says that an address does not exist. The names of the fields are stored."""
+class Known(msgspec.Struct, frozen=True, gc=False):
+    """What is kept in memory of the last fact about an address. Without an origin, the entry was removed."""
 
-    message: str
-    """The origin of the refused message, which is the same at all nodes."""
-    at_s: float
-
-
-class _Suppressed(msgspec.Struct, frozen=True, gc=False):
-    """What is kept in memory of an entry."""
-
-    origin: Origin
     version: float
     expires_s: float
-
-
-def decode_entry(fact: Fact) -> Entry | None:
-    """Return the entry in a fact, or None if it is withdrawn or unreadable."""
-    with contextlib.suppress(msgspec.DecodeError):
-        return msgspec.json.decode(fact.body, type=Entry)
-    return None
+    kept_s: float
+    origin: Origin | None = None
+    term_s: float = 0.0
+    denied_s: float = 0.0
 
 
 class Suppression:
     """The suppressed addresses that one node knows. Its changes are facts, which take effect with `apply`."""
 
-    def __init__(self, traffic: Traffic) -> None:
-        self._traffic = traffic
-        self._addresses: dict[str, _Suppressed] = {}
-        self._removed: dict[str, Fact] = {}
-        """The facts that have withdrawn entries, by address. A new entry must be later."""
-        self._strikes: dict[str, Strike] = {}
-        self._strikes_by_domain: Counter[str] = Counter()
+    def __init__(self) -> None:
+        self._entries: dict[str, Known] = {}
+        self._ended: dict[str, Known] = {}
 
     def __len__(self) -> int:
-        return len(self._addresses)
+        return len(self._entries)
+
+    @property
+    def room(self) -> int:
+        """How many further addresses the list takes."""
+        return max(0, ADDRESSES_MAX - len(self._entries))
+
+    def find(self, address: str) -> Known | None:
+        """Return the last entry of a canonical address, even if it has ended or was removed."""
+        return self._entries.get(address) or self._ended.get(address)
 
     def has(self, address: str, now_s: float) -> bool:
         """Return True if a canonical address is suppressed."""
-        return address in self._addresses and now_s < self._addresses[address].expires_s
+        return address in self._entries and now_s < self._entries[address].expires_s
 
     def find_bars(self, recipients: Sequence[Recipient], now_s: float) -> dict[Recipient, Reply]:
         """Return the recipients who are suppressed, each with the reply for its bounce."""
         bars = {}
         for recipient in recipients:
-            known = self._addresses.get(canonical_address(recipient.address))
-            if known is not None and now_s < known.expires_s:
+            known = self._entries.get(canonical_address(recipient.address))
+            if known is not None and known.origin and now_s < known.expires_s:
                 bars[recipient] = REPLIES[known.origin]
         return bars
 
-    def plan_entry(self, address: str, entry: Entry, for_s: float, now_s: float) -> list[Fact]:
-        """Return the fact that suppresses an address, unless the list is full. Only an operator replaces an entry."""
-        is_kept = self.has(address, now_s) and entry.origin is not Origin.OPERATOR
-        if is_kept or for_s <= 0 or len(self._addresses) >= ADDRESSES_MAX:
+    def plan_entry(self, address: str, entry: Entry, until_s: float, now_s: float) -> list[Fact]:
+        """Return the fact that suppresses an address in place of any earlier entry, unless the list is full."""
+        if until_s <= now_s or not (self.room or address in self._entries):
             return []
-        body = msgspec.json.encode(entry).decode()
-        return [Fact(KIND, address, self._choose_version(address, now_s), now_s + for_s, body)]
+        version = self._choose_version(address, now_s, is_order=not entry.term_s)
+        return [Fact(ENTRY_KIND, address, version, until_s, encode_body(entry))]
 
-    def plan_removal(self, address: str, now_s: float) -> list[Fact]:
-        """Return the facts that end the suppression of an address, and forget its strike."""
-        if not self.has(address, now_s):
+    def plan_complaint(self, address: str, entry: Entry, until_s: float, now_s: float) -> list[Fact]:
+        """Return the fact that suppresses an address after a complaint, unless a fixed entry lasts as long."""
+        known = self._entries.get(address)
+        if known is not None and not known.term_s and known.expires_s >= until_s:
             return []
-        version = self._choose_version(address, now_s)
-        expires_s = self._addresses[address].expires_s  # until then, a node that was down could bring the entry back
-        return [Fact(KIND, address, version, expires_s), Fact(STRIKE_KIND, address, version, now_s + STRIKE_S)]
+        return self.plan_entry(address, entry, until_s, now_s)
 
-    def plan_refusal(self, address: str, strike: Strike, hop_id: str, entry: Entry, for_s: float) -> list[Fact]:
-        """Return the facts that follow when an exit says at RCPT that an address does not exist."""
-        first = self._strikes.get(address)
-        if first is None and len(self._strikes) < STRIKES_MAX and for_s > 0:
-            body = msgspec.json.encode(strike).decode()
-            return [Fact(STRIKE_KIND, address, strike.at_s, strike.at_s + STRIKE_S, body)]
-        if first is None or first.message == strike.message or not self._is_alone(address, hop_id, first.at_s):
+    def plan_removal(self, address: str, now_s: float, *, is_order: bool = True) -> list[Fact]:
+        """Return the fact that removes the entry of an address, so that no later bounce confirms it either."""
+        known = self.find(address)
+        if known is None or known.origin is None:
             return []
-        return self.plan_entry(address, entry, for_s, strike.at_s)
+        return [Fact(ENTRY_KIND, address, self._choose_version(address, now_s, is_order=is_order), known.expires_s)]
 
-    def _is_alone(self, address: str, hop_id: str, since_s: float) -> bool:
-        """Return True if an exit has shown since a time that it does not refuse the whole domain of an address.
+    def list_addresses(self) -> list[str]:
+        """Return all addresses that `find` knows."""
+        return [*self._entries, *self._ended]
 
-        If no other address of the domain is known, it is enough that the exit has taken other mail.
-        """
-        domain = _get_domain(address)
-        if self._traffic.knows(domain) or self._strikes_by_domain[domain] > 1:
-            return self._traffic.has_taken((hop_id, domain), since_s)
-        return self._traffic.has_taken_any(hop_id, since_s)
+    def recall(self, address: str) -> list[Fact]:
+        """Rebuild a fact that the journal has lost. It has no reason, so another node's copy of it prevails."""
+        known = self.find(address)
+        if known is None:
+            return []
+        since_s = known.expires_s - known.term_s if known.term_s else 0.0
+        body = encode_body(Entry(known.origin, "", "", since_s, known.term_s, known.denied_s)) if known.origin else ""
+        return [Fact(ENTRY_KIND, address, known.version, known.expires_s, body)]
 
-    def apply(self, fact: Fact) -> None:
-        """Take a fact about a suppressed address."""
-        self._addresses.pop(fact.key, None)
-        self._removed.pop(fact.key, None)
-        if (entry := decode_entry(fact)) is not None:
-            self._addresses[fact.key] = _Suppressed(entry.origin, fact.version, fact.expires_s)
-        else:
-            self._removed[fact.key] = fact
+    def apply(self, fact: Fact, now_s: float) -> None:
+        """Take a fact about a suppressed address, unless a later one is known."""
+        known = self.find(fact.key)
+        if known is not None and fact.version < known.version and now_s < known.kept_s:
+            return
+        self._entries.pop(fact.key, None)
+        self._ended.pop(fact.key, None)
+        entry = decode_body(fact, Entry)
+        if entry is None:
+            self._ended[fact.key] = Known(fact.version, fact.expires_s, fact.kept_s)
+            return
+        table = self._entries if now_s < fact.expires_s else self._ended
+        table[fact.key] = Known(fact.version, fact.expires_s, fact.kept_s, entry.origin, entry.term_s, entry.denied_s)
 
-    def apply_strike(self, fact: Fact) -> None:
-        """Take a fact about a strike."""
-        self._drop_strike(fact.key)
-        with contextlib.suppress(msgspec.DecodeError):
-            self._strikes[fact.key] = msgspec.json.decode(fact.body, type=Strike)
-            self._strikes_by_domain[_get_domain(fact.key)] += 1
+    def expire(self, now_s: float) -> None:
+        """Stop counting the entries that have ended."""
+        for address in [address for address, known in self._entries.items() if known.expires_s <= now_s]:
+            self._ended[address] = self._entries.pop(address)
 
     def prune(self, now_s: float) -> None:
-        """Free the memory of what has expired."""
-        for address in [address for address, known in self._addresses.items() if known.expires_s <= now_s]:
-            del self._addresses[address]
-        for address in [address for address, strike in self._strikes.items() if strike.at_s + STRIKE_S <= now_s]:
-            self._drop_strike(address)
-        self._removed = {address: fact for address, fact in self._removed.items() if now_s < fact.expires_s}
+        """Free the memory of the entries that are no longer kept."""
+        for address in [address for address, known in self._ended.items() if known.kept_s <= now_s]:
+            del self._ended[address]
 
-    def _drop_strike(self, address: str) -> None:
-        if self._strikes.pop(address, None) is not None:
-            domain = _get_domain(address)
-            self._strikes_by_domain[domain] -= 1
-            if not self._strikes_by_domain[domain]:
-                del self._strikes_by_domain[domain]
-
-    def _choose_version(self, address: str, now_s: float) -> float:
+    def _choose_version(self, address: str, now_s: float, *, is_order: bool) -> float:
         """Return a version that is later than the known one, even if this node's clock is behind."""
-        known = self._addresses.get(address) or self._removed.get(address)
-        return now_s if known is None else max(now_s, known.version + 0.001)
-
-
-def _get_domain(address: str) -> str:
-    return address.rpartition("@")[2]
+        version = now_s if is_order else now_s - SUPPRESS_MAX_S
+        known = self.find(address)
+        return version if known is None else max(version, known.version + VERSION_STEP)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from gossip.transport.local_member import Gossip
-from smtp_edge.base.monitoring.findings import Finding
-from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.settings import Settings
+from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.hooks import WebhookRefusal
 from smtp_edge.features.feedback.feedback import Feedback
 from smtp_edge.features.feedback.journal import Journal
@@ -20,9 +20,10 @@ from smtp_edge.features.feedback.webhook import Credentials, ProviderWebhook
 class FeedbackSwitch:
     """Has the node's `Feedback` while it is configured."""
 
-    def __init__(self, build: Callable[[], Feedback], gossip: Gossip, problems: Problems) -> None:
+    def __init__(self, build: Callable[[], Feedback], gossip: Gossip, context: Context) -> None:
         self._build = build
-        self._problems = problems
+        self._problems = context.problems
+        self._requests = context.counters.webhook_requests
         self._webhooks: Sequence[ProviderWebhook] = ()
         self.sharing = Sharing(gossip, self._find_journal)
         self.running: Feedback | None = None
@@ -34,10 +35,19 @@ class FeedbackSwitch:
 
     def prepare(self, settings: Settings) -> list[ProviderWebhook]:
         """Build the webhooks of a configuration. This blocks, and raises WebhookFileError."""
-        return [ProviderWebhook(section, self.store, self._problems) for section in settings.feedback_webhook]
+        return [
+            ProviderWebhook(section, self.store, self._problems, self._requests)
+            for section in settings.feedback_webhook
+        ]
 
     async def configure(self, settings: Settings, webhooks: Sequence[ProviderWebhook]) -> None:
         """Start, change or stop the feedback. `webhooks` are the result of `prepare`."""
+        by_name = {webhook.name: webhook for webhook in webhooks}
+        for earlier in self._webhooks:
+            if earlier.name in by_name:
+                by_name[earlier.name].succeed(earlier)
+            else:
+                self._problems.clear(Cause.WEBHOOK_SECRET, earlier.name)
         self._webhooks = webhooks
         if settings.feedback is None:
             await self.stop()

@@ -7,6 +7,7 @@ import binascii
 import hashlib
 import hmac
 import re
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,6 +34,9 @@ SECRET_CHARACTERS_MIN = 16
 """A shorter secret could be guessed, since wrong ones cause no delay."""
 SHOWN_S = 3600.0
 """How long `health` shows a refused request or a wish for confirmation, unless a later request succeeds."""
+WRONG_SECRET_SHOWN_S = 86400.0
+UNASKED_MAX = 2
+"""So many requests may lack a secret before `health` says so, since a client may send its own only after a 401."""
 SENDGRID_SIGNATURE = "X-Twilio-Email-Event-Webhook-Signature"
 SENDGRID_TIMESTAMP = "X-Twilio-Email-Event-Webhook-Timestamp"
 _SNS_URL = re.compile(r"https://sns\.[a-z0-9-]+\.amazonaws\.com(?:\.cn)?/[!-~]{1,2000}")
@@ -95,24 +99,48 @@ def _parse_public_key(text: str, path: Path) -> ec.EllipticCurvePublicKey:
 class ProviderWebhook:
     """The webhook of one smart host. The constructor blocks, and raises WebhookFileError.
 
-    `store` returns when the reports are on disk, and raises WebhookRefusal if they cannot be.
+    `store` returns when the reports are on disk, and raises WebhookRefusal if they cannot be. `requests` counts the
+    requests by the name of the webhook and their result.
     """
 
     def __init__(
-        self, settings: WebhookSettings, store: Callable[[Sequence[Report]], Awaitable[None]], problems: Problems
+        self,
+        settings: WebhookSettings,
+        store: Callable[[Sequence[Report]], Awaitable[None]],
+        problems: Problems,
+        requests: Counter[tuple[str, str]],
     ) -> None:
         self.name = settings.smart_host
         self._format = settings.format
         self._store = store
         self._problems = problems
+        self._requests = requests
+        self._proven: tuple[bytes, ...] = ()
+        """The secrets as they were when a request last had one of them."""
+        self._refused_count = 0
         self.credentials = Watched(
             lambda: load_credentials(settings), settings.secret_file, settings.signature_key_file
         )
 
+    def succeed(self, earlier: ProviderWebhook) -> None:
+        """Take over from the webhook of the last configuration which secrets are known to work."""
+        self._proven = earlier._proven
+
     def admits(self, authorization: str) -> bool:
         """Return True if the secret is the password of a Basic login with any user name, or a Bearer token."""
         secrets = self.credentials.value.secrets
-        return any(hmac.compare_digest(given, secret) for given in _list_given(authorization) for secret in secrets)
+        if any(hmac.compare_digest(given, secret) for given in _list_given(authorization) for secret in secrets):
+            self._proven = secrets
+            self._refused_count = 0
+            self._problems.clear(Cause.WEBHOOK_SECRET, self.name)
+            return True
+        self._requests[self.name, "unauthorized"] += 1
+        self._refused_count += 1
+        if self._proven != secrets and (authorization or self._refused_count > UNASKED_MAX):
+            text = f"all requests to the webhook of {self.name} have had a wrong secret or none, so no report gets in"
+            advice = "# Compare the password in the URL at the provider with the webhook's secret_file."
+            self._problems.show(Cause.WEBHOOK_SECRET, self.name, text, advice=advice, lasts_s=WRONG_SECRET_SHOWN_S)
+        return False
 
     async def take(self, body: bytes, headers: Mapping[str, str]) -> int:
         """Store the reports of a request, and return their number. Raises WebhookRefusal."""
@@ -120,9 +148,11 @@ class ProviderWebhook:
             reports, confirmation = await run_in_content_thread(self._read, body, headers)
             await self._store(reports)
         except WebhookRefusal as refusal:
+            self._requests[self.name, "refused"] += 1
             text = f"a request to the webhook of {self.name} was refused, although it had the secret: {refusal}"
             self._problems.show(Cause.WEBHOOK_FAILS, self.name, text, lasts_s=SHOWN_S)
             raise
+        self._requests[self.name, "accepted"] += 1
         self._problems.clear(Cause.WEBHOOK_FAILS, self.name)
         if confirmation:
             self._ask_to_confirm(confirmation)

@@ -32,7 +32,7 @@ from smtp_edge.features.http.options import HttpOptions
 from smtp_edge.features.http.pacing import PacedTransport
 from smtp_edge.features.http.problems import Problem
 from smtp_edge.features.http.submission import KEY_HEADER, SMALL_BYTES, Submission
-from smtp_edge.reply import LOCAL_ERROR, Reply
+from smtp_edge.reply import DRAINED, LOCAL_ERROR, Reply
 
 log = structlog.get_logger()
 
@@ -131,7 +131,7 @@ class HttpSession(web.RequestHandler):
         self._paced = PacedTransport(self._wire, self._parse)
         super().connection_made(cast("asyncio.Transport", self._paced))
         self._refusal = self._registry.enter(self)
-        if self._refusal is None:
+        if self._refusal is None or self._takes_only_reports:
             return
         self.options.on_refusal(RefusedMail(self._client, "connect", None, (), self._refusal))
         if len(self._shared.lingering) < LINGERING_MAX:
@@ -139,6 +139,11 @@ class HttpSession(web.RequestHandler):
             asyncio.get_running_loop().call_later(LINGER_S, self._end_lingering)
         else:
             self.abort()
+
+    @property
+    def _takes_only_reports(self) -> bool:
+        """Whether only a drain refuses this connection. Reports are no mail, and a provider knows no other node."""
+        return self._refusal is DRAINED and self.connection.refusal is None and bool(self._shared.webhooks)
 
     def _end_lingering(self) -> None:
         """Close a refused connection. If a repeated request is being handled, its response closes the connection."""
@@ -246,6 +251,10 @@ class HttpSession(web.RequestHandler):
 
         Raises Problem.
         """
+        if self._takes_only_reports:
+            if request.path.startswith(FEEDBACK_PATH):
+                return await self._take_reports(request)
+            self.options.on_refusal(RefusedMail(self._client, "connect", None, (), DRAINED))
         # A client that gets 503 for the repeat of an accepted request would send a duplicate through another relay.
         may_be_repeat = request.path == MESSAGES_PATH and KEY_HEADER in request.headers
         if self._refusal is not None and not may_be_repeat:

@@ -48,6 +48,7 @@ from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.envelope import MailData
 from smtp_edge.features.postgres.connection import Parameters, PostgresConnection, build_parameters, is_away, translate
+from smtp_edge.features.postgres.facts import PostgresFacts
 from smtp_edge.features.postgres.files import CHUNK_BYTES, Fetcher, Stager
 from smtp_edge.features.postgres.lease import PostgresLease
 from smtp_edge.features.postgres.servers import Servers
@@ -93,6 +94,7 @@ class PostgresStore(DatabaseStore, FileOwner):
     ) -> None:
         super().__init__(directory, settings, incarnation=incarnation, clock=clock)
         self._name = name
+        self.fact_table = PostgresFacts(name, self._ask)
         self.on_ownership = observer or OwnershipObserver()
         self._servers = Servers(self._parameters, name, self._directory)
         self._stamps = Stamps(self._directory, clock)

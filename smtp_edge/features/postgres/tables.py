@@ -9,6 +9,7 @@ if its result is missing, so the SQL needs no privilege and locks no table once 
     _smtpmesh.relay               the counter of each relay (heartbeats.py)
     _smtpmesh.body, chunk         the mail data of all relays; large mail data is in chunks
     _smtpmesh.takeover            how many messages of a relay others have taken over since it stopped
+    _smtpmesh.fact, fact_progress the suppression list and the other facts of feedback (facts.py)
 """
 
 from __future__ import annotations
@@ -30,6 +31,13 @@ ALTER TABLE body ALTER content SET STORAGE EXTERNAL;
 ALTER TABLE chunk ALTER content SET STORAGE EXTERNAL;
 CREATE TABLE relay (name TEXT PRIMARY KEY, counter BIGINT NOT NULL);
 CREATE TABLE takeover (name TEXT NOT NULL, heir TEXT NOT NULL, messages BIGINT NOT NULL, PRIMARY KEY (name, heir))
+"""
+FACT_TABLES = """
+CREATE TABLE fact (position BIGINT NOT NULL UNIQUE, kind TEXT COLLATE "C", key TEXT COLLATE "C",
+    version FLOAT8 NOT NULL, expires_s FLOAT8 NOT NULL, body TEXT COLLATE "C" NOT NULL, kept_s FLOAT8 NOT NULL,
+    PRIMARY KEY (kind, key));
+CREATE INDEX fact_kept ON fact (kept_s);
+CREATE TABLE fact_progress (name TEXT PRIMARY KEY, progress BIGINT NOT NULL)
 """
 EXTRA_TABLES = f"""\
 CREATE INDEX entry_open ON entry (queue_id) WHERE finished_at IS NULL;
@@ -54,11 +62,16 @@ def build_tables(names: Sequence[str]) -> str:
     return "".join([turn, shared, *(_build_block(name, _list_steps()) for name in names)])
 
 
+def build_fact_tables() -> str:
+    """Build the SQL that creates the tables of feedback. A relay that may not run it still starts."""
+    return _build_block(SHARED, [("fact_progress", "name", FACT_TABLES)])
+
+
 def build_script(names: Sequence[str], role: str) -> str:
     """Build the SQL by which an administrator completes the tables and lets `role` use them."""
     schemas = ", ".join(map(quote, (SHARED, *names)))
     return (
-        f"BEGIN;\n{build_tables(names)}GRANT USAGE ON SCHEMA {schemas} TO {quote(role)};\n"
+        f"BEGIN;\n{build_tables(names)}{build_fact_tables()}GRANT USAGE ON SCHEMA {schemas} TO {quote(role)};\n"
         f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {schemas} TO {quote(role)};\nCOMMIT;"
     )
 

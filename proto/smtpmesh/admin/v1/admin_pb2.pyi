@@ -3068,19 +3068,27 @@ class ListSuppressedRequest(_message.Message):
 
     CONTAINING_FIELD_NUMBER: _builtins.int
     COUNT_MAX_FIELD_NUMBER: _builtins.int
+    BY_ADDRESS_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
     containing: _builtins.str
     """a part of the address; empty: any"""
     count_max: _builtins.int
     """0 = 100, at most 1000"""
+    by_address: _builtins.bool
+    """list in the order of the addresses, and leave `count` 0"""
+    after: _builtins.str
+    """with `by_address`: the last address of the page before"""
     def __init__(
         self,
         *,
         containing: _builtins.str = ...,
         count_max: _builtins.int = ...,
+        by_address: _builtins.bool = ...,
+        after: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["containing", b"containing", "count_max", b"count_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "by_address", b"by_address", "containing", b"containing", "count_max", b"count_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3157,6 +3165,7 @@ class SuppressRequest(_message.Message):
     ADDRESSES_FIELD_NUMBER: _builtins.int
     FOR_S_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
     for_s: _builtins.float
     """for Suppress; 0 = the setting feedback.suppress_s"""
     reason: _builtins.str
@@ -3165,16 +3174,21 @@ class SuppressRequest(_message.Message):
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """at most 1000"""
 
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___SuppressedAddress]:
+        """for Suppress, in place of the other fields: exported entries, at most 1000"""
+
     def __init__(
         self,
         *,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         for_s: _builtins.float = ...,
         reason: _builtins.str = ...,
+        entries: _abc.Iterable[Global___SuppressedAddress] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "for_s", b"for_s", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "entries", b"entries", "for_s", b"for_s", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -287,11 +287,14 @@ class Attempts:
         if envelope.recipients != delivery.recipients:
             envelope = replace(envelope, recipients=delivery.recipients)
         last_resort = target.hop.kind is MX or target.hop.id in waiting.back_offs
+        prefix = target.build_fields(entry.data.header) + entry.received_field
+        for mark in context.hooks.mark:
+            prefix += mark(target.hop, delivery.queue_id, prefix + entry.data.header)
         return DeliveryJob(
             delivery.queue_id,
             envelope,
             entry.data,
-            target.build_fields(entry.data.header) + entry.received_field,
+            prefix,
             transfer,
             last_resort,
             is_own=lambda: not waiting.lost and store.owns(delivery.queue_id),

@@ -47,6 +47,7 @@ from smtp_edge.core.queue.entry import (
     Settlement,
     Stored,
 )
+from smtp_edge.core.queue.fact_table import FactTable
 from smtp_edge.core.queue.fair_share import FairShare
 from smtp_edge.core.queue.folder.layout import DirectoryLock
 from smtp_edge.core.queue.selection import FIRST, Damaged, SearchPage, SearchPosition, SelectedPage, Selection
@@ -94,6 +95,8 @@ class DatabaseStore:
         self._spool = self._directory / SPOOL
         self._settings = settings
         self._incarnation = incarnation
+        self.fact_table: FactTable | None = None
+        """Where feedback keeps its facts beside the mail, if the mail is not in the data folder."""
         self._clock = clock
         self._lock = DirectoryLock(self._directory)
         self._offers = PeerOffers(self._directory / OFFERS)

@@ -264,7 +264,7 @@ class ListenerSocket:
         limits = self._client_limits
         own = await self._wait_if_own(accepted, address, options)
         key, refusal = limits.connect(address, time.monotonic(), own=own)
-        if self._drained:
+        if self._drained and options.other_session is None:  # an HTTP listener still takes reports, within its limits
             return CountedConnection(key, DRAINED, own)
         memory_limit_applies = not own or "buffer_bytes_max" in options.limits.given
         if refusal is None and memory_limit_applies and self.memory.full:
@@ -434,8 +434,6 @@ class ListenerSocket:
             client = proxied.address if proxied is not None else address
             connection = await self._count(accepted, client, options)
             refusal = connection.refusal
-            if refusal is DRAINED and options.other_session is not None:  # it refuses in its own protocol
-                refusal = None
             if options.implicit_tls is not None and refusal is not None:
                 raise TooManyConnections(refusal.text)
             await self._begin(accepted, client, options, proxied, connection)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from datetime import UTC, datetime, timedelta
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
@@ -22,7 +23,16 @@ SAMPLE = MetricsSample(
     name="relay-a",
     cluster="test",
     uptime_s=120.5,
-    counters=Counters(accepted=101, passed=100, relayed=102, deferred=103, failed=104, duplicates_dropped=105),
+    counters=Counters(
+        accepted=101,
+        passed=100,
+        relayed=102,
+        deferred=103,
+        failed=104,
+        duplicates_dropped=105,
+        reports=Counter({("up", "matched"): 142}),
+        webhook_requests=Counter({("up", "refused"): 143}),
+    ),
     queue=QueueSummary(
         classes=(ClassBacklog("default", 111, 112, AT - timedelta(seconds=113)), ClassBacklog("idle", 0, 0, None)),
         held=114,
@@ -46,6 +56,8 @@ SAMPLE = MetricsSample(
     pinned=124,
     plans=125,
     shares_moved=126,
+    suppressed_count=140,
+    waiting_reports_count=141,
     configuration=ActiveConfiguration(datetime.fromtimestamp(127, UTC), ("metrics.listen",) * 128, ("a mistake",)),
     ends=(CertificateEnd(CertificateKind.OWN, "relay-a", datetime.fromtimestamp(129, UTC)),),
 )

@@ -72,6 +72,10 @@ def label_values(text: str, name: str, label: str) -> list[str]:
     [
         ("smtpmesh_uptime_seconds", {}, 120.5),
         ("smtpmesh_draining", {}, 1),
+        ("smtpmesh_suppressed_addresses", {}, 140),
+        ("smtpmesh_feedback_waiting_reports", {}, 141),
+        ("smtpmesh_feedback_reports_total", {"exit": "up", "result": "matched"}, 142),
+        ("smtpmesh_feedback_requests_total", {"exit": "up", "result": "refused"}, 143),
         ("smtpmesh_pinned_classes", {}, 124),
         ("smtpmesh_configuration_timestamp_seconds", {}, 127),
         ("smtpmesh_configuration_reload_successful", {}, 0),

@@ -22,14 +22,14 @@ import msgspec
 
 from router.policy import DIRECT_PREFIX, MX_VIA
 from smtp_edge.core.queue.entry import HistoryNote, to_us
-from smtp_edge.core.queue.late_outcomes import Later, list_events
+from smtp_edge.core.queue.late_outcomes import PART, Later, list_events
 from smtp_edge.core.queue.query import AttemptFilter, Field, Query, Searchable, Status, list_values
 from smtp_edge.core.queue.selection import END
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, build_containment, fetch, fetch_texts, join_words
 from smtp_edge.core.queue.sql.insert import add_note, insert_into
-from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, DEFERRED, FINAL_STATES, HELD, QUEUED, RELAYED
+from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, DEFERRED, FINAL_STATES, HELD, QUEUED, RELAYED, Row
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.tally import FAILED_ATTEMPT
 
@@ -265,7 +265,9 @@ def read_block(connection: Connection, span: Span) -> ReplaceBlock | None:
     endings = _collect_endings({state for state, _ in deliveries}, events)
     if any(len(item.recipients) > 1 and item.queue_ids[0] in undelivered for item in mail):
         endings.add(SEVERAL)
-    replies = [reply.lower() for _, reply in deliveries]  # the words of a reply are parts of it, and are not repeated
+    parts = fetch_parts(connection, block) if PART in events else []
+    # The words of a reply are parts of it, and are not repeated.
+    replies = [reply.lower() for _, reply in (*deliveries, *parts)]
     words = [replies if field is Field.REPLY else list_values(field, mail) for field in Field]
     return ReplaceBlock(block, len(mail), len(undelivered), [join_words(each) for each in (sorted(endings), *words)])
 
@@ -276,6 +278,11 @@ def _collect_endings(states: set[str], events: set[str]) -> set[str]:
     if any(events.intersection(late) for late in LATE.values()):
         endings.add(REPORTED)
     return endings
+
+
+def fetch_parts(connection: Connection, span: Span) -> list[Row]:
+    """Return the queue id and the reply for each further part of the messages that have left in parts."""
+    return fetch_texts(connection, "queue_id, reply", f"note WHERE {IN_SPAN} AND event = '{PART}'", span)
 
 
 def add_late_notes(connection: Connection, _totals: TotalsChanges, notes: Sequence[tuple[str, HistoryNote]]) -> None:

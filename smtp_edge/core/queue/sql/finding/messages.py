@@ -16,6 +16,7 @@ from smtp_edge.core.queue.entry import (
     QueuedDelivery,
     QueueEntry,
 )
+from smtp_edge.core.queue.late_outcomes import PART
 from smtp_edge.core.queue.query import Query, Searchable
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.index import (
@@ -24,6 +25,7 @@ from smtp_edge.core.queue.sql.finding.index import (
     build_attempt_test,
     build_status_test,
     decode_searchable,
+    fetch_parts,
 )
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, fetch, fetch_texts
 from smtp_edge.core.queue.sql.rows import (
@@ -69,7 +71,8 @@ def scan(connection: Connection, query: Query, span: Span, limit: int) -> tuple[
     rows = _keep_possible(connection, query, read, rows)
     replies = defaultdict[str, tuple[str, ...]](tuple)
     if query.reads_replies:
-        for queue_id, reply in fetch_texts(connection, "queue_id, last_reply", f"delivery WHERE {IN_SPAN}", read):
+        last = fetch_texts(connection, "queue_id, last_reply", f"delivery WHERE {IN_SPAN}", read)
+        for queue_id, reply in (*last, *fetch_parts(connection, read)):
             replies[queue_id] += (reply,)
     matches: list[str] = []
     for queue_id, origin, document in reversed(rows):
@@ -143,7 +146,7 @@ def _decode(entry: Row, deliveries: list[Row], notes: list[Row]) -> FoundMail:
     decoded = tuple(map(decode_delivery, rows))
     queue_id, origin, *_, document = entry
     facts = decode_searchable(queue_id, origin, document)
-    facts.replies = replies
+    facts.replies = replies + tuple(reply for *_, event, _, reply, _ in notes if event == PART)
     in_order = sorted((at_us, rowid, texts) for _, at_us, rowid, *texts in notes)
     history = (HistoryNote(from_us(at_us), *texts) for at_us, _, texts in in_order)
     return FoundMail(queue_id, facts, decode_entry(entry, None, Path), decoded, tuple(history))

@@ -6,6 +6,20 @@ ANN = "ann@example.net"
 MESSAGE_ID = "invoice-1042@example.org"
 NO_USER = "550 5.1.1 no such user"
 BLOCKED = "550 5.7.1 Messages from [192.0.2.10] were not sent, as part of their network is on our block list"
+WORDINGS = (
+    "550 5.1.1 <{address}>: Recipient address rejected: User unknown",
+    "550 5.1.10 RecipientNotFound; Recipient {address} not found",
+    "550 No such user ({address})",
+    "550 5.1.1 {address}... User unknown",
+    "550 5.1.1 {name}... User unknown",
+    '550 5.1.1 unknown user: "{name}"',
+    "550 5.1.1 User {name} does not exist",
+    "550 No such user: {name}",
+    "<{address}>: host mx.example.net[192.0.2.1] said: 550 5.1.1 User unknown",
+    "550 5.1.1 undeliverable: host store.test[192.0.2.25] said: 550 <{address}>: Address rejected: User unknown",
+    "550 5.1.1 Server 192.0.2.25 rejected '{address}': no such user",
+)
+"""Ways to say that an `address` with the local part `name` does not exist."""
 
 
 def ses_event(kind="Permanent", subtype="General", **recipient):

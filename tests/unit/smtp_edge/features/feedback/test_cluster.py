@@ -4,11 +4,15 @@ import pytest
 from msgspec.structs import replace
 
 from smtp_edge.core.queue.late_outcomes import Later
-from smtp_edge.features.feedback.report import Report
+from smtp_edge.features.feedback import inbox, journal, suppression
+from smtp_edge.features.feedback.report import Fit, Report
 from smtp_edge.simulation import HostReply, Mesh
 from tests.unit.smtp_edge.features.feedback.samples import ANN, BLOCKED, NO_USER
 
 APP = "app@example.org"
+PEOPLE = [f"user{number}@big.test" for number in range(12)]
+VAGUE = Report(Later.BOUNCED, ANN, "only", NO_USER, is_hard=True, provider_id="unknown", has_private_id=True)
+"""A bounce that names no message."""
 
 
 def build(mesh: Mesh, relays: str = "abc", **keys) -> None:
@@ -105,28 +109,148 @@ def test_a_report_outlasts_a_kill_and_waits_for_the_node_that_has_the_message():
         assert (mesh.bounced_later, mesh.bounced, mesh.delivered, mesh.queued) == (1, 1, 2, 0)
 
 
-def test_a_report_without_a_known_id_counts_once_for_the_last_message_in_the_cluster():
+def build_single(mesh: Mesh, relays: str, **keys) -> None:
+    mesh.feedback(**keys)
+    mesh.host("only")
+    for name in relays:
+        mesh.relay(name, exits=["only"])
+
+
+def count_reports(mesh: Mesh, result: str) -> int:
+    return sum(relay.node.counters.reports["only", result] for relay in mesh.relays.values())
+
+
+def suppress(mesh: Mesh, relay: str, addresses: list[str]) -> None:
+    mesh.relays[relay].order(lambda node: node.feedback.running.suppress(addresses, "root", "", 0))
+
+
+@pytest.mark.parametrize(("senders", "result"), [("b", "matched"), ("aa", "ambiguous"), ("ab", "ambiguous")])
+def test_a_bounce_that_fits_two_messages_counts_only_for_the_address(senders, result):
     with Mesh(seed=1, sample_s=0) as mesh:
-        mesh.feedback()
-        mesh.host("only")
-        for at, name in enumerate("ab"):
-            mesh.relay(name, exits=["only"])
+        build_single(mesh, "ab")
+        for at, name in enumerate(senders):
             mesh.send(name, [ANN], at=at, sender=APP)
         mesh.run(3)
-        report = Report(Later.COMPLAINED, ANN, "only", provider_id="unknown", has_private_id=True)
-        for wrong in (replace(report, has_private_id=False), replace(report, exit="x"), replace(report, recipient=APP)):
+        for wrong in (replace(VAGUE, has_private_id=False), replace(VAGUE, exit="x"), replace(VAGUE, recipient=APP)):
             post(mesh, "a", wrong)
-        mesh.run(6)
-        assert count_volumes(mesh, "complaints") == 0
         for name in "ab":
-            post(mesh, name, replace(report, provider_id="private"))
-        mesh.run(6)
-        assert count_volumes(mesh, "complaints") == 1
-        assert not any(
-            quarter.summarise().further.get("volumes")
-            for quarter in mesh.relays["a"].node.store.tally.quarters.values()
+            post(mesh, name, replace(VAGUE, provider_id="private"))
+        mesh.run(20)
+        assert (count_reports(mesh, result), count_volumes(mesh, "bounced_later")) == (1, 1)
+        assert list_suppressing(mesh) == "ab"
+        query = "SELECT count(*) FROM note WHERE event = 'bounced-later'"
+        notes_count = sum(relay.disk.open_queue().execute(query).fetchone()[0] for relay in mesh.relays.values())
+        assert notes_count == (result == "matched")
+
+
+@pytest.mark.parametrize("senders", ["aa", "ab"])
+def test_a_message_id_that_was_used_twice_names_neither_message(monkeypatch, senders):
+    monkeypatch.setattr(Report, "fit", lambda *_: Fit.NAMED)  # simulated clients cannot choose a Message-ID
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build_single(mesh, "ab")
+        for at, name in enumerate(senders):
+            mesh.send(name, [ANN], at=at, sender=APP)
+        mesh.run(3)
+        post(mesh, "a", VAGUE)
+        mesh.run(5)
+        assert (count_reports(mesh, "matched"), count_reports(mesh, "ambiguous"), list_suppressing(mesh)) == (
+            0,
+            1,
+            "ab",
         )
-        assert list_suppressing(mesh) == ""
+
+
+@pytest.mark.parametrize(("complaint_id", "suppressing"), [("", "a"), ("1", "")])
+def test_a_complaint_suppresses_only_a_known_author(complaint_id, suppressing):
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build_single(mesh, "a", suppress_complaints=True)
+        mesh.send("a", [ANN, "bob@example.net"], sender=APP)
+        mesh.run(2)
+        post(mesh, "a", replace(VAGUE, kind=Later.COMPLAINED, complaint_id=complaint_id))
+        mesh.run(15)
+        assert (count_volumes(mesh, "complaints"), list_suppressing(mesh)) == (1, suppressing)
+
+
+def test_unmatched_reports_give_way_and_are_named_until_one_matches(monkeypatch):
+    monkeypatch.setitem(inbox.WAITING_MAX, True, 7)
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build_single(mesh, "a")
+        mesh.run(1)
+        reports = [replace(VAGUE, exit="rare"), *(replace(VAGUE, recipient=address) for address in PEOPLE)]
+        for report in reports:
+            post(mesh, "a", report)
+        mesh.run(35)
+        relay = mesh.relays["a"]
+        waiting = relay.node.feedback.running.inbox
+        assert [fact.key for fact in waiting.list_facts()] == [report.key for report in reports[:1] + reports[-6:]]
+        assert [item.subject for item in waiting.list_findings(["only", "rare"], relay.wall().timestamp())] == ["only"]
+        mesh.bounce_later("only", NO_USER, recipient=ANN, delay_s=1)
+        mesh.send("a", [ANN], sender=APP)
+        mesh.run(5)
+        assert (list_suppressing(mesh), list(waiting.list_findings(["only"], relay.wall().timestamp()))) == ("a", [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", ["", "abc"])
+def test_an_outage_is_noticed_although_each_node_sees_only_four_addresses(restarts):
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build_single(mesh, "abc")
+        for number, address in enumerate(PEOPLE):
+            mesh.send("abc"[number % 3], [address], at=2, sender=APP)
+            mesh.send("bca"[number % 3], [address], at=20, sender=APP)
+        for name in restarts:
+            mesh.kill(name, at=8)
+            mesh.restart(name, at=9)
+        mesh.bounce_later("only", NO_USER, delay_s=2, at=15)
+        mesh.run(40)
+        assert mesh.bounced_later == 12
+        assert [list_suppressing(mesh, address) for address in PEOPLE] == [""] * 12
+        assert ("domain-outage", "big.test") in [(finding.cause, finding.subject) for finding in mesh.health()]
+
+
+@pytest.mark.parametrize(("priority", "dies", "bounced"), [("normal", "", 1), ("high", "", 0), ("normal", "a", 0)])
+def test_a_returning_node_catches_up_unless_mail_is_urgent_or_nobody_answers(priority, dies, bounced):
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build_single(mesh, "ab")
+        mesh.route("all", priority=priority)
+        mesh.kill("b", at=8)
+        mesh.run(9)
+        suppress(mesh, "a", [ANN])
+        for name in dies:
+            mesh.kill(name, at=9.5)
+        mesh.restart("b", at=10)
+        mesh.send("b", [ANN], at=10.1, sender=APP)
+        mesh.run(6)
+        assert (mesh.accepted, mesh.bounced, mesh.queued) == (1, bounced, 0)
+
+
+def test_a_lone_node_fills_its_damaged_file_from_memory():
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build_single(mesh, "a")
+        mesh.run(1)
+        suppress(mesh, "a", [ANN])
+        mesh.run(1)
+        node = mesh.relays["a"].node
+        node.feedback.running.journal.close_file()
+        (node.settings.node.data_dir / journal.FILE).write_bytes(b"no database" * 100)
+        mesh.bounce_later("only", NO_USER, delay_s=1)
+        mesh.send("a", PEOPLE[:1], sender=APP)
+        mesh.kill("a", at=15)
+        mesh.restart("a", at=16)
+        mesh.run(16)
+        assert list_suppressing(mesh) == "a"
+
+
+def test_a_full_list_is_named_and_takes_no_further_address(monkeypatch):
+    monkeypatch.setattr(suppression, "ADDRESSES_MAX", 12)
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build_single(mesh, "a")
+        mesh.run(1)
+        suppress(mesh, "a", PEOPLE)
+        mesh.bounce_later("only", NO_USER, delay_s=1)
+        mesh.send("a", [ANN], sender=APP)
+        mesh.run(10)
+        assert ([finding.cause for finding in mesh.health()], list_suppressing(mesh)) == (["suppression-full"], "")
 
 
 def test_a_dead_address_is_offered_twice_in_the_whole_cluster():

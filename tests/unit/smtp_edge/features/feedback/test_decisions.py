@@ -1,4 +1,4 @@
-"""The logic that suspends exits and suppresses addresses, without a node."""
+"""The logic that suspends exits, without a node."""
 
 import random
 from functools import cache
@@ -8,7 +8,6 @@ import pytest
 from router.reading import About
 from smtp_edge.base.replies.failures import read_failure
 from smtp_edge.features.feedback.steering import KnownBlock, Steering
-from smtp_edge.features.feedback.suppression import STRIKE_KIND, Entry, Origin, Strike, Suppression
 from smtp_edge.features.feedback.traffic import Traffic
 from tests.long_form import FULL
 from tests.unit.smtp_edge.features.feedback.samples import ANN, BLOCKED, NO_USER
@@ -30,7 +29,6 @@ class Cluster:
     def __init__(self):
         self.traffic, self.steered = Traffic(), []
         self.steering = Steering(self.traffic, self.steered.append)
-        self.suppression = Suppression(self.traffic)
         self._read = cache(read_failure)
 
     def send(self, address, at_s, words="", host="a"):
@@ -42,31 +40,19 @@ class Cluster:
             blame = KnownBlock(host, domain, words, at_s + 5, at_s, 5)
             if fact := self.steering.weigh_report(blame, address, at_s + 5):
                 self.steering.apply(fact)
-        elif failure and failure.is_unknown_user:
-            self.apply(self.suppression.plan_entry(address, Entry(Origin.BOUNCE, host, words), WEEK_S, at_s))
-
-    def refuse(self, address, at_s, message=""):
-        strike = Strike(message or str(at_s), at_s)
-        self.apply(self.suppression.plan_refusal(address, strike, HOST, Entry(Origin.REFUSAL, "a", NO_USER), WEEK_S))
-
-    def apply(self, facts):
-        for fact in facts:
-            (self.suppression.apply_strike if fact.kind == STRIKE_KIND else self.suppression.apply)(fact)
 
 
 @pytest.mark.parametrize("seed", range(50 if FULL else 1))
-def test_an_ordinary_week_suspends_no_exit_and_suppresses_only_dead_addresses(seed):
-    rng, cluster, dead_mailed = random.Random(seed), Cluster(), set()
+def test_an_ordinary_week_suspends_no_exit(seed):
+    rng, cluster = random.Random(seed), Cluster()
     people = [f"user{number}@{rng.choice('aaaaabbbcd')}.test" for number in range(5000)]
     dead = set(rng.sample(people, 150))
     count = 50_000 if FULL else 20_000
     for number in range(count):
         address = rng.choice(people)
         (words,) = rng.choices([*FAILURES, ""], [*FAILURES.values(), 1 - sum(FAILURES.values())])
-        dead_mailed.update(dead.intersection([address]))
         cluster.send(address, number * WEEK_S / count, NO_USER if address in dead else words, rng.choice("ab"))
     assert cluster.steered == []
-    assert {address for address in people if cluster.suppression.has(address, WEEK_S - 1)} == dead_mailed
 
 
 def test_a_block_shows_after_five_recipients_whatever_came_before():
@@ -93,36 +79,3 @@ def test_a_block_ends_after_two_tests_without_a_report_or_after_hours():
     assert [fact.body for fact in cluster.steering.review(116)] == [""]
     cluster.steering.review(5 * 3600)
     assert cluster.steered[-1] == ()
-
-
-@pytest.mark.parametrize(
-    ("steps", "is_suppressed"),
-    [
-        ("refuse, take bob@example.net, refuse", True),
-        ("refuse, take bob@other.test, refuse", True),
-        ("take bob@example.net, refuse, refuse", False),
-        ("take bob@example.net, refuse, take bob@other.test, refuse", False),
-        ("refuse, refuse bob@example.net, take bob@other.test, refuse", False),
-        ("repeat, take bob@example.net, repeat", False),
-    ],
-)
-def test_a_refusal_counts_when_it_is_repeated_and_spares_the_rest_of_the_domain(steps, is_suppressed):
-    cluster = Cluster()
-    for at_s, step in enumerate(steps.split(", ")):
-        verb, _, address = step.partition(" ")
-        if verb == "take":
-            cluster.send(address, at_s)
-        else:
-            cluster.refuse(address or ANN, at_s, "the same message" if verb == "repeat" else "")
-    assert cluster.suppression.has(ANN, 10) is is_suppressed
-
-
-def test_a_removal_wins_over_a_clock_that_was_ahead_and_forgets_the_strike():
-    cluster = Cluster()
-    cluster.refuse(ANN, 0)
-    cluster.send(ANN, 1000, NO_USER)
-    removal = cluster.suppression.plan_removal(ANN, 500)
-    assert removal[0].version > 1000
-    cluster.apply(removal)
-    cluster.refuse(ANN, 2000)
-    assert not cluster.suppression.has(ANN, 2000)

@@ -12,6 +12,7 @@ from smtp_edge.base.smtp.report_mail import may_be_report, parse_report_mail
 from smtp_edge.core.queue.late_outcomes import Later
 from smtp_edge.features.applications.lists.bounces import is_hard
 from smtp_edge.features.feedback.formats import FormatError, Json, parse_json, read_reports
+from smtp_edge.features.feedback.marks import build_mark
 from smtp_edge.features.feedback.report import Fit, Report, is_usable, list_mailed_reports
 from tests.unit.smtp_edge.features.feedback import samples
 from tests.unit.smtp_edge.features.feedback.samples import ANN, BLOCKED, MESSAGE_ID, NO_USER, REQUESTS
@@ -78,7 +79,11 @@ def test_a_body_that_is_not_plain_json_is_refused(body):
 @pytest.mark.parametrize(
     ("report", "message_id", "hop", "reply", "fit"),
     [
-        ({"message_id": "a@b"}, "<a@b>", "host:p", "250 Ok", Fit.CERTAIN),
+        ({"message_id": "a@b"}, "<a@b>", "host:p", "250 Ok", Fit.NAMED),
+        ({"message_id": "a@b", "provider_id": "x" * 22}, "<a@b>", "host:p", f"250 Ok {'y' * 22}", Fit.NONE),
+        ({"message_id": "smtpmesh.Q1@b"}, "", "host:p", "250 Ok", Fit.CERTAIN),
+        ({"queue_id": "Q1"}, "", "host:p", "250 Ok", Fit.CERTAIN),
+        ({"queue_id": "Q2"}, "", "host:p", "250 Ok", Fit.NONE),
         ({"message_id": "a@b"}, "<a@b>", "host:other", "250 Ok", Fit.NONE),
         ({"message_id": "a@b"}, "<c@b>", "host:p", "250 Ok", Fit.NONE),
         ({"provider_id": "AbCdEfGh.recvd-1.0"}, "", "host:p", "250 Ok: queued as AbCdEfGh", Fit.CERTAIN),
@@ -89,7 +94,7 @@ def test_a_body_that_is_not_plain_json_is_refused(body):
     ],
 )
 def test_a_report_fits_only_its_own_message_at_its_own_exit(report, message_id, hop, reply, fit):
-    assert Report(Later.BOUNCED, ANN, "p", **report).fit(message_id, hop, reply) is fit
+    assert Report(Later.BOUNCED, ANN, "p", **report).fit(message_id, hop, reply, "Q1") is fit
 
 
 @pytest.mark.parametrize(
@@ -180,3 +185,46 @@ def test_a_delayed_bounce_of_sendgrid_may_fit_any_message_to_its_recipient():
     event = {"event": "bounce", "email": "ann@example.net", "sg_event_id": "c2c0ZXZlbnQ", "reason": "550 5.1.1 unknown"}
     (report,) = read_reports("sendgrid", "provider", Json([event]))
     assert report.fit("<1@example.org>", "host:provider", "250 Ok: queued as dUuTxlWjQ2i") is Fit.POSSIBLE
+
+
+@pytest.mark.parametrize(
+    ("kind", "request_", "is_listed"),
+    [
+        ("ses", samples.ses_event(subtype="OnAccountSuppressionList"), True),
+        ("ses", samples.ses_complaint(complaintSubType="OnAccountSuppressionList"), False),
+        ("sendgrid", samples.sendgrid("dropped", reason="Bounced Address"), True),
+        ("sendgrid", samples.sendgrid("dropped", reason="Unsubscribed Address"), False),
+        ("mailgun", samples.mailgun_failure("permanent", "suppress-bounce", 605, "Not delivering"), True),
+        ("mailgun", samples.mailgun_failure("permanent", "suppress-complaint", 607, "Not delivering"), False),
+        ("postmark", samples.postmark("SMTPApiError", details="The recipient is marked as inactive"), True),
+        ("postmark", samples.postmark("SMTPApiError", details="The sender is not confirmed"), False),
+    ],
+)
+def test_only_a_providers_list_of_bounces_can_confirm_an_entry(kind, request_, is_listed):
+    assert [report.is_listed for report in read(kind, request_)] == [is_listed]
+
+
+def test_each_complaint_with_several_candidates_is_one_report():
+    candidates = [{"emailAddress": "bob@example.net"}, {"emailAddress": ANN}]
+    (first,), (second,) = (
+        read("ses", samples.ses_complaint(complainedRecipients=candidates, feedbackId=name)) for name in "12"
+    )
+    assert (first.complaint_id, first.key == second.key) == ("1", False)
+
+
+@pytest.mark.parametrize(
+    ("kind", "header", "field"),
+    [
+        ("ses", b"", b""),
+        ("sendgrid", b"", b""),
+        ("smtpmesh", b"", b""),
+        ("postmark", b"", b"X-PM-Metadata-smtpmesh: Q1\r\n"),
+        ("postmark", b"X-PM-Metadata-own: 1\r\n" * 10, b""),
+        ("mailgun", b"DKIM-Signature: bh=message-id; h=from\r\n", b"Message-ID: <smtpmesh.Q1@relay.test>\r\n"),
+        ("mailgun", b"DKIM-Signature: v=1;\r\n h = From :\r\n\tMessage-ID; b=x\r\n", b""),
+        ("mailgun", b"To: a\r\nmessage-id : <a@b>\r\n", b""),
+    ],
+    ids=range(8),
+)
+def test_a_field_is_added_only_where_it_is_needed_and_harmless(kind, header, field):
+    assert build_mark(kind, header, "Q1", "relay.test") == field

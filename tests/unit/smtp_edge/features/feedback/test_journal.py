@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from smtp_edge.base.monitoring.problems import Problems
-from smtp_edge.features.feedback.journal import FILE, Fact, Journal, JournalError
+from smtp_edge.features.feedback.journal import FILE, Fact, Journal, JournalError, Source
 
 FACTS = (Fact("k", "a", 1, 100, "old"), Fact("k", "a", 2, 100, "x"), Fact("k", "a", 2, 100, "y"), Fact("k", "b", 9, 5))
 
@@ -40,3 +40,23 @@ async def test_a_damaged_file_is_replaced_and_its_readers_miss_nothing(tmp_path)
     assert [problem.cause for problem in problems.current()] == ["state-file"]
     assert (tmp_path / FILE).stat().st_mode & 0o777 == 0o600
     await journal.close()
+
+
+async def test_a_page_that_was_asked_for_a_lost_file_does_not_hide_the_earlier_ones(tmp_path):
+    journal = Journal(tmp_path, lambda: 10.0, Problems(), lambda _: None)
+    await journal.write(FACTS[:1], Source("other", after=5, position=10_000_000))
+    assert (await journal.copy_page("other", journal.read_after)).facts == [FACTS[0]]
+    assert (await journal.copy_page("other", journal.read_after)).facts == []
+    await journal.close()
+
+
+async def test_a_fact_that_could_not_be_written_is_written_later(tmp_path):
+    folder = tmp_path / "missing"
+    journal = Journal(folder, lambda: 10.0, Problems(), lambda _: None)
+    journal.write_soon(FACTS[0])
+    with pytest.raises(JournalError):
+        await journal.flush()
+    folder.mkdir()
+    await journal.flush()
+    await journal.close()
+    assert await read(folder) == [FACTS[0]]

@@ -4,6 +4,7 @@ import base64
 import hashlib
 import hmac
 import json
+from collections import Counter
 
 import pytest
 from cryptography.hazmat.primitives import hashes, serialization
@@ -33,7 +34,7 @@ def build(tmp_path, kind, key="", secrets=f"\ufeff{'x' * 16}\r\n{SECRET} \r\n# t
         stored.extend(reports)
 
     settings = WebhookSettings("provider", kind, tmp_path / "secret", tmp_path / "key" if key else None)
-    return ProviderWebhook(settings, store, problems), stored, problems
+    return ProviderWebhook(settings, store, problems, Counter()), stored, problems
 
 
 def basic(login):
@@ -108,3 +109,14 @@ async def test_the_operator_is_asked_to_open_only_an_address_of_amazon(tmp_path,
     assert await webhook.take(json.dumps({"Type": "SubscriptionConfirmation", "SubscribeURL": url}).encode(), {}) == 0
     (problem,) = problems.current()
     assert (problem.cause, url in problem.advice) == ("webhook-unconfirmed", is_shown)
+
+
+@pytest.mark.parametrize(
+    ("secrets", "is_named"),
+    [(["wrong"], True), ([""], False), ([""] * 3, True), (["wrong", SECRET], False), ([SECRET, "wrong"], False)],
+)
+def test_a_webhook_that_has_had_only_wrong_secrets_is_named(tmp_path, secrets, is_named):
+    webhook, _, problems = build(tmp_path, "ses")
+    for secret in secrets:
+        webhook.admits(secret and f"Bearer {secret}")
+    assert [problem.cause for problem in problems.current()] == (["webhook-secret"] if is_named else [])
