@@ -33,6 +33,7 @@ from typing import AnyStr
 
 from aiosmtpd.smtp import MISSING, SMTP, AuthResult, Envelope, Session
 
+from smtp_edge.base.runtime.tls_context import add_certificate
 from smtp_edge.testing.faults import OPENING_STAGES, Faults, HangRule, ReplyChooser, matches
 from smtp_edge.testing.records import build_record
 from smtp_edge.testing.service_rate import ServiceRate
@@ -59,7 +60,7 @@ class StandIn:
         self.tls: ssl.SSLContext | None = None
         if options.certificate:
             self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            self.tls.load_cert_chain(options.certificate)
+            add_certificate(self.tls, options.certificate, None)
         self._recovered = asyncio.Event()
         self._chooser = ReplyChooser()
         self._file = os.open(options.ledger, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
