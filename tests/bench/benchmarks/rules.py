@@ -5,16 +5,19 @@
 `lab/rule_removals.py` lists the rules, and `lab/rule_scenarios.py` has their clusters. A figure is the median of the
 seeds, with its range. Delays are in seconds, from a client's 250 until a host has the message. The cost is that of a
 delivered message, with 100 for a backup host. The command exits with 1 if a rule gains less than 5 %. Such a rule needs
-a better scenario, or should be deleted.
+a better scenario, or should be deleted. It also exits with 1 if a patch no longer fits the code, or if the table of
+rules in docs/architecture.md differs from the list.
 """
 
 from __future__ import annotations
 
 import argparse
+import re
 import statistics
 import sys
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
 from unittest import mock
 
 from router.settings import BACKUP_COST
@@ -22,11 +25,12 @@ from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.smtp.client import ModelledClient
 from tests.bench.benchmarks.optimum import parse_seeds
 from tests.bench.lab.figures import spread, table
-from tests.bench.lab.patches import apply_patches
+from tests.bench.lab.patches import apply_patches, check_fit
 from tests.bench.lab.rule_removals import REMOVALS
 from tests.bench.lab.rule_scenarios import Span
 from tests.bench.lab.runs import hush
 
+ARCHITECTURE = Path(__file__).parents[3] / "docs/architecture.md"
 GAIN_MIN = 1.05
 DRAIN_MAX_S = 150
 """A cluster gets this long after its last message to empty its queues. Mail that is left counts with its age."""
@@ -65,6 +69,15 @@ def compare(rule: str, seed: int) -> tuple[float, float]:
         return with_rule, measure(removal.scenario, seed)[removal.figure]
 
 
+def check_manual() -> bool:
+    """Return whether the manual lists each rule with its scenario, and print the rows that differ."""
+    rows = re.findall(r"^\| ([^|]+) \| [^|]+ \| `(\w+)`: ([a-z ]+) \|", ARCHITECTURE.read_text(), re.MULTILINE)
+    differing = set(rows) ^ {(rule, removal.scenario.__name__, removal.figure) for rule, removal in REMOVALS.items()}
+    for row in sorted(differing):
+        print(f"only in {ARCHITECTURE.name if row in rows else 'rule_removals.py'}: {', '.join(row)}")
+    return not differing
+
+
 def _show(values: Sequence[float]) -> str:
     """Return a median with its range, with the decimals that its size calls for."""
     median = statistics.median(values)
@@ -78,12 +91,13 @@ def main() -> int:
     arguments = parser.parse_args()
     if unknown := set(arguments.rules) - REMOVALS.keys():
         parser.error(f"there is no rule {unknown.pop()!r}; there are: {', '.join(REMOVALS)}")
+    rules = arguments.rules or list(REMOVALS)
+    fitting = [rule for rule in rules if check_fit(rule, [REMOVALS[rule].patch])]
+    is_current = check_manual() and fitting == rules
     rows = [["rule", "scenario", "figure", "with the rule", "without"]]
     unproven = []
     with ProcessPoolExecutor(initializer=hush) as pool:
-        runs = {
-            rule: [pool.submit(compare, rule, seed) for seed in arguments.seeds] for rule in arguments.rules or REMOVALS
-        }
+        runs = {rule: [pool.submit(compare, rule, seed) for seed in arguments.seeds] for rule in fitting}
         for rule, futures in runs.items():
             with_rule, without = zip(*(future.result() for future in futures), strict=True)
             removal = REMOVALS[rule]
@@ -92,7 +106,7 @@ def main() -> int:
                 unproven.append(rule)
     print(table(rows))
     print(f"{len(runs) - len(unproven)} of {len(runs)} rules gain at least 5 %.", *unproven, sep="\nno gain: ")
-    return int(bool(unproven))
+    return int(bool(unproven) or not is_current)
 
 
 if __name__ == "__main__":

@@ -31,10 +31,10 @@ from smtp_edge.simulation.faults.audit import Tally
 from smtp_edge.simulation.gossip.world import BEGIN_S
 from smtp_edge.simulation.mesh.running import WARM_UP_S
 from smtp_edge.simulation.search import Trial, describe_failure
+from tests.bench.lab.patches import check_fit
 from tests.bench.lab.planted import BUGS, plant
-from tests.bench.lab.random_mesh import plan_experiment
+from tests.bench.lab.random_mesh import COMMAND, plan_experiment
 
-COMMAND = "python3 deploy/run.py bench custody"
 BATCH = 4
 """Seeds for each process between two looks at the clock."""
 
@@ -132,7 +132,7 @@ def main() -> int:
         with plant(arguments.plant[0]) if arguments.plant else contextlib.nullcontext():
             return int(not replay(arguments.seed, only, logs=arguments.logs))
     if arguments.plant is not None:
-        found = [find_planted(name, arguments) for name in arguments.plant or BUGS]
+        found = [check_fit(name, BUGS[name]) and find_planted(name, arguments) for name in arguments.plant or BUGS]
         return int(not all(found))
     return int(not run_search(arguments))
 

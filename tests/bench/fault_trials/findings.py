@@ -17,20 +17,11 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 from tests.bench.lab.lasting_faults import Fault, Kind, draw_plan
+from tests.bench.lab.patches import check_fit
 from tests.bench.lab.planted import JUDGE_BUGS, plant
-from tests.bench.lab.truth import HELD_S, Verdict, check
+from tests.bench.lab.truth import HELD_S, check, describe
 
-COMMAND = "python3 deploy/run.py bench findings"
 FINDINGS_MAX, FEW_SHARE_MIN = 2, 0.95
-
-
-def describe(verdict: Verdict) -> str:
-    """Return the broken rules of a seed, with its faults and the command that replays it."""
-    plan = verdict.plan
-    lines = [f"seed {plan.seed}: {rule}: {text}" for rule, text in verdict.broken.items()]
-    lines += [f"  exits {plan.exits}, routes {plan.routes}, clients {plan.entries}, copies {plan.copies}"]
-    lines += [f"  {number}  {fault}" for number, fault in enumerate(plan.faults, 1)]
-    return "\n".join([*lines, f"  replay: {COMMAND} --seed {plan.seed}"])
 
 
 def search(seeds: Iterable[int]) -> bool:
@@ -95,7 +86,8 @@ def main() -> int:
         print(describe(verdict))
         return int(bool(verdict.broken))
     if arguments.plant is not None:
-        found = [find_planted(name, seeds) for name in arguments.plant or JUDGE_BUGS]
+        names = arguments.plant or JUDGE_BUGS
+        found = [check_fit(name, JUDGE_BUGS[name]) and find_planted(name, seeds) for name in names]
         return int(not all(found))
     return int(not search(seeds))
 

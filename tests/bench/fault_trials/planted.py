@@ -1,10 +1,10 @@
-"""Puts each known bug of custody into the code, and shows that a seed or a test of CI then fails.
+"""Puts each known bug of custody or of the findings into the code, and shows that a seed or a test then fails.
 
     python3 deploy/run.py bench planted
     python3 deploy/run.py bench planted copying_off both_give_up
 
-It takes about three minutes. The exit code is 1 if a bug goes unnoticed. `bench custody --plant NAME` then searches for
-another seed that finds it.
+It takes about three minutes. The exit code is 1 if a bug goes unnoticed, or if its patch no longer fits the code.
+`bench custody --plant NAME` and `bench findings --plant NAME` search for another seed that finds a bug.
 """
 
 from __future__ import annotations
@@ -16,13 +16,20 @@ import multiprocessing
 
 import pytest
 
-from tests.bench.lab.planted import BUGS, FAILING_TESTS, FOUND_BY, plant
+from tests.bench.lab.lasting_faults import draw_plan
+from tests.bench.lab.patches import check_fit
+from tests.bench.lab.planted import BUGS, FAILING_TESTS, JUDGE_BUGS, plant
+from tests.bench.lab.planted_seeds import FOUND_BY, JUDGE_FOUND_BY
 from tests.bench.lab.random_mesh import plan_experiment
+from tests.bench.lab.truth import check
 
 
 def try_bug(name: str) -> str:
     """Return what fails with a bug, or an empty string if nothing does."""
     with plant(name):
+        if name in JUDGE_FOUND_BY:
+            seed, rule = JUDGE_FOUND_BY[name]
+            return f"seed {seed}: {rule}" if rule in check(draw_plan(seed)).broken else ""
         if name in FOUND_BY:
             seed, _ = FOUND_BY[name]
             trial = plan_experiment(seed).run()
@@ -38,11 +45,14 @@ def main() -> int:
     parser.add_argument("names", nargs="*", help="the bugs; all if none is named")
     parser.add_argument("--processes", type=int, default=1)
     arguments = parser.parse_args()
-    names, noticed = arguments.names or list(BUGS), 0
-    if unknown := [name for name in names if name not in BUGS]:
-        parser.error(f"there is no bug {unknown[0]}; choose from {', '.join(BUGS)}")
+    bugs = BUGS | JUDGE_BUGS
+    names = arguments.names or list(bugs)
+    if unknown := [name for name in names if name not in bugs]:
+        parser.error(f"there is no bug {unknown[0]}; choose from {', '.join(bugs)}")
+    fitting = [name for name in names if check_fit(name, bugs[name])]
+    noticed = 0
     with multiprocessing.get_context("fork").Pool(arguments.processes, maxtasksperchild=1) as pool:
-        for name, failure in zip(names, pool.imap(try_bug, names), strict=True):
+        for name, failure in zip(fitting, pool.imap(try_bug, fitting), strict=True):
             print(f"{name}: {failure or 'NOT NOTICED'}", flush=True)
             noticed += bool(failure)
     print(f"{noticed} of {len(names)} bugs fail a seed or a test")

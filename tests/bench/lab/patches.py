@@ -1,4 +1,7 @@
-"""Changes the source text of product functions for the duration of a block, so that the product needs no switches."""
+"""Changes the source text of product functions for the duration of a block, so that the product needs no switches.
+
+Only benches use patches. No test does, so that restructuring the code breaks no test.
+"""
 
 from __future__ import annotations
 import __future__
@@ -19,15 +22,29 @@ class Patch(NamedTuple):
     new: str
 
 
+class StalePatchError(LookupError):
+    """A patch no longer fits the code."""
+
+
+def check_fit(name: str, patches: Iterable[Patch]) -> bool:
+    """Return whether the patches fit the code, and print the reason if they do not."""
+    try:
+        with apply_patches(patches):
+            return True
+    except StalePatchError as error:
+        print(f"{name}: STALE PATCH: {error}", flush=True)
+        return False
+
+
 @contextmanager
 def apply_patches(patches: Iterable[Patch]) -> Iterator[None]:
-    """Apply patches. Raises LookupError if one no longer fits the code."""
+    """Apply patches. Raises StalePatchError."""
     sources: dict[Any, str] = {}
     for patch in patches:
         function = getattr(patch.function, "fget", patch.function)
         source = sources.get(function) or textwrap.dedent(inspect.getsource(function))
         if source.count(patch.old) != 1:
-            raise LookupError(f"{function.__qualname__} does not contain {patch.old!r} exactly once")
+            raise StalePatchError(f"{function.__qualname__} does not contain {patch.old!r} exactly once")
         sources[function] = source.replace(patch.old, patch.new)
     with ExitStack() as stack:
         for function, source in sources.items():

@@ -165,57 +165,6 @@ BUGS: dict[str, Sequence[Patch]] = {
         )
     ],
 }
-FOUND_BY = {
-    "copying_off": (96738, "uncopied"),
-    "250_before_the_copy": (96738, "uncopied"),
-    "copies_on_own_machine": (9, "uncopied"),
-    "copies_ignore_tags": (4, "rule"),
-    "keeper_drops_orphans": (92731, "lost"),
-    "owner_keeps_what_was_taken": (96738, "doubled"),
-    "keeper_misses_ends": (1, "doubled"),
-    "takeover_drops_tls_rule": (19, "rule"),
-    "removed_worker_is_not_started": (9, "stuck"),
-    "restore_ignores_memos": (94533, "doubled"),
-    "restore_ignores_hold_option": (89, "doubled"),
-    "release_ends_all_holds": (41, "limit"),
-    "stop_misses_waiting_mail": (90509, "rule"),
-    "stop_lifts_limit": (29, "limit"),
-    "bounce_has_no_event": (90274, "event"),
-    "health_hides_problems": (5, "silent"),
-    "restore_drops_copies": (23, "lost"),
-    "queue_is_not_synced": (96738, "unsynced"),
-    "copies_are_not_synced": (96738, "unsynced"),
-    "spool_file_is_not_synced": (96738, "unsynced"),
-    "spool_folder_is_not_synced": (96738, "unsynced"),
-    "bounce_file_is_not_synced": (91010, "unsynced"),
-    "adopted_file_is_not_synced": (96738, "unsynced"),
-    "state_file_is_not_synced": (96738, "unsynced"),
-    "rename_is_not_synced": (96738, "unsynced"),
-    "new_folder_is_not_synced": (96738, "unsynced"),
-    "unlink_is_not_synced": (96738, "unsynced"),
-    "hold_option_is_not_synced": (95637, "unsynced"),
-    "export_is_not_synced": (91010, "unsynced"),
-    "export_name_is_not_synced": (91010, "unsynced"),
-    "mail_never_expires": (90274, "stuck"),
-    "mail_expires_early": (90274, "bounced"),
-    "expiry_has_no_bounce": (90274, "lost"),
-    "mail_without_a_hop_expires_silently": (90274, "lost"),
-    "pruning_takes_waiting_mail": (94533, "lost"),
-    "full_memo_ends_the_rest": (94533, "lost"),
-    "one_page_is_copied": (96738, "uncopied"),
-    "one_step_is_taken_over": (96738, "uncopied"),
-    "one_page_of_takeovers_is_told": (96738, "doubled"),
-    "one_step_is_given_up": (96738, "doubled"),
-    "one_step_of_an_export_leaves": (91010, "doubled"),
-    "one_page_is_imported": (91010, "lost"),
-    "rows_between_statements_are_skipped": (96738, "doubled"),
-    "one_piece_of_a_file_is_copied": (96738, "uncopied"),
-    "pieces_are_taken_over_backwards": (96738, "damaged"),
-    "large_step_skips_messages": (96738, "uncopied"),
-    "spool_file_is_cut_short": (96738, "damaged"),
-    "file_is_removed_after_one_delivery": (96738, "lost"),
-}
-"""For most bugs, a seed of the slow tier that finds it, and the promise that it breaks."""
 _UNIT = "tests/unit/smtp_edge"
 _FAILOVER = f"{_UNIT}/features/copies/test_failover.py"
 _ORDERS = f"{_UNIT}/control/test_orders_keep_records.py"
@@ -254,5 +203,5 @@ JUDGE_BUGS: dict[str, Sequence[Patch]] = {
 
 
 def plant(name: str) -> AbstractContextManager[None]:
-    """Put one bug back for the duration of the block. Raises LookupError if its patch no longer fits the code."""
+    """Put one bug back for the duration of the block. Raises StalePatchError."""
     return apply_patches({**BUGS, **JUDGE_BUGS}[name])

@@ -54,6 +54,7 @@ FEATURES = {
     "burst": 0.1,
 }
 """The share of the seeds that have each feature."""
+COMMAND = "python3 deploy/run.py bench custody"
 TIERS_FROM = 100_000
 """The seeds from this one on also have tiers and shares. Tests rely on what some lower seeds draw."""
 GRAY_FROM = 1_000_000

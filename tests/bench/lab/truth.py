@@ -396,3 +396,12 @@ def _explains(finding: Finding, route: str, *, is_stopped: bool) -> bool:
         return finding.subject == route and not is_stopped
     of_all_mail = (Cause.QUEUE_FAILS, Cause.TAKEOVER_UNCLEAR, Cause.SENDER_STOPPED, Cause.MAIL_HELD)
     return route in finding.routes or finding.cause in of_all_mail
+
+
+def describe(verdict: Verdict) -> str:
+    """Return the broken rules of a seed, with its faults and the command that replays it."""
+    plan = verdict.plan
+    lines = [f"seed {plan.seed}: {rule}: {text}" for rule, text in verdict.broken.items()]
+    lines += [f"  exits {plan.exits}, routes {plan.routes}, clients {plan.entries}, copies {plan.copies}"]
+    lines += [f"  {number}  {fault}" for number, fault in enumerate(plan.faults, 1)]
+    return "\n".join([*lines, f"  replay: python3 deploy/run.py bench findings --seed {plan.seed}"])

@@ -15,9 +15,8 @@ from smtp_edge.simulation import HostReply, InvariantError, Mesh, MeshError
 from smtp_edge.simulation.faults.excuses import Excuse
 from smtp_edge.simulation.faults.schedule import FaultKind
 from smtp_edge.simulation.search import Experiment, describe_failure
-from tests.bench.fault_trials.custody import COMMAND
-from tests.bench.lab.planted import BUGS, FAILING_TESTS, FOUND_BY, plant
-from tests.bench.lab.random_mesh import DENSE, DENSE_THEMES, TIERS_FROM, plan_experiment
+from tests.bench.lab.planted_seeds import FOUND_BY
+from tests.bench.lab.random_mesh import COMMAND, DENSE, DENSE_THEMES, TIERS_FROM, plan_experiment
 from tests.long_form import FULL
 
 SEEDS = sorted(
@@ -30,8 +29,6 @@ SEEDS = sorted(
     }
 )
 """The first twelve seeds have each of `THEMES`. The last one moves a queue of several batches to other relays."""
-PLANTED = list(FOUND_BY if FULL else {promise: name for name, (_, promise) in FOUND_BY.items()}.values())
-"""One bug for each promise, or all of them."""
 RARE_FAULTS = {
     "the chosen keeper dies before it accepts the connection": (2948, 4),
     "a restored relay meets its keeper late": (2015, 5),
@@ -100,27 +97,8 @@ def test_a_seed_gives_the_same_run_in_another_process() -> None:
     assert first == second
 
 
-@pytest.mark.parametrize("name", BUGS)
-def test_each_planted_bug_still_fits_the_code(name: str) -> None:
-    function = BUGS[name][0].function
-    original = function.__code__
-    with plant(name):
-        assert function.__code__ is not original
-    assert function.__code__ is original
-
-
-def test_each_planted_bug_has_a_seed_or_a_test() -> None:
-    assert sorted([*FOUND_BY, *FAILING_TESTS]) == sorted(BUGS)
+def test_the_seeds_have_each_dense_theme() -> None:
     assert {seed % len(DENSE_THEMES) for seed in SEEDS if seed in DENSE} == set(range(len(DENSE_THEMES)))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", PLANTED)
-def test_a_planted_bug_is_found(name: str) -> None:
-    known, promise = FOUND_BY[name]
-    seeds = dict.fromkeys((known, *SEEDS))
-    with plant(name):
-        assert any(plan_experiment(seed).run().broken == promise for seed in seeds)
 
 
 def test_only_the_configuration_excuses_the_loss_of_a_disk() -> None:

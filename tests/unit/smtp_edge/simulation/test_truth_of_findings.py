@@ -1,13 +1,11 @@
-"""The findings agree with the faults that were played, and the check notices bugs that are put into them."""
+"""The findings agree with the faults that were played."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.bench.fault_trials.findings import describe
 from tests.bench.lab.lasting_faults import Fault, Kind, Plan, draw_plan
-from tests.bench.lab.planted import JUDGE_BUGS, plant
-from tests.bench.lab.truth import check
+from tests.bench.lab.truth import check, describe
 
 SEEDS = {
     5: "a blocked takeover",
@@ -22,15 +20,6 @@ SEEDS = {
     7245: "a link that is blocked while the host behind it is drained",
     7305: "a hold that the keeper of the copies does not confirm",
     7514: "a host that dies while it is idle, because the only sender is stopped",
-}
-FOUND_BY = {
-    "dead_node_unnamed": (264, "unnamed"),
-    "deferrals_unnamed": (152, "unnamed"),
-    "held_mail_unnamed": (8, "unexplained"),
-    "stop_is_a_warning": (225, "level"),
-    "other_relays_overlooked": (147, "groundless"),
-    "left_node_is_missed": (147, "groundless"),
-    "problems_stay": (84, "lingers"),
 }
 
 
@@ -56,11 +45,3 @@ def test_a_route_whose_only_message_is_refused_with_the_account_has_no_way_out()
     )
     verdict = check(plan)
     assert not verdict.broken, describe(verdict)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", JUDGE_BUGS)
-def test_a_planted_bug_breaks_its_rule(name: str) -> None:
-    seed, rule = FOUND_BY[name]
-    with plant(name):
-        assert rule in check(draw_plan(seed)).broken
