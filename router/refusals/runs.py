@@ -70,6 +70,8 @@ class Refusal:
     """The first address that was refused at RCPT, in its canonical form; empty for a refusal at another stage."""
     refused_by: tuple[Hop, ...] = ()
     """The other exits that have refused the message a moment ago."""
+    is_repeat: bool = False
+    """True if the message has failed at this exit before."""
 
     @property
     def subject(self) -> str:
@@ -220,9 +222,13 @@ class ExitRecord:
     def note_refused(self, refusal: Refusal, now: float) -> None:
         """Add a refusal to the runs, and suspend the exit if they call for that.
 
-        Greylisting and what a stranger can have caused say nothing about other mail, and are part of no run.
+        Greylisting and what a stranger can have caused say nothing about other mail, and are part of no run. Neither
+        is a message that is deferred again by an exit which takes other mail.
         """
         if refusal.reading.is_greylisting or refusal.reading.of_stranger:
+            return
+        takes_other_mail = self.all.cause is None and self.all.accepted_at > -math.inf
+        if refusal.is_repeat and takes_other_mail and not is_firm(refusal.reading):
             return
         own = _touch(self.senders, refusal.sender, Run)
         if refusal.reading.about in ABOUT_THE_EXIT and is_firm(refusal.reading):

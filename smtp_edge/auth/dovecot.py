@@ -18,6 +18,7 @@ from pathlib import Path
 import structlog
 
 from smtp_edge.auth.api import Authenticator, AuthError, AuthUnavailable
+from smtp_edge.base.runtime.unix_sockets import connect_unix
 from smtp_edge.envelope import Client
 
 log = structlog.get_logger()
@@ -101,7 +102,9 @@ class Dovecot(Authenticator):
         """Connect to Dovecot's socket and exchange the handshakes. Raises AuthUnavailable."""
         writer = None
         try:
-            reader, writer = await asyncio.open_unix_connection(str(self._path), limit=LINE_BYTES_MAX)
+            reader, writer = await asyncio.open_unix_connection(
+                sock=await connect_unix(self._path), limit=LINE_BYTES_MAX
+            )
             writer.write(f"VERSION\t{MAJOR}\t2\nCPID\t{os.getpid()}\n".encode())
             await _read_hello(reader)
         except (OSError, ValueError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:

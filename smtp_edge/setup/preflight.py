@@ -37,6 +37,7 @@ from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.send.tls.contexts import apply_bounds
 from smtp_edge.features.feedback.webhook import WebhookFileError, load_credentials
 from smtp_edge.setup.retired_workers import find_stranded
+from smtp_edge.setup.sink_conflicts import find_conflicts
 from smtp_edge.sinks.engine.bindings import check_alone, check_exits, load_bindings
 from smtp_edge.sinks.engine.chain import SinkError
 
@@ -267,6 +268,7 @@ def _check_sinks(settings: Settings, warnings: list[str]) -> Iterator[Problem]:
             check_alone(bindings, settings.node.workers)
             warnings += [f"sink {item.name}: {text}" for item in bindings for text in item.sink.setting_warnings]
             warnings += [text for item in bindings for text in item.sink.list_file_warnings()]
+            warnings += find_conflicts(bindings, settings)
             names = [*(listener.name for listener in settings.listener), SENDMAIL]
             warnings += [
                 f"sink {item.name}: its rule names the listener {name}, but this node has only: {', '.join(names)}"

@@ -595,6 +595,12 @@ class Sink(FileOwner):
     `data` then gets bounces and the mail of sinks as if they came from `sendmail`. It may edit their envelope and
     header, and its verdict is ignored. Without this, `expand` gets a bounce only if `rcpt to` in its rule selects it.
     """
+    checks_existence: bool | None = None
+    """Which refusals of `rcpt` only mean that the sink does not know the address: all (True), or none (False).
+
+    With None, those with the status 5.1.1 do. Such a refusal is ignored for an address that an `expand` sink replaces.
+    For a rewritten address, the sink's answer about the new address counts.
+    """
     routes_each_recipient: bool = False
     """True if `route` is to be asked about one recipient at a time. Each then gets its own copy of the message."""
     alone: bool = False
@@ -674,8 +680,18 @@ class Sink(FileOwner):
         return None
 
     async def may_expand(self, recipient: Recipient) -> bool:
-        """Return False if `expand` would keep the recipient. This is called before the 250, and must change nothing."""
+        """Return False if `expand` would keep the recipient. This is called before the 250, and must change nothing.
+
+        If a sink overrides this method, the recipients for which it returns True exist for all `rcpt` sinks.
+        """
         return True
+
+    async def will_rewrite(self, recipient: Recipient) -> str | None:
+        """Return the address that `data` will put in the place of a recipient, or None. This must change nothing.
+
+        It is called at RCPT, so that the `rcpt` sinks can check whether the new address exists.
+        """
+        return None
 
     async def originate(self, message: Message) -> None:
         """Edit the header of a message that this relay has created itself, before the message is queued.

@@ -11,20 +11,17 @@ import json
 import signal
 import smtplib
 import socket
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from smtp_edge.testing.cluster import Relay
-from smtp_edge.testing.ports import find_port
-from smtp_edge.testing.process import SOURCE_ROOT
 from smtp_edge.tools.demo.cluster import Cluster
+from tests.e2e.endpoint_process import Endpoint
 from tests.e2e.keeper import Keeper
 from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import admin_calls, records, wait_until
+from tests.e2e.scene import admin_calls, wait_until
 
 SETTINGS = """\
 [queue]
@@ -44,31 +41,6 @@ name = "hook"
 domains = ["hook.test"]
 via = ["hook"]
 """
-
-
-class Endpoint:
-    """The process, on a port that stays its own."""
-
-    def __init__(self, folder: Path) -> None:
-        self.port, self.ledger, self.secret = find_port(set()), folder / "ledger", folder / "secret"
-        self.secret.write_text("0123456789abcdef")
-        self.start()
-
-    def start(self) -> None:
-        words = ["--port", str(self.port), "--ledger", str(self.ledger), "--secret", str(self.secret)]
-        self.process = subprocess.Popen([sys.executable, "-m", "tests.e2e.endpoint", *words], cwd=SOURCE_ROOT)
-        wait_until(self._listens, 30, "the endpoint")
-
-    def _listens(self) -> bool:
-        with socket.socket() as asked:
-            return asked.connect_ex(("127.0.0.1", self.port)) == 0
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait(30)
-
-    def lines(self) -> list[dict[str, Any]]:
-        return records(self.ledger) if self.ledger.exists() else []
 
 
 @contextlib.contextmanager

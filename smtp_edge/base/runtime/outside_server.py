@@ -33,6 +33,7 @@ import structlog
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.monitoring.findings import CRITICAL, Cause
 from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime.unix_sockets import connect_unix
 from smtp_edge.config.values.networks import parse_address
 
 log = structlog.get_logger()
@@ -106,6 +107,11 @@ class OutsideServer:
         self._tried_at = -math.inf
         self._probing: asyncio.Task[None] | None = None
 
+    @property
+    def is_out(self) -> bool:
+        """Whether `health` shows an outage. With a probe, the failures of single requests are none."""
+        return self._shown
+
     @contextlib.asynccontextmanager
     async def call(self, timeout_s: float | None = None) -> AsyncIterator[None]:
         """Guard one exchange with the server, within `timeout_s` or else the server's own limit. Raises ServerOut."""
@@ -158,7 +164,7 @@ class OutsideServer:
     async def connect(self, address: Address) -> socket.socket:
         """Return a socket that is connected to the first of a host's addresses that answers. Raises OSError."""
         if isinstance(address, str):
-            return await _connect(socket.AF_UNIX, address)
+            return await connect_unix(address)
         host, port = address
         literal = parse_address(host)
         if literal is not None and literal.version == 4:
@@ -290,7 +296,7 @@ def start_thread(name: str, function: Callable[[], T]) -> asyncio.Future[T]:
 
 
 async def _connect(family: int, where: Any) -> socket.socket:
-    connected = socket.socket(family, socket.SOCK_STREAM, 0 if family == socket.AF_UNIX else socket.IPPROTO_TCP)
+    connected = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     connected.setblocking(False)
     try:
         await asyncio.get_running_loop().sock_connect(connected, where)

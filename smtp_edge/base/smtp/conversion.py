@@ -28,11 +28,10 @@ from smtp_edge.base.smtp.header_encoding import (
     LINE_BYTES_MAX,
     CannotConvert,
     encode_field,
-    find_keyword,
-    find_parameter,
     guess_charset,
 )
 from smtp_edge.base.smtp.line_ends import has_bare, skip_short_lines
+from smtp_edge.base.smtp.mime_parameters import find_keyword, parse_media_type
 from smtp_edge.base.smtp.transfer_encoding import (
     decode_quoted_printable,
     encode_base64,
@@ -301,11 +300,10 @@ class _Converter:
 
 def _parse_content_type(value: str) -> tuple[str, str]:
     """Return the media type in a Content-Type field, and the boundary, which is empty unless it is a multipart."""
-    kind = find_keyword(value)
-    if kind.count("/") != 1:
-        kind = "text/plain"  # RFC 2045 section 5.2
-    boundary = find_parameter(value, "boundary").rstrip() if kind.startswith("multipart/") else ""
-    return kind, boundary
+    media_type = parse_media_type(value)
+    if media_type.kind.count("/") != 1:
+        return "text/plain", ""  # RFC 2045 section 5.2
+    return media_type.kind, media_type.boundary
 
 
 def _encode_body(body: View, kind: str, encoding: str) -> tuple[Iterable[bytes], str]:

@@ -20,11 +20,12 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import NamedTuple
-from urllib.parse import quote, unquote_to_bytes
+from urllib.parse import quote
 
 import idna
 
 from smtp_edge.base.smtp.address_list import find_comment_end
+from smtp_edge.base.smtp.mime_parameters import JoinedValue, group_sections, join_sections, split_sections, unquote
 
 LINE_BYTES_MAX = 998
 """The longest line that a message may have, without its CRLF (RFC 5322 section 2.1.1)."""
@@ -54,9 +55,6 @@ _STRUCTURED_FIELDS = frozenset(
 _QUOTED = r'"(?:[^"\\]+|\\.)*"?'
 _TOKEN = re.compile(rf'<(?:{_QUOTED}|[^"<>]+)*>?|[,;:]|(?:{_QUOTED}|\[[^][ "(<,;]*\]|\[|[^"(<,;:[]+)+', re.DOTALL)
 """Matches what is not a comment in a structured field: text in angle brackets, a separator, or a run of words."""
-_VALUE_BEFORE_COMMENT = r"[!#-'*-:<-~]+(?=[ \t]+\([^()]*\)[ \t]*(?:;|\Z))"
-_PARAMETER = re.compile(rf';\s*([^\s=;"]+)\s*=\s*({_QUOTED}|{_VALUE_BEFORE_COMMENT}|[^;]*)', re.DOTALL)
-_QUOTING = re.compile(r'\\(.)|"', re.DOTALL)
 _ESCAPED = re.compile(r"\\(.)", re.DOTALL)
 _WORD = re.compile(r"([ \t]*)([^ \t]+)")
 _WORD_WITH_QUOTES = re.compile(r'([ \t]*)((?<![^ \t])[^ \t"]{0,80}"[^"\\]{0,300}"[^ \t]*|[^ \t]+)')
@@ -112,21 +110,6 @@ def convert_address(address: str) -> str:
         raise refusal from None
 
 
-def find_parameter(value: str, name: str) -> str:
-    """Return a parameter of a MIME field, or "" if it has none. The sections of an extended parameter are joined."""
-    forms = [(key, raw.rstrip()) for key, raw in _PARAMETER.findall(value) if key.lower().partition("*")[0] == name]
-    plain = next((_unquote(raw) for key, raw in forms if "*" not in key), None)
-    if plain is not None:
-        return plain
-    _, joined = _join_sections(forms)
-    return joined.decode("utf-8", "surrogateescape")
-
-
-def find_keyword(value: str) -> str:
-    """Return what precedes the parameters of a MIME field, such as `text/plain`, in lower case and without comments."""
-    return "".join(token.strip() for token in _split_tokens(value.partition(";")[0]) if token[0] != "(").lower()
-
-
 def guess_charset(pieces: Iterable[bytes]) -> str:
     """Return `us-ascii`, `utf-8`, or `unknown-8bit` (RFC 1428) for a text that is given in pieces."""
     decoder = codecs.getincrementaldecoder("utf-8")()
@@ -177,7 +160,7 @@ def _encode_entry(tokens: Sequence[str], *, names_group: bool) -> Iterator[str]:
         elif is_address:
             yield f" {convert_address(token.strip() if '@' in token else token + '@').removesuffix('@')} "
         else:
-            yield f" {_encode_phrase(_unquote(token.strip()))} "
+            yield f" {_encode_phrase(unquote(token.strip()))} "
 
 
 def _encode_structured(text: str) -> str:
@@ -248,50 +231,24 @@ def encode_words(text: str) -> Iterator[str]:
 
 def _encode_parameters(text: str) -> str:
     """Rewrite each MIME parameter that needs encoding as one extended parameter, in place of all its forms."""
-    forms: dict[str, list[tuple[str, str]]] = {}
-    for key, raw in _PARAMETER.findall(text):
-        forms.setdefault(key.lower().partition("*")[0], []).append((key, raw.rstrip()))
+    sections = split_sections(text)
     encoded = {
-        name: _encode_parameter(name, *_join_sections(pairs))
-        for name, pairs in forms.items()
-        if len(name) <= FOLD_AT and any(_needs_encoding(raw) for _, raw in pairs)
+        name: _encode_parameter(name, join_sections(forms))
+        for name, forms in group_sections(sections).items()
+        if len(name) <= FOLD_AT and any(_needs_encoding(form.value) for form in forms)
     }
-
-    def rewrite(match: re.Match[str]) -> str:
-        name = match[1].lower().partition("*")[0]
-        if name not in encoded:
-            return f"; {match[1]}={match[2].rstrip()}"
-        first = encoded[name]
-        encoded[name] = ""  # the parameter takes the place of its first form, and its other forms are dropped
-        return first
-
-    return _PARAMETER.sub(rewrite, text)
+    pieces = [sections[0].raw]
+    for section in sections[1:]:
+        pieces.append(encoded.get(section.name, f"; {section.raw}"))
+        if section.name in encoded:
+            encoded[section.name] = ""  # the parameter takes the place of its first form, and the others are dropped
+    return "".join(pieces)
 
 
-def _join_sections(forms: Iterable[tuple[str, str]]) -> tuple[str, bytes]:
-    """Return the `charset'language'` prefix, if any, and the value of a parameter, given its (key, value) pairs.
-
-    The extended form of RFC 2231 is preferred to the plain one.
-    """
-    by_suffix: dict[str, str] = {}
-    for key, raw in forms:
-        by_suffix.setdefault("".join(key.partition("*")[1:]), raw)
-    numbered = sorted((suffix for suffix in by_suffix if suffix.strip("*")), key=lambda s: s.strip("*").zfill(9))
-    prefix = ""
-    values: list[bytes] = []
-    suffixes = ["*"] if "*" in by_suffix else numbered or list(by_suffix)[:1]
-    for suffix in suffixes:
-        text = _unquote(by_suffix[suffix])
-        if suffix.endswith("*") and not values and text.count("'") >= 2:
-            charset, language, text = text.split("'", 2)
-            prefix = f"{charset}'{language}'" if _ATOM.fullmatch(charset + language) and charset else ""
-        value = text.encode("utf-8", "surrogateescape")
-        values.append(unquote_to_bytes(value) if suffix.endswith("*") else value)
-    return prefix, b"".join(values)
-
-
-def _encode_parameter(name: str, prefix: str, value: bytes) -> str:
+def _encode_parameter(name: str, joined: JoinedValue) -> str:
     """Return an extended MIME parameter (RFC 2231) after its semicolon, in numbered sections if it is long."""
+    charset, language, value = joined
+    prefix = f"{charset}'{language}'" if charset and _ATOM.fullmatch(charset + language) else ""
     sections = [""]
     for character in value.decode("utf-8", "surrogateescape"):
         if len(sections[-1]) >= SECTION_CHARACTERS_MAX:
@@ -309,10 +266,6 @@ def _needs_encoding(word: str) -> bool:
 
 def _is_encoded(word: str) -> bool:
     return _ENCODED_WORD.fullmatch(word) is not None and not _needs_encoding(word)
-
-
-def _unquote(text: str) -> str:
-    return _QUOTING.sub(r"\1", text)
 
 
 def _fold(field: str, words: re.Pattern[str]) -> bytes:

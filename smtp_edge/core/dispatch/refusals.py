@@ -29,6 +29,14 @@ def mark_reply(reply: str) -> str:
     return f"{zlib.crc32(' '.join(words).encode(errors='replace')):08x}"
 
 
+def has_failed_at(claim: Claim, hop_id: str) -> bool:
+    """Return True if an exit has refused or deferred a delivery before, so that it cannot serve as a test."""
+    wait = claim.delivery.wait
+    if wait.refusal is not None and hop_id in wait.refusal.refused_by:
+        return True
+    return claim.delivery.last_hop == hop_id and bool(wait.refusal or wait.sink_failures)
+
+
 def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: float, at: datetime) -> Refusal:
     """Describe the refusal of a delivery for the router, with what the delivery remembers of that exit.
 
@@ -41,7 +49,9 @@ def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: 
         first_at = now - max(0.0, (at - note.since).total_seconds())
         in_run = note.in_run
     recipient = canonical_address(claim.delivery.recipients[0].address) if reading.stage is Stage.RCPT else ""
-    return Refusal(claim.delivery.queue_id, claim.entry.envelope.sender, reading, reply, first_at, in_run, recipient)
+    sender = claim.entry.envelope.sender
+    is_repeat = has_failed_at(claim, hop_id)
+    return Refusal(claim.delivery.queue_id, sender, reading, reply, first_at, in_run, recipient, is_repeat=is_repeat)
 
 
 def find_doubted(claim: Claim, hop_id: str, now: float, at: datetime) -> Refusal | None:

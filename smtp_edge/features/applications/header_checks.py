@@ -17,6 +17,7 @@ from contextlib import aclosing
 import structlog
 
 from smtp_edge.base.runtime.outside_server import blame_refusal
+from smtp_edge.base.smtp.mime_parameters import MediaType, parse_media_type, split_sections
 from smtp_edge.features.applications.actions import (
     LOOKUP_FAILED,
     MISCONFIGURED,
@@ -29,7 +30,7 @@ from smtp_edge.features.applications.actions import (
 )
 from smtp_edge.sinks.api import LookupFailed, Message, Reject, Sink, Tables, Verdict
 from smtp_edge.sinks.message.fields import Field
-from smtp_edge.sinks.message.mime import DEPTH_MAX, MediaType, PieceKind, Walker, is_content, media_type_of
+from smtp_edge.sinks.message.mime import DELIMITER_BYTES_MAX, DEPTH_MAX, PieceKind, Walker, is_content, media_type_of
 
 log = structlog.get_logger()
 
@@ -110,7 +111,9 @@ class HeaderChecks(Sink):
 
     async def _check_parts(self, message: Message, effects: Effects) -> Verdict | None:
         """Record the actions for the header fields of MIME parts, except edits. Return a refusal if there is one."""
-        keys = [_build_key(field) for field in await _find_parts(message)]
+        fields = await _find_parts(message)
+        keys = [_build_key(field) for field in fields]
+        keys += filter(None, map(_build_joined_key, (*message.fields, *fields)))
         for result in await self._mime_tables.lookup_each(keys):
             word, text = split_action(result or "")
             refusal = None if word in EDITS else _act(word, text, effects)
@@ -139,6 +142,7 @@ class PartScanner:
     def __init__(self, media_type: MediaType, depth: int = 0) -> None:
         if depth > DEPTH_MAX:
             raise TooComplex
+        _check_boundary(media_type)
         self._depth = depth
         self._after_empty_header = False
         self._inner: PartScanner | None = None
@@ -158,6 +162,7 @@ class PartScanner:
                 raise TooComplex
             self._after_empty_header = piece.kind is PieceKind.HEAD and not piece.raw
             if piece.fields or piece.kind is PieceKind.HEAD:
+                _check_boundary(media_type_of(piece.fields))
                 yield piece.fields
             if piece.kind is PieceKind.HEAD:
                 self._begin_part(piece.fields, in_digest=piece.inside[-1].kind == "multipart/digest")
@@ -167,7 +172,7 @@ class PartScanner:
     def _begin_part(self, fields: tuple[Field, ...], *, in_digest: bool) -> None:
         """Prepare for the body of a part, which is searched in turn if it is an attached message."""
         media_type = media_type_of(fields)
-        if media_type.kind.startswith("multipart/") and media_type.get("boundary").strip():  # it is nested too deeply
+        if media_type.boundary:  # it is nested too deeply
             raise TooComplex
         if in_digest and not any(field.is_named("content-type") for field in fields):  # RFC 2046 section 5.1.5
             media_type = MediaType("message/rfc822", {})
@@ -201,6 +206,26 @@ def _is_message(media_type: MediaType) -> bool:
 def _build_key(field: Field) -> str:
     value = field.raw.partition(b":")[2].replace(b"\r\n", b"\n").removesuffix(b"\n")
     return f"{field.name}:{value.decode('utf-8', 'surrogateescape')}"
+
+
+def _build_joined_key(field: Field) -> str:
+    """Return a key with the decoded values of a field's extended parameters (RFC 2231), or "" if it has none.
+
+    A long file name is split at any place, so that no pattern could find its extension in the field as it is written.
+    """
+    if field.key not in ("content-type", "content-disposition") or b"*" not in field.raw:
+        return ""
+    keyword, *sections = split_sections(field.value)
+    extended = [section.raw for section in sections if section.suffix]
+    decoded = parse_media_type(";".join([keyword.raw, *extended]))
+    parameters = "".join(f'; {name}="{value}"' for name, value in decoded.parameters.items())
+    return f"{field.name}: {decoded.kind}{parameters}" if parameters else ""
+
+
+def _check_boundary(media_type: MediaType) -> None:
+    """Raise TooComplex if a boundary is too long for its delimiter lines to be recognised."""
+    if len(f"--{media_type.boundary}--".encode("utf-8", "surrogateescape")) > DELIMITER_BYTES_MAX:
+        raise TooComplex
 
 
 def _edit(field: Field, word: str, text: str) -> list[Field]:

@@ -30,6 +30,8 @@ class RateLimit(Sink):
         per_s: Period in seconds.
     """
 
+    checks_existence = False
+
     def __init__(
         self,
         by: Literal["user", "sender", "sender domain", "client"] = "user",

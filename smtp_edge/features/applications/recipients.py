@@ -149,6 +149,7 @@ class Recipients(Sink):
         self._plus = plus
         self._local = MatchList(local_domains, "domains") if local_domains else self._domains
         self._checks_senders = senders
+        self.checks_existence = not senders
         self.watched_files = list_watched(self, self._tables, self._domains, self._local)
         self._store = Endpoint.parse(ask, default_port=25) if ask else None
         errors = (aiosmtplib.SMTPException,)

@@ -27,7 +27,7 @@ from smtp_edge.base.smtp.address_list import find_addresses
 from smtp_edge.base.tables.addresses import AddressMap
 from smtp_edge.base.tables.file import list_watched, watch_table
 from smtp_edge.config.tables import split_fields, split_lines
-from smtp_edge.sinks.api import Envelope, Message, Sink
+from smtp_edge.sinks.api import Envelope, Message, Recipient, Sink
 from smtp_edge.sinks.message.fields import Field
 
 SENDER_FIELDS = {
@@ -164,6 +164,21 @@ class Rewrite(Sink):
             fields = others + await self._build_reply_to(message.fields, table)
         if fields != message.fields:
             message.fields = fields
+
+    def rewrites_on_arrival(self, address_class: str) -> bool:
+        """Return True if `data` rewrites one of the classes of envelope addresses."""
+        return address_class in self._classes and "depart" not in self.events
+
+    def moves_recipient(self, address: str) -> bool:
+        """Return True if `path` or `masquerade` replaces a recipient on arrival. Tables are not asked."""
+        table = self._file.value if self._file is not None else self._masquerade
+        return self.rewrites_on_arrival("envelope_recipient") and table.replace(address) != address
+
+    async def will_rewrite(self, recipient: Recipient) -> str | None:
+        """Return the address that a recipient has after `data`. Raises LookupFailed."""
+        if not self.rewrites_on_arrival("envelope_recipient"):
+            return None
+        return (await self._read_table()).replace(await self._look_up(recipient.address))
 
     async def depart(self, envelope: Envelope) -> Envelope:
         """Return an envelope with its addresses rewritten. Raises LookupFailed."""

@@ -47,6 +47,7 @@ STORED = Reply(250, "stored", "2.0.0")
 UNKNOWN = Reject("no such mailbox", 550, "5.1.1")
 TOO_LARGE = Reply(552, "the message is too large for this mailbox", "5.2.3")
 UNAVAILABLE = TempFail("the mail store is not available now", 451, "4.3.0")
+OUT = Reply(451, "the mail store is not available now", "4.3.2")
 LOCK = 0x736D7471
 """The key of the PostgreSQL advisory lock that is held while the tables are created."""
 FOR_PGBOUNCER: dict[str, Any] = {
@@ -82,6 +83,7 @@ class Sql(Sink):
         if size_bytes_max < 0 or timeout_s <= 0 or connections_max < 1:
             raise ValueError("size_bytes_max must be at least 0, timeout_s more than 0, connections_max at least 1")
         self._listed = mailboxes == "listed"
+        self.checks_existence = self._listed
         self._size_bytes_max = size_bytes_max
         self._timeout_s = timeout_s
         self._tables = _Tables()
@@ -142,7 +144,7 @@ class Sql(Sink):
                 await self._store(delivery, recipient, limit)
         except ServerOut as error:
             _note("deliver", error)
-            return UNAVAILABLE.reply
+            return OUT if self._server.is_out else UNAVAILABLE.reply
         return STORED
 
     async def _knows(self, recipient: Recipient) -> bool:

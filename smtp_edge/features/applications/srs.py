@@ -116,6 +116,8 @@ class SRS(Sink):
         local_domains: Further domains, files and tables whose senders stay as they are.
     """
 
+    checks_existence = False
+
     def __init__(
         self, domain: str, secret_file: str, local_domains: Sequence[str] = (), now: Callable[[], float] = time.time
     ) -> None:
@@ -131,7 +133,7 @@ class SRS(Sink):
         self.own_addresses = [f"srs{kind}{sign}*@{self._domain}" for kind in "01" for sign in "=+-"]
 
     async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict:
-        """Accept a rewritten address only if it is genuine. Later sinks would not know the address."""
+        """Accept a rewritten address only if it is genuine."""
         return Accept() if self._scheme.value.reverse(recipient.address, self._today()) else INVALID
 
     async def data(self, message: Message) -> None:
@@ -150,6 +152,10 @@ class SRS(Sink):
         (recipient,) = message.envelope.recipients
         original = self._scheme.value.reverse(recipient.address, self._today())
         return None if original is None else Expansion((replace(recipient, address=original),))
+
+    async def may_expand(self, recipient: Recipient) -> bool:
+        """Return True if the recipient is a genuine rewritten address."""
+        return self._scheme.value.reverse(recipient.address, self._today()) is not None
 
     def _today(self) -> int:
         return int(self._now() // 86400)

@@ -68,12 +68,13 @@ class Transport(Sink):
             client that may not relay.
         hosts: The name of the `[[smart_host]]` for a value such as `slow:`, or for its next hop alone. `"mx"` means the
             MX hosts. A list of names is tried in its order.
-        aliases: Tables of addresses that are not refused at RCPT, because an alias replaces them.
+        aliases: Tables of further addresses that are not refused at RCPT. Those of an `aliases` sink never are.
         parent_matches: `example.org` matches its subdomains too, in place of `.example.org`.
         plus: The characters that begin an address extension.
         domains: The domains in which a name alone is a key of `sender_tables` and `aliases`.
     """
 
+    checks_existence = True
     routes_each_recipient = True
 
     def __init__(

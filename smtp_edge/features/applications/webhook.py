@@ -39,13 +39,15 @@ log = structlog.get_logger()
 ANSWER_BYTES_MAX = 4096
 """Most bytes that are read of a response body. Its first line is logged and shown to the operator."""
 TEXT_MAX = 120
-FAILED_COUNT_MAX = 10_000
-"""The most events whose failure is remembered."""
 PAUSE_MAX_S = 3600.0
 """The longest pause that an endpoint can ask for. All mail for the endpoint waits meanwhile."""
 NOT_NOW = frozenset({408, 425, 429})
+OF_ONE_REQUEST = frozenset({408, 500, 502, 504})
+"""The temporary errors that a message can cause by making the application fail, crash or hang."""
 DELIVERED = Reply(250, "delivered", "2.0.0")
 UNANSWERED = Reply(451, "the endpoint does not answer", "4.4.1")
+BROKEN_OFF = Reply(451, "the endpoint does not answer", "4.4.2")
+"""The reply if the endpoint has got the request, so that the message may be the cause of its silence."""
 GONE = Reply(451, "the endpoint answered 410, and is not asked again until a restart or a change of [events]", "4.3.2")
 Body = bytes | Callable[[], AsyncIterator[bytes]]
 """The body of a request, or a function that yields it, with the same bytes each time that it is called."""
@@ -161,7 +163,8 @@ class Webhook(Sink):
         except ServerOut as error:
             # Event webhook.unanswered: The endpoint did not answer, so the message waits.
             log.warning("webhook.unanswered", queue_id=queue_id, reason=str(error)[:300])
-            return UNANSWERED
+            is_unreachable = isinstance(error.__cause__, aiohttp.ClientConnectorError | aiohttp.ClientHttpProxyError)
+            return UNANSWERED if is_unreachable else BROKEN_OFF
         if answer.delivered:
             return answer
         # Event webhook.answered: The endpoint has refused a request.
@@ -223,9 +226,6 @@ class EventWebhook(Webhook):
         super().__init__(url, secret_file, timeout_s=timeout_s, ca_file=ca_file, proxy=proxy)
         self._client = client
         self._connections = asyncio.Semaphore(connections_max)
-        self._accepted_count = 0
-        self._failed: dict[str, int] = {}
-        """For the ids of recent events that got 500 or no answer, the `_accepted_count` when that first happened."""
 
     async def deliver(self, delivery: Delivery) -> Sequence[Reply]:
         """Post the event of each recipient. Raises MailDataLost."""
@@ -246,8 +246,6 @@ class EventWebhook(Webhook):
                 return GONE
             key = event.split(b'"', 4)[3].decode()  # `id` is the first member
             answer = await self._ask(queue_id, key, "application/json", event)
-        if answer is UNANSWERED and self._fails_alone(key):
-            return Reply(451, "the endpoint does not answer this event", "4.2.0")
         if isinstance(answer, Reply):
             return answer
         if answer.status == 410:
@@ -256,19 +254,10 @@ class EventWebhook(Webhook):
             self._is_gone = True
             return GONE
         if answer.delivered:
-            self._accepted_count += 1
-            self._failed.pop(key, None)
             return DELIVERED
-        # Every other refusal is retried. One that may be about this event alone (4.2.0) does not hold up the others.
-        is_own = not answer.later or (answer.status == 500 and self._fails_alone(key))
-        return Reply(451, f"the endpoint answered {answer.status}", "4.2.0" if is_own else "4.3.2")
-
-    def _fails_alone(self, key: str) -> bool:
-        """Record that an event has failed. Return True if it did so before, and others have been accepted since."""
-        first = self._failed[key] = self._failed.pop(key, self._accepted_count)
-        if len(self._failed) > FAILED_COUNT_MAX:
-            del self._failed[next(iter(self._failed))]
-        return first < self._accepted_count
+        if answer.later:
+            return _defer(answer)
+        return Reply(451, f"the endpoint answered {answer.status}", "4.2.0")  # an event is neither held nor bounced
 
 
 def decide(answer: WebhookAnswer, refused: str) -> Reply | Quarantine:
@@ -276,10 +265,14 @@ def decide(answer: WebhookAnswer, refused: str) -> Reply | Quarantine:
     if answer.delivered:
         return DELIVERED
     if answer.later:
-        return Reply(451, f"the endpoint answered {answer.status}", "4.3.2")
+        return _defer(answer)
     if refused == "bounce":
         return Reply(550, f"the endpoint answered {answer.status}", "5.7.1")
     return Quarantine(f"the endpoint answered {answer.status} {answer.text}".strip())
+
+
+def _defer(answer: WebhookAnswer) -> Reply:
+    return Reply(451, f"the endpoint answered {answer.status}", "4.3.0" if answer.status in OF_ONE_REQUEST else "4.3.2")
 
 
 async def build_body(delivery: Delivery, recipient: Recipient, boundary: str) -> AsyncIterator[bytes]:

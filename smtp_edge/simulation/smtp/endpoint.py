@@ -22,8 +22,6 @@ class ModelledWebhook(EventWebhook):
         self._wait_until = 0.0
         self._session = None
         self._connections = asyncio.Semaphore(connections_max)
-        self._accepted_count = 0
-        self._failed = {}
 
     async def start(self) -> None:
         """Do nothing, because there is no HTTP client."""

@@ -68,11 +68,14 @@ Without this limit, mail that waits for a hanging sink would use up the memory r
 BUSY_RETRY_S = 10.0
 """How long a delivery waits if its `route` sink already has `QUESTIONS_MAX` calls in progress."""
 BREAK_AFTER = 5
-"""After this many failures in a row a sink is skipped, so that clients do not each wait for its time limit."""
+"""After this many timeouts in a row a sink is skipped, so that clients do not each wait for its time limit.
+
+Other failures cost no time, and may be those of single messages. So they never keep the sink from further mail.
+"""
 PROBE_S = 10.0
 """A sink that is being skipped still gets one call in this time, which shows whether it works again."""
 COUNTED_BY_MESSAGE = frozenset({"expand", "route", "depart", "deliver"})
-"""The events at which a sink's failures do not count towards skipping the sink (`BREAK_AFTER`).
+"""The events at which a sink's timeouts do not count towards skipping the sink (`BREAK_AFTER`).
 
 These events are retried, so one bad message could otherwise disable the sink for all mail.
 """
@@ -137,15 +140,16 @@ RouteAnswers = dict[int, Route | Unreachable | Avoid | None]
 
 @dataclass(slots=True)
 class CircuitBreaker:
-    """Counts a sink's consecutive failures, so that a sink that keeps failing is skipped for a while."""
+    """Counts a sink's consecutive timeouts, so that a sink that hangs is skipped for a while."""
 
     failures: int = 0
-    """Number of failures in a row."""
+    """The number of calls that have timed out, of those that began since the last answer."""
+    answers_count: int = 0
     probe_at: float = 0.0
     complained_at: float = -COMPLAINT_S
 
     def permits(self, now: float) -> bool:
-        """Return True if the sink may be called now. A sink that keeps failing may be called only once in `PROBE_S`."""
+        """Return True if the sink may be called now. A sink that hangs may be called only once in `PROBE_S`."""
         if self.failures < BREAK_AFTER:
             return True
         if now < self.probe_at:
@@ -153,11 +157,14 @@ class CircuitBreaker:
         self.probe_at = now + PROBE_S
         return True
 
-    def record(self, failed: bool, now: float) -> None:
-        """Record whether a call of the sink has failed or succeeded."""
-        self.failures = self.failures + 1 if failed else 0
-        if self.failures == BREAK_AFTER:
-            self.probe_at = now + PROBE_S
+    def note_timeout(self, answers_before: int) -> None:
+        """Count a timeout, unless the sink has answered another call meanwhile, which shows that it works."""
+        if answers_before == self.answers_count:
+            self.failures += 1
+
+    def note_answer(self) -> None:
+        self.answers_count += 1
+        self.failures = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,8 +199,15 @@ class Binding:
 
     def handles(self, event: str) -> bool:
         """Return True if the sink overrides the event and its settings do not leave the event out."""
-        overridden = getattr(type(self.sink), event) is not getattr(Sink, event)
-        return overridden and (not self.sink.events or event in self.sink.events)
+        return self.overrides(event) and (not self.sink.events or event in self.sink.events)
+
+    def overrides(self, method: str) -> bool:
+        return getattr(type(self.sink), method) is not getattr(Sink, method)
+
+    @property
+    def knows_its_addresses(self) -> bool:
+        """Whether it is certain at RCPT which recipients an `expand` sink will replace."""
+        return (self.overrides("may_expand") or self.rule.names_addresses) and not self.rule.needs_content
 
     def narrow(self, event: str) -> Binding:
         """Return the binding with the rule that applies at an event, which the sink's `own_addresses` may replace."""
@@ -225,8 +239,9 @@ class Binding:
         Raises SinkFailure if the answer is neither None nor of a `wanted` type, if the sink raises an exception, or if
         it exceeds its time limit. Raises SinkOutage if the sink reports an outage.
         """
-        now = asyncio.get_running_loop().time()
-        failed = True
+        breaker = self.breaker
+        answers_before = breaker.answers_count
+        is_counted = event not in COUNTED_BY_MESSAGE
         try:
             work = steps(question, self._on_blocked)
             if not work.begin():
@@ -237,11 +252,9 @@ class Binding:
                 # Event sink.wrong_answer: A sink has returned something that is not allowed for the event.
                 log.error("sink.wrong_answer", sink=self.name, event_name=event, answer=type(answer).__name__)
                 raise SinkFailure(f"sink {self.name} gave a wrong answer (see the log)")
-            failed = False
         except SinkFailure:
             raise
         except (ServerOut, LookupFailed) as error:
-            failed = False
             # Event sink.outage: A sink could not answer, because a server or a table that it needs is out.
             log.warning("sink.outage", sink=self.name, event_name=event, reason=str(error))
             # A bounce may quote these texts, so they name neither the server nor the entry.
@@ -255,6 +268,8 @@ class Binding:
             log.error("sink.failed", sink=self.name, event_name=event, reason=str(error))
             raise SinkFailure(f"sink {self.name} failed (see the log)") from error
         except TimeoutError:
+            if is_counted:
+                breaker.note_timeout(answers_before)
             # Event sink.timeout: A sink gave no answer within its `timeout`.
             log.error("sink.timeout", sink=self.name, event_name=event)
             raise SinkTimeout(f"sink {self.name} gave no answer in time") from None
@@ -262,11 +277,9 @@ class Binding:
             if _is_failure(error):
                 log.exception("sink.failed", sink=self.name, event_name=event)
                 raise SinkFailure(f"sink {self.name} failed (see the log)") from error
-            failed = False  # the caller has cancelled the question
-            raise
-        finally:
-            if (failed or self.breaker.failures) and event not in COUNTED_BY_MESSAGE:
-                self.breaker.record(failed, now)
+            raise  # the caller has cancelled the question
+        if is_counted:
+            breaker.note_answer()
         return answer
 
 
@@ -298,6 +311,8 @@ class SinkChain:
         self._by_event = {event: _select_handlers(self.bindings, event) for event in EVENTS}
         self.expanders = self._by_event["expand"]
         """The configured sinks that handle the `expand` event, and so may replace recipients."""
+        self.rewriters = tuple(filter(_foresees_rewriting, self._by_event["data"]))
+        """The configured sinks that can say at RCPT which address they will give to a recipient."""
         self.departures = self._by_event["depart"]
         """The configured sinks that may change the envelope with which mail leaves the cluster."""
         routers = self._by_event["route"]
@@ -502,7 +517,14 @@ class SinkChain:
 
 def _select_handlers(bindings: Sequence[Binding], event: str) -> tuple[Binding, ...]:
     """Return the bindings that handle an event, each with the rule that applies at that event."""
-    return tuple(binding.narrow(event) for binding in bindings if binding.handles(event))
+    handlers = [binding.narrow(event) for binding in bindings if binding.handles(event)]
+    if event == "expand":  # a catch-all alias must not take the addresses that another sink has issued
+        handlers.sort(key=lambda binding: not binding.sink.own_addresses)
+    return tuple(handlers)
+
+
+def _foresees_rewriting(binding: Binding) -> bool:
+    return binding.overrides("will_rewrite") and not binding.rule.needs_content
 
 
 def _find_sole_router(routers: Sequence[Binding]) -> MeshRouter | None:

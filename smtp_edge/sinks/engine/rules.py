@@ -131,6 +131,16 @@ class BindingRule:
     recipients: tuple[Term, ...] = ()
     """The rule's `rcpt to` conditions, which select the recipients that the sink sees."""
 
+    @property
+    def needs_content(self) -> bool:
+        """Whether the rule has a condition that cannot be checked at RCPT."""
+        return any(term.key not in AT_RCPT for term in self.terms)
+
+    @property
+    def names_addresses(self) -> bool:
+        """Whether the rule selects only recipients that it lists one by one."""
+        return any(not term.negated and "*" not in "".join(term.globs) for term in self.recipients)
+
     def may_take(self, recipient: Recipient) -> bool:
         """Return True if the rule has `rcpt to` terms and they select this recipient."""
         return bool(self.recipients) and all(term.wants(recipient) for term in self.recipients)

@@ -26,6 +26,7 @@ from typing import NamedTuple
 
 import structlog
 
+from smtp_edge.base.runtime.outside_server import blame_refusal
 from smtp_edge.base.runtime.timeouts import within
 from smtp_edge.base.smtp.address import build_orcpt
 from smtp_edge.base.storage.errors import StoreError, StoreFull
@@ -35,6 +36,7 @@ from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Goodbye, Reply
 from smtp_edge.sinks.api import Accept, Discard, Disconnect, Quarantine, Reject, Sink, TempFail, Verdict
 from smtp_edge.sinks.engine.aiosmtpd_handler import HandlerSink
 from smtp_edge.sinks.engine.chain import ACCEPT, QUARANTINE, Binding, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.recipient_check import RecipientCheck
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field, join_header
 from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, narrowed, read, rewrite
@@ -138,7 +140,7 @@ class SessionHooks:
 
     def wants_recipient(self, recipient: Recipient) -> bool:
         """Return True if some `rcpt` sink may have to be asked about this recipient."""
-        return self._chain.may_concern("rcpt", (recipient,))
+        return bool(self._chain.rewriters) or self._chain.may_concern("rcpt", (recipient,))
 
     def forget_client(self) -> None:
         """Forget a Discard or Quarantine for the whole session, because a proxy now speaks for another client."""
@@ -203,37 +205,59 @@ class SessionHooks:
             return None
         envelope = envelope_of()
         facts = MessageFacts(client, envelope.sender, (recipient,))
+        check = RecipientCheck(self._chain, facts, partial(self._ask_rcpt, client, envelope))
         fate = Fate()
-        refusal = await self._ask("rcpt", facts, lambda sink: sink.rcpt(client, envelope, recipient), fate)
-        if refusal is None and fate.acts:
+        refusal = None
+        for binding in self._chain.of("rcpt"):
+            try:
+                verdict = await check.judge(binding)
+            except SinkFailure as failure:
+                blame_refusal(failure)
+                return LOCAL_ERROR
+            if verdict is not None:
+                refusal = self._obey(binding, "rcpt", verdict, fate)
+                break
+        if fate.acts:
             self._recipients[recipient.address] = fate
             self.asked = self._chain.asked | {b"MAIL"}
         return refusal
 
-    async def _ask(self, event: str, facts: MessageFacts, question: Question, fate: Fate) -> Reply | None:
-        """Call the sinks of `event` in order until one has a verdict. Return the reply if that verdict is a refusal.
+    async def _ask_rcpt(
+        self, client: Client, envelope: Envelope, binding: Binding, recipient: Recipient
+    ) -> Verdict | None:
+        """Ask one sink about a recipient, which takes the place of the envelope's last one if it is rewritten."""
+        if envelope.recipients[-1:] != (recipient,):
+            envelope = replace(envelope, recipients=(*envelope.recipients[:-1], recipient))
+        return await self._find_verdict(binding, "rcpt", lambda sink: sink.rcpt(client, envelope, recipient))
 
-        Discard and Quarantine are recorded in `fate`. If a sink fails, its `on_failure` setting gives the verdict.
-        """
+    async def _ask(self, event: str, facts: MessageFacts, question: Question, fate: Fate) -> Reply | None:
+        """Call the sinks of `event` in order until one has a verdict. Return the reply if it is a refusal."""
         for binding, _ in self._chain.matching(event, lambda: facts):
-            try:
-                verdict = await _answer(binding, self._get_sink(binding), event, question)
-            except SinkFailure as failure:
-                verdict = _on_failure(binding, event, failure)
-            if verdict is None:
-                continue
-            # Event sink.verdict: A sink has given a [verdict](sinks.md), such as `Reject` or `TempFail`.
-            log.info("sink.verdict", sink=binding.name, event_name=event, verdict=type(verdict).__name__)
-            match verdict:
-                case Disconnect():
-                    raise Goodbye(verdict.reply)
-                case Discard():
-                    fate.discard = self._fated = True
-                case Quarantine():
-                    fate.quarantine = verdict.reason
-                    self._fated = True
-            return verdict.reply if isinstance(verdict, Reject | TempFail) else None
+            verdict = await self._find_verdict(binding, event, question)
+            if verdict is not None:
+                return self._obey(binding, event, verdict, fate)
         return None
+
+    async def _find_verdict(self, binding: Binding, event: str, question: Question) -> Verdict | None:
+        """Call one sink. If it fails, its `on_failure` setting gives the verdict."""
+        try:
+            return await _answer(binding, self._get_sink(binding), event, question)
+        except SinkFailure as failure:
+            return _on_failure(binding, event, failure)
+
+    def _obey(self, binding: Binding, event: str, verdict: Verdict, fate: Fate) -> Reply | None:
+        """Return the reply if a verdict is a refusal. Discard and Quarantine are recorded in `fate`. Raises Goodbye."""
+        # Event sink.verdict: A sink has given a [verdict](sinks.md), such as `Reject` or `TempFail`.
+        log.info("sink.verdict", sink=binding.name, event_name=event, verdict=type(verdict).__name__)
+        match verdict:
+            case Disconnect():
+                raise Goodbye(verdict.reply)
+            case Discard():
+                fate.discard = self._fated = True
+            case Quarantine():
+                fate.quarantine = verdict.reason
+                self._fated = True
+        return verdict.reply if isinstance(verdict, Reject | TempFail) else None
 
     def _copy_sinks(self) -> None:
         """Replace the copy of each `per_transaction` sink, even of one that will not be asked about MAIL."""
@@ -496,7 +520,7 @@ def _reply_without_recipients(work: Screening) -> Reply:
 async def _answer(binding: Binding, sink: Sink, event: str, question: Question) -> Verdict | None:
     """Await `question`, a call of one sink, and return the verdict.
 
-    Raises SinkFailure if the sink fails, or is skipped because it has failed too often.
+    Raises SinkFailure if the sink fails, or is skipped because it hangs.
     """
     if not binding.breaker.permits(asyncio.get_running_loop().time()):
         raise SinkFailure(f"sink {binding.name} failed {binding.breaker.failures} times in a row")

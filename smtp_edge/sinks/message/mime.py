@@ -1,4 +1,4 @@
-"""Parses MIME media types, and splits a multipart body into its parts while it is streamed (RFC 2045, RFC 2046).
+"""Finds the media types of parts, and splits a multipart body while it is streamed (RFC 2045, RFC 2046).
 
 Nothing is decoded or dropped: the pieces that a `Walker` returns add up to exactly the bytes that it was given.
 """
@@ -6,47 +6,21 @@ Nothing is decoded or dropped: the pieces that a `Walker` returns add up to exac
 from __future__ import annotations
 
 import enum
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from smtp_edge.base.smtp.mime_parameters import MediaType, parse_media_type
 from smtp_edge.sinks.message.fields import Field, split_header
 
 DEPTH_MAX = 20
 """Most levels of nested multiparts; deeper ones are not parsed."""
 PART_HEADER_BYTES_MAX = 64 * 1024
-DELIMITER_BYTES_MAX = 200
+DELIMITER_BYTES_MAX = 998
 """The longest line that is recognised as a multipart delimiter.
 
-A boundary has at most 70 characters (RFC 2046 section 5.1.1), but whitespace may follow it.
+A boundary has at most 70 characters (RFC 2046 section 5.1.1), but readers accept any that fits in a line.
 """
-_COMMENT = re.compile(r"\([^()]*\)")
-_PARAMETER = re.compile(r";\s*([^\s=;\"]+)\s*=\s*(?:\"((?:[^\"\\]|\\.)*)\"|([^;\s]*))", re.DOTALL)
-_ESCAPE = re.compile(r"\\(.)", re.DOTALL)
-
-
-@dataclass(frozen=True, slots=True)
-class MediaType:
-    """A parsed Content-Type or Content-Disposition."""
-
-    kind: str
-    """`type/subtype` in lower case; empty if there is none."""
-    parameters: dict[str, str]
-    """The values of the parameters, such as `charset`, by their lower-case names."""
-
-    def get(self, name: str) -> str:
-        """Return the value of a parameter, or an empty string."""
-        return self.parameters.get(name, "")
-
-
-def parse_media_type(value: str) -> MediaType:
-    """Parse the value of a Content-Type or Content-Disposition field. Invalid parts are ignored."""
-    kind, _, rest = value.partition(";")
-    parameters: dict[str, str] = {}
-    for name, quoted, bare in _PARAMETER.findall(";" + rest):
-        parameters.setdefault(name.lower(), _ESCAPE.sub(r"\1", quoted) if quoted else bare)
-    return MediaType(_COMMENT.sub("", kind).strip().lower(), parameters)
 
 
 def find_value(fields: Sequence[Field], name: str) -> str:
@@ -213,8 +187,8 @@ class Walker:
 
         Return False if `media_type` is not a multipart or is nested too deeply.
         """
-        boundary = media_type.get("boundary").rstrip(" ")
-        if not media_type.kind.startswith("multipart/") or not boundary or len(self._levels) >= self._depth_max:
+        boundary = media_type.boundary
+        if not boundary or len(self._levels) >= self._depth_max:
             return False
         self._count += 1
         self._levels.append(_Level(boundary.encode("utf-8", "surrogateescape"), media_type.kind, self._count))

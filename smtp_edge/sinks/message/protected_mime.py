@@ -20,12 +20,13 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from smtp_edge.base.smtp.mime_parameters import MediaType
 from smtp_edge.base.smtp.transfer_encoding import encode_base64
 from smtp_edge.base.storage.spool import discard
 from smtp_edge.envelope import MailData
 from smtp_edge.sinks.message.cms import read_signed_content
 from smtp_edge.sinks.message.fields import Field, join_header, split_header
-from smtp_edge.sinks.message.mime import MediaType, PieceKind, Walker, content_of, find_value, with_content
+from smtp_edge.sinks.message.mime import PieceKind, Walker, content_of, find_value, with_content
 from smtp_edge.sinks.message.new_body import NewBody, Scratch, read_stuffed, unstuffed
 from smtp_edge.sinks.message.protection import ProtectedError
 

@@ -10,8 +10,8 @@ import enum
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from smtp_edge.base.smtp.mime_parameters import MediaType, parse_media_type
 from smtp_edge.sinks.message.fields import Field
-from smtp_edge.sinks.message.mime import MediaType, parse_media_type
 
 DKIM_FIELDS = ("dkim-signature", "domainkey-signature")
 ARC_FIELDS = ("arc-seal", "arc-message-signature", "arc-authentication-results")

@@ -70,6 +70,16 @@ def test_from_the_third_message_in_a_row_nothing_bounces_and_bad_content_still_g
     assert [play(seen, refusal(number, "content"), now=2.0) for number in (2, 3, 4)] == [BOUNCE] * 3
 
 
+@pytest.mark.parametrize("is_repeat", [False, True])
+def test_messages_that_are_deferred_again_do_not_suspend_an_exit_that_takes_others(is_repeat: bool) -> None:
+    seen = ExitRecord()
+    seen.note_accepted("ann", began=0.0)
+    for number in range(8):
+        deferral = replace(refusal(number, "host", at=1.0), reading=reading("host", code=4), is_repeat=is_repeat)
+        seen.note_refused(deferral, now=1.0)
+    assert (seen.find_suspension("ann") is None) == is_repeat
+
+
 def test_repeated_refusals_of_one_message_suspend_nothing() -> None:
     seen = ExitRecord()
     assert {play(seen, refusal(number=1, about="account"), now=step * DOUBT_S) for step in range(20)} == {WAIT}

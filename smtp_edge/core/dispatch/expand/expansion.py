@@ -97,6 +97,8 @@ class Expander:
         self.found = ExpansionResult([ExpandedPart(None, False, "", content.header.fields)])
         self._successors: list[str] = []
         """The addresses to which the recipient that is being expanded has led so far."""
+        self._lists: set[str] = set()
+        """The addresses that have caused mail of their own. Each does so once, however many aliases lead to it."""
 
     async def run(self) -> ExpansionResult:
         """Expand all recipients of the delivery. Raises SinkFailure."""
@@ -118,6 +120,10 @@ class Expander:
             self._successors.append(recipient.address)
         else:
             binding, expansion, seen = answer
+            if name in self._lists:
+                expansion = Expansion()
+            elif expansion.sender is not None or expansion.also:
+                self._lists.add(name)
             if top is not None:
                 self.found.by[top] = binding
             await self._follow(recipient, binding, expansion, seen, part, (*way, name), top)

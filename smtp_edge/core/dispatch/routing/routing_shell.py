@@ -50,7 +50,7 @@ from router.waiting import NoHop
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.core.dispatch.context import AttemptObserver
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.refusals import describe_addressing
+from smtp_edge.core.dispatch.refusals import describe_addressing, has_failed_at
 from smtp_edge.core.dispatch.routing.targets import DeliveryTargets
 from smtp_edge.core.dispatch.schedule.next_hop import find_constraints, make_request
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, WaitingDelivery
@@ -172,8 +172,7 @@ class RoutingShell(AttemptObserver):
     def _note_trials(self, deliveries: Sequence[WaitingDelivery], hop: Hop, class_id: str) -> None:
         """Count the deliveries that a suspended exit has not refused before as its trials, except strangers' mail."""
         for waiting in deliveries:
-            note = waiting.claim.delivery.wait.refusal
-            if not waiting.claim.entry.stranger and (note is None or hop.id not in note.refused_by):
+            if not (waiting.claim.entry.stranger or has_failed_at(waiting.claim, hop.id)):
                 mail = describe_addressing(waiting.claim, waiting.claim.delivery.recipients)
                 changes = self._engine.begin_trial(hop, class_id, mail, self._now())
                 if changes.links_changed:  # `act` must not run while the scheduler is starting attempts

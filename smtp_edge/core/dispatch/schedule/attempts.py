@@ -172,12 +172,12 @@ class Attempts:
             attempt.result = outcome
             try:
                 if outcome.reading is not None:
-                    self._read_replies(attempt, target)
+                    self._read_replies(attempt)
             except Exception as error:
                 attempt.error = error
         self.ended.add(attempt)
 
-    def _read_replies(self, attempt: Attempt, target: DeliveryTarget) -> None:
+    def _read_replies(self, attempt: Attempt) -> None:
         """Add to an attempt with negative replies the refusal that the router is to count.
 
         A refused session that is about a stranger's message is changed into a refusal of that message.
@@ -188,7 +188,7 @@ class Attempts:
         if result.kind is OutcomeKind.HOP_TEMPFAIL and reading.of_stranger:  # a 421 for this message
             result = replace(result, kind=OutcomeKind.MESSAGE_REFUSED)
             attempt.result = result
-        if result.kind is not OutcomeKind.MESSAGE_REFUSED or attempt.hop.kind is MX or target.sink:
+        if result.kind is not OutcomeKind.MESSAGE_REFUSED or attempt.hop.kind is MX:
             return
         if reading.about in ABOUT_A_LIMIT or is_final_word(reading):
             return

@@ -2,8 +2,9 @@
 
 answer                                    kind
 2yz for any recipient                     accepted: delivered
-4yz for all, not about a mailbox (4.2.x)  hop-tempfail: the sink's peer is at fault, as with a smart host
-other 4yz, 5yz, quarantine                message-refused: says nothing against the sink
+4yz for all, with a status in `OUTAGES`   hop-tempfail: the sink takes no mail, and is paused
+other 4yz for all, not about a mailbox    message-refused, read like a smart host's local error: see `LOCAL_ERROR`
+4yz about a mailbox, 5yz, quarantine      message-refused: says nothing against the sink
 an outage of a server or table            message-refused: other mail may not need that server
 an exception, or an invalid answer        message-refused: the message may be the cause, so the sink stays open
 no answer in time                         in-doubt: it may have delivered, and recognises the message by `Delivery.key`
@@ -39,6 +40,14 @@ log = structlog.get_logger()
 
 ABSENT = "no such sink is bound to deliver"
 LEFT_OUT = Reply(451, "the rule of the sink leaves this recipient out", "4.3.5")
+OUTAGES = ("4.3.1", "4.3.2", "4.4.1")
+"""The statuses that no message can cause: the system is full, accepts no mail, or cannot be reached (RFC 3463)."""
+LOCAL_ERROR = Reading(About.HOST, Stage.DOT)
+"""The reading of a failure that may be the sink's or the message's.
+
+`router.refusals.suspensions` then prefers other exits, and tests this one only with mail that has not failed there. If
+there is no other exit, each message gets its attempt.
+"""
 
 
 async def deliver(
@@ -173,7 +182,7 @@ def _failed(binding: Binding, recipients: Sequence[Recipient], failures: int, fa
         own_reply=True,
         sink_failed=True,
         held=tuple((recipient, reason) for recipient in recipients) if last else (),
-        reading=None if timed_out or last else Reading(About.UNKNOWN, Stage.MAIL),
+        reading=None if timed_out or last else LOCAL_ERROR,
     )
 
 
@@ -185,8 +194,17 @@ def _sum_up(binding: Binding, answers: Sequence[tuple[Recipient, Answer]], took_
     reason = ""
     if kind is not OutcomeKind.ACCEPTED:
         reason = str(reply) if reply is not None else held[0][1]
+    is_local_error = kind is OutcomeKind.MESSAGE_REFUSED and all(item and _blames_sink(item) for item in replies)
     return AttemptResult(
-        kind, replies, reply=reply, reason=reason, latency_s=took_s, remote=binding.name, delivered=True, held=held
+        kind,
+        replies,
+        reading=LOCAL_ERROR if is_local_error else None,
+        reply=reply,
+        reason=reason,
+        latency_s=took_s,
+        remote=binding.name,
+        delivered=True,
+        held=held,
     )
 
 
@@ -197,9 +215,9 @@ def _judge(replies: Sequence[Reply], *, has_held: bool) -> tuple[OutcomeKind, Re
     best = min(replies, key=lambda reply: reply.code)
     if best.positive:
         return OutcomeKind.ACCEPTED, best
-    is_sink_at_fault = not has_held and all(map(_blames_sink, replies))
+    is_outage = not has_held and all(reply.status in OUTAGES for reply in replies)
     worst = max(replies, key=lambda reply: reply.code)
-    return OutcomeKind.HOP_TEMPFAIL if is_sink_at_fault else OutcomeKind.MESSAGE_REFUSED, worst
+    return OutcomeKind.HOP_TEMPFAIL if is_outage else OutcomeKind.MESSAGE_REFUSED, worst
 
 
 def _blames_sink(reply: Reply) -> bool:

@@ -31,6 +31,7 @@ from router.value import value
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.timeouts import within
 from smtp_edge.base.runtime.tls_context import describe_session
+from smtp_edge.base.runtime.unix_sockets import connect_unix
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import TextFileError
 from smtp_edge.core.send.attempt import DeliveryJob, DeliveryTarget
@@ -457,7 +458,10 @@ class Connector:
             context = self._contexts.mesh()
         elif target.tls == "implicit":
             context = self._contexts.get(demand)
-        if not target.settings.socket:
+        if target.settings.socket:
+            async with within(allowed_s):
+                connected = await connect_unix(target.settings.socket)
+        else:
             connected = opening.connected
             if connected is None:
                 connected, _ = await self._connect(opening)
@@ -465,7 +469,6 @@ class Connector:
             opening.stage = GREETING
         handshake = Handshake(
             hostname=server.host,
-            socket_path=target.settings.socket,
             sock=connected,
             local_hostname=self._hostname,
             timeout=None,  # the library would start two tasks to keep it

@@ -199,6 +199,11 @@ class Aliases(Sink):
         """Return True if the recipient is an alias."""
         return await self._resolve(recipient.address) is not None
 
+    def is_in_file(self, address: str) -> bool:
+        """Return True if the file in `path` sends the mail for an address to others only. Tables are not asked."""
+        targets = self._file.value.lookup(address) if self._file else None
+        return targets is not None and canonical_address(address) not in map(canonical_address, targets)
+
     async def _resolve(self, address: str) -> Sequence[str] | None:
         """Return the addresses that replace a recipient, or None if it is no alias or leads only to itself."""
         if address.lower() == "postmaster":  # the only recipient that needs no domain (RFC 5321 section 4.5.1)

@@ -14,6 +14,7 @@ from typing import Literal
 
 import structlog
 
+from smtp_edge.base.smtp.mime_parameters import parse_media_type
 from smtp_edge.features.applications.clamav.clamd import ClamdError, Scan, parse_address, reports_limits, scan
 from smtp_edge.sinks.api import Discard, Message, OutsideServer, Quarantine, Reject, Sink, TempFail, Verdict
 from smtp_edge.sinks.message.fields import make_field
@@ -126,6 +127,7 @@ class ClamAV(Sink):
 
 def is_encrypted(content_type: str) -> bool:
     """Return True if the Content-Type says that the whole message is encrypted with PGP/MIME or S/MIME."""
-    kind, _, parameters = content_type.lower().partition(";")
-    kind = kind.strip()
-    return kind in _OPAQUE or (kind in _PKCS7 and "signed-data" not in parameters and "certs-only" not in parameters)
+    media_type = parse_media_type(content_type)
+    if media_type.kind in _PKCS7:
+        return media_type.get("smime-type").lower() not in ("signed-data", "certs-only")
+    return media_type.kind in _OPAQUE

@@ -1,32 +1,24 @@
 """Appends a footer to the text parts of a message, keeping their charset and transfer encoding if possible.
 
 In plain text the footer follows the last line. In HTML it goes before the end of the body, or of the document. If the
-charset lacks a character of the footer, the part becomes UTF-8. If 7bit or 8bit cannot carry the result, for example
-because of a long line, the part becomes quoted-printable. This module does no I/O.
+charset lacks a character of the footer, plain text becomes UTF-8, and HTML gets a character reference. If 7bit or 8bit
+cannot carry the result, for example because of a long line, the part becomes quoted-printable. This module does no I/O.
 """
 
 from __future__ import annotations
 
 import base64
-import binascii
-import codecs
 import quopri
 import re
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from html import escape
 
+from smtp_edge.base.smtp.mime_parameters import MediaType, find_keyword, parse_media_type, split_sections
+from smtp_edge.features.applications.disclaimer.charsets import decode_as_shown
 from smtp_edge.sinks.message.fields import Field, make_field
-from smtp_edge.sinks.message.mime import (
-    Enclosing,
-    MediaType,
-    MultipartPiece,
-    PieceKind,
-    Walker,
-    find_value,
-    media_type_of,
-    parse_media_type,
-)
+from smtp_edge.sinks.message.mime import Enclosing, MultipartPiece, PieceKind, Walker, find_value, media_type_of
 
 TEXT_BYTES_MAX = 1024 * 1024
 """The largest text part that gets a footer. The limit exists because the part is held in memory."""
@@ -36,7 +28,7 @@ SEPARATOR = "-- "
 """The line above a signature (RFC 3676 section 4.3). Mail clients recognise it only with the trailing space."""
 KINDS = ("text/plain", "text/html")
 _HTML_END = re.compile(r"</body\s*>|</html\s*>", re.IGNORECASE)
-_CHARSET = re.compile(r"[!#$%&'*+.0-9A-Za-z^_`{|}~-]+")
+_TAG = re.compile(r"<[^<>]*>")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,22 +66,11 @@ def is_text(fields: Sequence[Field]) -> bool:
 def append(part: TextPart, footer: Footer) -> TextPart | None:
     """Return a copy of the part with the footer appended, or None if the part cannot be decoded."""
     media_type = media_type_of(part.fields)
-    encoding = find_value(part.fields, "content-transfer-encoding").lower() or "7bit"
-    charset = media_type.get("charset") or "us-ascii"
+    encoding = _find_encoding(part.fields)
     try:
-        raw = _decode(part.body, encoding)
-    except (LookupError, binascii.Error):
-        return None
-    try:
-        codecs.lookup(charset)  # decoding empty text would not check the charset
-        text = _join(raw.decode(charset), footer, media_type)
+        raw, charset = _extend(_decode(part.body, encoding), footer, media_type)
     except (LookupError, ValueError):
-        return _append_blindly(part, raw, footer, media_type, encoding)
-    try:
-        raw = text.encode(charset)
-    except UnicodeError:
-        charset = "utf-8"
-        raw = text.encode("utf-8", "replace")
+        return None
     if not _can_carry(encoding, raw):
         encoding = "quoted-printable"
     return TextPart(_describe(part.fields, media_type, charset, encoding), _encode(raw, encoding))
@@ -104,16 +85,21 @@ def _can_carry(encoding: str, text: bytes) -> bool:
     return all(len(line) <= LINE_BYTES_MAX for line in text.split(b"\r\n"))
 
 
-def _append_blindly(
-    part: TextPart, raw: bytes, footer: Footer, media_type: MediaType, encoding: str
-) -> TextPart | None:
-    """Append the footer to a text part that cannot be decoded in its declared charset.
+def _extend(raw: bytes, footer: Footer, media_type: MediaType) -> tuple[bytes, str]:
+    """Return a text with the footer, and its charset. Raises LookupError or ValueError if a character might change."""
+    charset = media_type.get("charset") or "us-ascii"
+    # HTML may name its charset once more in a meta element, so it is never converted.
+    errors = "xmlcharrefreplace" if media_type.kind == "text/html" else "strict"
+    with suppress(LookupError, ValueError):
+        return _join(raw.decode(charset), footer, media_type).encode(charset, errors), charset
+    if media_type.kind == "text/html" or footer.plain.isascii():  # nearly all charsets encode ASCII alike
+        in_ascii = Footer(footer.plain, footer.html.encode("ascii", "xmlcharrefreplace").decode())
+        return _join(raw.decode("latin-1"), in_ascii, media_type).encode("latin-1"), charset
+    return _join(decode_as_shown(raw, charset), footer, media_type).encode(), "utf-8"
 
-    Return None unless the footer is ASCII, which nearly all charsets encode alike.
-    """
-    if not (footer.plain + footer.html).isascii():
-        return None
-    return TextPart(part.fields, _encode(_join(raw.decode("latin-1"), footer, media_type).encode("latin-1"), encoding))
+
+def _find_encoding(fields: Sequence[Field]) -> str:
+    return find_keyword(find_value(fields, "content-transfer-encoding")) or "7bit"
 
 
 def _join(text: str, footer: Footer, media_type: MediaType) -> str:
@@ -153,24 +139,21 @@ def _into_html(text: str, footer: str) -> str:
     ends = list(_HTML_END.finditer(text))
     places = [match for match in ends if match[0].lower().startswith("</body")] or ends
     at = places[-1].start() if places else len(text)
+    if _TAG.sub("", text[at:]).strip():  # readers also show the text after the end of a document
+        at = len(text)
     return text[:at] + footer + "\n" + text[at:]
 
 
 def _describe(fields: tuple[Field, ...], media_type: MediaType, charset: str, encoding: str) -> tuple[Field, ...]:
     """Return the header fields of a part, updated to declare `charset` and `encoding`."""
     if (media_type.get("charset") or "us-ascii").lower() != charset.lower():
-        others = {name: value for name, value in media_type.parameters.items() if name != "charset"}
-        words = [media_type.kind, f"charset={charset}", *(f"{name}={_quote(value)}" for name, value in others.items())]
-        fields = _set_field(fields, make_field("Content-Type", ";\r\n ".join(words)))
-    if (find_value(fields, "content-transfer-encoding").lower() or "7bit") != encoding:
+        _, *sections = split_sections(find_value(fields, "content-type"))
+        others = [section.raw for section in sections if section.name not in ("", "charset")]
+        value = ";\r\n ".join([media_type.kind, f"charset={charset}", *others])
+        fields = _set_field(fields, Field(f"Content-Type: {value}\r\n".encode("utf-8", "surrogateescape")))
+    if _find_encoding(fields) != encoding:
         fields = _set_field(fields, make_field("Content-Transfer-Encoding", encoding))
     return fields
-
-
-def _quote(value: str) -> str:
-    if _CHARSET.fullmatch(value):
-        return value
-    return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def _set_field(fields: tuple[Field, ...], new: Field) -> tuple[Field, ...]:
@@ -179,23 +162,62 @@ def _set_field(fields: tuple[Field, ...], new: Field) -> tuple[Field, ...]:
     return (*fields[:at], new, *(old for old in fields[at:] if not old.is_named(new.name)))
 
 
+class LastTexts:
+    """Finds the parts of a streamed multipart body that get the footer: the last text, in each of its alternatives."""
+
+    def __init__(self, media_type: MediaType) -> None:
+        self._walker = Walker(media_type)
+        self._parts_count = 0
+        self._chosen: dict[int, tuple[Enclosing, ...]] = {}
+        """The last texts so far, by their numbers, each with the multiparts that enclose it."""
+
+    def feed(self, chunk: bytes) -> None:
+        """Read the next chunk of the body."""
+        self._take(self._walker.feed(chunk))
+
+    def finish(self) -> frozenset[int]:
+        """Return the numbers of the parts, counted from 1, after the last chunk of the body."""
+        self._take(self._walker.finish())
+        return frozenset(self._chosen)
+
+    def _take(self, pieces: Sequence[MultipartPiece]) -> None:
+        for head in (piece for piece in pieces if piece.kind is PieceKind.HEAD):
+            self._parts_count += 1
+            # The further parts of a multipart/related are resources of the first, and are not shown after it.
+            if not _can_take_footer(head) or self._find_relation(head) == "multipart/related":
+                continue
+            while self._find_relation(head) not in ("", "multipart/alternative"):
+                self._chosen.popitem()
+            self._chosen[self._parts_count] = head.inside
+
+    def _find_relation(self, head: MultipartPiece) -> str:
+        """Return the type of the innermost multipart around both a part and the text chosen last, or ""."""
+        previous = next(reversed(self._chosen.values()), ())
+        return next((place.kind for place in reversed(head.inside) if place in previous), "")
+
+
+def _can_take_footer(head: MultipartPiece) -> bool:
+    if b"".join(item.raw for item in head.fields) + b"\r\n" != head.raw:
+        return False  # the header lacks its empty line, or has a line that is not a field
+    if head.inside[-1].kind == "multipart/digest" and not find_value(head.fields, "content-type"):
+        return False  # in a digest, a part without a type is a message (RFC 2046 section 5.1.5)
+    return is_text(head.fields)
+
+
 @dataclass(slots=True)
 class FooterAppender:
-    """Adds the footer to a multipart body while it is streamed.
-
-    The footer goes into the first text part. If that part has alternatives, the first plain text and the first HTML
-    alternative both get it.
-    """
+    """Adds the footer to some parts of a multipart body while it is streamed."""
 
     media_type: MediaType
     footer: Footer
+    chosen: Container[int]
+    """The numbers of the parts that get the footer, from `LastTexts`."""
     added: int = 0
     """The number of parts that have received the footer so far."""
     _walker: Walker = field(init=False)
     _head: MultipartPiece | None = None
     _held: bytearray = field(default_factory=bytearray)
-    _seen: dict[str, tuple[Enclosing, ...]] = field(default_factory=dict)
-    """For each text media type, the multiparts that enclose the first part of that type in the message."""
+    _parts_count: int = 0
 
     def __post_init__(self) -> None:
         self._walker = Walker(self.media_type)
@@ -213,10 +235,11 @@ class FooterAppender:
 
         A text part that gets the footer is held back until it ends or is too large.
         """
-        if token.kind is PieceKind.HEAD and self._wants(token):
-            self._head = token
-            self._seen[media_type_of(token.fields).kind] = token.inside
-            return b""
+        if token.kind is PieceKind.HEAD:
+            self._parts_count += 1
+            if self._parts_count in self.chosen:
+                self._head = token
+                return b""
         if self._head is None:
             return token.raw
         if token.kind is PieceKind.END:
@@ -229,17 +252,6 @@ class FooterAppender:
         held = bytes(self._held)
         self._held = bytearray()
         return head.raw + held
-
-    def _wants(self, head: MultipartPiece) -> bool:
-        """Return True if the part with this header gets the footer: it is the first text, or an alternative to it."""
-        if not is_text(head.fields) or media_type_of(head.fields).kind in self._seen:
-            return False
-        if b"".join(item.raw for item in head.fields) + b"\r\n" != head.raw:
-            return False  # the header lacks its empty line, or has a line that is not a field
-        if head.inside[-1].kind == "multipart/digest" and not find_value(head.fields, "content-type"):
-            return False  # in a digest, a part without a type is a message (RFC 2046 section 5.1.5)
-        alternatives = {place for place in head.inside if place.kind == "multipart/alternative"}
-        return all(alternatives & set(inside) for inside in self._seen.values())
 
     def _give(self) -> bytes:
         """Return the text part that was held back, with the footer if that can be added safely."""

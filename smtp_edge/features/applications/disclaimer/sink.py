@@ -1,7 +1,7 @@
 """The `disclaimer` sink, which appends a footer to the plain text and HTML of messages.
 
-A text part keeps its charset and transfer encoding if they can represent the footer. Otherwise the part is converted to
-UTF-8 in quoted-printable. Attachments, and text parts above `TEXT_BYTES_MAX`, are left unchanged.
+A text part keeps its charset and transfer encoding if they can represent the footer. Otherwise plain text is converted
+to UTF-8. Attachments, and text parts above `TEXT_BYTES_MAX`, are left unchanged.
 
 Manual: docs/builtin-sinks.md.
 """
@@ -16,17 +16,19 @@ from typing import Literal
 
 import structlog
 
+from smtp_edge.base.smtp.mime_parameters import MediaType
 from smtp_edge.features.applications.disclaimer.footer import (
     TEXT_BYTES_MAX,
     Footer,
     FooterAppender,
+    LastTexts,
     TextPart,
     append,
     is_text,
 )
 from smtp_edge.sinks.api import BodyType, Message, Sink, offload
 from smtp_edge.sinks.message.fields import Field, join_header
-from smtp_edge.sinks.message.mime import MediaType, media_type_of
+from smtp_edge.sinks.message.mime import media_type_of
 from smtp_edge.sinks.message.protected_mime import Entity
 from smtp_edge.sinks.message.protection import ProtectedError, Protection, Signed
 from smtp_edge.sinks.message.smime import SmimeIdentity
@@ -48,7 +50,7 @@ class Disclaimer(Sink):
         html: Its HTML form; empty = `text`, escaped.
         signed: For signed messages (S/MIME, PGP/MIME, DKIM, ARC): `skip` leaves them unchanged; `strip` removes the
             signatures; `annotate` keeps them and explains in `X-smtpmesh-Modified` why DKIM fails; `resign` signs
-            again.
+            again, and leaves a message unchanged if it cannot, as with PGP.
         certificate: PEM file of the certificate that `resign` uses for S/MIME; for DKIM a [dkim](#dkim) sink must
             follow.
         key: PEM file of that certificate's key.
@@ -73,7 +75,7 @@ class Disclaimer(Sink):
         )
 
     async def data(self, message: Message) -> None:
-        """Append the footer, or log why that is not possible. Raises ProtectedError, StoreError or MailDataLost."""
+        """Append the footer, or log why that is not possible. Raises StoreError or MailDataLost."""
         protection = await message.inspect()
         try:
             if message.envelope.body_type is BodyType.BINARY_MIME:
@@ -83,20 +85,17 @@ class Disclaimer(Sink):
             if protection.encrypted or (protection.signed and self._choice is None):
                 raise NothingToAppendTo(str(protection))
             await self._append(message, protection)
-        except NothingToAppendTo as reason:
+        except (NothingToAppendTo, ProtectedError) as reason:
             # Event disclaimer.left_alone: A message has no part to which the text can be appended.
             log.info("disclaimer.left_alone", sender=message.envelope.sender, reason=str(reason))
 
     async def _append(self, message: Message, protection: Protection) -> None:
-        """Add the footer to the text of a message, whether it has one part or several. Raises NothingToAppendTo."""
+        """Add the footer to a message of one part or several. Raises NothingToAppendTo or ProtectedError."""
         media_type = media_type_of(message.fields)
         if self._choice is Signed.ANNOTATE and (media_type.kind == "multipart/signed" or protection.opaque):
             await self._put_beside(message)
             return
-        try:
-            entity = await message.entity()
-        except ProtectedError as error:
-            raise NothingToAppendTo(str(error)) from error
+        entity = await message.entity()
         media_type = media_type_of(entity.fields)
         if media_type.kind.startswith("multipart/"):
             if media_type.kind in LEFT_ALONE:
@@ -118,7 +117,11 @@ class Disclaimer(Sink):
 
     async def _through(self, entity: Entity, media_type: MediaType) -> AsyncIterator[bytes]:
         """Yield a multipart body with the footer added. Raises NothingToAppendTo at the end if no part got it."""
-        appender = FooterAppender(media_type, self._footer)
+        last_texts = LastTexts(media_type)
+        async with aclosing(entity.body()) as chunks:
+            async for chunk in chunks:
+                await offload(last_texts.feed, chunk)
+        appender = FooterAppender(media_type, self._footer, last_texts.finish())
         async with aclosing(entity.body()) as chunks:
             async for chunk in chunks:
                 yield await offload(appender.feed, chunk)

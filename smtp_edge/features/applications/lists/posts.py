@@ -33,7 +33,6 @@ _REPLACED = {
 _MESSAGE_ID = re.compile(r"<[!-;=?-~]{1,900}>")
 _LIST_ID = re.compile(r"<([^<>]*)>\s*$")
 _WORDS = re.compile(r"[\w!#$%&'*+/=?^`{|}~-]+(?: [\w!#$%&'*+/=?^`{|}~-]+)*", re.ASCII)
-_ROBOTS = re.compile(r"(?:mailer-daemon|owner-.*|.*-(?:request|bounces|owner)|no-?reply)(?:\+.*)?@.*", re.IGNORECASE)
 
 
 def find_author(headers: Headers, sender: str) -> str:
@@ -45,29 +44,6 @@ def find_author(headers: Headers, sender: str) -> str:
         except ValueError:
             continue
     return sender
-
-
-def is_automatic(headers: Headers, sender: str) -> bool:
-    """Return True if a message was sent by a program and must not get an automatic reply (RFC 3834 section 2)."""
-    if not sender or _ROBOTS.fullmatch(sender) or _is_marked(headers):
-        return True
-    if headers.get("precedence").lower() in ("bulk", "list", "junk"):
-        return True
-    report = headers.get("content-type").lower().startswith("multipart/report")
-    return report or any(name in headers for name in ("list-id", "x-auto-response-suppress"))
-
-
-def _is_marked(headers: Headers) -> bool:
-    return _first_word(headers.get("auto-submitted")) not in ("", "no")
-
-
-def is_reply_of_a_program(headers: Headers, sender: str) -> bool:
-    """Return True if a message is a bounce or an automatic reply rather than a post."""
-    return not sender or _first_word(headers.get("auto-submitted")) in ("auto-replied", "auto-notified")
-
-
-def _first_word(value: str) -> str:
-    return value.partition(";")[0].strip().lower()
 
 
 def has_been_here(headers: Headers, of: MailingList) -> bool:

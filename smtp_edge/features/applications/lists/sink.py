@@ -32,6 +32,7 @@ import structlog
 from router.addresses import canonical_address, split_address
 from smtp_edge.base.storage.spool import sync_directory
 from smtp_edge.features.applications.lists.addresses import ListAddress, ListDirectory, MailingList, Role
+from smtp_edge.features.applications.lists.automatic import is_automatic, is_reply_of_a_program, may_be_button
 from smtp_edge.features.applications.lists.bounces import find_member, is_hard, take_bounce
 from smtp_edge.features.applications.lists.commands import obey, read_commands
 from smtp_edge.features.applications.lists.notices import EXCERPT_BYTES_MAX, ListNotices
@@ -39,8 +40,6 @@ from smtp_edge.features.applications.lists.posts import (
     dress,
     find_author,
     has_been_here,
-    is_automatic,
-    is_reply_of_a_program,
     read_message_id,
     read_subject,
 )
@@ -86,7 +85,9 @@ class Lists(Sink):
         self, lists: Mapping[str, Mapping[str, object]], unknown: Literal["refuse", "pass"] = "refuse"
     ) -> None:
         self._book = ListDirectory(lists)
-        self._refuses = unknown == "refuse"
+        self.closed_domains = self._book.domains if unknown == "refuse" else frozenset()
+        """The domains in which the sink refuses the addresses that belong to no list."""
+        self.addresses = tuple(lists)
         self.clock: Callable[[], float] = time.time
         self._tidied_at = 0.0
 
@@ -105,7 +106,7 @@ class Lists(Sink):
         target = self._book.find(recipient.address)
         if target is None:
             local, _, domain = split_address(canonical_address(recipient.address))
-            if self._refuses and domain in self._book.domains and local != "postmaster":
+            if domain in self.closed_domains and local != "postmaster":
                 return Reject("there is no such list", 550, "5.1.1")
             return None
         if target.role is not Role.POST or await self._may_post(target.of, envelope.sender):
@@ -230,10 +231,12 @@ class Lists(Sink):
     # -- commands and bounces ------------------------------------------------------------------------------------------
 
     async def _take_commands(self, message: Message, target: ListAddress) -> Expansion:
-        """Execute the commands in a message and return the answers. Mail from a program is ignored."""
+        """Execute the commands in a message and return the answers. Automatic mail is ignored."""
         headers = message.headers
         sender = message.envelope.sender
-        if is_automatic(headers, sender) or has_been_here(headers, target.of):
+        is_button = target.role is Role.LEAVE and may_be_button(headers, sender)
+        is_request = is_button or not is_automatic(headers, sender)
+        if not is_request or has_been_here(headers, target.of):
             # Event lists.not_answered: Automatic mail to a list's command address was not answered.
             log.info("lists.not_answered", list=target.of.address, sender=sender)
             return ENDED

@@ -73,6 +73,8 @@ class Maildir(Sink):
         threads_max: Deliveries that access the disk at the same time.
     """
 
+    checks_existence = True
+
     def __init__(
         self,
         root: str,

@@ -35,7 +35,7 @@ CONFLICTS_MAX = 10
 """The number of attempts after which a message that violates a unique constraint is held for the operator."""
 APPLIED = Reply(250, "applied", "2.0.0")
 REPEATED = Reply(250, "applied before", "2.0.0")
-LATER = Reply(451, "the database cannot be written now", "4.3.0")
+LATER = Reply(451, "the database cannot be written now", "4.3.2")
 NOT_YET = Reply(451, "it needs a change that has not arrived yet", "4.2.0")
 """The 451 reply to a message whose change refers to a row that has not been replicated yet.
 

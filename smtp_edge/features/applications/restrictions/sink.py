@@ -60,6 +60,7 @@ class Restrictions(Sink):
         policy_timeout_s: Time limit of a request to a policy service, at most 28.
     """
 
+    checks_existence = False
     per_transaction = True
 
     def __init__(

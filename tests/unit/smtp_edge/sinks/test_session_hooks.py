@@ -371,19 +371,15 @@ async def test_the_time_from_the_final_dot_to_the_reply_is_bounded(
         assert opened.acceptor.messages == []
 
 
-async def test_one_that_fails_again_and_again_is_asked_now_and_then_until_it_is_well(
+async def test_one_that_times_out_again_and_again_is_asked_now_and_then_until_it_is_well(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chain_module, "PROBE_S", 1e6)
-    sink = AtData(KeyError("inside"))
+    sink = AtData(TimeoutError())
     binding = bound(sink, on_failure="accept")
     async with door(tmp_path, binding) as opened:
         for _ in range(BREAK_AFTER + 3):
             await submit(opened)
-        assert len(sink.asked) == BREAK_AFTER
-        binding.breaker.probe_at = 0.0
-        await submit(opened)
-        await submit(opened)
         assert len(sink.asked) == BREAK_AFTER + 1, "one probe, and it failed"
         sink.verdict, binding.breaker.probe_at = None, 0.0
         await submit(opened)
@@ -391,8 +387,9 @@ async def test_one_that_fails_again_and_again_is_asked_now_and_then_until_it_is_
         assert len(sink.asked) == BREAK_AFTER + 3, "well again"
 
 
-async def test_one_that_reports_outages_is_still_asked_about_other_mail(tmp_path: Path) -> None:
-    sink = AtData(ServerOut("the database"))
+@pytest.mark.parametrize("error", [ServerOut("the database"), KeyError("inside")])
+async def test_one_that_fails_at_once_is_still_asked_about_other_mail(tmp_path: Path, error: Exception) -> None:
+    sink = AtData(error)
     async with door(tmp_path, bound(sink, on_failure="accept")) as opened:
         for _ in range(BREAK_AFTER + 3):
             await submit(opened)

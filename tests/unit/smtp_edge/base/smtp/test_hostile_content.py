@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 
 from router.patterns import TEXTS, PatternSet
 from smtp_edge.base.smtp.conversion import PARTS_COUNT_MAX, SEVEN_BIT, Capabilities, convert_message
-from smtp_edge.base.smtp.header_encoding import CannotConvert, encode_field, find_parameter
+from smtp_edge.base.smtp.header_encoding import CannotConvert, encode_field
+from smtp_edge.base.smtp.mime_parameters import parse_media_type
 from smtp_edge.core.receive.data.repair import add_missing, read_header
 from smtp_edge.features.applications.lists.bounces import is_hard
 
@@ -70,7 +71,7 @@ def test_raw_bytes_in_extended_parameters_are_escaped(parameters: str) -> None:
 
 @pytest.mark.parametrize("parameters", ["BOUNDARY = a=b", 'x=";boundary=c"; boundary="a=b"', "boundary*=ascii''a%3Db"])
 def test_boundary_is_found_in_each_spelling(parameters: str) -> None:
-    assert find_parameter(f"multipart/mixed; {parameters}", "boundary") == "a=b"
+    assert parse_media_type(f"multipart/mixed; {parameters}").boundary == "a=b"
 
 
 @given(st.sampled_from(FIELDS), st.lists(st.sampled_from(SYNTAX), max_size=30))

@@ -10,14 +10,21 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from smtp_edge.base.smtp.mime_parameters import parse_media_type
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
-from smtp_edge.features.applications.disclaimer.footer import TEXT_BYTES_MAX, Footer, FooterAppender, TextPart, append
+from smtp_edge.features.applications.disclaimer.footer import (
+    TEXT_BYTES_MAX,
+    Footer,
+    FooterAppender,
+    LastTexts,
+    TextPart,
+    append,
+)
 from smtp_edge.features.applications.disclaimer.sink import Disclaimer
 from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkError
 from smtp_edge.sinks.message.fields import split_header
-from smtp_edge.sinks.message.mime import parse_media_type
 from smtp_edge.sinks.testing import Outcome, ask
 from tests.unit.smtp_edge.sinks.example_sinks import bound
 from tests.unit.smtp_edge.sinks.signatures import Authority, authority, dkim_key, signer, verifies
@@ -65,7 +72,6 @@ def build(*, html: bool = False, attached: bool = False, related: bool = False, 
         ("", b"hi\r\n", "hi\n\n" + ASCII + "\n"),
         ("Content-Type: text/plain\r\n", b".\r\n\r\n\r\n", ".\n\n" + ASCII + "\n"),
         ("Content-Type: text/plain; charset=unheard-of\r\n", b"", "\n\n" + ASCII + "\n"),
-        ("Content-Type: text/plain; charset=unheard-of\r\n", b"gr\xfc\xdfe", "gr\ufffd\ufffde\n\n" + ASCII + "\n"),
     ],
 )
 async def test_plain_text_has_it_below_the_last_line(content: str, body: bytes, after: str) -> None:
@@ -147,10 +153,29 @@ async def test_the_html_that_is_set_is_used() -> None:
     assert (await send(bare, ASCII, html="<hr>")).content == bare + b"<hr>\r\n"
 
 
-async def test_only_the_first_text_part_gets_the_disclaimer_even_if_empty() -> None:
+@pytest.mark.parametrize(
+    ("label", "charset", "text"),
+    [
+        ("iso-8859-1", "cp1252", "5 \u20ac \u201cnet\u201d"),
+        ("gb2312", "gbk", "\u9555"),
+        ("shift_jis", "cp932", "\u2460"),
+    ],
+)
+async def test_windows_text_keeps_its_characters(label: str, charset: str, text: str) -> None:
+    mail = single(f"Content-Type: text/plain; charset={label}\r\n", text.encode(charset) + b"\r\n")
+    after = read((await send(mail, "\u0141ask")).content)
+    assert after.get_content().splitlines() == [text, "", "\u0141ask"]
+
+
+async def test_text_in_an_unknown_charset_keeps_its_bytes() -> None:
+    outcome = await send(single("Content-Type: text/plain; charset=unheard-of\r\n", b"gr\xfc\xdfe"), ASCII)
+    assert read(outcome.content).get_payload(decode=True).splitlines() == [b"gr\xfc\xdfe", b"", ASCII.encode()]
+
+
+async def test_only_the_last_text_part_gets_the_disclaimer_even_if_empty() -> None:
     head = single("Content-Type: multipart/mixed; boundary=b\r\n", b"")
-    two = b"--b\r\n\r\none\r\n--b\r\nContent-Type: text/html\r\n\r\ntwo\r\n--b--\r\n"
-    assert (await send(head + two, ASCII)).content == head + two.replace(b"one", b"one\r\n\r\n" + ASCII.encode())
+    two = b"--b\r\n\r\none\r\n--b\r\nContent-Type: image/png\r\n\r\nPNG\r\n--b\r\n\r\ntwo\r\n--b--\r\n"
+    assert (await send(head + two, ASCII)).content == head + two.replace(b"two", b"two\r\n\r\n" + ASCII.encode())
     empty = head + b"--b\r\nContent-Type: text/plain\r\n\r\n--b--\r\n"
     after = read((await send(empty, ASCII)).content)
     assert [part.get_content().strip() for part in after.iter_parts()] == [ASCII]  # type: ignore[attr-defined]
@@ -210,9 +235,13 @@ PIECES = [
 @given(st.lists(st.sampled_from(PIECES), max_size=25), st.integers(1, 9))
 def test_any_multipart_keeps_its_delimiters(pieces: list[bytes], step: int) -> None:
     body = b"".join(pieces)
+    media_type = parse_media_type("multipart/mixed; boundary=b")
+    last_texts = LastTexts(media_type)
+    last_texts.feed(body)
+    chosen = last_texts.finish()
     outcomes = []
     for size in (step, 10**6):
-        appender = FooterAppender(parse_media_type("multipart/mixed; boundary=b"), Footer.build(TEXT))
+        appender = FooterAppender(media_type, Footer.build(TEXT), chosen)
         outcomes.append(
             b"".join(appender.feed(body[at : at + size]) for at in range(0, len(body), size)) + appender.finish()
         )
@@ -276,7 +305,7 @@ async def test_mail_with_dkim_by_choice(dkim_key: tuple) -> None:  # type: ignor
     annotated = (await send(mail, signed="annotate")).content
     assert annotated.startswith(b"X-smtpmesh-Modified: disclaimer added; signed before: DKIM\r\nDKIM-Signature")
     assert not verifies(annotated, dkim_key)
-    assert (await send(mail, signed="resign")).reply.startswith("451 "), "nobody signs after it"
+    assert (await send(mail, signed="resign")).content == mail, "nobody signs after it"
     anew = (await ask(bound(Disclaimer(TEXT, signed="resign"), signer(dkim_key)), mail)).content
     assert verifies(anew, dkim_key)
     assert "S=C3=B6hne" in anew.decode()

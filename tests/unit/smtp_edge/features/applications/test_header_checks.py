@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smtp_edge.base.smtp.mime_parameters import MediaType
 from smtp_edge.features.applications.header_checks import TOO_COMPLEX, HeaderChecks, PartScanner
-from smtp_edge.sinks.message.mime import MediaType
 from smtp_edge.sinks.testing import Outcome, ask
 
 FROM, SUBJECT, BODY = b"From : <root@web1>\r\n", b"Subject: win\r\n\ta pr\xefze\r\n", b"\r\nSubject: body\r\n"

@@ -145,7 +145,7 @@ async def test_mail_to_the_address_of_events_is_not_posted() -> None:
     assert ([reply.code for reply in replies], endpoint.events) == ([550, 550], [])
 
 
-async def test_an_event_that_is_never_answered_is_blamed_once_others_are_accepted() -> None:
+async def test_an_event_that_is_never_answered_does_not_pause_the_endpoint() -> None:
     class Endpoint(ModelledWebhook):
         async def _post(self, key, content_type, body):
             if key == "1":
@@ -153,8 +153,8 @@ async def test_an_event_that_is_never_answered_is_blamed_once_others_are_accepte
             return WebhookAnswer(204)
 
     sink = Endpoint(None, 1)
-    statuses = [(await sink.deliver(make_delivery(number)))[0].status for number in (1, 1, 2, 1)]
-    assert statuses == ["4.4.1", "4.4.1", "2.0.0", "4.2.0"]
+    statuses = [(await sink.deliver(make_delivery(number)))[0].status for number in (1, 2)]
+    assert statuses == ["4.4.2", "2.0.0"]
 
 
 async def test_events_share_the_connections_and_one_that_fails_or_hangs_stops_no_other() -> None:

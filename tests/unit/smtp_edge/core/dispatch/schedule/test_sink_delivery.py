@@ -109,9 +109,14 @@ async def test_each_recipient_has_a_fate_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("reply", "kind"), [(FULL, OutcomeKind.MESSAGE_REFUSED), (Reply(451, "no", "4.3.0"), OutcomeKind.HOP_TEMPFAIL)]
+    ("reply", "kind"),
+    [
+        (FULL, OutcomeKind.MESSAGE_REFUSED),
+        (Reply(451, "no", "4.3.0"), OutcomeKind.MESSAGE_REFUSED),
+        (Reply(451, "no", "4.3.2"), OutcomeKind.HOP_TEMPFAIL),
+    ],
 )
-async def test_a_full_mailbox_says_nothing_against_the_store(tmp_path: Path, reply: Reply, kind: OutcomeKind) -> None:
+async def test_only_the_status_of_an_outage_pauses_the_store(tmp_path: Path, reply: Reply, kind: OutcomeKind) -> None:
     async with bench_of(tmp_path, Box(lambda delivery: reply)) as bench:
         await bench.acceptor.accept(message(ANN))
         await until(lambda: bool(bench.observer.ends))

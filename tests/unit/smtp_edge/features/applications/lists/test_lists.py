@@ -326,6 +326,32 @@ async def test_robots_are_not_answered_and_people_only_so_often(open_village: Ma
     assert len(village.take(EVE)) == ANSWERS_MAX
 
 
+@pytest.mark.parametrize(
+    ("fields", "is_posted"),
+    [
+        ({"Auto_Submitted": "auto-replied (vacation)"}, False),
+        ({"Auto_Submitted": "auto-generated", "In_Reply_To": "<1@l.test>"}, False),
+        ({"Precedence": "bulk", "References": "<1@l.test>"}, False),
+        ({"X_Autoreply": "yes"}, False),
+        ({"Auto_Submitted": "auto-generated"}, True),
+        ({"In_Reply_To": "<1@l.test>", "X_Auto_Response_Suppress": "DR, OOF, AutoReply"}, True),
+    ],
+)
+async def test_an_absence_notice_reaches_no_member(open_village: Make, fields: dict, is_posted: bool) -> None:
+    village = await open_village(posts="anyone")
+    await village.join(ANN)
+    await village.write(BOB, TALK, "away", **fields)
+    assert bool(village.take(ANN)) == is_posted
+
+
+@pytest.mark.parametrize(("fields", "is_answered"), [({}, True), ({"In_Reply_To": "<1@l.test>"}, False)])
+async def test_an_unsubscribe_button_is_told_from_a_reply(open_village: Make, fields: dict, is_answered: bool) -> None:
+    village = await make_of(open_village)
+    await village.join(ANN)
+    await village.write(ANN, "talk-leave@l.test", "Unsubscribe", Auto_Submitted="auto-replied", **fields)
+    assert bool(village.take(ANN)) == is_answered
+
+
 async def test_an_expired_held_post_is_removed(open_village: Make) -> None:
     village = await make_of(open_village)
     await village.write(EVE, TALK, "held")

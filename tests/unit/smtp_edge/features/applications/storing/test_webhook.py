@@ -91,10 +91,10 @@ async def test_one_post_for_each_recipient_signed_and_whole(tmp_path: Path) -> N
         (200, "quarantine", Reply(250, "delivered", "2.0.0")),
         (204, "bounce", Reply(250, "delivered", "2.0.0")),
         (302, "bounce", Reply(451, "the endpoint answered 302", "4.3.2")),
-        (408, "bounce", Reply(451, "the endpoint answered 408", "4.3.2")),
+        (408, "bounce", Reply(451, "the endpoint answered 408", "4.3.0")),
         (425, "bounce", Reply(451, "the endpoint answered 425", "4.3.2")),
         (429, "bounce", Reply(451, "the endpoint answered 429", "4.3.2")),
-        (500, "bounce", Reply(451, "the endpoint answered 500", "4.3.2")),
+        (500, "bounce", Reply(451, "the endpoint answered 500", "4.3.0")),
         (503, "bounce", Reply(451, "the endpoint answered 503", "4.3.2")),
         (400, "bounce", Reply(550, "the endpoint answered 400", "5.7.1")),
         (404, "quarantine", Quarantine("the endpoint answered 404 why")),
@@ -209,7 +209,7 @@ async def test_an_endpoint_that_is_mad_is_asked_later(tmp_path: Path, said: byte
     url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
     async with server, webhook(url, tmp_path) as sink:
         (answer,) = await sink.deliver(await build_delivery(MAIL))
-    assert str(answer) == "451 4.4.1 the endpoint does not answer"
+    assert str(answer) == "451 4.4.2 the endpoint does not answer"
 
 
 async def test_an_endpoint_that_is_down_or_silent_is_asked_later(tmp_path: Path) -> None:
@@ -225,7 +225,8 @@ async def test_an_endpoint_that_is_down_or_silent_is_asked_later(tmp_path: Path)
     async with endpoint(sleep) as url, webhook(url, tmp_path, timeout_s=0.2) as sink:
         (silent,) = await sink.deliver(await build_delivery(MAIL))
         over.set()
-    assert str(down) == str(silent) == "451 4.4.1 the endpoint does not answer"
+    assert str(down) == "451 4.4.1 the endpoint does not answer"
+    assert str(silent) == "451 4.4.2 the endpoint does not answer"
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,102 @@
+"""Gives the one answer to "does this recipient exist?", which all sinks share at RCPT.
+
+A mail store knows only its mailboxes. So the recipient is followed through the steps that its mail would take:
+
+    the address is                                  it exists
+    rewritten by a `data` sink (`will_rewrite`)     if the new address does
+    replaced by an `expand` sink (`may_expand`)     always, as an alias does in Postfix
+    anything else                                   unless a `rcpt` sink says that it does not
+
+`Sink.checks_existence` says which refusals are about existence. All others stand. The listener has decided before
+whether the client may relay, and nothing here changes that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from smtp_edge.sinks.api import Recipient, Reject, TempFail, Verdict
+from smtp_edge.sinks.engine.chain import TEMPFAIL, Binding, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.rules import MessageFacts
+
+NO_SUCH_MAILBOX = "5.1.1"
+"""The status code for an address that does not exist (RFC 3463 section 3.2)."""
+AskSink = Callable[[Binding, Recipient], Awaitable[Verdict | None]]
+
+
+class RecipientCheck:
+    """Judges the single recipient in `facts`. `ask` calls the `rcpt` method of a sink."""
+
+    def __init__(self, chain: SinkChain, facts: MessageFacts, ask: AskSink) -> None:
+        self._chain = chain
+        self._facts = facts
+        self._ask_sink = ask
+        self._given = facts.recipients[0]
+        self._target: Recipient | None = None
+        """The recipient after all rewriting, once that is known."""
+
+    async def judge(self, binding: Binding) -> Verdict | None:
+        """Return the verdict of one `rcpt` sink. Raises SinkFailure if the rewriting or the aliases are unknown now."""
+        checks_existence = binding.sink.checks_existence
+        if checks_existence is False:
+            return await self._ask(binding, self._given)
+        target = self._target = self._target or await self._rewrite()
+        if checks_existence or target == self._given:
+            verdict = await self._ask(binding, target)
+        else:
+            verdict = await self._ask_about_both(binding, target)
+        # Aliases are looked up last, so that mailboxes get their mail while a table of aliases is out.
+        if _is_about_existence(binding, verdict) and await self._is_expanded(target):
+            return None
+        return verdict
+
+    async def _ask_about_both(self, binding: Binding, target: Recipient) -> Verdict | None:
+        """Apply a sink's policy to the address that the client gave, and ask it whether the target exists."""
+        verdict = await self._ask(binding, self._given)
+        if verdict is not None and not _is_about_existence(binding, verdict):
+            return verdict
+        verdict = await self._ask(binding, target)
+        return verdict if isinstance(verdict, TempFail) or _is_about_existence(binding, verdict) else None
+
+    async def _ask(self, binding: Binding, recipient: Recipient) -> Verdict | None:
+        return await self._ask_sink(binding, recipient) if self._selects(binding, recipient) else None
+
+    async def _rewrite(self) -> Recipient:
+        recipient = self._given
+        for binding in self._chain.rewriters:
+            if not self._selects(binding, recipient):
+                continue
+            try:
+                address = await binding.ask("rcpt", binding.sink.will_rewrite(recipient), str)
+            except SinkFailure:
+                if binding.on_failure == TEMPFAIL:
+                    raise
+            else:
+                recipient = replace(recipient, address=address or recipient.address)
+        return recipient
+
+    async def _is_expanded(self, recipient: Recipient) -> bool:
+        """Return True if an `expand` sink will replace a recipient. Raises SinkFailure if one that might has failed."""
+        failure = None
+        for binding in self._chain.expanders:
+            if not (binding.knows_its_addresses and self._selects(binding, recipient)):
+                continue
+            try:
+                if await binding.ask("rcpt", binding.sink.may_expand(recipient), bool):
+                    return True
+            except SinkFailure as error:
+                failure = error
+        if failure is not None:
+            raise failure
+        return False
+
+    def _selects(self, binding: Binding, recipient: Recipient) -> bool:
+        facts = self._facts if recipient is self._given else replace(self._facts, recipients=(recipient,))
+        return binding.rule.select(facts) is not None
+
+
+def _is_about_existence(binding: Binding, verdict: Verdict | None) -> bool:
+    if not isinstance(verdict, Reject | TempFail):
+        return False
+    return bool(binding.sink.checks_existence) or verdict.status == NO_SUCH_MAILBOX
