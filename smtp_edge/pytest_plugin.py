@@ -79,6 +79,7 @@ def smtp_cluster(request: pytest.FixtureRequest, _smtp_cluster_launcher: Launche
             warnings.warn_explicit(text, LeftOutWarning, str(wanted.path), 0)
         request.node.stash[CLUSTER] = cluster
         yield cluster
+        cluster.check_waits()
     except ClusterError as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None
     finally:

@@ -10,7 +10,6 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 
 from gossip.linkstate import NodeId
 from router.choice import gate
@@ -217,7 +216,8 @@ class Explanations:
         loaded = sorted(at or serving)
         successors = set(at) - hypothesis.relays_down or serving
         drained = {self.node_id} if self.views.draining else set()
-        accounts = dict(self._list_accounts(now, period_s, serving))
+        accounts = dict(self._list_accounts(now, period_s, serving, dead=()))
+        accounts_then = dict(self._list_accounts(now, period_s, serving, dead=hypothesis.relays_down))
 
         def prepare(class_id: str) -> Callable[[], ClassDemand]:
             list_arcs = self.views.select_links(class_id, now).freeze_arcs()
@@ -236,12 +236,16 @@ class Explanations:
         prepared = [prepare(class_id) for class_id in class_ids]
 
         def compute() -> tuple[WhatIfAnswer, ...]:
-            predict = partial(forecast_period, [describe() for describe in prepared], accounts, period_s=period_s)
-            return tuple(map(WhatIfAnswer, class_ids, predict(Hypothesis()), predict(hypothesis)))
+            classes = [describe() for describe in prepared]
+            as_it_is = forecast_period(classes, accounts, Hypothesis(), period_s)
+            then = forecast_period(classes, accounts_then, hypothesis, period_s)
+            return tuple(map(WhatIfAnswer, class_ids, as_it_is, then))
 
         return compute
 
-    def _list_accounts(self, now: float, period_s: float, serving: Collection[str]) -> Iterator[tuple[Hop, Account]]:
+    def _list_accounts(
+        self, now: float, period_s: float, serving: Collection[str], *, dead: Collection[str]
+    ) -> Iterator[tuple[Hop, Account]]:
         """Yield each exit of this node that has configured limits. Only `serving` members can leave their standby."""
         standby: dict[str, dict[str, str]] = defaultdict(dict)
         for node in self.views.snapshot.nodes:
@@ -250,8 +254,10 @@ class Explanations:
                     standby[hop_id][node.node_id] = name_machine(node)
         for hop_id, link in self.adjacency.standing.items():
             limiter = link.limiter or Limiter(hop_id)
-            rate_mps = min((pace.cluster_mps for pace in limiter.paces), default=math.inf)
-            budgets = (quota.estimate_budget(now + limiter.wall_offset_s, period_s) for quota in limiter.quotas)
+            rate_share, quota_share = self.limits.estimate_shares(link.hop, dead, now)
+            rate_mps = min((rate_share * pace.cluster_mps for pace in limiter.paces), default=math.inf)
+            wall = now + limiter.wall_offset_s
+            budgets = (math.floor(quota_share * quota.estimate_budget(wall, period_s)) for quota in limiter.quotas)
             account = Account(rate_mps, min(budgets, default=math.inf), tuple(rank_users(hop_id, standby[hop_id])))
             if account != Account():
                 yield link.hop, account

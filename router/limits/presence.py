@@ -22,12 +22,17 @@ class Presence:
 
     def __init__(self, node_id: str, members: Iterable[NodeRecord], away: Collection[str]) -> None:
         self._node_id = node_id
+        self._members = tuple(members)
         self._machines = {node_id: node_id}
         """The machine of each member, by node id."""
-        self._machines |= {node.node_id: name_machine(node) for node in members}
+        self._machines |= {node.node_id: name_machine(node) for node in self._members}
         self.away = frozenset(self._machines.keys() & away)
         self.present = frozenset(self._machines.keys() - self.away)
         self.has_majority = not self.away or self.compute_part(self._machines) > Fraction(1, 2)
+
+    def suppose_away(self, node_ids: Collection[str]) -> Presence:
+        """Return the presence after further members have died."""
+        return Presence(self._node_id, self._members, self.away.union(node_ids))
 
     def list_siblings(self) -> list[str]:
         """Return the node ids of the workers of this relay's machine."""

@@ -351,6 +351,12 @@ class ClusterLimits:
             return WHOLE
         return presence.compute_part(self._reports.list_holders(hop.id, "", now))
 
+    def estimate_shares(self, hop: Hop, dead: Collection[str], now: float) -> tuple[Fraction, Fraction]:
+        """Return the shares of a hop's rates and of its remaining quotas that are left if further relays die."""
+        presence = self._reports.presence.suppose_away(dead)
+        part = presence.compute_part(self._reports.list_holders(hop.id, "", now))
+        return WHOLE if presence.has_majority else part, part
+
     def _is_on_standby(self, hop: Hop) -> bool:
         link = self._adjacency.get(hop)
         return link is not None and link.is_on_standby

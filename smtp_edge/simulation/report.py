@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from bisect import bisect_left
 from dataclasses import asdict, dataclass
@@ -94,7 +95,7 @@ def build_report(mesh: Mesh, window_s: float = WINDOW_S) -> Report:
         steps_back=mesh.ledger.steps_back,
         transfers=mesh.ledger.transfers,
         p50_s=statistics.median(delays) if delays else 0.0,
-        p95_s=delays[int(0.95 * (len(delays) - 1))] if delays else 0.0,
+        p95_s=delays[math.ceil(0.95 * len(delays)) - 1] if delays else 0.0,
         shares=mesh.shares(),
         rerouted=tuple((item.failed_at, item.hop, item.relay, item.after_s) for item in mesh.rerouted),
     )

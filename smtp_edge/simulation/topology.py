@@ -208,9 +208,13 @@ class Topology:
             return wanted.policy.refuse_relay(self.relays[name].settings.node.tags) is None
         if name in self.mx:
             return self.find_server(wanted.class_id) is self.mx[name]
+        terms = build_terms(self._find_section(name))
+        return self.hop_id(name) in wanted.exits and wanted.policy.refuse_exit(terms) is None
+
+    def _find_section(self, name: str) -> SmartHostSettings:
+        """Return the settings that the relays have for a smart host. Those of a file replace the declared ones."""
         known = (host for relay in self.relays.values() for host in relay.settings.smart_host if not host.elsewhere)
-        section = next((host for host in known if host.name == name), self.sections[name])
-        return self.hop_id(name) in wanted.exits and wanted.policy.refuse_exit(build_terms(section)) is None
+        return next((host for host in known if host.name == name), self.sections[name])
 
     def compute_bound_mps(self, sources: Mapping[DestinationClass, set[str]], avoided: Mapping[str, set[str]]) -> float:
         """Return the most messages a second that can get from some relays to the exits of their classes.
@@ -250,10 +254,11 @@ class Topology:
     def _compute_capacity_mmps(self, name: str) -> int:
         """Return what a host accepts in the long run, given its speed, its errors and its limits on rates."""
         host = self.hosts[name]
-        per_minute = self.sections[name].messages_per_minute if name in self.sections else 0
-        rates = [limit.count / limit.period_s for limit in host.limits if not limit.is_quota]
-        if per_minute:
-            rates.append(per_minute / 60)
+        section = self._find_section(name) if name in self.sections else None
+        limits = (*host.limits, *section.limits) if section else host.limits
+        rates = [limit.count / limit.period_s for limit in limits if not limit.is_quota]
+        if section and section.messages_per_minute:
+            rates.append(section.messages_per_minute / 60)
         return _mmps(min([host.capacity_mps * host.speed * (1 - host.error_rate), *rates]))
 
 

@@ -70,13 +70,14 @@ def read_cluster_file(
     """
     sources = read_sources(path, remedy="")
     try:
-        own = parse_toml(settings)
+        own = parse_toml(str(settings))
     except ValueError as error:
         raise sources.refuse([Problem("", f"the test's `settings` are not valid TOML: {error}")]) from None
     written = Sources(own=own, shared=sources.merge()).merge()
     reader = _Reader(sources.folder, own_folder, [sinks] if isinstance(sinks, str) else sinks)
     try:
         shared = escape_values(reader.read(written))
+        _check_new_hosts(written, sources.merge())
         node_sections = _list_nodes(nodes, shared.pop("node"))
     except SectionError as error:
         raise sources.refuse(error.problems) from None
@@ -225,6 +226,17 @@ def list_section_keys(kind: str) -> set[str]:
     """Return all keys that a section of this kind can have."""
     annotation = list_keys(Settings)[kind].type
     return set(list_keys(next(iter(get_args(annotation)), annotation)))
+
+
+def _check_new_hosts(written: Table, file: Table) -> None:
+    """Raise SectionError if a test's settings add a smart host without a server, as a misspelt name does."""
+    names = [host["name"] for host in file.get("smart_host", ())]
+    for host in written.get("smart_host", ()):
+        if host["name"] not in names and not any(map(host.get, ("host", "provider", "protocol", "sink", "socket"))):
+            text = (
+                f"has no [[smart_host]] {host['name']!r} for the test's `settings` to change, only {', '.join(names)}"
+            )
+            raise SectionError([Problem("", text)])
 
 
 def _name_section(kind: str) -> str:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import os
 import re
 import subprocess
@@ -41,6 +42,13 @@ def test_waiting_mail_survives_a_kill_of_its_node_but_not_the_loss_of_its_disk(s
     assert "waiting=1 " in node.run("health").stdout
     smtp_cluster.provider("main").recover()
     assert smtp_cluster.wait_for().subject == "kill"
+
+
+@pytest.mark.smtp_cluster(nodes=1)
+async def test_a_wait_without_await_is_a_mistake(smtp_cluster):
+    assert smtp_cluster.wait_for("never@example.org")
+    with pytest.raises(ClusterError, match="needs `await`"):
+        smtp_cluster.check_waits()
 
 
 @pytest.mark.smtp_cluster(nodes=1)
@@ -131,3 +139,13 @@ def test_a_file_with_every_feature_reaches_and_writes_nothing_outside(tmp_path):
     paths = re.findall(r'(?:sun_path=|mkdir\()"(.*?)"', trace) + re.findall(r'"(.*?)", O_(?:WRONLY|RDWR)', trace)
     assert {path for path in paths if not path.startswith(folder)} <= {os.devnull}
     assert not re.findall(r'.*/outside[/."].*', trace)
+
+
+@pytest.mark.smtp_cluster(settings='smart_host = [{ name = "main", limits = ["4/second"] }]')
+def test_what_if_leaves_half_of_a_rate_to_the_survivor_of_two_nodes(smtp_cluster):
+    def forecast(*options):
+        answer = smtp_cluster.node().run("what-if", "--down=second", "--load=9/s", "--json", *options).stdout
+        return json.loads(answer)["classes"][0]["then"]["delivered_mps"]
+
+    half = pytest.approx(forecast() / 2, abs=0.01)
+    wait_until(lambda: forecast("--down=mx2") == half, 30, "the news that mx2 uses the account too")

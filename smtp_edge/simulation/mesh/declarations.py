@@ -270,7 +270,7 @@ class MeshDeclarations(ABC):
         self._check_not_built()
         try:
             file = read_cluster_file(Path(path), nodes, Path("unused"), sinks=sinks, settings=settings)
-            loaded = list(map(file.load, file.nodes))
+            loaded = [replace(file.load(name), auth=()) for name in file.nodes]  # modelled clients need no password
         except ConfigurationError as error:
             raise MeshError(str(error)) from error
         not_simulated, *_ = map(self._add_configured, loaded)

@@ -1,10 +1,11 @@
 """Checks the fixture `smtp_cluster` against a single node, against the simulator, and against the forecasts.
 
-    python3 deploy/run.py bench fixture [start] [faults] [forecasts]
+    python3 deploy/run.py bench fixture [start] [faults] [forecasts] [survivors]
 
 start       the time until a cluster of two nodes is ready, in a first test and in later ones, beside `smtpmesh run`
 faults      ten faults of a provider under two messages a second: who takes the mail, and the longest delay
 forecasts   what `what-if` and `simulate --from-live` expect of a spare with a limit, and what then arrives
+survivors   the same for `what-if`, when a node dies too
 
 The exit code is 1 if a row misses its bar.
 """
@@ -106,7 +107,26 @@ def compare_forecasts(launcher):
         yield is_met, f"{limit}, {nodes} nodes: what-if {expected:.0f}, simulate {simulated}, arrived {real}"
 
 
-PARTS = {"start": compare_starts, "faults": compare_faults, "forecasts": compare_forecasts}
+def compare_survivors(launcher):
+    for limit, nodes in product(("60/minute", "30/day"), (2, 5)):
+        cluster = open_cluster(launcher, nodes, f'smart_host = [{{ name = "second", limits = ["{limit}"] }}]')
+        offer(cluster, LOAD_MPS, 6)
+        words = ["what-if", "--down=main", "--down=mx2", f"--for={OUTAGE_S}s", f"--load={LOAD_MPS}", "--json"]
+        expected = json.loads(cluster.node().run(*words).stdout)["classes"][0]["then"]["delivered_mps"] * OUTAGE_S
+        cluster.nodes.pop("mx2").kill()
+        cluster.provider("main").kill()
+        offer(cluster, LOAD_MPS, OUTAGE_S)
+        real = len(cluster.provider("second").mail)
+        text = f"{limit}, one of {nodes} nodes dead: what-if {expected:.0f}, arrived {real}"
+        yield abs(expected - real) <= 0.15 * real, text
+
+
+PARTS = {
+    "start": compare_starts,
+    "faults": compare_faults,
+    "forecasts": compare_forecasts,
+    "survivors": compare_survivors,
+}
 
 
 def main():

@@ -16,7 +16,7 @@ from smtp_edge.config.toml_text import build_toml, format_value
 from smtp_edge.config.values.section import list_keys
 from smtp_edge.config.values.table_names import TYPES
 from smtp_edge.pytest_plugin import DEFAULT_FILE
-from smtp_edge.simulation import read_mesh
+from smtp_edge.simulation import Mesh, read_mesh
 from smtp_edge.sinks.engine.bindings import BUILT_IN
 from smtp_edge.testing import LeftOutWarning
 from smtp_edge.testing.allowed import KEPT, REPLACED, TABLE_TYPES
@@ -109,6 +109,8 @@ def test_variables_are_expanded_only_once():
         ({"settings": "[queu]"}, "did you mean queue"),
         ({"settings": "queue"}, "the test's `settings` are not valid TOML"),
         ({"settings": 'route = [{ via = ["third"] }]'}, "no ..smart_host.. is named 'third'"),
+        ({"settings": {"queue": {}}}, "the test's `settings` are not valid TOML"),
+        ({"settings": 'smart_host = [{ name = "secnd", cost = 5 }]'}, "has no ..smart_host.. 'secnd'"),
         ({"sinks": ["exec"]}, "has no ..sink.. 'exec'"),
         ({"nodes": 0}, "`nodes` must be a number from 1 to 50"),
     ],
@@ -143,3 +145,12 @@ def test_the_command_simulates_a_cluster_file(tmp_path):
     result = CliRunner().invoke(cli, ["simulate", str(DEFAULT_FILE), *options])
     assert "main 0.0%   second 100.0%" in result.stdout
     assert "main: mx3 left it" in result.stdout
+
+
+@pytest.mark.filterwarnings("ignore::smtp_edge.testing.LeftOutWarning")
+def test_the_bound_of_a_simulation_keeps_to_the_rates_in_the_file():
+    with Mesh() as mesh:
+        hosts = '{ name = "main", limits = ["2/second"] }, { name = "second", limits = ["3/second"] }'
+        mesh.cluster(DEFAULT_FILE, settings=f"smart_host = [{hosts}]")
+        mesh.load("mx1", 1)
+        assert mesh.run(1).bound_mps() == 5
