@@ -72,9 +72,16 @@ class AdminCalls:
         return sum(1 for node in answer.nodes if node.self or node.session)
 
     def await_members(self) -> None:
-        """Wait until every relay has a gossip session with all others. Raises ClusterError."""
-        relays = self._addresses
-        await_relays(lambda: all(self.members(relay) == len(relays) for relay in relays), "find each other")
+        """Wait until every relay knows all others, and has its gossip sessions. Raises ClusterError."""
+        await_relays(lambda: all(map(self._has_met_all, self._addresses)), "find each other")
+
+    def _has_met_all(self, relay: str) -> bool:
+        """Return True if a relay knows all others. In a large cluster, it has sessions with only some of them."""
+        listed: pb.ListNodesResponse | None = self.call(relay, "ListNodes")
+        stats: pb.GetGossipStatsResponse | None = self.call(relay, "GetGossipStats")
+        if stats is None or listed is None or len(listed.nodes) < len(self._addresses):
+            return False
+        return self.members(relay) >= min(len(self._addresses), stats.sessions_wanted + 1)
 
     def waiting(self, relay: str) -> int | None:
         """Return the number of waiting and held deliveries in a relay's queue, or None if it does not answer."""
