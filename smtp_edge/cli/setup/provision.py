@@ -297,6 +297,7 @@ def client_certificate(folder: Path, parent: Path, name: str | None, days: int) 
     NodeNames(parent).record([name])
     click.echo(f"{folder} has ca.crt, node.crt and node.key for {name} ({node_id}), valid for {days} days.")
     click.echo("The client may read. To let it change things, add its id to admin.operators.")
+    click.echo("In that folder, try: smtpmesh routes --admin HOST:PORT")
 
 
 @click.command()

@@ -7,6 +7,7 @@ dead node does not make every script on the other machines fail.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
@@ -30,7 +31,7 @@ from smtp_edge.cli.shared.common import (
     to_dict,
     to_json_object,
 )
-from smtp_edge.cli.shared.endpoints import find_endpoints, read_location
+from smtp_edge.cli.shared.endpoints import find_client_files, find_endpoints, read_location
 from smtp_edge.cli.shared.peer_names import M, name_peers
 from smtp_edge.cli.shared.tables import wrap
 
@@ -143,8 +144,10 @@ class Caller:
         from smtp_edge.admin.client.cluster import Cluster
 
         entries = find_endpoints(self.config, self.admin)
-        files = read_location(self.config).cluster if with_certificate and self.config.is_file() else None
-        return Cluster(entries, files)
+        files = (
+            read_location(self.config).cluster if os.access(self.config, os.R_OK) else find_client_files(self.config)
+        )
+        return Cluster(entries, files if with_certificate else None)
 
 
 def drop_absent(answers: Sequence[NodeAnswer[T]]) -> list[NodeAnswer[T]]:

@@ -65,7 +65,12 @@ def find_container_config() -> Path | None:
 
 
 def _choose_config(context: click.Context, _option: click.Parameter, config: Path) -> Path:
-    """Return the container's file in place of a missing one, unless --config has named the missing one."""
+    """Return the container's file in place of a missing one, unless --config has named the missing one.
+
+    A folder stands for the node.toml in it.
+    """
+    if os.path.isdir(config):
+        return config / "node.toml"
     container = find_container_config()
     named = context.get_parameter_source("config") is click.core.ParameterSource.COMMANDLINE
     return config if container is None or named or config.exists() else container
@@ -73,12 +78,13 @@ def _choose_config(context: click.Context, _option: click.Parameter, config: Pat
 
 CONFIG = click.option(
     "--config",
-    type=FILE,
+    type=click.Path(path_type=Path),
+    metavar="FILE",
     default=find_config,
     show_default=f"./node.toml, else {SYSTEM_CONFIG}",
     envvar="SMTPMESH_CONFIG",
     callback=_choose_config,
-    help="The node's configuration. [env SMTPMESH_CONFIG]",
+    help="The node's configuration, or the folder of a client certificate. [env SMTPMESH_CONFIG]",
 )
 
 

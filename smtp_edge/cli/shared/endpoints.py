@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from smtp_edge.admin.client.answers import Entry
-from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, fail, read_option
+from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, SYSTEM_CONFIG, fail, read_option
 from smtp_edge.config.environment import expand_environment
 from smtp_edge.config.text_files import TextFileError, read_text
 from smtp_edge.config.toml_file import parse_toml
@@ -168,7 +168,26 @@ def find_endpoints(config: Path, admin: str | None, *, hint: str = "--admin") ->
         raise click.UsageError(f"{hint} and --worker both name a process: leave one out")
     if fault := find_fault(admin):
         raise click.BadParameter(f"{admin!r}: {fault}", param_hint=f"'{hint}'")
-    return [Entry(admin, locate(config).cluster if needs_certificates(admin) else None)]
+    return [Entry(admin, find_certificate(config) if needs_certificates(admin) else None)]
+
+
+def find_certificate(config: Path) -> ClusterFiles:
+    """Return the files with which to call a node over the network. Exit with 78 if there are none."""
+    if files := find_client_files(config):
+        return files
+    if config.name == "node.toml" and not os.path.exists(config) and os.access(config.parent, os.X_OK):
+        advice = "a network address needs `--config` with a node's file or the folder of `smtpmesh client-certificate`"
+        fail(f"{config}: there is no such file; {advice}", EXIT_BAD_CONFIGURATION)
+    return locate(config).cluster
+
+
+def find_client_files(config: Path) -> ClusterFiles | None:
+    """Return the files of `client-certificate`, if they stand in place of a node.toml that cannot be read."""
+    if config.name != "node.toml" or os.access(config, os.R_OK):
+        return None
+    folder = Path() if config == SYSTEM_CONFIG else config.parent
+    files = ClusterFiles(folder / "ca.crt", folder / "node.crt", folder / "node.key")
+    return files if os.path.exists(files.certificate) and not os.path.exists(folder / "node.toml") else None
 
 
 def locate(config: Path) -> NodeLocation:
@@ -177,6 +196,8 @@ def locate(config: Path) -> NodeLocation:
         return read_location(config)
     except FileNotFoundError:
         advice = "`smtpmesh init FOLDER` creates one, `--config FILE` selects another"
+        if find_client_files(config):
+            advice = "with a client certificate, name the node by `--admin HOST:PORT`"
         fail(f"{config}: there is no such file; {advice}", EXIT_BAD_CONFIGURATION)
     except OSError as error:
         fail(f"{config}: cannot be read: {error.strerror}", EXIT_BAD_CONFIGURATION)

@@ -210,6 +210,14 @@ def test_the_client_of_the_manual_reads_a_status_over_the_network(
     assert "relay-a has accepted 7 messages\na unknown chosen 10.0 False\n" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(("inside", "options"), [(".", []), ("data", ["--config", ".."])])
+def test_a_command_takes_the_folder_of_a_client_certificate(networked, folder, monkeypatch, inside, options) -> None:
+    (folder / inside).mkdir(exist_ok=True)
+    monkeypatch.chdir(folder / inside)
+    result = CliRunner().invoke(cli, ["routes", "--admin", f"0.0.0.0:{port_of(networked)}", *options])
+    assert "partners" in result.stdout, result.output
+
+
 def test_every_kind_of_event_and_state_is_in_the_manual() -> None:
     events, states = (Path(f"docs/{page}.md").read_text("utf-8") for page in ("automation", "queue-internals"))
     assert [kind.value for kind in EventKind if f"`{kind.value}`" not in events] == []
