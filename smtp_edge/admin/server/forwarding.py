@@ -1,156 +1,24 @@
-"""Passes an admin call on to another member of the cluster, at that member's gossip port.
+"""Offers the gRPC service that makes an admin call at another member of the cluster.
 
-Requests and responses pass as bytes, so every unary call of the admin service can be forwarded, and the member decides
-what it allows (`roles`). The member sees this node's certificate. So that a caller gains no rights from that, the
-call is marked as read-only unless the caller may make changes here. The gossip port does not offer this service, so a
-call is never forwarded twice.
+The member sees this node's certificate. So that a caller gains no rights from that, the call is marked as read-only
+unless the caller may make changes here. The gossip port does not offer this service, so a call is forwarded only
+once.
 """
 
 from __future__ import annotations
 
-import asyncio
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING
 
 import grpc
 
-from gossip.linkstate import NodeId
-from gossip.status import MemberState, MemberStatus
-from gossip.transport.client import open_channel
-from smtp_edge.admin.client.connection import (
-    READER_HEADER,
-    RESPONSE_BYTES_MAX,
-    SERVICE,
-    USER_HEADER,
-    describe_refusal,
-)
-from smtp_edge.admin.client.node_client import TIMEOUT_S
+from smtp_edge.admin.calls.forwarder import Forwarder
+from smtp_edge.admin.client.connection import READER_HEADER, USER_HEADER
 from smtp_edge.admin.server.roles import NotAllowedError, Roles
-from smtp_edge.base.monitoring.amounts import duration
-from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 
 if TYPE_CHECKING:
     from smtp_edge.admin.server.roles import Context
-
-CONNECT_S = 2.0
-"""How long a member may take to accept a connection."""
-WATCH_S = 0.25
-"""How often a waiting call checks whether gossip has given up on the member."""
-CALL_MAX_S = 300.0
-"""The longest timeout that a caller may set for a forwarded call."""
-CALLS_MAX = 512
-"""The most calls that a node forwards at one time. Further calls fail, and may be retried."""
-AWAY = {
-    MemberState.UNREACHABLE: "unreachable for {}",
-    MemberState.LEFT: "stopped {} ago",
-    MemberState.REVOKED: "revoked {} ago",
-}
-"""The states in which a member is not called, each with the reason that the operator is given."""
-
-
-class NoAnswerError(Exception):
-    """A member does not answer. The exception's text says why."""
-
-
-class _IdleChannel(NamedTuple):
-    """A connection to a member that is kept for the next call."""
-
-    channel: grpc.aio.Channel
-    opened_with: tuple[str, int, bytes, bytes]
-    """The member's address and epoch, and this node's certificates. The channel is reused only if they still hold."""
-
-
-class Forwarder:
-    """Calls the admin services of other members, and keeps one idle connection to each for the next call."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._idle: dict[NodeId, _IdleChannel] = {}
-        self._count = 0
-
-    async def forward(self, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> pb.ForwardResponse:
-        """Make the call that `request` describes. A failure is returned in the response."""
-        if self._count >= CALLS_MAX:
-            return pb.ForwardResponse(code="ABORTED", reason="too many calls are being forwarded; try again")
-        self._count += 1
-        try:
-            return pb.ForwardResponse(response=await self._call_while_present(request, metadata))
-        except NoAnswerError as error:
-            return pb.ForwardResponse(code="UNAVAILABLE", reason=str(error))
-        except grpc.aio.AioRpcError as error:
-            return pb.ForwardResponse(code=error.code().name, reason=describe_refusal(error.code(), error.details()))
-        finally:
-            self._count -= 1
-
-    async def close(self) -> None:
-        """Close the idle connections."""
-        while self._idle:
-            _, idle = self._idle.popitem()
-            await idle.channel.close(None)
-
-    async def _call_while_present(self, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> bytes:
-        """Make a call, and give up as soon as gossip does, which is much sooner than the call's timeout."""
-        peer = NodeId(request.node_id)
-        call = asyncio.ensure_future(self._call(self._demand_present(peer), request, metadata))
-        try:
-            while True:
-                done, _ = await asyncio.wait([call], timeout=WATCH_S)
-                if done:
-                    return call.result()
-                self._demand_present(peer)
-        finally:
-            call.cancel()
-
-    def _demand_present(self, peer: NodeId) -> MemberStatus:
-        """Return the member `peer`. Raises NoAnswerError if gossip does not know it, or knows that it is away."""
-        member = next((member for member in self._node.gossip.members() if member.node_id == peer), None)
-        if member is None:
-            raise NoAnswerError("not a member of this cluster")
-        if member.state in AWAY:
-            raise NoAnswerError(AWAY[member.state].format(duration(member.since_s)))
-        return member
-
-    async def _call(
-        self, member: MemberStatus, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]
-    ) -> bytes:
-        """Make the call at a member, and keep the connection for the next call if it still works.
-
-        Raises NoAnswerError, or the gRPC error with which the member has refused the call.
-        """
-        identity = self._node.identity
-        peer = member.node_id
-        address = member.gossip_address
-        opened_with = (address, member.epoch, identity.certificate_pem, identity.ca_pem)
-        idle = self._idle.pop(peer, None)
-        channel = None
-        if idle is not None:
-            # A channel that reconnects does not look up the host name again, although the member may have moved.
-            if idle.opened_with == opened_with and idle.channel.get_state() is grpc.ChannelConnectivity.READY:
-                channel = idle.channel
-            else:
-                await idle.channel.close(None)
-        if channel is None:
-            channel = open_channel(identity, peer, address, receive_bytes_max=RESPONSE_BYTES_MAX)
-        timeout_s = min(request.timeout_s, CALL_MAX_S) if request.timeout_s > 0 else TIMEOUT_S
-        reusable = False
-        try:
-            await _connect(channel, address)
-            method: Any = channel.unary_unary(f"/{SERVICE}/{request.method}", None, None)
-            reusable = True
-            return bytes(await method(request.request, timeout=timeout_s, metadata=metadata))
-        except grpc.aio.AioRpcError as error:
-            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                raise NoAnswerError(f"no answer within {duration(timeout_s)}") from None
-            if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
-                reusable = False
-                raise NoAnswerError(f"the connection to {address} was lost") from None
-            raise
-        finally:
-            if reusable and peer not in self._idle:
-                self._idle[peer] = _IdleChannel(channel, opened_with)
-            else:
-                await channel.close(None)
 
 
 class ForwardingService(pb_grpc.ForwardingServicer):
@@ -169,15 +37,3 @@ class ForwardingService(pb_grpc.ForwardingServicer):
         except NotAllowedError:
             header = (READER_HEADER, "1")
         return await self._forwarder.forward(request, (header,))
-
-
-async def _connect(channel: grpc.aio.Channel, address: str) -> None:
-    """Wait until a channel is connected. Raises NoAnswerError as soon as one attempt has failed."""
-    try:
-        async with asyncio.timeout(CONNECT_S):
-            while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
-                if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-                    raise NoAnswerError(f"cannot connect to {address}")
-                await channel.wait_for_state_change(state)
-    except TimeoutError:
-        raise NoAnswerError(f"no answer from {address} within {duration(CONNECT_S)}") from None

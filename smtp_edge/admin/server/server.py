@@ -25,9 +25,10 @@ from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection
 
 from gossip.transport.server_certificates import ServerCertificates
+from smtp_edge.admin.calls.forwarder import Forwarder
 from smtp_edge.admin.client.connection import SERVICE
 from smtp_edge.admin.client.grpc_target import encode_socket
-from smtp_edge.admin.server.forwarding import Forwarder, ForwardingService
+from smtp_edge.admin.server.forwarding import ForwardingService
 from smtp_edge.admin.server.member_check import MembersOnly
 from smtp_edge.admin.server.roles import ListenerRoles, PeerRoles
 from smtp_edge.admin.server.service import AdminService

@@ -10,8 +10,8 @@ import pytest
 
 from gossip.linkstate import NodeId
 from gossip.status import MemberState, MemberStatus
+from smtp_edge.admin.calls import forwarder as forwarding
 from smtp_edge.admin.client.connection import SERVICE
-from smtp_edge.admin.server import forwarding
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 PEER = NodeId("b" * 32)

@@ -173,7 +173,7 @@ def test_everywhere_asks_those_that_can_be_reached(
     monkeypatch.setattr("tests.unit.smtp_edge.admin.views.PEER", networked.view.identity.node_id)
     served.view.peer_address = networked.serve_peers()
     monkeypatch.setattr(
-        "smtp_edge.admin.server.forwarding.open_channel",
+        "smtp_edge.admin.calls.forwarder.open_channel",
         lambda _, *rest, **more: open_channel(networked.view.identity, *rest, **more),
     )
     identity_folder = tmp_path / "caller"
