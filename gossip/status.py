@@ -87,6 +87,8 @@ class EventKind(enum.Enum):
     """A member began to drain, or accepts mail again."""
     NEXT_HOP = "next-hop"
     """A smart host or relay changed its state, as this node sees it."""
+    OUTAGE = "outage"
+    """A provider or a member took no mail before this node's last start. It appears only among past events."""
     ORDER = "order"
     """An operator gave an order on this node: a drain, a pin."""
     PRESSURE = "pressure"

@@ -102,6 +102,7 @@ class Candidates:
             availability=link.availability.at(now),
             reliability=link.reliability.value,
             samples=link.reliability.samples,
+            length=link.weight(now),
             capacity_mps=_estimate_capacity_mps(link, now),
             capacity_proven=link.capacity.proven(now),
             latency_s=link.latency.typical,

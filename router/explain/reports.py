@@ -57,6 +57,8 @@ class Candidate:
     """The part of the class's mail, from 0 to 1, that the operator has promised to a smart host."""
     samples: int = 0
     """The number of recent attempts on which `availability` and `reliability` are based."""
+    length: float = 0.0
+    """The length of the link for shortest paths, without its cost."""
 
 
 class TierState(enum.StrEnum):

@@ -2,14 +2,15 @@
 
 The last `RECENT_MAX` events are kept, so that a new subscriber can ask for them. Each subscriber has a buffer of up to
 `BACKLOG_MAX` unread events. The publisher never waits: if a buffer is full, its oldest event is dropped, and the next
-event that the subscriber reads says how many were lost. Everything runs on one event loop.
+event that the subscriber reads says how many were lost. Each event has a position, from which a subscriber can
+continue. Everything runs on one event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
@@ -30,6 +31,29 @@ class FeedError(Exception):
     """A request to subscribe to events was refused. The exception's text gives the reason."""
 
 
+class PositionError(Exception):
+    """The events after a position are not known completely."""
+
+
+@dataclass(frozen=True, slots=True)
+class HopChange:
+    """A change of a next hop's state in the routing table. `admin.proto` describes the fields."""
+
+    hop: str
+    name: str
+    """The hop's id, with a peer's name in place of its node id."""
+    routes: tuple[str, ...]
+    overall: bool
+    before: str
+    after: str
+    reason: str
+
+    def __str__(self) -> str:
+        scope = "" if self.overall else f" for {', '.join(self.routes)}"
+        text = f"{self.name}: {self.before or 'new'} -> {self.after or 'gone'}{scope}"
+        return f"{text}, {self.reason}" if self.reason else text
+
+
 @dataclass(frozen=True, slots=True)
 class NamedEvent:
     """A cluster event with its time and the names of the nodes that it concerns. An unknown name is empty."""
@@ -40,6 +64,8 @@ class NamedEvent:
     peer_name: str = ""
     lost: int = 0
     """How many events before this one its subscriber has missed because it was too slow."""
+    change: HopChange | None = None
+    position: str = ""
 
 
 class Subscription:
@@ -104,28 +130,51 @@ class EventFeed:
         self._subscriptions: list[Subscription] = []
         self._names: dict[NodeId, str] = {}
         self._closed = False
+        self.began_at = clock()
+        self._run = f"{round(self.began_at.timestamp() * 1e6):x}"
+        self._count = 0
+
+    @property
+    def position(self) -> str:
+        """The position of the last event, which is valid only in this run of the node."""
+        return f"{self._run}-{self._count}"
 
     @property
     def subscriber_count(self) -> int:
         return len(self._subscriptions)
 
-    def publish(self, event: GossipEvent) -> None:
+    def publish(self, event: GossipEvent, change: HopChange | None = None) -> None:
         """Pass an event to every subscriber, and keep it among the recent ones."""
         peer_name = self._get_name(event.peer) if event.peer is not None else ""
-        named = NamedEvent(self._clock(), event, self._get_name(event.node_id), peer_name)
+        self._count += 1
+        node_name = self._get_name(event.node_id)
+        named = NamedEvent(self._clock(), event, node_name, peer_name, change=change, position=self.position)
         self._recent.append(named)
         for subscription in self._subscriptions:
             subscription.offer(named)
 
-    def subscribe(self, kinds: Collection[EventKind] = (), recent_count: int = 0) -> Subscription:
+    def subscribe(
+        self, kinds: Collection[EventKind] = (), recent_count: int = 0, earlier: Sequence[NamedEvent] = ()
+    ) -> Subscription:
         """Subscribe to these kinds of events, or to all if none are given.
 
-        The subscription begins with the `recent_count` most recent events. Raises FeedError.
+        The subscription begins with the `recent_count` most recent events, among which those of `earlier` runs count.
+        Raises FeedError.
         """
+        return self._subscribe(kinds, [*earlier, *self._recent], min(recent_count, RECENT_MAX))
+
+    def resume(self, kinds: Collection[EventKind], position: str) -> Subscription:
+        """Subscribe to the events after a position. Raises PositionError or FeedError."""
+        known = [f"{self._run}-{self._count - len(self._recent)}", *(named.position for named in self._recent)]
+        if position not in known:
+            raise PositionError("events were missed: the position is too old, or not from this run of this node")
+        return self._subscribe(kinds, list(self._recent)[known.index(position) :], RECENT_MAX)
+
+    def _subscribe(self, kinds: Collection[EventKind], past: Sequence[NamedEvent], recent_count: int) -> Subscription:
         if len(self._subscriptions) >= SUBSCRIBERS_MAX:
             raise FeedError(f"{SUBSCRIBERS_MAX} monitors are running already; end one of them")
         subscription = Subscription(self._subscriptions, kinds)
-        wanted = [named for named in self._recent if subscription.wants(named.event)]
+        wanted = [named for named in past if subscription.wants(named.event)]
         for named in wanted[max(0, len(wanted) - recent_count) :]:
             subscription.offer(named)
         self._subscriptions.append(subscription)

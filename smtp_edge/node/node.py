@@ -26,7 +26,7 @@ from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent, MemberState
 from gossip.transport.local_member import Gossip
 from gossip.transport.state_file import STATE_FILE
-from router.decision import PEER, Hop, Transition
+from router.decision import MX, PEER, Hop
 from router.limits.limit import Limit
 from smtp_edge import __version__
 from smtp_edge.auth.api import AuthError
@@ -89,10 +89,12 @@ from smtp_edge.features.feedback.feedback import Feedback
 from smtp_edge.features.feedback.switch import FeedbackSwitch
 from smtp_edge.features.senders.control import SenderControl
 from smtp_edge.node.errors import START_ERRORS, NodeError, blame, blame_async, describe
-from smtp_edge.node.events import EventFeed
+from smtp_edge.node.events import EventFeed, HopChange
 from smtp_edge.node.facts import read_facts
 from smtp_edge.node.findings import Findings
-from smtp_edge.node.route_events import DrainWatch, describe_transition
+from smtp_edge.node.hop_watch import HopWatch
+from smtp_edge.node.lookout import Lookout
+from smtp_edge.node.route_events import DrainWatch
 from smtp_edge.node.services import Services
 from smtp_edge.node.takeovers import Takeovers
 from smtp_edge.node.world import World
@@ -242,6 +244,8 @@ class Node:
         self.engine.domains.list_waiting = self.store.backlog_counts
         self.engine.domains.on_forget = self.counters.forget_domains
         self.targets = DeliveryTargets(settings, self.engine.sites)
+        self.hops = HopWatch(self.engine, world.now, self._publish_change)
+        self.lookout: Lookout = Lookout(self, self.hops)
         self.routing = RoutingShell(
             self.engine,
             self.targets,
@@ -250,7 +254,7 @@ class Node:
             classes_of=lambda hop: find_classes(self.table, hop, self.store.backlog_counts()),
             now=world.now,
             record_attempt=self.counters.record_attempt,
-            on_transition=self._publish_transition,
+            on_hop=lambda hop: self.hops.check([hop]),
             on_limits=lambda: self.limits.note_change(),
             after_mx_attempts=lambda: self._sites.after_attempts(),
         )
@@ -576,6 +580,7 @@ class Node:
         start("limits", self.limits.run)
         start("prune", self._prune_loop)
         start("search", lambda: self.store.finder.run(self.identity.node_id, self.list_running))
+        start("lookout", self.lookout.run)
         start("findings", self._watch_findings)
         start("stuck mail", lambda: watch_stuck_mail(self.context))
         start("failure shares", lambda: watch_shares(self.context))
@@ -776,6 +781,7 @@ class Node:
     def _on_gossip_event(self, event: GossipEvent) -> None:
         self.events.publish(event)
         self._takeovers.on_gossip_event(event)
+        self.lookout.on_gossip_event(event)
         if event.kind in MEMBER_EVENTS:
             standing = self.gossip.standing()
             self.engine.departed = {Hop(PEER, node_id) for node_id in standing.stopped | standing.forgotten}
@@ -823,13 +829,16 @@ class Node:
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
+        self.lookout.snapshot = snapshot
         self.routing.on_snapshot(snapshot)
         self.canaries.merge_reports(snapshot)
         for event in self._drain_watch.compare(snapshot):
             self.events.publish(event)
 
-    def _publish_transition(self, name: str, change: Transition) -> None:
-        self.events.publish(describe_transition(self.identity.node_id, name, change))
+    def _publish_change(self, change: HopChange) -> None:
+        self.events.publish(GossipEvent(EventKind.NEXT_HOP, self.identity.node_id, str(change)), change)
+        if Hop.parse(change.hop).kind is not MX:  # domains fail all the time, and are not in the logbook
+            self.lookout.wake()
 
     def _find_waiting(self) -> Iterator[WaitingMail]:
         """Yield the mail that waits. A node that stops adds its held mail, which only the others can then report."""

@@ -1,4 +1,4 @@
-"""Builds the events that `smtpmesh monitor` shows when a node's drain begins or ends, or a next hop changes state.
+"""Builds the events that `smtpmesh monitor` shows when a node's drain begins or ends.
 
 This module does no I/O.
 """
@@ -9,7 +9,6 @@ from collections.abc import Iterator
 
 from gossip.linkstate import NodeId, Snapshot
 from gossip.status import EventKind, GossipEvent
-from router.decision import Transition
 
 
 class DrainWatch:
@@ -28,9 +27,3 @@ class DrainWatch:
         for node_id, draining in self._draining.items():
             if before.get(node_id, draining) != draining:
                 yield GossipEvent(EventKind.NODE_DRAINING, node_id, "drains" if draining else "takes mail again")
-
-
-def describe_transition(node_id: NodeId, name: str, change: Transition) -> GossipEvent:
-    """Build the event for a next hop of `node_id` that changed its state. `name` is the hop's display name."""
-    text = f"{name}: {change.before.value} -> {change.after.value}"
-    return GossipEvent(EventKind.NEXT_HOP, node_id, f"{text}, {change.reason}" if change.reason else text)

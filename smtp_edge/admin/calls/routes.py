@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from gossip.linkstate import Snapshot
-from router.decision import RouteQuery
+from router.decision import MX, RouteQuery
 from router.explain.outlook import PERIOD_S
 from router.explain.whatif import WhatIfAnswer
 from router.planning.graph_copy import FORMATS
@@ -35,6 +35,8 @@ _NODE_ID = re.compile(r"[0-9a-f]{32}")
 async def get_routes(node: Node, request: pb.GetRoutesRequest) -> pb.GetRoutesResponse:
     """Return the routing table: first the routes, and then the domains that have the most mail or have failed."""
     _check_class(node, request.class_id)
+    _publish_changes(node, node.context.now())
+    position = node.events.position
     waiting = node.store.backlog_counts()
     routes = []
     known = [request.class_id] if request.class_id else node.engine.class_ids
@@ -47,15 +49,19 @@ async def get_routes(node: Node, request: pb.GetRoutesRequest) -> pb.GetRoutesRe
         row = node.engine.row(class_id, node.context.now())
         if len(row.decision.tiers) > 1 and _is_urgent(node.table.find_class(class_id)):  # urgent mail overflows sooner
             row = replace(row, decision=node.engine.decide(RouteQuery(class_id, urgent=True), node.context.now()))
+        node.hops.check_row(row)
         routes.append(convert.convert_row(replace(row, backlog=waiting.get(class_id, 0))))
         await asyncio.sleep(0)  # thousands of classes take seconds, in which mail goes on
+    now = node.context.now()
+    _publish_changes(node, now)
     return pb.GetRoutesResponse(
+        position=position,
         node_id=node.identity.node_id,
         node_name=node.settings.node.name,
         database_root=node.gossip.snapshot().root,
         routes=routes,
         limits=convert.convert_limits(node.engine.measured_links()),
-        hosts=convert.convert_conditions(node.engine.measured_links(), node.engine.conditions, node.context.now()),
+        hosts=convert.convert_conditions(node.engine.measured_links(), node.engine.conditions, now),
         domains_omitted=len(domains) - len(shown),
         omitted_backlog=sum(waiting.get(name, 0) for name in domains[len(shown) :]),
     )
@@ -135,6 +141,11 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
         current_load=is_current,
         period_s=period_s,
     )
+
+
+def _publish_changes(node: Node, now: float) -> None:
+    """Publish the changes of all smart hosts and peers, so that the events do not lag behind the table."""
+    node.hops.check_shown([hop for hop in node.hops.list_hops() if hop.kind is not MX], now)
 
 
 def _list_smart_hosts(node: Node, snapshot: Snapshot) -> set[str]:

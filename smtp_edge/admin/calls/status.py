@@ -7,6 +7,7 @@ from dataclasses import asdict, replace
 from gossip.status import EventKind
 from smtp_edge import __version__
 from smtp_edge.admin.calls.handler import reads
+from smtp_edge.admin.calls.outages import recall_outages
 from smtp_edge.admin.calls.selection import read_words
 from smtp_edge.admin.responses import convert
 from smtp_edge.config.values.endpoints import Endpoint
@@ -70,4 +71,7 @@ async def get_status(node: Node, request: pb.GetStatusRequest) -> pb.GetStatusRe
 @reads
 async def watch_events(node: Node, request: pb.WatchEventsRequest) -> Subscription:
     """Subscribe to events. The caller reads them until it closes the subscription or the node stops."""
-    return node.events.subscribe(read_words(request.kinds, EventKind, "kind"), request.recent)
+    kinds = read_words(request.kinds, EventKind, "kind")
+    if request.after:
+        return node.events.resume(kinds, request.after)
+    return node.events.subscribe(kinds, request.recent, await recall_outages(node) if request.recent else ())

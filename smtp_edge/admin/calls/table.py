@@ -10,12 +10,13 @@ from typing import Any
 import structlog
 
 from gossip.protocol.member_view import ForgetError
-from smtp_edge.admin.calls import members, orders, queue, routes, search, senders, status, suppression
+from smtp_edge.admin.calls import members, orders, outages, queue, routes, search, senders, status, suppression
 from smtp_edge.admin.calls.handler import (
     ABORTED,
     FAILED_PRECONDITION,
     INVALID_ARGUMENT,
     NOT_FOUND,
+    OUT_OF_RANGE,
     PERMISSION_DENIED,
     RESOURCE_EXHAUSTED,
     Handler,
@@ -31,17 +32,18 @@ from smtp_edge.control.overrides_file import OrdersError
 from smtp_edge.control.queue_commands import QueueOrderError
 from smtp_edge.features.feedback.journal import JournalError
 from smtp_edge.features.senders.stops import StopError
-from smtp_edge.node.events import FeedError
+from smtp_edge.node.events import FeedError, PositionError
 from smtp_edge.node.node import Node
 
 log = structlog.get_logger()
 
-SUBJECTS = (members, orders, queue, routes, search, senders, status, suppression)
+SUBJECTS = (members, orders, outages, queue, routes, search, senders, status, suppression)
 CODES: dict[type[Exception], str] = {
     FeedError: RESOURCE_EXHAUSTED,
     ForgetError: NOT_FOUND,
     HypothesisError: NOT_FOUND,
     JournalError: ABORTED,
+    PositionError: OUT_OF_RANGE,
     QueueOrderError: INVALID_ARGUMENT,
     SelectionError: INVALID_ARGUMENT,
     StopError: INVALID_ARGUMENT,

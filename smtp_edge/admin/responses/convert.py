@@ -18,6 +18,7 @@ from router.explain.reports import Candidate, Explanation, RouteRow
 from router.limits.direct_users import list_standby
 from router.links.cluster_limits import describe_limits
 from router.links.measured_link import MeasuredLink
+from router.planning.topology import weight_of
 from router.priority import WORDS
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.findings import Finding
@@ -27,7 +28,7 @@ from smtp_edge.control.overrides_file import OverrideOrder, PinOrder, StoredOver
 from smtp_edge.core.dispatch.queue_position import QueuePosition
 from smtp_edge.core.queue.entry import Claim, ClassBacklog, MessageHistory, QueuedDelivery, QueueSummary
 from smtp_edge.core.queue.selection import Damaged
-from smtp_edge.node.events import NamedEvent
+from smtp_edge.node.events import HopChange, NamedEvent
 from smtp_edge.node.takeovers import find_by_queue
 from smtp_edge.setup.reload import ActiveConfiguration
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -252,6 +253,7 @@ def convert_link(node: NodeRecord, link: LinkState, names: Mapping[str, str]) ->
         reliability=link.reliability_permille / 1000,
         capacity_mps=link.capacity_mmps / 1000,
         latency_s=link.latency_us / 1e6,
+        length=weight_of(link),
         samples=link.samples,
         cost=link.cost,
         share_min=link.share_ppm / 1e6,
@@ -278,7 +280,15 @@ def convert_event(named: NamedEvent) -> pb.WatchEventsResponse:
         text=event.text,
         peer=pb.NodeName(node_id=event.peer, name=named.peer_name) if event.peer is not None else None,
         lost=named.lost,
+        change=_convert_change(named.change) if named.change is not None else None,
+        position=named.position,
     )
+
+
+def _convert_change(change: HopChange) -> pb.HopChange:
+    fields = read_fields(change)
+    del fields["name"]
+    return pb.HopChange(**fields)
 
 
 def convert_backlogs(classes: Iterable[ClassBacklog], at: datetime) -> list[pb.ClassBacklog]:

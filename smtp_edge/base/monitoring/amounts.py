@@ -12,6 +12,15 @@ def duration(seconds: float) -> str:
     return f"{seconds / 3600:.1f} h" if seconds < 172_800 else f"{seconds / 86_400:.1f} d"
 
 
+def bound(bound_s: float) -> str:
+    """Format the upper bound of a bucket of delays: `0.3 s`, `5 min`, `4 h`."""
+    if bound_s >= 3600:
+        return f"{bound_s / 3600:g} h"
+    if bound_s >= 60:
+        return f"{bound_s / 60:g} min"
+    return f"{bound_s:g} s"
+
+
 def latency(latency_s: float | None) -> str:
     """Format a latency as `52 ms` or `12.5 s`, or as `-` if it is not known."""
     if latency_s is None:

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from smtp_edge.admin import outage_words
 from smtp_edge.admin.client.answers import describe_missing
 from smtp_edge.admin.client.times import DAY, HOUR, Period
 from smtp_edge.admin.wording import reword_routing
+from smtp_edge.base.monitoring.amounts import bound
 from smtp_edge.cli.mail.finding import MINUTES, When, convert_gaps, describe_gaps, show_time
 from smtp_edge.cli.shared.all_nodes import CALL_MANY, Caller, exit_on_failure
 from smtp_edge.cli.shared.common import to_dict
@@ -51,16 +53,19 @@ def report(day: Period | None, since: Period | None, until: Period | None, top: 
     """Sum up a day of mail on all nodes.
 
     The report has volumes, delays, the mail of each provider and how much of it was overflow, the top senders and
-    recipients, and the reasons of bounces, deferrals and refusals.
+    recipients, and the reasons of bounces, deferrals and refusals. It lists the outages of providers and nodes, and
+    says where the mail went meanwhile.
     DAY is a date such as today, yesterday, monday or 2026-12-24. Without one, the last 24 hours are covered. A message
     that crossed nodes is counted once.
     """
     from smtp_edge.admin.client.gaps import find_gaps
+    from smtp_edge.admin.client.outages import gather_outages
     from smtp_edge.admin.client.search import gather_report
 
     if day and (since or until):
         raise click.UsageError("give either a day, or --since and --until")
-    period = _choose_period(day, since, until, datetime.now(UTC))
+    now = datetime.now(UTC)
+    period = _choose_period(day, since, until, now)
     step = HOUR if period.end - period.start <= HOURLY_MAX else DAY
     merged, answers = gather_report(caller, period.start, period.end, int(step.total_seconds()))
     gaps = find_gaps(caller, answers, period.start.timestamp(), period.end.timestamp())
@@ -68,13 +73,15 @@ def report(day: Period | None, since: Period | None, until: Period | None, top: 
     for ranking in RANKINGS:
         del getattr(merged, ranking)[top:]
     answered = [answer.node for answer in answers if answer.value is not None]
+    elapsed_s = min(max(now, period.start), period.end).timestamp()
+    outages = gather_outages(caller, period.start.timestamp(), elapsed_s, describe_missing(answers))
     if caller.as_json:
         covered = {"since": period.start.isoformat(), "until": period.end.isoformat(), "nodes": answered}
         lacking = {"missing": describe_missing(answers), "history_gaps": convert_gaps(gaps)}
-        click.echo(json.dumps(covered | to_dict(merged) | lacking, indent=2))
+        click.echo(json.dumps(covered | to_dict(merged) | {"outages": to_dict(outages)} | lacking, indent=2))
     elif answered:
         heading = *_describe_period(merged, period, answered, list(describe_missing(answers))), *describe_gaps(gaps)
-        click.echo("\n\n".join((wrap("\n".join(heading)), *_show_report(merged))))
+        click.echo("\n\n".join((wrap("\n".join(heading)), *_show_report(merged, outages))))
     exit_on_failure(answers)
 
 
@@ -105,7 +112,7 @@ def _describe_period(
         yield f"There are no counts from before {show_time(merged.counted_since, MINUTES)} (see queue.report_s)."
 
 
-def _show_report(merged: pb.GetReportResponse) -> Iterator[str]:
+def _show_report(merged: pb.GetReportResponse, outages: pb.ListOutagesResponse) -> Iterator[str]:
     """Yield the paragraphs of a report. Periods and lists without mail are left out."""
     total = merged.total
     yield pairs(
@@ -119,6 +126,7 @@ def _show_report(merged: pb.GetReportResponse) -> Iterator[str]:
             ("delays", _describe_delays(merged)),
         ]
     )
+    yield from _show_outages(outages)
     columns = "accepted", "delivered", "deferred", "bounced", "refused"
     rows = []
     for period in merged.periods:
@@ -133,6 +141,34 @@ def _show_report(merged: pb.GetReportResponse) -> Iterator[str]:
         if items := getattr(merged, ranking):
             show = reword_routing if ranking.endswith("_reasons") else str
             yield table(heading, [(item.count, show(item.name)) for item in items])
+
+
+def _show_outages(merged: pb.ListOutagesResponse) -> Iterator[str]:
+    """Yield a paragraph for each outage, the earliest first, and the availability of the providers."""
+    lines = [f"Outages: {len(merged.outages) + merged.omitted or 'none recorded'}"]
+    if merged.omitted:
+        lines.append(f"The shortest {merged.omitted} are not listed; choose a shorter period.")
+    lines += [f"What {name} saw and delivered is missing: {why}" for name, why in sorted(merged.missing.items())]
+    yield wrap("\n".join(lines))
+    yield from map(_show_outage, reversed(merged.outages))
+    length = outage_words.format_length
+    rows = [
+        (item.provider, outage_words.describe_availability(item), length(item.unavailable_s), length(item.unknown_s))
+        for item in merged.providers
+    ]
+    if rows:
+        yield table(("provider", "available", "unavailable", "not observed"), rows)
+
+
+def _show_outage(outage: pb.Outage) -> str:
+    since = show_time(datetime.fromtimestamp(outage.since_unix_s, UTC))
+    until = "now" if outage.ongoing else show_time(datetime.fromtimestamp(outage.until_unix_s, UTC))
+    rows = [
+        ("  when", ", ".join(filter(None, (f"{since} to {until}", outage_words.describe_witnesses(outage))))),
+        ("  why", outage_words.describe_reason(outage) or "-"),
+        *(("  mail", phrase) for phrase in outage_words.describe_mail(outage)),
+    ]
+    return f"{wrap(outage_words.summarise(outage))}\n{pairs(rows, 8)}"
 
 
 def _describe_feedback(total: pb.Volumes) -> Iterator[tuple[str, str]]:
@@ -168,15 +204,7 @@ def _describe_delays(merged: pb.GetReportResponse) -> str:
         if delay_s is None:
             return "-"
         if math.isinf(delay_s):
-            parts.append(f"{merged.delay_counts[-1]} after more than {_show_bound(merged.delay_bounds_s[-1])}")
+            parts.append(f"{merged.delay_counts[-1]} after more than {bound(merged.delay_bounds_s[-1])}")
             break
-        parts.append(f"{name} within {_show_bound(delay_s)}")
+        parts.append(f"{name} within {bound(delay_s)}")
     return ", ".join(parts)
-
-
-def _show_bound(bound_s: float) -> str:
-    if bound_s >= 3600:
-        return f"{bound_s / 3600:g} h"
-    if bound_s >= 60:
-        return f"{bound_s / 60:g} min"
-    return f"{bound_s:g} s"

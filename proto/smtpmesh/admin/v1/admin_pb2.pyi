@@ -483,7 +483,9 @@ class AttemptCount(_message.Message):
     hop: _builtins.str
     """hop id"""
     outcome: _builtins.str
-    """accepted, rejected, deferred, ..."""
+    """One of: accepted, message-refused, hop-tempfail, login-refused, connect-failed, tls-failed, timeout, disconnected,
+    in-doubt, cancelled.
+    """
     count: _builtins.int
     def __init__(
         self,
@@ -648,13 +650,16 @@ class NextHop(_message.Message):
     TIER_FIELD_NUMBER: _builtins.int
     SHARE_MIN_FIELD_NUMBER: _builtins.int
     SAMPLES_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     """peer:NODE_ID, host:NAME, mx:DOMAIN"""
     label: _builtins.str
     """for people"""
     verdict: _builtins.str
-    """chosen, outranked, no-gain, no-slot, no-room, edge-down, in-trace, backing-off, ..."""
+    """One of: chosen, outranked, no-gain, no-room, no-slot, edge-down, in-trace, backing-off, refusing, policy, no-path,
+    no-transit, draining, standby, pinned-elsewhere, not-due. docs/routing.md explains them.
+    """
     reason: _builtins.str
     share: _builtins.float
     """planned share among the free links, 0..1"""
@@ -685,6 +690,8 @@ class NextHop(_message.Message):
     """smart_host.share: the part of the mail that the host gets at least, 0..1"""
     samples: _builtins.int
     """recent attempts behind availability and reliability; below 10, both are mostly assumed"""
+    length: _builtins.float
+    """of the link, for shortest paths: 1 if it is healthy and near; 0 from earlier releases"""
     site: _builtins.str
     """of a domain: the MX hosts that it may share with others; empty: not looked up"""
     def __init__(
@@ -715,11 +722,12 @@ class NextHop(_message.Message):
         tier: _builtins.int = ...,
         share_min: _builtins.float = ...,
         samples: _builtins.int = ...,
+        length: _builtins.float = ...,
         site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "backlog_age_s", b"backlog_age_s", "latency_s", b"latency_s", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "availability", b"availability", "backlog_age_s", b"backlog_age_s", "backlog_here", b"backlog_here", "backlog_source", b"backlog_source", "backlog_there", b"backlog_there", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "cost", b"cost", "gain", b"gain", "hop", b"hop", "inflight", b"inflight", "label", b"label", "latency_s", b"latency_s", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there", "reason", b"reason", "reliability", b"reliability", "samples", b"samples", "share", b"share", "share_min", b"share_min", "site", b"site", "state", b"state", "tier", b"tier", "verdict", b"verdict", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "availability", b"availability", "backlog_age_s", b"backlog_age_s", "backlog_here", b"backlog_here", "backlog_source", b"backlog_source", "backlog_there", b"backlog_there", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "cost", b"cost", "gain", b"gain", "hop", b"hop", "inflight", b"inflight", "label", b"label", "latency_s", b"latency_s", "length", b"length", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there", "reason", b"reason", "reliability", b"reliability", "samples", b"samples", "share", b"share", "share_min", b"share_min", "site", b"site", "state", b"state", "tier", b"tier", "verdict", b"verdict", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backlog_age_s: _TypeAlias = _typing.Literal["backlog_age_s"]  # noqa: Y015
     _WhichOneofArgType__backlog_age_s: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s"]  # noqa: Y015
@@ -932,6 +940,7 @@ class GetRoutesResponse(_message.Message):
     DOMAINS_OMITTED_FIELD_NUMBER: _builtins.int
     OMITTED_BACKLOG_FIELD_NUMBER: _builtins.int
     HOSTS_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_name: _builtins.str
     database_root: _builtins.str
@@ -939,6 +948,8 @@ class GetRoutesResponse(_message.Message):
     """the classes that `domains_max` has left out"""
     omitted_backlog: _builtins.int
     """their waiting mail"""
+    position: _builtins.str
+    """for WatchEventsRequest.after, to get every change since this table; empty: an earlier release"""
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteEntry]: ...
     @_builtins.property
@@ -965,10 +976,11 @@ class GetRoutesResponse(_message.Message):
         domains_omitted: _builtins.int = ...,
         omitted_backlog: _builtins.int = ...,
         hosts: _abc.Iterable[Global___HostCondition] | None = ...,
+        position: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["plan", b"plan"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_root", b"database_root", "domains_omitted", b"domains_omitted", "hosts", b"hosts", "limits", b"limits", "node_id", b"node_id", "node_name", b"node_name", "omitted_backlog", b"omitted_backlog", "plan", b"plan", "routes", b"routes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_root", b"database_root", "domains_omitted", b"domains_omitted", "hosts", b"hosts", "limits", b"limits", "node_id", b"node_id", "node_name", b"node_name", "omitted_backlog", b"omitted_backlog", "plan", b"plan", "position", b"position", "routes", b"routes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -985,7 +997,7 @@ class HostCondition(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     state: _builtins.str
-    """It takes mail: unknown (not tried yet), up, suspect, half-open (on trial).
+    """It takes mail: unknown (not tried yet), up, suspect, half-open (on trial), standby (through other nodes).
     It takes none: down, refusing, hanging, draining, set-aside, out-of-quota.
     """
     reason: _builtins.str
@@ -1539,7 +1551,7 @@ class Node(_message.Message):
     routes_differ: _builtins.bool
     accept_capacity_mps: _builtins.float
     state: _builtins.str
-    """this node, up, suspect, reachable, unreachable"""
+    """this node, up, suspect, reachable, unreachable, left, revoked"""
     since_s: _builtins.float
     """in this state"""
     reason: _builtins.str
@@ -1767,12 +1779,14 @@ class Link(_message.Message):
     SIZE_BYTES_MAX_FIELD_NUMBER: _builtins.int
     LEARNED_LIMITS_FIELD_NUMBER: _builtins.int
     SHARE_MIN_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     origin: _builtins.str
     origin_name: _builtins.str
     hop: _builtins.str
     hop_label: _builtins.str
     state: _builtins.str
+    """as advertised: unknown, up, suspect, half-open, down, draining, refusing"""
     availability: _builtins.float
     reliability: _builtins.float
     capacity_mps: _builtins.float
@@ -1787,6 +1801,8 @@ class Link(_message.Message):
     learned_limits: _builtins.str
     """that the hop revealed by its replies; for people"""
     share_min: _builtins.float
+    """as in NextHop"""
+    length: _builtins.float
     """as in NextHop"""
     site: _builtins.str
     """as in NextHop; only for the links of the node that answers"""
@@ -1815,11 +1831,12 @@ class Link(_message.Message):
         size_bytes_max: _builtins.int = ...,
         learned_limits: _builtins.str = ...,
         share_min: _builtins.float = ...,
+        length: _builtins.float = ...,
         site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "availability", b"availability", "capacity_mps", b"capacity_mps", "classes", b"classes", "cost", b"cost", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "origin", b"origin", "origin_name", b"origin_name", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "availability", b"availability", "capacity_mps", b"capacity_mps", "classes", b"classes", "cost", b"cost", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "length", b"length", "origin", b"origin", "origin_name", b"origin_name", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1871,7 +1888,9 @@ class GetQueueRequest(_message.Message):
     totals_only: _builtins.bool
     """list nothing, so that the call needs no disk or database"""
     @_builtins.property
-    def states(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def states(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in QueuedDelivery"""
+
     @_builtins.property
     def selection(self) -> Global___Selection:
         """selects deliveries"""
@@ -1931,7 +1950,7 @@ class Selection(_message.Message):
 
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """empty: all that are not final"""
+        """as in QueuedDelivery; empty: all that are not final"""
 
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1990,6 +2009,7 @@ class QueuedDelivery(_message.Message):
     copy: _builtins.int
     class_id: _builtins.str
     state: _builtins.str
+    """queued, claimed, deferred, held; final: relayed, failed, expired"""
     sender: _builtins.str
     size_bytes: _builtins.int
     received_at: _builtins.str
@@ -2001,7 +2021,7 @@ class QueuedDelivery(_message.Message):
     last_reply: _builtins.str
     in_doubt_hop: _builtins.str
     stage: _builtins.str
-    """in memory: attempted, waiting, resting; empty: on disk"""
+    """in memory: attempted, waiting, resting; in another queue: taken over, exported; empty: on disk"""
     reason: _builtins.str
     """why it waits"""
     recipient_count: _builtins.int
@@ -2332,7 +2352,7 @@ class GetShapeRequest(_message.Message):
     """rows; 0 = 50"""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """empty: all that are not final"""
+        """as in QueuedDelivery; empty: all that are not final"""
 
     def __init__(
         self,
@@ -2911,7 +2931,7 @@ class MailOutcome(_message.Message):
     UNVERIFIED_FIELD_NUMBER: _builtins.int
     MAY_BE_LOST_FIELD_NUMBER: _builtins.int
     status: _builtins.str
-    """one of MailFilter.statuses, passed (to another relay), or expanded (by a list or an alias)"""
+    """waiting, held, delivered, complained, bounced, bounced-later, removed, refused,"""
     next_hop: _builtins.str
     """the name of a node, smart host or domain"""
     reply: _builtins.str
@@ -2932,7 +2952,9 @@ class MailOutcome(_message.Message):
     may_be_lost: _builtins.bool
     """the exit accepted the mail in a period in which it lost canaries"""
     @_builtins.property
-    def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """passed (to another relay), expanded (by a list or an alias)"""
+
     def __init__(
         self,
         *,
@@ -3021,7 +3043,7 @@ class FoundMessage(_message.Message):
     id: _builtins.str
     """the queue id that the client was told"""
     status: _builtins.str
-    """that of `outcomes` which needs most attention; passed: the end is not known"""
+    """as in MailOutcome: the one that needs most attention; passed: the end is unknown"""
     node_name: _builtins.str
     """the node of `outcome`"""
     mixed: _builtins.bool
@@ -3597,6 +3619,466 @@ class Presence(_message.Message):
 Global___Presence: _TypeAlias = Presence  # noqa: Y015
 
 @_typing.final
+class ListOutagesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_UNIX_S_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_S_FIELD_NUMBER: _builtins.int
+    since_unix_s: _builtins.float
+    """0: a day before the end"""
+    until_unix_s: _builtins.float
+    """0: now"""
+    def __init__(
+        self,
+        *,
+        since_unix_s: _builtins.float = ...,
+        until_unix_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["since_unix_s", b"since_unix_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListOutagesRequest: _TypeAlias = ListOutagesRequest  # noqa: Y015
+
+@_typing.final
+class ListOutagesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class MissingEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    OUTAGES_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    PROVIDERS_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    DELAY_BOUNDS_S_FIELD_NUMBER: _builtins.int
+    omitted: _builtins.int
+    """the shortest ones beyond 200"""
+    @_builtins.property
+    def outages(self) -> _containers.RepeatedCompositeFieldContainer[Global___Outage]:
+        """that touch the period, the latest first"""
+
+    @_builtins.property
+    def providers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Availability]:
+        """in the period"""
+
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """whose records were merged"""
+
+    @_builtins.property
+    def missing(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """the reason for each node whose records are missing, by its name"""
+
+    @_builtins.property
+    def delay_bounds_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """as in a report"""
+
+    def __init__(
+        self,
+        *,
+        outages: _abc.Iterable[Global___Outage] | None = ...,
+        omitted: _builtins.int = ...,
+        providers: _abc.Iterable[Global___Availability] | None = ...,
+        nodes: _abc.Iterable[_builtins.str] | None = ...,
+        missing: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        delay_bounds_s: _abc.Iterable[_builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_bounds_s", b"delay_bounds_s", "missing", b"missing", "nodes", b"nodes", "omitted", b"omitted", "outages", b"outages", "providers", b"providers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListOutagesResponse: _TypeAlias = ListOutagesResponse  # noqa: Y015
+
+@_typing.final
+class Outage(_message.Message):
+    """A period in which a provider or a node took no mail from some nodes. Faults within 5 minutes are one outage."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    FAULTS_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_S_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_S_FIELD_NUMBER: _builtins.int
+    OUT_S_FIELD_NUMBER: _builtins.int
+    TIMES_FIELD_NUMBER: _builtins.int
+    ONGOING_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    BEGAN_EARLIER_FIELD_NUMBER: _builtins.int
+    SEEN_BY_FIELD_NUMBER: _builtins.int
+    UNAFFECTED_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
+    MEANWHILE_FIELD_NUMBER: _builtins.int
+    AFTERWARDS_FIELD_NUMBER: _builtins.int
+    UNTESTED_S_FIELD_NUMBER: _builtins.int
+    subject: _builtins.str
+    """host:NAME or node:NAME; empty for the kind unobserved"""
+    kind: _builtins.str
+    """failure, quota, drain, stop (a clean shutdown), unobserved (none of `nodes` kept records)"""
+    since_unix_s: _builtins.float
+    until_unix_s: _builtins.float
+    """when it ended, or was last seen"""
+    out_s: _builtins.float
+    """its length, without the times between the faults"""
+    times: _builtins.int
+    """above 1: the subject flapped"""
+    ongoing: _builtins.bool
+    ended: _builtins.bool
+    """a node saw it end, at most a day after the period"""
+    began_earlier: _builtins.bool
+    """it began more than a day before the period, and is cut off there"""
+    untested_s: _builtins.float
+    """no mail tried the provider for this long before the end, so it may have recovered earlier"""
+    @_builtins.property
+    def faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fault]:
+        """in the order in which they first appeared"""
+
+    @_builtins.property
+    def seen_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def unaffected(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """nodes that watched the subject at the time, and saw no such fault"""
+
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """whose mail it concerns; "mx": direct delivery; empty: all"""
+
+    @_builtins.property
+    def meanwhile(self) -> _containers.RepeatedCompositeFieldContainer[Global___Delivered]:
+        """the mail of these routes from its beginning to its end, the most first"""
+
+    @_builtins.property
+    def afterwards(self) -> _containers.RepeatedCompositeFieldContainer[Global___Delivered]:
+        """in the next 2 minutes, in which mail that has waited leaves"""
+
+    def __init__(
+        self,
+        *,
+        subject: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        faults: _abc.Iterable[Global___Fault] | None = ...,
+        since_unix_s: _builtins.float = ...,
+        until_unix_s: _builtins.float = ...,
+        out_s: _builtins.float = ...,
+        times: _builtins.int = ...,
+        ongoing: _builtins.bool = ...,
+        ended: _builtins.bool = ...,
+        began_earlier: _builtins.bool = ...,
+        seen_by: _abc.Iterable[_builtins.str] | None = ...,
+        unaffected: _abc.Iterable[_builtins.str] | None = ...,
+        routes: _abc.Iterable[_builtins.str] | None = ...,
+        meanwhile: _abc.Iterable[Global___Delivered] | None = ...,
+        afterwards: _abc.Iterable[Global___Delivered] | None = ...,
+        untested_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["afterwards", b"afterwards", "began_earlier", b"began_earlier", "ended", b"ended", "faults", b"faults", "kind", b"kind", "meanwhile", b"meanwhile", "ongoing", b"ongoing", "out_s", b"out_s", "routes", b"routes", "seen_by", b"seen_by", "since_unix_s", b"since_unix_s", "subject", b"subject", "times", b"times", "unaffected", b"unaffected", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Outage: _TypeAlias = Outage  # noqa: Y015
+
+@_typing.final
+class Fault(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    """as in HostCondition; of a node also unreachable, stopped, overloaded"""
+    reason: _builtins.str
+    """for people"""
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Fault: _TypeAlias = Fault  # noqa: Y015
+
+@_typing.final
+class Delivered(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    RECIPIENTS_FIELD_NUMBER: _builtins.int
+    DELAY_COUNTS_FIELD_NUMBER: _builtins.int
+    provider: _builtins.str
+    """as in a report"""
+    recipients: _builtins.int
+    @_builtins.property
+    def delay_counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """as in a report"""
+
+    def __init__(
+        self,
+        *,
+        provider: _builtins.str = ...,
+        recipients: _builtins.int = ...,
+        delay_counts: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_counts", b"delay_counts", "provider", b"provider", "recipients", b"recipients"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Delivered: _TypeAlias = Delivered  # noqa: Y015
+
+@_typing.final
+class Availability(_message.Message):
+    """The three times add up to the period."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    AVAILABLE_S_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_S_FIELD_NUMBER: _builtins.int
+    UNKNOWN_S_FIELD_NUMBER: _builtins.int
+    provider: _builtins.str
+    available_s: _builtins.float
+    """some node could use it"""
+    unavailable_s: _builtins.float
+    """it had failed or was out of quota for every node that watched it"""
+    unknown_s: _builtins.float
+    """no node watched it: none ran, or it was drained or not tried yet"""
+    def __init__(
+        self,
+        *,
+        provider: _builtins.str = ...,
+        available_s: _builtins.float = ...,
+        unavailable_s: _builtins.float = ...,
+        unknown_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_s", b"available_s", "provider", b"provider", "unavailable_s", b"unavailable_s", "unknown_s", b"unknown_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Availability: _TypeAlias = Availability  # noqa: Y015
+
+@_typing.final
+class ListSightingsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_UNIX_S_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_S_FIELD_NUMBER: _builtins.int
+    since_unix_s: _builtins.float
+    until_unix_s: _builtins.float
+    def __init__(
+        self,
+        *,
+        since_unix_s: _builtins.float = ...,
+        until_unix_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["since_unix_s", b"since_unix_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSightingsRequest: _TypeAlias = ListSightingsRequest  # noqa: Y015
+
+@_typing.final
+class ListSightingsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIGHTINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def sightings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sighting]: ...
+    def __init__(
+        self,
+        *,
+        sightings: _abc.Iterable[Global___Sighting] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sightings", b"sightings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSightingsResponse: _TypeAlias = ListSightingsResponse  # noqa: Y015
+
+@_typing.final
+class Sighting(_message.Message):
+    """A period in which one node watched a subject, or saw a fault of it. The other fields are those of Outage."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    FAULTS_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_S_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_S_FIELD_NUMBER: _builtins.int
+    PAUSED_S_FIELD_NUMBER: _builtins.int
+    RECOVERIES_FIELD_NUMBER: _builtins.int
+    ONGOING_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
+    UNTESTED_S_FIELD_NUMBER: _builtins.int
+    subject: _builtins.str
+    kind: _builtins.str
+    """watched, or as in Outage"""
+    since_unix_s: _builtins.float
+    until_unix_s: _builtins.float
+    paused_s: _builtins.float
+    """the sum of its interruptions"""
+    recoveries: _builtins.int
+    """how often the node saw the fault end"""
+    ongoing: _builtins.bool
+    ended: _builtins.bool
+    untested_s: _builtins.float
+    @_builtins.property
+    def faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fault]: ...
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        subject: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        faults: _abc.Iterable[Global___Fault] | None = ...,
+        since_unix_s: _builtins.float = ...,
+        until_unix_s: _builtins.float = ...,
+        paused_s: _builtins.float = ...,
+        recoveries: _builtins.int = ...,
+        ongoing: _builtins.bool = ...,
+        ended: _builtins.bool = ...,
+        routes: _abc.Iterable[_builtins.str] | None = ...,
+        untested_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "faults", b"faults", "kind", b"kind", "ongoing", b"ongoing", "paused_s", b"paused_s", "recoveries", b"recoveries", "routes", b"routes", "since_unix_s", b"since_unix_s", "subject", b"subject", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Sighting: _TypeAlias = Sighting  # noqa: Y015
+
+@_typing.final
+class GetDeliveredRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PERIODS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___MailPeriod]:
+        """at most 400"""
+
+    def __init__(
+        self,
+        *,
+        periods: _abc.Iterable[Global___MailPeriod] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["periods", b"periods"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDeliveredRequest: _TypeAlias = GetDeliveredRequest  # noqa: Y015
+
+@_typing.final
+class MailPeriod(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_UNIX_S_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_S_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
+    since_unix_s: _builtins.float
+    until_unix_s: _builtins.float
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in Outage"""
+
+    def __init__(
+        self,
+        *,
+        since_unix_s: _builtins.float = ...,
+        until_unix_s: _builtins.float = ...,
+        routes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["routes", b"routes", "since_unix_s", b"since_unix_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MailPeriod: _TypeAlias = MailPeriod  # noqa: Y015
+
+@_typing.final
+class GetDeliveredResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PERIODS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeliveredInPeriod]:
+        """in the order of the request"""
+
+    def __init__(
+        self,
+        *,
+        periods: _abc.Iterable[Global___DeliveredInPeriod] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["periods", b"periods"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDeliveredResponse: _TypeAlias = GetDeliveredResponse  # noqa: Y015
+
+@_typing.final
+class DeliveredInPeriod(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROVIDERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def providers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Delivered]: ...
+    def __init__(
+        self,
+        *,
+        providers: _abc.Iterable[Global___Delivered] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["providers", b"providers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeliveredInPeriod: _TypeAlias = DeliveredInPeriod  # noqa: Y015
+
+@_typing.final
 class GetGossipStatsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3820,21 +4302,27 @@ class WatchEventsRequest(_message.Message):
 
     KINDS_FIELD_NUMBER: _builtins.int
     RECENT_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
     recent: _builtins.int
     """first, so many past events, at most 256"""
+    after: _builtins.str
+    """In place of `recent`: first, the events after this `position` of a table or an event. The call fails with
+    OUT_OF_RANGE if the node no longer has all of them, as after a restart. Read the table again then.
+    """
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """session-up, node-unreachable, ...; empty: all"""
+        """as in WatchEventsResponse; empty: all"""
 
     def __init__(
         self,
         *,
         kinds: _abc.Iterable[_builtins.str] | None = ...,
         recent: _builtins.int = ...,
+        after: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds", "recent", b"recent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "kinds", b"kinds", "recent", b"recent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3850,12 +4338,20 @@ class WatchEventsResponse(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
+    CHANGE_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     at: _builtins.str
     """RFC 3339"""
     kind: _builtins.str
+    """One of: next-hop, outage, node-draining, order, pressure, sender, takeover, session-up, session-down, suspect,
+    cleared, node-joined, node-reachable, node-unreachable, node-left, node-forgotten, node-revoked, node-expired,
+    changed, in-sync, damped, undamped, refused, conflict, quarantined, duplicate-identity, paused.
+    """
     text: _builtins.str
     lost: _builtins.int
     """events before this one that the caller was too slow to read"""
+    position: _builtins.str
+    """for WatchEventsRequest.after; empty for an event from before the node's start"""
     @_builtins.property
     def node(self) -> Global___NodeName:
         """the node concerned"""
@@ -3863,6 +4359,10 @@ class WatchEventsResponse(_message.Message):
     @_builtins.property
     def peer(self) -> Global___NodeName:
         """the node that reported it, where that matters"""
+
+    @_builtins.property
+    def change(self) -> Global___HopChange:
+        """of the kind next-hop"""
 
     def __init__(
         self,
@@ -3873,14 +4373,59 @@ class WatchEventsResponse(_message.Message):
         text: _builtins.str = ...,
         peer: Global___NodeName | None = ...,
         lost: _builtins.int = ...,
+        change: Global___HopChange | None = ...,
+        position: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "peer", b"peer"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "node", b"node", "peer", b"peer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "kind", b"kind", "lost", b"lost", "node", b"node", "peer", b"peer", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "change", b"change", "kind", b"kind", "lost", b"lost", "node", b"node", "peer", b"peer", "position", b"position", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WatchEventsResponse: _TypeAlias = WatchEventsResponse  # noqa: Y015
+
+@_typing.final
+class HopChange(_message.Message):
+    """A next hop has changed its state in the answer to GetRoutes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOP_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
+    OVERALL_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    hop: _builtins.str
+    overall: _builtins.bool
+    """its state for all mail has changed too, which `hosts` has for a smart host"""
+    before: _builtins.str
+    """as in HostCondition; empty: the hop or the row is new"""
+    after: _builtins.str
+    """as in HostCondition; empty: the hop or the row is gone"""
+    reason: _builtins.str
+    """for people"""
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the class ids of the rows in which it has changed; "mx:*": the rows of all domains"""
+
+    def __init__(
+        self,
+        *,
+        hop: _builtins.str = ...,
+        routes: _abc.Iterable[_builtins.str] | None = ...,
+        overall: _builtins.bool = ...,
+        before: _builtins.str = ...,
+        after: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "hop", b"hop", "overall", b"overall", "reason", b"reason", "routes", b"routes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HopChange: _TypeAlias = HopChange  # noqa: Y015
 
 @_typing.final
 class Order(_message.Message):
@@ -4373,6 +4918,7 @@ class LeftDelivery(_message.Message):
     copy: _builtins.int
     class_id: _builtins.str
     state: _builtins.str
+    """as in QueuedDelivery"""
     next_attempt_at: _builtins.str
     """RFC 3339; empty: now"""
     reason: _builtins.str

@@ -139,6 +139,21 @@ class AdminStub(object):
                 request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesRequest.SerializeToString,
                 response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesResponse.FromString,
                 _registered_method=True)
+        self.ListOutages = channel.unary_unary(
+                '/smtpmesh.admin.v1.Admin/ListOutages',
+                request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListOutagesRequest.SerializeToString,
+                response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListOutagesResponse.FromString,
+                _registered_method=True)
+        self.ListSightings = channel.unary_unary(
+                '/smtpmesh.admin.v1.Admin/ListSightings',
+                request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSightingsRequest.SerializeToString,
+                response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSightingsResponse.FromString,
+                _registered_method=True)
+        self.GetDelivered = channel.unary_unary(
+                '/smtpmesh.admin.v1.Admin/GetDelivered',
+                request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetDeliveredRequest.SerializeToString,
+                response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetDeliveredResponse.FromString,
+                _registered_method=True)
         self.DrainNode = channel.unary_unary(
                 '/smtpmesh.admin.v1.Admin/DrainNode',
                 request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.DrainNodeRequest.SerializeToString,
@@ -291,7 +306,7 @@ class AdminServicer(object):
 
     def WatchEvents(self, request, context):
         """Events as they happen, until the node stops. No event is missed after the header `smtpmesh-node` (the node's name)
-        has arrived.
+        has arrived, or after the position in the request, unless the field `lost` says so.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -363,6 +378,26 @@ class AdminServicer(object):
     def ListPresences(self, request, context):
         """When this node saw each member running, also those that are gone and have taken the history of their mail along.
         """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListOutages(self, request, context):
+        """The outages of providers and nodes in a period, and where the mail went. The node asks all others, and merges.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListSightings(self, request, context):
+        """This node's parts of ListOutages: what it has seen, and what it has delivered in some periods.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetDelivered(self, request, context):
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -576,6 +611,21 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ListPresences,
                     request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesRequest.FromString,
                     response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesResponse.SerializeToString,
+            ),
+            'ListOutages': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListOutages,
+                    request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListOutagesRequest.FromString,
+                    response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListOutagesResponse.SerializeToString,
+            ),
+            'ListSightings': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSightings,
+                    request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSightingsRequest.FromString,
+                    response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSightingsResponse.SerializeToString,
+            ),
+            'GetDelivered': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetDelivered,
+                    request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetDeliveredRequest.FromString,
+                    response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetDeliveredResponse.SerializeToString,
             ),
             'DrainNode': grpc.unary_unary_rpc_method_handler(
                     servicer.DrainNode,
@@ -1220,6 +1270,87 @@ class Admin(object):
             '/smtpmesh.admin.v1.Admin/ListPresences',
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesRequest.SerializeToString,
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListPresencesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListOutages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.admin.v1.Admin/ListOutages',
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListOutagesRequest.SerializeToString,
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListOutagesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListSightings(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.admin.v1.Admin/ListSightings',
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSightingsRequest.SerializeToString,
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ListSightingsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetDelivered(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.admin.v1.Admin/GetDelivered',
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetDeliveredRequest.SerializeToString,
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetDeliveredResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -56,7 +56,7 @@ class AdminStub:
     """Gossip in numbers: counters since the start, and the current state."""
     WatchEvents: _grpc.UnaryStreamMultiCallable[_admin_pb2.WatchEventsRequest, _admin_pb2.WatchEventsResponse]
     """Events as they happen, until the node stops. No event is missed after the header `smtpmesh-node` (the node's name)
-    has arrived.
+    has arrived, or after the position in the request, unless the field `lost` says so.
     """
     GetOrders: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetOrdersRequest, _admin_pb2.GetOrdersResponse]
     """The drains and pins in effect."""
@@ -78,6 +78,11 @@ class AdminStub:
     """The delays and failures of each provider in a period, for charts. The answers of all nodes add up."""
     ListPresences: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListPresencesRequest, _admin_pb2.ListPresencesResponse]
     """When this node saw each member running, also those that are gone and have taken the history of their mail along."""
+    ListOutages: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListOutagesRequest, _admin_pb2.ListOutagesResponse]
+    """The outages of providers and nodes in a period, and where the mail went. The node asks all others, and merges."""
+    ListSightings: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListSightingsRequest, _admin_pb2.ListSightingsResponse]
+    """This node's parts of ListOutages: what it has seen, and what it has delivered in some periods."""
+    GetDelivered: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetDeliveredRequest, _admin_pb2.GetDeliveredResponse]
     DrainNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DrainNodeRequest, _admin_pb2.DrainNodeResponse]
     """Changes, for operators only. They last over restarts, and are logged with the operator's name.
 
@@ -132,7 +137,7 @@ class AdminAsyncStub(AdminStub):
     """Gossip in numbers: counters since the start, and the current state."""
     WatchEvents: _aio.UnaryStreamMultiCallable[_admin_pb2.WatchEventsRequest, _admin_pb2.WatchEventsResponse]  # type: ignore[assignment]
     """Events as they happen, until the node stops. No event is missed after the header `smtpmesh-node` (the node's name)
-    has arrived.
+    has arrived, or after the position in the request, unless the field `lost` says so.
     """
     GetOrders: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetOrdersRequest, _admin_pb2.GetOrdersResponse]  # type: ignore[assignment]
     """The drains and pins in effect."""
@@ -154,6 +159,11 @@ class AdminAsyncStub(AdminStub):
     """The delays and failures of each provider in a period, for charts. The answers of all nodes add up."""
     ListPresences: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListPresencesRequest, _admin_pb2.ListPresencesResponse]  # type: ignore[assignment]
     """When this node saw each member running, also those that are gone and have taken the history of their mail along."""
+    ListOutages: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListOutagesRequest, _admin_pb2.ListOutagesResponse]  # type: ignore[assignment]
+    """The outages of providers and nodes in a period, and where the mail went. The node asks all others, and merges."""
+    ListSightings: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListSightingsRequest, _admin_pb2.ListSightingsResponse]  # type: ignore[assignment]
+    """This node's parts of ListOutages: what it has seen, and what it has delivered in some periods."""
+    GetDelivered: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetDeliveredRequest, _admin_pb2.GetDeliveredResponse]  # type: ignore[assignment]
     DrainNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.DrainNodeRequest, _admin_pb2.DrainNodeResponse]  # type: ignore[assignment]
     """Changes, for operators only. They last over restarts, and are logged with the operator's name.
 
@@ -271,7 +281,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.WatchEventsResponse], _abc.AsyncIterator[_admin_pb2.WatchEventsResponse]]:
         """Events as they happen, until the node stops. No event is missed after the header `smtpmesh-node` (the node's name)
-        has arrived.
+        has arrived, or after the position in the request, unless the field `lost` says so.
         """
 
     @_abc_1.abstractmethod
@@ -353,6 +363,29 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListPresencesResponse, _abc.Awaitable[_admin_pb2.ListPresencesResponse]]:
         """When this node saw each member running, also those that are gone and have taken the history of their mail along."""
+
+    @_abc_1.abstractmethod
+    def ListOutages(
+        self,
+        request: _admin_pb2.ListOutagesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListOutagesResponse, _abc.Awaitable[_admin_pb2.ListOutagesResponse]]:
+        """The outages of providers and nodes in a period, and where the mail went. The node asks all others, and merges."""
+
+    @_abc_1.abstractmethod
+    def ListSightings(
+        self,
+        request: _admin_pb2.ListSightingsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListSightingsResponse, _abc.Awaitable[_admin_pb2.ListSightingsResponse]]:
+        """This node's parts of ListOutages: what it has seen, and what it has delivered in some periods."""
+
+    @_abc_1.abstractmethod
+    def GetDelivered(
+        self,
+        request: _admin_pb2.GetDeliveredRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.GetDeliveredResponse, _abc.Awaitable[_admin_pb2.GetDeliveredResponse]]: ...
 
     @_abc_1.abstractmethod
     def DrainNode(

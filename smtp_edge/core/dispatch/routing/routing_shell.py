@@ -101,18 +101,18 @@ class RoutingShell(AttemptObserver):
         classes_of: Callable[[Hop], Sequence[str]],
         now: Callable[[], float],
         record_attempt: Callable[[str, str, str, int], None] = lambda *_: None,
-        on_transition: Callable[[str, Transition], None] = lambda _name, _change: None,
+        on_hop: Callable[[Hop], None] = lambda _hop: None,
         on_limits: Callable[[], None] = lambda: None,
         after_mx_attempts: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up the shell. The last four arguments are called when something has happened.
 
-        `record_attempt` receives the class, hop id, outcome and number of attempts that have ended. `on_transition`
-        receives the name of a next hop and a change of its state that operators should see. `on_limits` is called when
+        `record_attempt` receives the class, hop id, outcome and number of attempts that have ended. `on_hop`
+        receives a next hop whose state in the routing table may have changed. `on_limits` is called when
         a host has revealed a limit, or the use of a quota should be saved. `after_mx_attempts` is called when attempts
         at MX hosts have ended and are recorded, so that other domains get the connections.
         """
-        self._on_transition = on_transition
+        self._on_hop = on_hop
         self._on_limits = on_limits
         self._record_attempt = record_attempt
         self._after_mx_attempts = after_mx_attempts
@@ -493,8 +493,10 @@ class RoutingShell(AttemptObserver):
             return
         for transition in changes.transitions:
             self._report(transition)
+            self._on_hop(transition.hop)
         for refusal in changes.refusals:
             _log_refusal(refusal)
+            self._on_hop(refusal.hop)
         if changes.links_changed or not all(transition.quiet for transition in changes.transitions):
             self._publish_at = min(self._publish_at, self._published_until)
             self._publish()
@@ -505,7 +507,7 @@ class RoutingShell(AttemptObserver):
         self._rearm.set()
 
     def _report(self, change: Transition) -> None:
-        """Log the change of a link's state, tell operators and sinks of it, and close a failed hop's connections."""
+        """Log the change of a link's state, tell sinks of it, and close a failed hop's connections."""
         level = log.debug if change.quiet else log.info  # the findings say whether a change is a reason to worry
         name = self._engine.describe(change.hop)
         # Event route.change: The state of a next hop has changed.
@@ -514,7 +516,6 @@ class RoutingShell(AttemptObserver):
             self._client.forget(change.hop)
         if change.quiet:
             return
-        self._on_transition(name, change)
         if self._dispatcher is not None and self._dispatcher.reports.wanted("link"):
             outcome = LinkOutcome(change.hop.id, change.before.value, change.after.value, change.reason)
             self._dispatcher.reports.tell(outcome)

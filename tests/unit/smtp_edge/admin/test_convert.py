@@ -231,6 +231,7 @@ def test_a_link_keeps_every_score_in_the_units_of_its_name() -> None:
         "origin_name": "relay-b",
         "hop": "peer:" + "c" * 32,
         "hop_label": "relay-c",
+        "length": 1.5,
         "state": "half-open",
         "availability": 0.9,
         "reliability": 0.8,

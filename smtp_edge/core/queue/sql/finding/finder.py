@@ -20,6 +20,7 @@ import structlog
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import HistoryNote
+from smtp_edge.core.queue.logbook import Logbook, Page, Summary
 from smtp_edge.core.queue.query import Query, Status
 from smtp_edge.core.queue.queue_ids import QueueIds, first_id_at, read_time
 from smtp_edge.core.queue.refusal_buffer import RefusalBuffer
@@ -36,6 +37,7 @@ from smtp_edge.envelope import RefusedMail
 
 log = structlog.get_logger()
 T = TypeVar("T")
+PageKind = TypeVar("PageKind", bound=Summary)
 
 SEARCH_S = 2.0
 """After this time a search returns what it has found so far, with the position from which it can be continued."""
@@ -49,6 +51,8 @@ SETTLED = timedelta(minutes=1)
 """The time within which a message is written after it got its id, unless it is taken over from another queue."""
 REPORT_STEP_S = 4 * 3600
 """The period whose counts are read in one step."""
+LOGBOOK_STEP_S = 24 * 3600
+"""The period whose pages of the logbook are read in one step."""
 
 Found = FoundMail | FoundRefusal
 Scan = Callable[[Connection, Query, Span, int], tuple[Sequence[Found], str]]
@@ -89,6 +93,7 @@ class MailFinder:
         self._incarnation = incarnation
         self._clock = clock
         self._tally = tally
+        self.logbook = Logbook(tally.delays)
         self._write_history = write_history
         self._refusals = RefusalBuffer(QueueIds(incarnation, random.Random(incarnation)))
         self._reading = asyncio.Lock()
@@ -208,6 +213,15 @@ class MailFinder:
                 if step_s <= start_s < end_s:
                     yield start_s, counts
 
+    async def read_logbook(self, kind: type[PageKind], since_s: int, until_s: int) -> list[PageKind | Page]:
+        """Return the pages of the quarters of an hour that begin in a period, the oldest first."""
+        fresh = self._name_pages(self.logbook.pages)
+        pages: dict[tallies.Part, PageKind | Page] = {}
+        for step_s in range(since_s, until_s, LOGBOOK_STEP_S):
+            pages |= await self._read(tallies.read_documents, kind, step_s, min(until_s, step_s + LOGBOOK_STEP_S))
+        pages |= {name: page for name, page in fresh.items() if since_s <= page.start_s < until_s}
+        return sorted(pages.values(), key=attrgetter("since_s"))
+
     async def find_first_count(self) -> datetime | None:
         """Return the start of the oldest quarter of an hour that has counts, or None."""
         stored_s = await self._read(tallies.find_oldest)
@@ -232,6 +246,9 @@ class MailFinder:
     def _name(self, quarter: Quarter) -> tallies.Part:
         """Return the key under which this process stores the counts of a quarter of an hour."""
         return quarter.start_s, f"{self._incarnation}/{quarter.number}"
+
+    def _name_pages(self, pages: Mapping[int, Page]) -> dict[tallies.Part, Page]:
+        return {(page.start_s, f"{tallies.LOGBOOK}{self._incarnation}/{n}"): page for n, page in pages.items()}
 
     # -- upkeep --------------------------------------------------------------------------------------------------------
 
@@ -267,24 +284,32 @@ class MailFinder:
             self._present_at_s = now_s
 
     async def save(self) -> None:
-        """Write the counts and refusals that are only in memory, unless the writer has trouble."""
+        """Write the counts, the logbook and the refusals that are only in memory, unless the writer has trouble."""
         await self._save_refusals()
         quarters = self._tally.quarters
         now_s = self._clock().timestamp()
         changed = [quarter for quarter in quarters.values() if quarter.changed]
-        if changed and self._is_writable():
-            counts = {self._name(quarter): quarter.summarise() for quarter in changed}
-            for quarter in changed:
-                quarter.changed = False
-            try:
-                await self._commit(Call(tallies.save, counts))
-            except StoreError:
-                for quarter in changed:
-                    quarter.changed = True
-                raise
+        if (changed or self.logbook.is_due) and self._is_writable():
+            await self._save_counts(changed)
         for quarter in list(quarters.values()):
             if not quarter.changed and quarter.start_s + QUARTER_S < now_s:
                 del quarters[quarter.start_s]
+
+    async def _save_counts(self, changed: Sequence[Quarter]) -> None:
+        """Write some counts and the logbook in one commit."""
+        counts = {self._name(quarter): quarter.summarise() for quarter in changed}
+        pages = self.logbook.copy_pages()
+        self.logbook.is_due = False
+        for quarter in changed:
+            quarter.changed = False
+        try:
+            await self._commit(Call(tallies.save, {**counts, **self._name_pages(pages)}))
+        except StoreError:
+            self.logbook.is_due = True
+            for quarter in changed:
+                quarter.changed = True
+            raise
+        self.logbook.note_saved(pages)
 
     async def _save_refusals(self) -> None:
         if self._is_writable() and (unwritten := self._refusals.take()):

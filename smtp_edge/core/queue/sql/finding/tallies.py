@@ -1,33 +1,46 @@
 """SQL that stores and reads the counts of each quarter of an hour (see `queue.tally`).
 
 Each process writes rows of its own, so a restarted node need not read the earlier counts. Reports add the rows up.
+The pages of `queue.logbook` are further rows, which earlier releases read as empty counts and prune with the others.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
+from typing import TypeVar
 
 import msgspec
 
+from smtp_edge.core.queue.logbook import Page, Summary
 from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.finding.tables import fetch
+from smtp_edge.core.queue.sql.finding.tables import fetch_columns
 from smtp_edge.core.queue.sql.rows import to_json
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.tally import Counts
 
 Part = tuple[int, str]
 """Identifies stored counts: the start of their period in seconds since 1970, and a name that the process chose."""
+Document = TypeVar("Document", bound=Counts | Summary)
+LOGBOOK = "logbook/"
+"""The beginning of the names of the logbook's pages."""
 
 
 def read(connection: Connection, since_s: int, until_s: int) -> dict[Part, Counts]:
     """Return the counts of the periods that begin at or after `since_s` and before `until_s`."""
-    counts = {}
-    source = "tally WHERE start_s >= ? AND start_s < ?"
-    for start_s, part, document in fetch(connection, "start_s, part, document", source, (since_s, until_s)):
-        with contextlib.suppress(msgspec.DecodeError):
-            counts[start_s, part] = msgspec.json.decode(document, type=Counts)
-    return counts
+    return read_documents(connection, Counts, since_s, until_s)
+
+
+def read_documents(connection: Connection, kind: type[Document], since_s: int, until_s: int) -> dict[Part, Document]:
+    """Return the counts or the pages of a period, as `read` does. Damaged rows are left out."""
+    documents = {}
+    source = f"tally WHERE start_s >= ? AND start_s < ? AND part {'NOT LIKE' if kind is Counts else 'LIKE'} ?"
+    values = (since_s, until_s, f"{LOGBOOK}%")
+    columns = fetch_columns(connection, ("start_s", "part", "document"), source, values)
+    for start_s, part, document in sorted(zip(*columns, strict=True)):
+        with contextlib.suppress(msgspec.DecodeError, ValueError):
+            documents[int(start_s), part] = msgspec.json.decode(document, type=kind)
+    return documents
 
 
 def find_oldest(connection: Connection) -> int | None:
@@ -36,7 +49,9 @@ def find_oldest(connection: Connection) -> int | None:
     return start_s
 
 
-def save(connection: Connection, _totals: TotalsChanges, counts: Mapping[Part, Counts], before_s: int = 0) -> None:
+def save(
+    connection: Connection, _totals: TotalsChanges, counts: Mapping[Part, Counts | Page], before_s: int = 0
+) -> None:
     """Store counts in place of their earlier versions, and delete those of periods that began before `before_s`."""
     for part, counted in counts.items():
         connection.execute(

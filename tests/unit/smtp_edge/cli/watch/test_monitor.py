@@ -88,7 +88,9 @@ def test_an_unknown_kind_names_the_known_ones(served: Served) -> None:
 
 def test_as_json_each_event_is_one_object_on_one_line(served: Served) -> None:
     result = watch(served, "--recent", "1", "--json")
-    assert [json.loads(line) for line in result.stdout.splitlines()] == [
+    events = [json.loads(line) for line in result.stdout.splitlines()]
+    assert len({event.pop("position") for event in events}) == len(events)
+    assert events == [
         {
             "at": AT,
             "kind": "node-joined",

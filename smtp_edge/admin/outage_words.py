@@ -1,0 +1,108 @@
+"""The words in which `report`, `monitor` and the console describe an outage."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from smtp_edge.base.monitoring.amounts import bound, count_of
+from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S, find_bucket
+
+if TYPE_CHECKING:
+    from smtpmesh.admin.v1 import admin_pb2 as pb
+
+STATES = {"refusing": "refusing mail", "draining": "drained", "set-aside": "set aside", "out-of-quota": "out of quota"}
+UNTESTED_MIN_S = 15
+"""A shorter doubt about the end of an outage is not mentioned."""
+LATE_BUCKET = DELAY_BOUNDS_S.index(3.0) + 1
+"""Mail that is delivered after an outage is mentioned if its delay is in this bucket or a later one."""
+
+
+def summarise(outage: pb.Outage) -> str:
+    """Return a line such as `provider main was down for 4 min 10 s`."""
+    return f"{name_subject(outage)} {describe_course(outage)}"
+
+
+def describe_course(outage: pb.Outage) -> str:
+    """Return the words that follow the subject, such as `was down for 4 min 10 s`."""
+    verb = "has been" if outage.ongoing else "was"
+    return f"{verb} {describe_states(outage)} for {describe_length(outage)}"
+
+
+def name_subject(outage: pb.Outage) -> str:
+    """Return `provider NAME`, `node NAME`, or `cluster`."""
+    return outage.subject.replace("host:", "provider ", 1).replace("node:", "node ", 1) or "cluster"
+
+
+def describe_states(outage: pb.Outage) -> str:
+    """Return the words that follow "was", such as `down` or `hanging, then down`."""
+    return ", then ".join(STATES.get(fault.state, fault.state) for fault in outage.faults) or "not observed"
+
+
+def describe_length(outage: pb.Outage) -> str:
+    length = format_length(outage.out_s)
+    if outage.began_earlier or not (outage.ended or outage.ongoing):
+        length = f"at least {length}"
+    return f"{length} in all, {outage.times} times" if outage.times > 1 else length
+
+
+def describe_reason(outage: pb.Outage) -> str:
+    if not outage.subject:
+        return "none of the nodes that have answered was keeping records"
+    reasons = [fault.reason for fault in outage.faults if fault.reason]
+    if outage.untested_s > UNTESTED_MIN_S:
+        reasons.append(
+            f"no mail tried it in the last {format_length(outage.untested_s)}, so it may have recovered earlier"
+        )
+    return "; ".join(reasons)
+
+
+def describe_witnesses(outage: pb.Outage) -> str:
+    others = f", but not by {', '.join(outage.unaffected)}" if outage.unaffected else ""
+    return f"seen by {', '.join(outage.seen_by)}{others}" if outage.seen_by else ""
+
+
+def describe_mail(outage: pb.Outage) -> Iterator[str]:
+    """Yield a phrase for each provider that took mail during an outage, or took delayed mail right after it."""
+    for item in outage.meanwhile:
+        itself = " itself" if outage.subject == f"host:{item.provider}" else ""
+        yield f"{item.provider}{itself} took {count_of(item.recipients, 'recipient')}: {_describe_delays(item)}"
+    if outage.subject and not outage.meanwhile:
+        yield "no mail of its routes was delivered" if outage.routes else "no mail was delivered"
+    for item in outage.afterwards:
+        if late := sum(item.delay_counts[LATE_BUCKET:]):
+            slowest = _describe_delay(item, 1.0)
+            yield f"afterwards {item.provider} took {count_of(late, 'delayed recipient')}: the slowest {slowest}"
+
+
+def describe_availability(item: pb.Availability) -> str:
+    """Return the available part of the observed time. It is rounded down, so that only a flawless time has 100%."""
+    observed_s = item.available_s + item.unavailable_s
+    return f"{math.floor(10_000 * (item.available_s / observed_s)) / 100:g}%" if observed_s else "unknown"
+
+
+def format_length(length_s: float) -> str:
+    """Format a duration in its two largest units, such as `4 min 10 s`."""
+    minutes, seconds = divmod(round(length_s), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days} d {hours} h"
+    if hours:
+        return f"{hours} h {minutes} min"
+    return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
+
+
+def _describe_delays(item: pb.Delivered) -> str:
+    slowest = _describe_delay(item, 1.0)
+    if item.recipients in item.delay_counts:
+        return f"all {slowest}"
+    return f"half {_describe_delay(item, 0.5)}, the slowest {slowest}"
+
+
+def _describe_delay(item: pb.Delivered, share: float) -> str:
+    bucket = find_bucket(item.delay_counts, share) or 0
+    if bucket < len(DELAY_BOUNDS_S):
+        return f"within {bound(DELAY_BOUNDS_S[bucket])}"
+    return f"after more than {bound(DELAY_BOUNDS_S[-1])}"

@@ -1,0 +1,279 @@
+"""Records which providers and nodes this node has watched, when they took no mail, and where mail went at the time.
+
+The logbook has a page for each quarter of an hour, which is stored and pruned with the counts of `tally`. A fault that
+returns within `FLAP_S` continues its spell, so a host that flaps takes no more room than one that is down. Time that no
+page covers was not observed. `admin.client.outages` merges the logbooks of all nodes. This module does no I/O, and its
+times are seconds since 1970.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from smtp_edge.base.monitoring.histogram import BUCKETS, Histogram
+from smtp_edge.core.queue.tally import QUARTER_S, UNSAVED_MAX
+
+FLAP_S = 300
+"""Faults of one kind with at most this time between them are one outage. A higher value joins unrelated ones."""
+BLIND_S = 20
+"""If two looks are further apart, the process was frozen or the clock has jumped, and the time was not observed."""
+SLICE_S = 15
+"""The longest slice of mail. It is the precision of the counts at a node that does not see an outage itself."""
+SLICES_MAX = 90
+"""On a page with this many slices, a change of the faults begins no further one."""
+RENEW_S = 60
+"""The time between two writes while nothing happens. After a crash, up to this much counts as not observed."""
+REASON_CHARACTERS_MAX = 300
+
+Mail = dict[str, dict[str, dict[int, int]]]
+"""Delivered recipients by route, provider and bucket of the delay."""
+
+
+class Kind(enum.StrEnum):
+    """What a spell says about its subject. The values are stored."""
+
+    WATCHED = "watched"
+    """The node knew whether the subject works."""
+    FAILURE = "failure"
+    QUOTA = "quota"
+    DRAIN = "drain"
+    STOP = "stop"
+
+
+class Topic(NamedTuple):
+    subject: str
+    """`host:NAME` or `node:NAME`."""
+    kind: str
+
+
+class Sight(NamedTuple):
+    """The details of a fault at one moment."""
+
+    state: str = ""
+    reason: str = ""
+    routes: tuple[str, ...] = ()
+    """The routes whose mail it concerns. None are named if it concerns all mail."""
+    age_s: float = 0.0
+    """How long the fault has existed, if it is noticed only after a while."""
+    untested_s: float = 0.0
+    """How long ago a message last met the fault, if only mail can show it."""
+
+
+class Spell(msgspec.Struct, omit_defaults=True):
+    """A period in which a subject was watched or had a fault, with or without interruptions."""
+
+    subject: str
+    kind: str
+    since_s: float
+    until_s: float
+    paused_s: float = 0.0
+    """The sum of the interruptions."""
+    recoveries: int = 0
+    has_ended: bool = False
+    """True if the node saw the fault end at `until_s`."""
+    reasons: dict[str, str] = {}
+    """The first reason for each state."""
+    routes: tuple[str, ...] = ()
+    untested_s: float = 0.0
+    """As in `Sight`, at `until_s`."""
+
+
+class Slice(msgspec.Struct, array_like=True):
+    """The mail that was delivered in a short period."""
+
+    since_s: float
+    until_s: float
+    mail: Mail
+
+
+class Summary(msgspec.Struct):
+    """A page without its slices, which is far quicker to read. No field has the name of one of `tally.Counts`."""
+
+    since_s: float
+    until_s: float
+    spells: list[Spell] = []
+    mail: Mail = {}
+
+    @property
+    def start_s(self) -> int:
+        """The start of its quarter of an hour."""
+        return find_quarter(self.since_s)
+
+
+class Page(Summary):
+    """What a node has seen without interruption in one quarter of an hour."""
+
+    slices: list[Slice] = []
+
+    def copy(self) -> Page:
+        """Return a copy that another thread may read. It shares the slices that can no longer change."""
+        copy = msgspec.convert(msgspec.to_builtins(msgspec.structs.replace(self, slices=self.slices[-1:])), Page)
+        copy.slices[:0] = self.slices[:-1]
+        return copy
+
+
+class Logbook:
+    """The pages that are still in memory. `delays` are the running counts of delivered mail, by route and provider."""
+
+    def __init__(self, delays: Mapping[tuple[str, str], Histogram]) -> None:
+        self.pages: dict[int, Page] = {}
+        """The current page and the unsaved ones, by their numbers."""
+        self.seen: Mapping[Topic, Sight] = {}
+        """What the last look has found."""
+        self.is_due = False
+        """True if the pages should be written, even if no counts are."""
+        self._delays = delays
+        self._counted: dict[tuple[str, str], list[int]] = {}
+        self._number = 0
+        self._spells: dict[Topic, Spell] = {}
+        """The last spell of each topic on the current page."""
+        self._copied_s = 0.0
+
+    @property
+    def last_look_s(self) -> float:
+        """The time of the last look, or infinity before the first one."""
+        return self.pages[self._number].until_s if self.pages else math.inf
+
+    def was_blind(self, now_s: float) -> bool:
+        """Return True if the time until now was not observed."""
+        return not -1 < now_s - self.last_look_s <= BLIND_S
+
+    def record(self, seen: Mapping[Topic, Sight], now_s: float) -> None:
+        """Record a look at the cluster. What the last look has found is taken to have lasted until now."""
+        now_s = round(now_s, 2)
+        if self.was_blind(now_s):
+            self.seen = {}
+            self._turn_page(now_s)
+        page = self.pages[self._number]
+        now_s = max(now_s, page.until_s)
+        self._extend(page, seen, now_s)
+        has_changed = any(topic.kind != Kind.WATCHED for topic in seen.keys() ^ self.seen.keys())
+        if now_s >= page.start_s + QUARTER_S:
+            page = self._turn_page(now_s)
+        elif now_s - page.slices[-1].since_s >= SLICE_S or (has_changed and len(page.slices) < SLICES_MAX):
+            page.slices = [*(item for item in page.slices if item.mail), Slice(now_s, now_s, {})]
+        for topic, sight in seen.items():
+            self._note(page, topic, sight)
+        self.seen = seen
+        self.is_due |= has_changed or now_s - max(self._copied_s, page.since_s) >= RENEW_S
+
+    def copy_pages(self) -> dict[int, Page]:
+        """Return copies of the pages, which another thread may read."""
+        return {number: page.copy() for number, page in self.pages.items()}
+
+    def note_saved(self, pages: Mapping[int, Page]) -> None:
+        """Drop the pages that were complete when these copies were made."""
+        for number, page in pages.items():
+            self._copied_s = page.until_s
+            if number < max(pages):
+                self.pages.pop(number, None)
+
+    def _turn_page(self, now_s: float) -> Page:
+        self.is_due |= bool(self.pages)
+        self._number += 1
+        self._spells = {}
+        self.pages.pop(self._number - UNSAVED_MAX, None)
+        self.pages[self._number] = Page(now_s, now_s, slices=[Slice(now_s, now_s, {})])
+        return self.pages[self._number]
+
+    def _extend(self, page: Page, seen: Mapping[Topic, Sight], now_s: float) -> None:
+        """Bring a page up to now, and end the spells whose topics are no longer `seen`."""
+        page.until_s = now_s
+        page.slices[-1].until_s = now_s
+        for topic in self.seen:
+            spell = self._spells[topic]
+            if spell.untested_s:
+                spell.untested_s += now_s - spell.until_s
+            spell.until_s = now_s
+            if topic not in seen:
+                spell.has_ended = True
+                spell.recoveries += 1
+        for (route, provider), histogram in self._delays.items():
+            before = self._counted.get((route, provider), [0] * BUCKETS)
+            if histogram.counts != before:
+                new = {place: n - before[place] for place, n in enumerate(histogram.counts) if n != before[place]}
+                add_mail(page.mail, {route: {provider: new}})
+                add_mail(page.slices[-1].mail, {route: {provider: new}})
+                self._counted[route, provider] = histogram.counts.copy()
+
+    def _note(self, page: Page, topic: Topic, sight: Sight) -> None:
+        """Begin, resume or continue the spell of a topic at the end of a page."""
+        spell = self._spells.get(topic)
+        since_s = page.until_s if topic in self.seen else round(page.until_s - min(sight.age_s, FLAP_S), 2)
+        if spell is None or since_s - spell.until_s > FLAP_S:
+            spell = Spell(topic.subject, topic.kind, since_s, page.until_s, routes=sight.routes)
+            self._spells[topic] = spell
+            page.spells.append(spell)
+        elif spell.has_ended:
+            spell.paused_s = round(spell.paused_s + max(0.0, since_s - spell.until_s), 2)
+            spell.until_s = page.until_s
+            spell.has_ended = False
+        spell.untested_s = round(sight.untested_s, 2)
+        if sight.state:
+            spell.reasons.setdefault(
+                sight.state, sight.reason[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
+            )
+            spell.routes = tuple(sorted({*spell.routes, *sight.routes})) if spell.routes and sight.routes else ()
+
+
+def find_quarter(at_s: float) -> int:
+    """Return the start of the quarter of an hour that contains a moment."""
+    return int(at_s) // QUARTER_S * QUARTER_S
+
+
+def join_spells(pages: Iterable[Summary]) -> list[Spell]:
+    """Return the spells of successive pages, and join those that only the end of a page has divided.
+
+    Spells with interruptions stay apart, because only their page says when the interruptions were.
+    """
+    spells = []
+    unfinished: dict[tuple[str, str, float], Spell] = {}
+    for spell in (spell for page in pages for spell in page.spells):
+        joined = unfinished.pop((spell.subject, spell.kind, spell.since_s), None)
+        if joined is None or spell.paused_s or spell.routes != joined.routes:
+            joined = msgspec.structs.replace(spell)
+            spells.append(joined)
+        else:
+            joined.until_s = spell.until_s
+            joined.untested_s = spell.untested_s
+            joined.has_ended = spell.has_ended
+            joined.recoveries += spell.recoveries
+            joined.reasons = joined.reasons | (spell.reasons | joined.reasons)  # the first state and reason stay first
+        if not (joined.has_ended or joined.paused_s):
+            unfinished[spell.subject, spell.kind, spell.until_s] = joined
+    return spells
+
+
+def count_mail(
+    pages: Iterable[Summary], since_s: float, until_s: float, routes: Collection[str]
+) -> dict[str, Counter[int]]:
+    """Return the recipients of a period by provider and bucket of the delay. Without `routes`, all mail counts."""
+    counts: dict[str, Counter[int]] = defaultdict(Counter)
+    for mail in _select_mail(pages, since_s, until_s):
+        for route in mail.keys() & (routes or mail):
+            for provider, buckets in mail[route].items():
+                counts[provider].update(buckets)
+    return counts
+
+
+def _select_mail(pages: Iterable[Summary], since_s: float, until_s: float) -> Iterator[Mail]:
+    """Yield the mail of each slice whose middle lies in a period. A summary counts as one slice."""
+    for page in pages:
+        if page.since_s < until_s and page.until_s > since_s:
+            parts: Iterable[Slice | Summary] = page.slices if isinstance(page, Page) else [page]
+            yield from (part.mail for part in parts if since_s <= (part.since_s + part.until_s) / 2 < until_s)
+
+
+def add_mail(total: Mail, more: Mail) -> None:
+    """Add the counts in `more` to `total`."""
+    for route, providers in more.items():
+        for provider, counts in providers.items():
+            sums = total.setdefault(route, {}).setdefault(provider, {})
+            for bucket, count in counts.items():
+                sums[bucket] = sums.get(bucket, 0) + count

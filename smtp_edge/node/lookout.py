@@ -1,0 +1,166 @@
+"""Looks regularly at the next hops and the members, and writes into the node's logbook which of them take no mail."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator, Sequence
+
+from gossip.linkstate import NodeId, NodeInfo, Snapshot
+from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
+from router.decision import PEER, Hop, HopKind, HopState
+from router.policy import MX_VIA, split_class_id
+from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.core.queue.logbook import Kind, Sight, Topic
+from smtp_edge.node.hop_watch import ALL_DOMAINS, OVERALL, HopStates, HopWatch
+from smtp_edge.node.parts import Parts
+
+LOOK_S = 3.0
+"""The time between two looks while nothing is reported. A change that time alone makes is published this late."""
+PER_HOP_S = 0.02
+"""What each next hop adds to that time, because judging it takes time."""
+LOOK_MAX_S = 8.0
+"""The longest time between two looks. It must be well below `logbook.BLIND_S`."""
+REST_SHARE = 0.1
+"""The part of that time which passes between two looks however much is reported."""
+HOPS_AT_ONCE = 200
+"""So many hops are judged before mail gets its turn again."""
+SETTLE_S = 15.0
+"""The time that members need to connect after a start. With less, a restart would be recorded as failures of others."""
+KINDS = {HopState.DRAINING: Kind.DRAIN, HopState.OUT_OF_QUOTA: Kind.QUOTA}
+"""The states of a smart host that take no mail, and are no failure."""
+UNWATCHED = frozenset({HopState.UNKNOWN, HopState.STANDBY, HopState.DRAINING})
+"""The states in which this node does not know whether a smart host works."""
+AWAY = frozenset({MemberState.UNREACHABLE, MemberState.LEFT, MemberState.REVOKED})
+ROUTINE_EVENTS = frozenset({EventKind.CHANGED, EventKind.IN_SYNC})
+"""The frequent events of gossip, which change no member's state."""
+
+
+class Lookout:
+    """Keeps the events about next hops and the logbook of one node up to date."""
+
+    def __init__(self, node: Parts, hops: HopWatch) -> None:
+        self._node = node
+        self._hops = hops
+        self._news = asyncio.Event()
+        self._members: Sequence[MemberStatus] = ()
+        self._members_until = 0.0
+        """When the members must be listed again, which is costly in a large cluster."""
+        self._awake_since = 0.0
+        self._met: set[NodeId] = set()
+        """The members that were seen running since this node has started."""
+        self._cut_since: dict[NodeId, float] = {}
+        """Since when the link to each running member has taken no mail."""
+        self.snapshot = Snapshot("")
+
+    def wake(self) -> None:
+        """Have the next look taken soon."""
+        self._news.set()
+
+    def on_gossip_event(self, event: GossipEvent) -> None:
+        if event.kind not in ROUTINE_EVENTS:
+            self._members_until = 0.0
+            self.wake()
+
+    async def run(self) -> None:
+        """Look at the cluster until cancelled."""
+        while True:
+            hops = self._hops.list_hops()
+            for start in range(0, len(hops), HOPS_AT_ONCE):
+                if start:
+                    await asyncio.sleep(0)
+                self._hops.check(hops[start : start + HOPS_AT_ONCE])
+            self._news.clear()
+            self.look()
+            pause_s = min(LOOK_MAX_S, LOOK_S + PER_HOP_S * len(hops))
+            await asyncio.sleep(REST_SHARE * pause_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout((1 - REST_SHARE) * pause_s):
+                    await self._news.wait()
+
+    def look(self) -> None:
+        """Write the present state of the smart hosts and the members into the logbook."""
+        now = self._node.context.now()
+        now_s = self._node.context.clock().timestamp()
+        logbook = self._node.store.finder.logbook
+        if logbook.was_blind(now_s):
+            self._awake_since = now
+        if now >= self._members_until:
+            self._members = self._node.gossip.members()
+            self._members_until = now + SETTLE_S
+        logbook.record(dict([*self._see_hosts(now), *self._see_members(now)]), now_s)
+
+    def _see_hosts(self, now: float) -> Iterator[tuple[Topic, Sight]]:
+        for hop, states in self._hops.states.items():
+            if hop.kind is not HopKind.SMART_HOST or hop.name == EVENTS_CLASS:
+                continue
+            state = states.get(OVERALL).state
+            if state not in UNWATCHED:
+                yield Topic(hop.id, Kind.WATCHED), Sight()
+            if not state.takes_mail:
+                yield Topic(hop.id, KINDS.get(state, Kind.FAILURE)), self._describe_host(hop, states, now)
+
+    def _describe_host(self, hop: Hop, states: HopStates, now: float) -> Sight:
+        """Describe the fault of a smart host. Its routes have the names under which `tally` counts their mail."""
+        condition = states.get(OVERALL)
+        link = self._node.engine.link(hop)
+        if states.usual.state.takes_mail:
+            routes = {MX_VIA if name == ALL_DOMAINS else split_class_id(name)[0] for name in states.exceptions if name}
+        elif link is None or link.is_named:  # a table or a sink may send it the mail of any route
+            routes = set()
+        else:
+            routes = self._list_routes(hop)
+        age_s = 0.0
+        proven_at = now if condition.suspension is None else condition.suspension.seen_at
+        if link is not None and condition.state is HopState.HANGING:
+            age_s = max(0.0, now - link.hangs.silent_since)
+            proven_at = link.hangs.counted_at if link.hangs.is_ejected else now
+        return Sight(condition.state.value, condition.reason, tuple(sorted(routes)), age_s, now - proven_at)
+
+    def _list_routes(self, hop: Hop) -> set[str]:
+        return {MX_VIA if rule.direct else rule.name for rule in self._node.table.rules if hop.name in rule.via}
+
+    def _see_members(self, now: float) -> Iterator[tuple[Topic, Sight]]:
+        """Yield what is known of each member. The workers of a machine are one subject."""
+        advertised = {record.node_id: record.info for record in self.snapshot.nodes}
+        running = {member.name: member.node_id for member in self._members if member.state not in AWAY}
+        is_settled = now - self._awake_since >= SETTLE_S
+        self._met = set() if is_settled else self._met.union(running.values())
+        cut_since = self._cut_since
+        self._cut_since = {}
+        for member in self._members:
+            is_replaced = member.state in AWAY and member.name in running
+            if is_replaced or not (is_settled or member.node_id in self._met):
+                continue
+            subject = f"node:{member.machine or member.name}"
+            yield Topic(subject, Kind.WATCHED), Sight()
+            fault = self._judge_member(member, advertised.get(member.node_id))
+            if fault := fault or self._judge_link(member, cut_since.get(member.node_id, now), now):
+                yield Topic(subject, fault[0]), fault[1]
+
+    def _judge_member(self, member: MemberStatus, info: NodeInfo | None) -> tuple[Kind, Sight] | None:
+        """Return why a member takes no mail, by what gossip says. Only the member itself knows some of the reasons."""
+        worker = f"worker {member.name}: " if member.machine else ""
+        is_own = member.state is MemberState.SELF
+        if member.state is MemberState.UNREACHABLE:
+            return Kind.FAILURE, Sight("unreachable", worker + (member.reason or "no node has a session with it"))
+        if member.state in AWAY:
+            return Kind.STOP, Sight("stopped", f"{worker}it was shut down")
+        if info is None:
+            return None
+        if info.draining:
+            order = self._node.overrides.orders.drain if is_own else None
+            return Kind.DRAIN, Sight("draining", f"ordered by {order.by}" if order is not None else "")
+        if info.overloaded:
+            return Kind.FAILURE, Sight("overloaded", worker + self._node.overload.pressure.reason if is_own else "")
+        return None
+
+    def _judge_link(self, member: MemberStatus, since: float, now: float) -> tuple[Kind, Sight] | None:
+        """Return the fault of the link to a running member, once it has lasted longer than at a restart."""
+        states = self._hops.states.get(Hop(PEER, member.node_id))
+        if states is None or states.usual.state.takes_mail:
+            return None
+        self._cut_since[member.node_id] = since
+        if now - since < SETTLE_S:
+            return None
+        return Kind.FAILURE, Sight(states.usual.state.value, states.usual.reason, age_s=now - since)

@@ -1,0 +1,116 @@
+"""From the looks of several nodes to one list of outages, with their mail and the availability."""
+
+import math
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smtp_edge.admin import outage_words
+from smtp_edge.admin.calls.outages import convert_logbook
+from smtp_edge.admin.calls.table import Calls
+from smtp_edge.admin.client.answers import CallError, Failure, NodeAnswer
+from smtp_edge.admin.client.outages import merge_sightings
+from smtp_edge.base.monitoring.histogram import Histogram
+from smtp_edge.core.queue.logbook import Kind, Logbook, Sight, Topic, count_mail
+from smtpmesh.admin.v1 import admin_pb2 as pb
+from tests.unit.smtp_edge.admin.views import FakeView, make_identity
+
+START_S = 1_800_000_000
+UP = {Topic("host:main", Kind.WATCHED): Sight()}
+DOWN = UP | {Topic("host:main", Kind.FAILURE): Sight("down", "refused", ("default",))}
+
+
+def write(looks):
+    """Return a logbook with a look and a message each 10 s. `.` is up, `x` is down, and a space is no look."""
+    delays = {("default", "main"): Histogram(), ("default", "spare"): Histogram()}
+    logbook = Logbook(delays)
+    for number, look in enumerate(looks):
+        if look != " ":
+            logbook.record(DOWN if look == "x" else UP, START_S + 10 * number)
+            delays["default", "spare" if look == "x" else "main"].add(0.2)
+    return logbook
+
+
+def merge(*nodes):
+    logbooks = [convert_logbook(book.copy_pages().values(), book.last_look_s) for book in map(write, nodes)]
+    answers = [NodeAnswer(f"mx{number}", logbook) for number, logbook in enumerate(logbooks, 1)]
+    return merge_sightings(answers, START_S, START_S + 10 * (len(nodes[0]) - 1))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "courses", "times_s"),
+    [
+        (["....."], [], (40, 0, 0)),
+        ([".xxx..", "..xx..", "..xxx."], ["was down for 40 s"], (30, 20, 0)),
+        ([".xx..", "....."], ["was down for 20 s"], (40, 0, 0)),
+        (["..xxx"], ["has been down for 20 s"], (20, 20, 0)),
+        (["." + "x" * 360 + "."], ["was down for 1 h 0 min"], (10, 3600, 0)),
+        (["x.." * 300], ["was down for 50 min 0 s in all, 300 times"], (5990, 3000, 0)),
+        (["x" + "." * 40 + "xx."], ["was down for 20 s", "was down for 10 s"], (400, 30, 0)),
+        ([".xx    .."], ["was not observed for 50 s", "was down for at least 10 s"], (20, 10, 50)),
+        ([".xx    ..", ".xxxx...."], ["was down for 40 s"], (40, 40, 0)),
+    ],
+    ids=[
+        "none",
+        "three nodes",
+        "one link",
+        "ongoing",
+        "long",
+        "flapping",
+        "apart",
+        "unobserved",
+        "observed by another",
+    ],
+)
+def test_looks_become_outages_and_availability(nodes, courses, times_s):
+    merged = merge(*nodes)
+    assert list(map(outage_words.describe_course, merged.outages)) == courses
+    assert [(it.available_s, it.unavailable_s, it.unknown_s) for it in merged.providers] == [times_s]
+
+
+@given(st.lists(st.tuples(st.integers(1, 100), st.integers(1, 100)), min_size=1, max_size=3))
+def test_lengths_and_mail_add_up_wherever_the_pages_end(spans):
+    looks = "".join("." * up + "x" * down for up, down in spans) + "."
+    outages = merge(looks, looks).outages
+    assert sum(outage.out_s for outage in outages) == 10 * looks.count("x")
+    assert sum(outage.times for outage in outages) == len(spans)
+    pages = write(looks).pages.values()
+    mail = [count_mail(pages, outage.since_unix_s, outage.until_unix_s, outage.routes) for outage in outages]
+    assert sum(counts["spare"].total() for counts in mail) == looks.count("x")
+
+
+def test_only_the_mail_of_the_period_and_its_routes_is_counted():
+    pages = write("...xxxx...").pages.values()
+    assert count_mail(pages, START_S + 30, START_S + 70, ["default"]) == {"spare": {1: 4}}
+    assert count_mail(pages, START_S + 30, START_S + 70, ["partners"]) == {}
+
+
+def test_a_host_that_flaps_takes_bounded_room():
+    logbook = Logbook({("default", "main"): (delays := Histogram())})
+    for number in range(1800):
+        delays.add(0.2)
+        logbook.record(DOWN if number % 2 else UP, START_S + number / 2)
+    (page,) = logbook.pages.values()
+    assert len(page.spells) == 2
+    assert len(page.slices) <= 150
+
+
+def test_witnesses_and_missing_nodes_are_named():
+    (outage,) = merge(".xx.", "....", ".xx.").outages
+    assert outage_words.describe_witnesses(outage) == "seen by mx1, mx3, but not by mx2"
+    old = NodeAnswer("mx4", failure=Failure.CLOSED, reason="it runs an older release")
+    assert merge_sightings([old], 0, 1).missing == {"mx4": "it runs an older release"}
+
+
+@pytest.mark.parametrize(("since_s", "until_s"), [(2, 1), (-1, 1), (math.nan, 1), (1, math.inf)])
+async def test_a_period_that_cannot_be_is_refused(folder, since_s, until_s):
+    calls = Calls(FakeView(folder, make_identity(folder)))
+    period = {"since_unix_s": since_s, "until_unix_s": until_s}
+    for method, fields in {
+        "ListOutages": period,
+        "ListSightings": period,
+        "GetDelivered": {"periods": [period]},
+    }.items():
+        with pytest.raises(CallError, match="a period must end after it begins"):
+            await calls.answer(method, getattr(pb, f"{method}Request")(**fields))

@@ -1,0 +1,141 @@
+"""A client that follows the events knows the routing table, and the logbook has each fault after a restart."""
+
+import random
+
+import pytest
+
+from router.decision import HopState
+from smtp_edge.admin.calls.table import Calls
+from smtp_edge.admin.client.answers import CallError
+from smtp_edge.admin.responses.convert import convert_event
+from smtp_edge.simulation import HostReply
+from smtpmesh.admin.v1 import admin_pb2 as pb
+from tests.bench.lab.mirror import Mirror, read_states
+from tests.long_form import FULL
+
+PAUSED = HostReply("554 5.7.1 Sending paused for this account", at="dot")
+FAULTS = {
+    "down": ("failure", lambda mesh: mesh.kill("main")),
+    "refusing": ("failure", lambda mesh: mesh.answer("main", PAUSED)),
+    "hanging": ("failure", lambda mesh: mesh.hang("main")),
+    "set-aside": ("failure", lambda mesh: mesh.swallow("main")),
+    "draining": ("drain", lambda mesh: mesh.drain("main")),
+    "out-of-quota": ("quota", lambda mesh: mesh.load("a", 10, until=mesh.now + 8)),
+}
+
+
+def ask(mesh, method, request):
+    return mesh._runner.run(mesh.relays["a"].call(lambda node: Calls(node).answer(method, request)))
+
+
+def listen(mesh, take, **fields):
+    subscription = ask(mesh, "WatchEvents", pb.WatchEventsRequest(**fields))
+
+    async def read():
+        async for event in subscription:
+            take(convert_event(event))
+
+    mesh.relays["a"].process.spawn(read())
+
+
+def follow(mesh):
+    table = ask(mesh, "GetRoutes", pb.GetRoutesRequest())
+    mirror = Mirror(table)
+    listen(mesh, mirror.apply, kinds=["next-hop"], after=table.position)
+    return mirror
+
+
+def declare(mesh, relays="a", **main):
+    mesh.host("main", **main)
+    mesh.host("spare", cost=10)
+    for name in relays:
+        mesh.relay(name, ["main", "spare"])
+    mesh.load("a", 1, even=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", [state.value for state in HopState if not state.takes_mail])
+def test_each_state_without_mail_is_an_event_and_an_outage_that_outlasts_a_crash(mesh, state):
+    kind, play = FAULTS[state]
+    declare(mesh, limits=["60/day"] if kind == "quota" else [])
+    if state == "set-aside":
+        mesh.canary(interval_s=3, timeout_s=5)
+    mirror = follow(mesh.run(10))
+    play(mesh)
+    mesh.run(45)
+    assert mirror.states["default", "host:main"] == mirror.states["", "host:main"] == state
+    assert all(change.reason for change in mirror.changes if change.after == state)
+    mesh.kill("a")
+    mesh.restart("a", at=mesh.now + 1)
+    mesh.run(3)
+    (outage,) = ask(mesh, "ListOutages", pb.ListOutagesRequest()).outages
+    assert (outage.subject, outage.kind, outage.faults[0].state) == ("host:main", kind, state)
+    assert outage.meanwhile[0].provider == "spare"
+    recalled = []
+    listen(mesh, recalled.append, kinds=["outage"], recent=9)
+    mesh.run(1)
+    assert [event.text.split()[:2] for event in recalled] == [["provider", "main"]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12 if FULL else 1))
+def test_a_client_of_the_stream_has_the_states_of_the_table_under_random_faults(mesh, seed):
+    rng = random.Random(seed)
+    declare(mesh, "ab")
+    mesh.route("partners", domains=["partner.example"], via=["main"])
+    mesh.load("a", 0.5, domain="partner.example", even=True)
+    mesh.route("default", via=["main", "spare"])
+    mirror = follow(mesh.run(2))
+    pairs = [(mesh.kill, mesh.restart), (mesh.drain, mesh.undrain)]
+    of_host = [*pairs, (lambda name: mesh.answer(name, PAUSED), mesh.answer)]
+    choices = {"main": [*of_host, (mesh.hang, mesh.recover)], "spare": pairs, "b": [*pairs, (mesh.stop, mesh.restart)]}
+    cures = {}
+    for _ in range(25):
+        name = rng.choice(list(choices))
+        if name in cures:
+            cures.pop(name)(name)
+        else:
+            play, cures[name] = rng.choice(choices[name])
+            play(name)
+        mesh.run(rng.uniform(6, 15))
+        assert read_states(ask(mesh, "GetRoutes", pb.GetRoutesRequest())) == mirror.states
+    assert len(mirror.changes) > 10
+
+
+@pytest.mark.slow
+def test_the_true_end_of_a_hang_lies_in_the_time_that_is_stored_as_untested(mesh):
+    declare(mesh)
+    mesh.run(10).hang("main")
+    mesh.recover("main", at=80)
+    (outage,) = ask(mesh.run(140), "ListOutages", pb.ListOutagesRequest()).outages
+    assert outage.ended
+    assert 30 < outage.out_s - outage.untested_s < 70 < outage.out_s
+
+
+def test_a_client_gets_the_events_since_its_table_or_is_told_that_they_are_lost(mesh):
+    declare(mesh)
+    table = ask(mesh.run(3), "GetRoutes", pb.GetRoutesRequest())
+    mesh.drain("main")
+    mirror = Mirror(table)
+    listen(mesh.run(1), mirror.apply, kinds=["next-hop"], after=table.position)
+    mesh.run(1)
+    assert [(change.hop, change.before, change.after) for change in mirror.changes] == [("host:main", "up", "draining")]
+    mesh.kill("a")
+    mesh.restart("a", at=mesh.now + 1)
+    with pytest.raises(CallError, match="events were missed") as caught:
+        listen(mesh.run(3), mirror.apply, after=table.position)
+    assert caught.value.code == "OUT_OF_RANGE"
+
+
+@pytest.mark.parametrize(
+    ("fault", "cure", "kind"),
+    [("kill", "restart", "failure"), ("stop", "restart", "stop"), ("drain", "undrain", "drain")],
+)
+def test_the_absence_of_a_node_is_one_sighting_with_its_length(mesh, fault, cure, kind):
+    declare(mesh, "ab")
+    getattr(mesh, fault)("b", at=5)
+    getattr(mesh, cure)("b", at=45)
+    logbook = ask(mesh.run(70), "ListSightings", pb.ListSightingsRequest(until_unix_s=1e10))
+    (seen,) = [item for item in logbook.sightings if item.kind != "watched"]
+    assert (seen.subject, seen.kind, seen.ended) == ("node:b", kind, True)
+    assert seen.until_unix_s - seen.since_unix_s == pytest.approx(40, abs=5)
