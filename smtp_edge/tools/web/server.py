@@ -4,6 +4,8 @@
     GET  /events       server-sent events with the cluster's state after each poll
     GET  /QUERY        the data of a view; `queries.QUERIES` has the names
     POST /call/NAME    makes an admin call, such as DrainHost; `calls.CALLS` has the names
+    POST /order        a short form of the calls that drain a node or a smart host, or end the drain
+    POST /sender       a short form of the calls that stop or resume a sender, or release its mail
     POST /count        counts the queued mail that an action would change, and returns a ticket
     POST /act          changes the mail that was counted for a ticket
 
@@ -18,6 +20,7 @@ import contextlib
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
@@ -30,9 +33,10 @@ from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.tools.web.access import Gate
 from smtp_edge.tools.web.calls import CALLS, pass_call
 from smtp_edge.tools.web.live import LivePage
-from smtp_edge.tools.web.nodes import RequestError
+from smtp_edge.tools.web.nodes import Json, RequestError
 from smtp_edge.tools.web.orders import QueueOrders
 from smtp_edge.tools.web.queries import QUERIES
+from smtp_edge.tools.web.short_orders import DrainOrder, SenderOrder
 
 log = structlog.get_logger()
 
@@ -113,11 +117,8 @@ def build_application(live: LivePage, gate: Gate) -> web.Application:
         return await _answer(QUERIES[request.match_info["query"]](live, request.query))
 
     async def take_call(request: web.Request) -> web.Response:
-        method = request.match_info["method"]
         body = await _read(request, CallBody)
-        # Event web.order: The console has passed the admin call of a button on to the nodes.
-        log.info("web.order", user=USER.get(), order=method, node=body.node, request=body.request)
-        return await _answer(pass_call(live, method, body.request, body.node))
+        return await _answer(_make_call(live, request.match_info["method"], body.request, body.node))
 
     async def take_count(request: web.Request) -> web.Response:
         body = await _read(request, CountBody)
@@ -142,11 +143,24 @@ def build_application(live: LivePage, gate: Gate) -> web.Application:
                 web.get(f"{base}{{query:{'|'.join(QUERIES)}}}", answer_query),
                 web.get(f"{base}{{path:.*}}", send_file),
                 web.post(f"{base}call/{{method:{'|'.join(CALLS)}}}", take_call),
+                web.post(f"{base}order", partial(_take_short_order, live, DrainOrder)),
+                web.post(f"{base}sender", partial(_take_short_order, live, SenderOrder)),
                 web.post(f"{base}count", take_count),
                 web.post(f"{base}act", take_act),
             ]
         )
     return application
+
+
+async def _make_call(live: LivePage, method: str, fields: Json, node: str) -> Json:
+    # Event web.order: The console has passed the admin call of a button on to the nodes.
+    log.info("web.order", user=USER.get(), order=method, node=node, request=fields)
+    return await pass_call(live, method, fields, node)
+
+
+async def _take_short_order(live: LivePage, kind: type[DrainOrder | SenderOrder], request: web.Request) -> web.Response:
+    order: DrainOrder | SenderOrder = await _read(request, kind)
+    return await _answer(order.give(partial(_make_call, live)))
 
 
 def _build_guard(gate: Gate) -> Any:

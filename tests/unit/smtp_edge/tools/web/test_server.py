@@ -62,6 +62,23 @@ async def test_an_order_reaches_the_relay_and_its_refusal_the_page(browser: Clie
     assert "nothing" in await ask(browser, "call/DrainHost", {"request": {"host": "nothing"}})
 
 
+@pytest.mark.parametrize(("kind", "name"), [("relay", "relay-a"), ("host", "a")])
+async def test_the_short_form_of_a_drain_works(browser: ClientSession, served: Served, kind: str, name: str) -> None:
+    before = served.view.overrides.orders
+    for order in ("drain", "undrain"):
+        assert (await ask(browser, "order", {"order": order, "kind": kind, "name": name}))["done"] == ["relay-a"]
+        assert (served.view.overrides.orders == before) == (order == "undrain")
+    assert "no " in await ask(browser, "order", {"order": "drain", "kind": kind, "name": "nothing"})
+
+
+@pytest.mark.parametrize(("headers", "status"), [({"Origin": "null"}, 403), ({"Content-Type": "text/plain"}, 400)])
+@pytest.mark.parametrize(("path", "order"), [("order", "drain"), ("sender", "stop")])
+async def test_another_page_cannot_use_the_short_forms(browser, path, order, headers, status) -> None:
+    body = {"order": order, "kind": "relay", "name": "relay-a", "dry_run": False}
+    async with browser.post(path, json=body, headers=headers) as answer:
+        assert answer.status == status
+
+
 async def test_a_call_for_one_node_reaches_none_unless_the_node_is_named(
     browser: ClientSession, served: Served
 ) -> None:
@@ -102,7 +119,7 @@ async def test_only_the_page_itself_may_give_orders(
 
 
 @pytest.mark.parametrize("read_only", [True])
-@pytest.mark.parametrize("path", ["call/DrainNode", "call/StopSender", "count", "act"])
+@pytest.mark.parametrize("path", ["call/DrainNode", "call/StopSender", "order", "sender", "count", "act"])
 async def test_a_read_only_console_refuses_every_order(browser: ClientSession, served: Served, path: str) -> None:
     async with browser.post(path, json=DRAIN) as answer:
         assert answer.status == 403
