@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import smtplib
 import tempfile
 from collections.abc import Iterator
@@ -16,17 +15,18 @@ from smtp_edge.config.load import load_configuration
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.web.charts import build_charts
 from smtpmesh.admin.v1 import admin_pb2 as pb
+from tests.bench.lab.browser import CHROMIUM, launch, list_overlaps
 from tests.e2e.joined_cluster import NAMES, JoinedCluster
 from tests.e2e.scene import wait_until
 
-CHROMIUM = shutil.which("chromium")
-FLAGS = ("--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic")
 PATIENCE_MS = 30_000
 TABS_MAX = 80
 POSITION_PRECEDING = 2
 """The bit with which the DOM says that an element comes before another."""
 MARKUP = "<img src=x onerror=alert(1)><u>bold</u>"
-VIEWS = ("overview", "search", "queue", "queue?by=sender", "senders", "charts", "day", "routes", "limits", "nodes")
+PROVIDER = "provider?name=127.0.0.1"
+OF_MAIL = ("search", "queue", "queue?by=sender", "senders", "charts", "day")
+VIEWS = ("overview", "outages", *OF_MAIL, "routes", "providers", "nodes", PROVIDER)
 SET_ASIDE = """const parse = JSON.parse;
 JSON.parse = text => parse(text, (key, value) => (key === "is_set_aside" ? true : value));"""
 """A script that marks every provider as set aside, for which real canaries would need a minute."""
@@ -49,7 +49,7 @@ def cluster() -> Iterator[JoinedCluster]:
 @pytest.fixture(scope="module")
 def window(cluster: JoinedCluster) -> Iterator[Page]:
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+        browser = launch(playwright)
         window = browser.new_page()
         window.set_default_timeout(PATIENCE_MS)
         expect.set_options(timeout=PATIENCE_MS)
@@ -237,8 +237,35 @@ def test_tiers_and_the_overflow_of_each_provider_are_shown(cluster: JoinedCluste
     for _ in range(40):
         cluster.send("mx1", "shop@example.org", "ann@tiered.example")
     wait_until(lambda: cluster.host.delivered.count("ann@tiered.example") == 40, 60, "the mail is delivered")
-    overflow = show(page, "day").get_by_role("row").filter(has_text="dear").locator("[data-title='Of which overflow']")
-    expect(overflow).to_have_text(re.compile(r"^[1-9]"))
+    dear = show(page, "providers").get_by_role("row").filter(has_text="dear")
+    expect(dear).to_contain_text(re.compile(r"\d as overflow"))
+    expect(show(page, "provider?name=cheap").get_by_role("region", name="Quotas and rates")).to_contain_text("1/second")
+    show(page, "overview").get_by_role("combobox", name="Route").select_option("tiered")
+    expect(page.get_by_role("group", name="Tier 2")).to_contain_text("dear")
+
+
+def test_the_keyboard_selects_a_link_of_the_graph_and_no_labels_overlap(page: Page) -> None:
+    label = show(page, "overview").get_by_role("button", name="mx2 to mx3")
+    press(page, label)
+    panel = page.get_by_role("region", name="Selected link")
+    expect(panel).to_contain_text(re.compile(r"mx2 → mx3.*Availability\d+%.*Reliability\d+%.*Length\d.*news\d+ s"))
+    for width in (360, 1280):
+        page.set_viewport_size({"width": width, "height": 720})
+        assert list_overlaps(page) == []
+    press(page, panel.get_by_role("button", name="Close"))
+    expect(panel).to_have_count(0)
+    expect(label).to_be_focused()
+
+
+def test_a_script_stops_and_resumes_a_sender_by_the_short_form(cluster: JoinedCluster, page: Page) -> None:
+    def give(order: str, *, dry_run: bool = False) -> object:
+        body = {"order": order, "name": "script@example.org", "dry_run": dry_run}
+        return page.request.post(page.url.partition("#")[0] + "sender", data=body).json()["result"]
+
+    nothing = {"name": "script@example.org", "deliveries": 0, "missing": []}
+    assert give("release") == give("stop") == nothing
+    cluster.send("mx2", "script@example.org", "ann@script.example")
+    assert give("resume", dry_run=True) == give("resume") == nothing | {"deliveries": 1}
 
 
 def click_bar(page: Page, chart: str, index: int, count: int) -> None:
@@ -290,16 +317,18 @@ def test_an_outage_shows_its_cause_first_and_draws_the_failed_links(folder: Path
     with Cluster(folder, relays=("A", "B"), hosts=(HostPlan("S"),)) as demo, open_tab(page) as tab:
         demo.start()
         tab.goto(demo.open_page())
-        expect(tab.locator(".map path.idle")).to_have_count(2)
+        expect(tab.locator("graph-wires g:not(.failed)")).to_have_count(4)
         expect(tab.get_by_role("region", name="Findings")).to_contain_text("Healthy")
         demo.kill("smart host S")
         for relay in demo.relays.values():
             with smtplib.SMTP(*relay.smtp, "client.example.org", timeout=30) as client:
                 for _ in range(5):
                     client.sendmail("shop@example.org", ["ann@example.net"], "Subject: Hello\r\n\r\n")
-        expect(tab.locator(".map path.failed")).to_have_count(2)
+        expect(tab.locator("graph-wires g.failed")).to_have_count(2)
         expect(tab.locator("main h2").first).to_have_text("Provider down: s")
         expect(show(tab, "queue")).to_contain_text("Provider down: s. Mail of the route default has no way out.")
+        expect(show(tab, "outages")).to_contain_text(re.compile("Provider s has been down.*seen by relay-a, relay-b"))
+        expect(show(tab, "charts").locator(".shade")).to_have_text("outage")
         demo.kill("relay B")
         expect(show(tab, "overview").get_by_role("status")).to_contain_text("relay-b is missing: no answer from")
         expect(tab.get_by_role("heading", name="Node unreachable")).to_have_text(["Node unreachable: relay-b"])
@@ -311,9 +340,9 @@ def test_a_host_that_is_set_aside_has_a_button_that_brings_it_back(page: Page) -
         tab.on("request", lambda request: orders.append(request.url) if "UndrainHost" in request.url else None)
         tab.add_init_script(SET_ASIDE)
         tab.goto(page.url)
-        press(tab, show(tab, "nodes").get_by_role("button", name="Use again").first)
+        press(tab, show(tab, PROVIDER).get_by_role("button", name="Use again").first)
         expect(tab.get_by_role("dialog")).to_contain_text("Its canaries have not arrived.")
-        confirm(tab, "Use again", "is in use again")
+        confirm(tab, "Use again", "may get mail again")
     assert len(orders) == 1
 
 
@@ -323,10 +352,10 @@ def test_every_view_and_a_drain_name_a_dead_node(cluster: JoinedCluster, page: P
         expect(show(page, view).get_by_role("status")).to_contain_text("mx3 is missing")
     press(page, page.get_by_role("button", name="Drain: 127.0.0.1"))
     confirm(page, "Drain", "Done on mx1 and mx2.These nodes did not confirm the order, and may still use 127.0.0.1.mx3")
-    expect(page.get_by_role("region", name="Providers")).to_contain_text("draining")
+    expect(page.get_by_role("region", name="127.0.0.1")).to_contain_text("draining")
     overview = show(page, "overview")
     expect(overview.get_by_role("region", name="Findings")).to_contain_text("Node unreachable: mx3")
-    expect(overview.get_by_role("region", name="Changes")).to_contain_text("mx3 is unreachable")
+    expect(overview.get_by_role("region", name="Outages")).to_contain_text("mx3 has been unreachable")
 
     cluster.run("node", "forget", "mx3", "--config", "mx1/node.toml")
     for view in ("charts", "search", "day"):

@@ -13,7 +13,7 @@ from smtp_edge.tools.web.nodes import Json
 OF_PROVIDERS = (Cause.EXIT_DOWN, Cause.EXIT_REFUSING, Cause.SENDER_REFUSED, Cause.RUN_OF_REFUSALS)
 """The causes whose subject is a smart host at which attempts fail."""
 VIEWS: dict[str, tuple[str, str, Json]] = {
-    **dict.fromkeys((Cause.THROTTLED, Cause.QUOTA), ("Limits", "limits", {})),
+    **dict.fromkeys((Cause.THROTTLED, Cause.QUOTA, Cause.HOST_DRAINED), ("Providers", "providers", {})),
     **dict.fromkeys((Cause.NO_PATH, Cause.ROUTE_POLICY, Cause.LINK_DOWN, Cause.PINNED), ("Routes", "routes", {})),
     **dict.fromkeys(
         (Cause.MAIL_HELD, Cause.REPEATED_FAILURES, Cause.CRASHING_MAIL, Cause.RESTORED_MAIL),
@@ -27,7 +27,7 @@ VIEWS: dict[str, tuple[str, str, Json]] = {
         (Cause.SENDER_ABOVE_LIMIT, Cause.SENDER_MAIL_HELD, Cause.SENDER_STOPPED), ("Senders", "senders", {})
     ),
     **dict.fromkeys(
-        (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED, Cause.DRAINING, Cause.HOST_DRAINED, Cause.CLUSTER_CERTIFICATE),
+        (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED, Cause.DRAINING, Cause.CLUSTER_CERTIFICATE),
         ("Nodes", "nodes", {}),
     ),
 }

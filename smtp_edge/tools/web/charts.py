@@ -10,13 +10,18 @@ from smtp_edge.tools.web.nodes import Json
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
-def build_charts(points: Iterable[pb.SeriesPoint], starts_s: range) -> Json:
-    """Return the figures of each provider, in total and for each of the periods that begin at `starts_s`."""
+def build_charts(points: Iterable[pb.SeriesPoint], starts_s: range, names: Iterable[str] = ()) -> Json:
+    """Return the figures of each provider, in total and for each of the periods that begin at `starts_s`.
+
+    The providers in `names` are listed even if they had no mail.
+    """
     by_name: dict[str, list[list[pb.SeriesPoint]]] = defaultdict(lambda: [[] for _ in starts_s])
     for point in points:
         by_name[point.provider][point.period].append(point)
     providers = []
-    for name in sorted(by_name, key=lambda name: (name == "", name)):  # the mail without a provider comes last
+    for name in sorted(
+        {*by_name, *names}, key=lambda name: (name == "", name)
+    ):  # the mail without a provider comes last
         periods = by_name[name]
         all_points = [point for period in periods for point in period]
         providers.append({"name": name, "total": _add(all_points), "periods": list(map(_add, periods))})

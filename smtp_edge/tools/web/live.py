@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Iterator
+import time
 
 import structlog
 
+from smtp_edge.admin.client.outages import DAY_S, gather_sightings, merge_sightings
 from smtp_edge.tools.web.advice import read_entries
+from smtp_edge.tools.web.graph import build_graph, list_routes
+from smtp_edge.tools.web.history import convert_outages
 from smtp_edge.tools.web.nodes import Json, Nodes, RequestError
 from smtp_edge.tools.web.page_data import build_page
 from smtp_edge.tools.web.rates import Key, Rates
@@ -20,7 +22,9 @@ log = structlog.get_logger()
 SAMPLE_S = 2.0
 """The pause between two polls of the cluster."""
 EVENTS_MAX = 50
-"""Most recent changes of state that the page lists."""
+"""Most outages of the last day that the page lists."""
+OUTAGES_S = 6.0
+"""The pause between two readings of these outages."""
 
 
 class LivePage:
@@ -32,11 +36,32 @@ class LivePage:
         """Until a node has answered, the only key is `error`."""
         self._rates = Rates()
         self._entries = read_entries()
-        self._events: deque[Json] = deque(maxlen=EVENTS_MAX)
+        self._sample: Sample | None = None
+        self._outages: Json = {"events": []}
+        """The latest outages, and once they have been read, the nodes whose records they lack."""
         self._changed = asyncio.Condition()
 
+    @property
+    def missing(self) -> dict[str, str]:
+        """The reason for each node that did not answer the last poll, by its name."""
+        return {node["name"]: node["reason"] for node in self.page.get("missing", ())}
+
     async def run(self) -> None:
-        """Take a sample every `SAMPLE_S` and update `page`, until cancelled."""
+        """Keep `page` up to date until cancelled. Outages are read apart, because a node's disk may hang."""
+        await asyncio.gather(self._poll_state(), self._poll_outages())
+
+    async def _poll_outages(self) -> None:
+        while True:
+            self._outages = await asyncio.to_thread(self._read_outages)
+            await asyncio.sleep(OUTAGES_S)
+
+    def _read_outages(self) -> Json:
+        now_s = time.time()
+        logbooks = gather_sightings(self.nodes.cluster, now_s - DAY_S, now_s, self.missing)
+        shown = convert_outages(merge_sightings(logbooks, now_s - DAY_S, now_s))
+        return {"events": shown["outages"][:EVENTS_MAX], "events_missing": shown["missing"]}
+
+    async def _poll_state(self) -> None:
         while True:
             try:
                 self._take(await read_sample(self.nodes))
@@ -66,32 +91,23 @@ class LivePage:
             raise RequestError(self.page["error"])
         return str(self.page["seen_by"])
 
+    async def read_graph(self, route: str) -> Json:
+        """Return the graph of a route at the last poll, by default of the first route. Raises RequestError."""
+        await self.choose_node()
+        assert self._sample is not None
+        route = route or next(iter(self.page["routes"]), "")
+        graph = build_graph(self._sample, self._rates.read(), self.page["relays"], route)
+        return graph | {"age_s": time.time() - self._sample.at}
+
     def _take(self, sample: Sample) -> None:
-        """Replace `page` by the state in a new sample, and add what has changed to the events."""
+        """Replace `page` by the state in a new sample."""
         counts = {name: _read_counters(name, answers.status) for name, answers in sample.relays.items()}
         self._rates.record(sample.at, counts)
         page = build_page(sample, self._rates.read())
         for finding in page["findings"]:
             finding["help"] = self._entries.get(finding["cause"], "")
-        if "relays" in self.page:
-            self._events.extendleft(find_events(self.page, page))
-        self.page = {**page, "events": list(self._events), "error": ""}
-
-
-def find_events(before: Json, after: Json) -> Iterator[Json]:
-    """Yield an event for each relay that has joined, and for each relay or exit whose state has changed.
-
-    An event has a time, a name, a text that follows the name ("is down"), and a `kind`, which is the new state's tone.
-    """
-    for group in ("relays", "exits"):
-        known = {item["name"]: item["status"]["text"] for item in before[group]}
-        for item in after[group]:
-            name = item["name"]
-            status = item["status"]
-            if name not in known and group == "relays":
-                yield {"at": after["at"], "name": name, "text": "has joined", "kind": "info"}
-            elif known.get(name, status["text"]) != status["text"]:
-                yield {"at": after["at"], "name": name, "text": _describe(status["text"]), "kind": status["tone"]}
+        self._sample = sample
+        self.page = {**page, **self._outages, "routes": list_routes(page["classes"]), "error": ""}
 
 
 def _read_counters(relay: str, status: pb.GetStatusResponse) -> dict[Key, int]:
@@ -99,10 +115,3 @@ def _read_counters(relay: str, status: pb.GetStatusResponse) -> dict[Key, int]:
     counters = {Key(relay, item.class_id, item.hop, item.outcome): item.count for item in status.attempts}
     counters[Key.for_received(relay)] = status.accepted
     return counters
-
-
-def _describe(state: str) -> str:
-    """Make a predicate of a state's text: "down" becomes "is down", and "has left" stays as it is."""
-    if state == "in use":
-        return "is in use again"
-    return state if state.startswith(("is ", "has ", "accepts ", "cannot ")) else f"is {state}"

@@ -65,7 +65,7 @@ NO_FAULT = _Fault("")
 
 
 def build_page(sample: Sample, rates: Mapping[Key, float]) -> Json:
-    """Build the cluster's state from one poll. The key `events` is added later, because it needs earlier polls."""
+    """Build the cluster's state from one poll. The key `events` is added later, from the stored outages."""
     names = {node.node_id: node.name for node in sample.nodes}
     relays = [_build_relay(node, sample, rates) for node in sorted(sample.nodes, key=_order_node)]
     links = _build_links(sample, rates, names, relays)
@@ -258,28 +258,29 @@ def _build_exit(name: str, links: Sequence[Json], sample: Sample) -> Json:
     relays = [link["from"] for link in links]
     measured = [link for link in sample.links if link.hop == HOST + name and link.origin_name in relays]
     canaries = [it for answers in sample.relays.values() for it in answers.status.canaries if it.host == name]
+    mps = sum(mps for link in links for mps in link["flows"].values())
     return {
         "name": name,
         "canary": convert_message(max(canaries, key=lambda it: it.sent_unix_s)) if canaries else None,
-        "status": _describe_exit(links),
+        "status": describe_exit(links, mps),
         "direct": name == MX_NAME,
         "relays": relays,
         "in_use": any(not link["fault"] for link in links),
         "draining_for": _list_affected(links, "draining"),
         "is_set_aside": bool(_list_affected(links, FAULTS["set-aside"])),
-        "mps": round(sum(mps for link in links for mps in link["flows"].values()), 1),
+        "mps": round(mps, 1),
         "latency_s": round(max((link.latency_s for link in measured if link.state != "down"), default=0.0), 3),
         "classes": sorted({class_id for link in measured for class_id in link.classes}),
     }
 
 
-def _describe_exit(links: Sequence[Json]) -> Json:
-    """Return the status of an exit. Of the faults of its links, the first in `FAULTS` is shown."""
+def describe_exit(links: Sequence[Json], mps: float) -> Json:
+    """Return the status of an exit that gets `mps`. Of the faults of its links, the first in `FAULTS` is shown."""
     if not links:
         return _build_status("warn", "has no reachable node")
     fault = next((word for word in FAULTS.values() if _list_affected(links, word)), None)
     if fault is None:
-        return _build_status("good", "in use")
+        return _build_status("good", "in use" if mps else "ready")
     reason = next((link["reason"] for link in links if link["fault"] == fault and link["reason"]), "")
     affected = _list_affected(links, fault)
     if len(affected) == len(links):
@@ -294,7 +295,7 @@ def _list_affected(links: Sequence[Json], fault: str) -> list[str]:
 
 
 def _order_classes(sample: Sample, links: Sequence[Json]) -> list[str]:
-    """Return the class ids with `default` first and the rest by name, so that each class keeps its colour."""
+    """Return the class ids with `default` first and the rest by name."""
     class_ids = {route.class_id for answers in sample.relays.values() for route in answers.routes.routes}
     class_ids.update(class_id for link in links for class_id in link["flows"])
     return sorted(class_ids, key=lambda name: (name != "default", name.startswith(MX), name))[:CLASSES_MAX]

@@ -15,9 +15,11 @@ from datetime import UTC, datetime, tzinfo
 from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
-from smtp_edge.admin.client.answers import NodeAnswer
+from router.policy import MX_VIA
+from smtp_edge.admin.client.answers import NodeAnswer, describe_missing
 from smtp_edge.admin.client.gaps import find_gaps
 from smtp_edge.admin.client.merge import find_delay_s
+from smtp_edge.admin.client.outages import gather_counts, gather_sightings, merge_sightings
 from smtp_edge.admin.client.queue_pages import list_queue
 from smtp_edge.admin.client.search import Findings, find_mail, find_timeline, gather_report
 from smtp_edge.admin.client.times import parse_period
@@ -35,6 +37,8 @@ from smtp_edge.admin.wording import (
 )
 from smtp_edge.core.queue.query import split_words
 from smtp_edge.tools.web.charts import build_charts
+from smtp_edge.tools.web.graph import ALL_DOMAINS
+from smtp_edge.tools.web.history import WEEK_S, convert_availability, convert_outages
 from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Answers, Json, RequestError, check_answers, convert_message, parse_missing
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -209,18 +213,49 @@ async def read_day(live: LivePage, _: Query) -> Json:
 
 
 async def read_charts(live: LivePage, query: Query) -> Json:
-    """Return each provider's volume, delays and failures over the last hour, day or week."""
-    name = query.get("range", "day")
-    if name not in RANGES:
-        raise RequestError(f"the range must be one of {', '.join(RANGES)}")
-    step_s, count = RANGES[name]
+    """Return each provider's volume, delays and failures over the last hour, day or week, and the outages."""
+    step_s, count = _read_range(query)
     end_s = (int(time.time()) // step_s + 1) * step_s
     starts_s = range(end_s - count * step_s, end_s, step_s)
     request = pb.GetSeriesRequest(since_unix_s=starts_s.start, until_unix_s=end_s, step_s=step_s)
     answers = await asyncio.to_thread(live.nodes.cluster.ask, lambda client: client.GetSeries(request))
     sorted_answers = check_answers(answers)
-    charts = build_charts([point for series in sorted_answers.values.values() for point in series.points], starts_s)
-    return charts | {"missing": sorted_answers.missing} | await _find_gaps(live, answers, starts_s.start, end_s)
+    points = [point for series in sorted_answers.values.values() for point in series.points]
+    absent = describe_missing(answers)
+    logbooks = await asyncio.to_thread(gather_sightings, live.nodes.cluster, starts_s.start, end_s, absent)
+    history = convert_outages(merge_sightings(logbooks, starts_s.start, end_s))
+    failed = [outage["name"] for outage in history["outages"] if outage["is_provider"]]
+    return build_charts(points, starts_s, failed) | history | await _find_gaps(live, answers, starts_s.start, end_s)
+
+
+async def read_outages(live: LivePage, query: Query) -> Json:
+    """Return the outages of the last hour, day or week with their mail, and the availability of each provider."""
+    step_s, count = _read_range(query)
+    now_s = time.time()
+    since_s = now_s - count * step_s
+    logbooks = await asyncio.to_thread(gather_sightings, live.nodes.cluster, now_s - WEEK_S, now_s, live.missing)
+    merged = merge_sightings(logbooks, since_s, now_s)
+    _, gaps = await asyncio.gather(
+        asyncio.to_thread(gather_counts, live.nodes.cluster, merged), _find_gaps(live, logbooks, since_s, now_s)
+    )
+    return convert_outages(merged, with_mail=True) | gaps | {"availability": convert_availability(logbooks, now_s)}
+
+
+async def read_graph(live: LivePage, query: Query) -> Json:
+    """Return the routing graph of the route `route`."""
+    return await live.read_graph(query.get("route", "")) | {"missing": []}
+
+
+async def read_provider_links(live: LivePage, query: Query) -> Json:
+    """Return the links of all nodes to the provider `name`, in the graph of the first route that uses it."""
+    await live.choose_node()
+    name = query.get("name", "")
+    hop = ALL_DOMAINS if name == MX_VIA else f"host:{name}"
+    for route in live.page["routes"]:
+        graph = await live.read_graph(route)
+        if links := [link for link in graph["links"] if link["hop"] == hop]:
+            return {"route": route, "links": links, "missing": []}
+    return {"route": "", "links": [], "missing": []}
 
 
 async def read_forecast(live: LivePage, query: Query) -> Json:
@@ -251,6 +286,9 @@ QUERIES: Mapping[str, Callable[[LivePage, Query], Awaitable[Json]]] = {
     "suppressed": read_suppressed,
     "day": read_day,
     "charts": read_charts,
+    "outages": read_outages,
+    "graph": read_graph,
+    "links": read_provider_links,
     "forecast": read_forecast,
 }
 
@@ -274,6 +312,14 @@ def build_selection(query: Query) -> pb.Selection:
         class_ids=_as_list(query, "class"),
         older_s=_parse_number(query.get("older", "")),
     )
+
+
+def _read_range(query: Query) -> tuple[int, int]:
+    """Return the entry of `RANGES` that a query names. Raises RequestError."""
+    name = query.get("range", "day")
+    if name not in RANGES:
+        raise RequestError(f"the range must be one of {', '.join(RANGES)}")
+    return RANGES[name]
 
 
 def _as_list(query: Query, name: str) -> list[str]:

@@ -5,6 +5,14 @@ export const SILENT = "The console's server does not answer, or your login has e
 /** Fetch the data of a view. Throws an Error whose message is meant for the operator. */
 export const get = (path, query = {}) => request(`${path}?${encode(query)}`);
 
+/** Fetch several queries, given as their parameters by path. Returns the results by path, and all that they lack. */
+export async function getAll(queries) {
+  const results = await Promise.all(Object.entries(queries).map(async ([path, query]) => [path, await get(path, query)]));
+  const gather = key => results.flatMap(([, result]) => result[key] ?? []);
+  const gaps = new Map(gather("gaps").map(gap => [gap.node, gap]));
+  return { ...Object.fromEntries(results), missing: gather("missing"), gaps: [...gaps.values()] };
+}
+
 /** Send an order. Throws an Error whose message is meant for the operator. */
 export const post = (path, body) =>
   request(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });

@@ -4,6 +4,7 @@
 //   source         the data from which it was made; the chart is drawn again when that is another object
 //   starts, step   the starts of the periods, and their length, in seconds
 //   series         [CSS variable of the colour, values] for each kind of bar; later ones are drawn in front
+//   shades         { since, until, colour } for each period that gets a background, such as an outage
 //   top, label     the highest value of the scale, and a function that formats a value for the scale
 //   height         in pixels
 //   describe(n)    optional: the text for the period n, which is shown while the pointer is over it in any chart
@@ -15,6 +16,7 @@ import { period } from "./format.js";
 const HOUR = 3600, DAY = 86400;
 const TIME_STEPS = [300, 600, 900, 1800, HOUR, 2 * HOUR, 3 * HOUR, 6 * HOUR, 12 * HOUR, DAY, 2 * DAY];
 const COUNT_STEPS = [...Array(12).keys()].flatMap(power => [1, 2, 5].map(digit => digit * 10 ** power));
+const SHADE_PIXELS_MIN = 4; // an outage of seconds must be visible in the chart of a week
 const DARK = matchMedia("(prefers-color-scheme: dark)");
 
 customElements.define("bar-chart", class extends HTMLElement {
@@ -43,7 +45,7 @@ customElements.define("bar-chart", class extends HTMLElement {
   }
 
   #replaceChart() {
-    const { starts, step, series, top, label, height, describe } = this.#plot;
+    const { starts, step, series, shades, top, label, height, describe } = this.#plot;
     const colour = name => getComputedStyle(this).getPropertyValue(name);
     const axis = { stroke: colour("--dim"), font: `12px ${colour("font-family")}`, ticks: { show: false } };
     const paths = uPlot.paths.bars({ size: [0.85] });
@@ -59,7 +61,10 @@ customElements.define("bar-chart", class extends HTMLElement {
           values: (_, values) => values.map(label) },
       ],
       series: [{}, ...series.map(([name]) => ({ fill: colour(name), width: 0, paths, points: { show: false } }))],
-      hooks: { setCursor: [chart => this.#readOut(chart.cursor.idx)] },
+      hooks: {
+        setCursor: [chart => this.#readOut(chart.cursor.idx)],
+        drawAxes: shades.map(shade => chart => drawShade(chart, shade, colour(shade.colour))),
+      },
     }, [starts.map(start => start + step / 2), ...series.map(([, values]) => values)], this);
     this.#chart.over.onclick = event =>
       this.#plot.open(this.#chart.posToIdx(event.clientX - this.#chart.over.getBoundingClientRect().left));
@@ -72,6 +77,18 @@ customElements.define("bar-chart", class extends HTMLElement {
       [h("b", period(starts[index], step)), " ", describe(index)]);
   }
 });
+
+function drawShade(chart, { since, until }, colour) {
+  const { ctx, bbox } = chart;
+  const left = Math.max(bbox.left, chart.valToPos(since, "x", true));
+  const width = Math.max(SHADE_PIXELS_MIN * devicePixelRatio, chart.valToPos(until, "x", true) - left);
+  ctx.save();
+  ctx.fillStyle = colour;
+  ctx.fillRect(left, bbox.top - 3 * devicePixelRatio, width, 3 * devicePixelRatio); // bars may hide the rest
+  ctx.globalAlpha = 0.2;
+  ctx.fillRect(left, bbox.top, width, bbox.height);
+  ctx.restore();
+}
 
 function labelTimes(_chart, times, _axis, _space, step) {
   const form = step >= DAY ? { weekday: "short", day: "numeric" } : { timeStyle: "short" };

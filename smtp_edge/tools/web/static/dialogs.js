@@ -122,8 +122,13 @@ export function changeSuppression(change, address) {
   }));
 }
 
+export function drainButton(kind, item, isDraining) {
+  const verb = isDraining ? "Use again" : "Drain";
+  return button(verb, () => changeDrain(kind, item, isDraining), { "aria-label": `${verb}: ${item.name}` });
+}
+
 /** Drain a relay or a smart host after a forecast, or bring it back into use. `kind` is "relay" or "host". */
-export function changeDrain(kind, { name, is_set_aside: isSetAside }, isDraining) {
+function changeDrain(kind, { name, is_set_aside: isSetAside }, isDraining) {
   const act = async () => {
     const { answers, missing } = kind === "relay"
       ? await call(isDraining ? "UndrainNode" : "DrainNode", {}, name)
@@ -131,7 +136,7 @@ export function changeDrain(kind, { name, is_set_aside: isSetAside }, isDraining
     const done = Object.keys(answers);
     return {
       question: !done.length ? "No node confirmed the order" : missing.length ? "Only some nodes were changed"
-        : isDraining ? `${name} is in use again` : `${name} is draining`,
+        : isDraining ? `${name} may get mail again` : `${name} is draining`,
       content: [
         kind === "host" && done.length > 0 && h("p", `Done on ${names(done)}.`),
         showMissing(`These nodes did not confirm the order, and may ${isDraining ? "not" : "still"} use ${name}.`,
@@ -161,7 +166,8 @@ export function changeDrain(kind, { name, is_set_aside: isSetAside }, isDraining
  * A step has a `question` and `content`. If it can be confirmed, it has a `verb`, and `act` returns the next step.
  */
 export function ask(waiting, prepare) {
-  const token = (asked = {});
+  const token = {};
+  asked = token;
   const advance = async (question, next, isConfirmed) => {
     showStep({ question, isWaiting: true });
     const step = await Promise.resolve(next()).catch(

@@ -7,6 +7,9 @@ export const count = (value, one, many = `${one}s`) => `${number(value)} ${value
 
 export const percent = share => `${number(100 * share)}%`;
 
+/** Format an availability or a reliability. */
+export const score = share => `${Math.round(100 * share)}%`;
+
 export const latency = seconds => (seconds < 1 ? `${Math.round(1000 * seconds)} ms` : `${number(seconds)} s`);
 
 export const sentence = text => text.charAt(0).toUpperCase() + text.slice(1);

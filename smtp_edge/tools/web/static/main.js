@@ -14,10 +14,12 @@ import { LEVEL_TONES, listProblems, showFindings, showWorst } from "./findings.j
 import { number, time } from "./format.js";
 import * as charts from "./views/charts.js";
 import * as day from "./views/day.js";
-import * as limits from "./views/limits.js";
 import * as message from "./views/message.js";
 import * as nodes from "./views/nodes.js";
+import * as outages from "./views/outages.js";
 import * as overview from "./views/overview.js";
+import * as provider from "./views/provider.js";
+import * as providers from "./views/providers.js";
 import * as queue from "./views/queue.js";
 import * as routes from "./views/routes.js";
 import * as search from "./views/search.js";
@@ -25,8 +27,8 @@ import * as senders from "./views/senders.js";
 import * as suppressed from "./views/suppressed.js";
 import { badge, button, empty, notice, prose } from "./widgets.js";
 
-const MENU = { overview, search, queue, senders, suppressed, charts, day, routes, limits, nodes };
-const VIEWS = new Map(Object.entries({ ...MENU, message }));
+const MENU = { overview, outages, search, queue, senders, suppressed, charts, day, routes, providers, nodes };
+const VIEWS = new Map(Object.entries({ ...MENU, message, provider, limits: providers })); // bookmarks may name `limits`
 const SILENCE_SECONDS = 30; // a poll takes longer than 10 seconds if a node hangs
 const RECONNECT_SECONDS = 10;
 const [top, menu, main] = ["top", "menu", "view"].map(id => document.getElementById(id));

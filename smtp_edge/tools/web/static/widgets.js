@@ -30,6 +30,11 @@ export function deliveryBadge({ state, stage, blocked }) {
 
 export const link = (text, view, query) => h("a", { href: address(view, query) }, text);
 
+export const providerLink = name => link(name === "mx" ? "MX hosts" : name, "provider", { name });
+
+/** Show the state of a node or provider, with its cause below. */
+export const showStatus = ({ status }) => [badge(status.text, status.tone), detail(status.detail)];
+
 export const button = (text, onclick, attributes) => h("button", { type: "button", onclick, ...attributes }, text);
 
 export const empty = (...text) => h("p.empty", text);
@@ -123,4 +128,10 @@ export function choiceField(query, name, title, options) {
 export function tabs(label, items) {
   return h("nav.tabs", { "aria-label": label },
     items.map(([text, href, isCurrent]) => h("a", { key: href, href, "aria-current": isCurrent && "true" }, text)));
+}
+
+/** Show the tabs that choose how far a view looks back. */
+export function rangeTabs(view, query) {
+  return tabs("Range", ["hour", "day", "week"].map(
+    range => [`Last ${range}`, address(view, { ...query, range }), range === (query.range ?? "day")]));
 }

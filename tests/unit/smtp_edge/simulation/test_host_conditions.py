@@ -33,7 +33,7 @@ async def read_views(node):
 @pytest.mark.parametrize(
     ("limits", "fault", "state", "words"),
     [
-        ([], lambda mesh: None, "up", "in use"),
+        ([], lambda mesh: None, "up", "ready"),
         ([], lambda mesh: mesh.kill("a"), "down", "down"),
         ([], lambda mesh: mesh.drain("a"), "draining", "draining"),
         ([], lambda mesh: mesh.answer("a", ACCOUNT_CLOSED), "refusing", "refusing mail"),
@@ -63,7 +63,7 @@ def test_every_view_shows_the_same_condition(mesh, limits, fault, state, words):
         assert {edge["state"] for *_, edge in graph.in_edges("a", data=True)} <= {state} - {"set-aside"}
     assert metrics.hop_states[state] == (2 if state == "up" else 1)
     assert {hop.name: hop.up for hop in metrics.hops} == {"a": state == "up", "b": True}
-    assert {host["name"]: host["status"]["text"] for host in page["exits"]} == {"a": words, "b": "in use"}
+    assert {host["name"]: host["status"]["text"] for host in page["exits"]} == {"a": words, "b": "ready"}
     assert page["totals"]["hosts_in_use"] == (2 if state == "up" else 1)
 
 

@@ -1,33 +1,34 @@
 // The delay, volume and failures of each provider over an hour, a day or a week. A click on a bar lists its mail.
 
-import { address, get, go } from "../api.js";
+import { get, go } from "../api.js";
 import "../chart.js";
 import { h } from "../dom.js";
 import { bound, count, minute, number, period } from "../format.js";
-import { card, empty, link, tabs } from "../widgets.js";
+import { card, empty, link, rangeTabs } from "../widgets.js";
 
 export const title = "Charts";
 export const refreshSeconds = query => ({ hour: 10, week: 300 })[query.range] ?? 60;
 export const load = query => get("charts", query);
 
-const RANGES = [["hour", "Last hour"], ["day", "Last day"], ["week", "Last week"]];
 const NAMES = new Map([["mx", "MX hosts"], ["", "Counted by an earlier release"]]);
 const QUICK_BUCKETS = 4; // up to 3 s: the scale always reaches that far, and no such period is called slow
+const SHADES = { bad: "outage", warn: "out of quota", info: "drained", dim: "not observed" };
 const RUNS_MAX = 2;
 
 export function show({ query, data }) {
   const current = query.range ?? "day";
   return [
-    tabs("Range", RANGES.map(([range, text]) => [text, address("charts", { range }), range === current])),
+    rangeTabs("charts", query),
     data && !data.providers.length && empty(`No provider had mail in the last ${current}.`),
     data?.providers.length > 0 && [
-      h("p.dim", "The delay counts from acceptance at the first node. Click a bar to list its mail."),
-      data.providers.map(provider => showProvider(provider, data)),
+      h("p.dim", "The delay counts from acceptance at the first node. Outages are shaded. Click a bar to list its mail."),
+      data.providers.map(provider => showCharts(provider, data)),
     ],
   ];
 }
 
-function showProvider({ name, total, periods }, data) {
+/** Show the charts of one provider. Without a `caption`, they have its name and a link to its page. */
+export function showCharts({ name, total, periods }, data, caption) {
   const { starts_s: starts, step_s: step, bounds_s: bounds } = data;
   const limit = bucket => (bucket < bounds.length ? bound(bounds[bucket]) : `> ${bound(bounds.at(-1))}`);
   const within = bucket => (bucket < bounds.length ? `≤ ${limit(bucket)}` : limit(bucket));
@@ -44,11 +45,18 @@ function showProvider({ name, total, periods }, data) {
   const showSlow = ([first, last]) =>
     link(`Slow: ${period(starts[first], (last - first + 1) * step)}`, "search", slowMail(first, last));
 
+  const outages = (data.outages ?? []).filter(it => (it.is_provider ? it.name === name : !it.name));
+  const shades = outages.map(it => ({ since: it.at, until: it.until, colour: `--${it.kind}` }));
+  const shadeLegend = [...new Set(outages.map(it => it.kind))].map(kind => [SHADES[kind], `shade ${kind}`]);
+  const during = n => outages.filter(it => it.at < starts[n] + step && it.until > starts[n]).map(it => it.text);
+
   const chart = (heading, legend, plot) => h("figure",
     h("figcaption", h("b", heading), legend.map(([text, colour]) => h("span.swatch", { class: colour }, text))),
     h("bar-chart", {
       role: "img", "aria-label": `${heading} of ${NAMES.get(name) ?? name}`,
-      plot: { source: data, starts, step, label: compact, height: 84, ...plot, open: n => go("search", plot.query(n)) },
+      plot: {
+        source: data, starts, step, shades, label: compact, height: 84, ...plot, open: n => go("search", plot.query(n)),
+      },
     }));
 
   const describe = ({ delivered, p50, p95, failed, bounced }) => [
@@ -58,13 +66,14 @@ function showProvider({ name, total, periods }, data) {
     bounced && `${number(bounced)} bounced`,
   ].filter(Boolean).join(" · ");
   const aside = [describe(total), findSlowRuns(periods, good).slice(-RUNS_MAX).map(showSlow)];
-  return card(NAMES.get(name) ?? name, aside, h("div.plots",
-    chart("Delay", [["p50", "c0"], ["p95", "c4"]], {
+  const page = !caption && name && link("Details", "provider", { name });
+  return card(caption ?? NAMES.get(name) ?? name, [aside, page], h("div.plots",
+    chart("Delay", [["p50", "c0"], ["p95", "c4"], ...shadeLegend], {
       series: [["--c4", heights("p95")], ["--c0", heights("p50")]],
       top: Math.max(QUICK_BUCKETS, most(it => it.p95 + 1)),
       label: height => (height ? limit(height - 1) : ""),
       height: 166,
-      describe: n => describe(periods[n]),
+      describe: n => [describe(periods[n]), ...during(n)].join(" · "),
       query: slowMail,
     }),
     chart("Volume", [["delivered", "good"]], {
@@ -87,7 +96,10 @@ function findSlowRuns(periods, good) {
     if (p95 === null) return; // a period without mail does not end a run
     if (p95 < Math.max(good + 2, QUICK_BUCKETS)) run = null;
     else if (run) run[1] = index;
-    else runs.push(run = [index, index]);
+    else {
+      run = [index, index];
+      runs.push(run);
+    }
   });
   return runs;
 }

@@ -1,4 +1,4 @@
-// The last 24 hours: volumes, delays, providers, top senders and receivers, and why mail failed or was deferred.
+// The last 24 hours: volumes, delays, top senders and receivers, and why mail failed or was deferred.
 
 import { address, get } from "../api.js";
 import { dayChart, dayLegend } from "../drawings.js";
@@ -28,12 +28,6 @@ export function show({ data }) {
         tile("Bounced later", number(total.bounced_later), `and ${count(total.complaints, "complaint")}`, mail("bounced-later")),
       tile("Refused", number(total.refused), "replies to clients", mail("refused"))),
     card("Mail by hour", dayLegend(), dayChart(data)),
-    data.providers.length > 0 && card("Providers", "recipients", table(data.providers, row => row.name, [
-      ["Provider", row => (row.name === "mx" ? "MX hosts" : row.name), "name"],
-      ["Share of mail", row => meter(row.count / total.delivered)],
-      ["Delivered", row => number(row.count), "number"],
-      ["Of which overflow", row => number(data.overflow.find(it => it.name === row.name)?.count ?? 0), "number"],
-    ])),
     h("div.columns",
       showTop("Top senders", "Messages", data.senders, search("from")),
       showTop("Top receiving domains", "Deliveries", data.recipient_domains, search("to")),

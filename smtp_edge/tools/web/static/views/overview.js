@@ -1,25 +1,42 @@
 // The first view: the cluster's totals, and where mail goes. The findings stand above it.
 
 import { address, get } from "../api.js";
-import { dayChart, dayLegend, flowLegend, flowMap } from "../drawings.js";
+import { dayChart, dayLegend } from "../drawings.js";
 import { h } from "../dom.js";
-import { duration, number } from "../format.js";
+import { duration, names, number } from "../format.js";
+import { showGraph } from "../graph.js";
 import { card, empty, link, moment, tile } from "../widgets.js";
+import { keyOf, showSummary } from "./outages.js";
 
 export const title = "Overview";
-export const refreshSeconds = () => 60;
-export const load = () => get("day");
+export const refreshSeconds = () => 2;
 
-export function show({ cluster, data }) {
+const DAY_SECONDS = 60; // the report of the day is costly for the nodes, so it is loaded less often than the graph
+const day = { report: null, error: "", askedAt: -Infinity };
+
+export async function load({ route }) {
+  if (performance.now() - day.askedAt > 1000 * DAY_SECONDS) loadDay();
+  return { graph: await get("graph", { route }), gaps: day.report?.gaps };
+}
+
+async function loadDay() {
+  day.askedAt = performance.now();
+  Object.assign(day, await get("day").then(report => ({ report, error: "" }), error => ({ error: error.message })));
+}
+
+export function show({ cluster, query, data, memory }) {
   return [
     showTotals(cluster),
-    card("Where mail goes now", flowLegend(cluster), flowMap(cluster)),
+    showGraph(cluster, data?.graph, query, memory),
     h("div.columns",
-      card("Last 24 hours", dayLegend(), data && dayChart(data),
-        h("footer", link("Senders, receivers and reasons", "day"))),
-      card("Changes", "since the console started", showEvents(cluster.events))),
+      card("Last 24 hours", dayLegend(), day.error ? empty(day.error) : day.report && dayChart(day.report),
+        h("footer", link("Senders, receivers and reasons", "day"), showLack(day.report?.missing))),
+      card("Outages", "in the last 24 hours", cluster.events_missing && showEvents(cluster.events),
+        h("footer", link("Why, and where the mail went", "outages"), showLack(cluster.events_missing)))),
   ];
 }
+
+const showLack = missing => missing?.length > 0 && `The records of ${names(missing.map(it => it.name))} are missing.`;
 
 function showTotals({ totals }) {
   const oldest = totals.waiting ? `the oldest for ${duration(totals.oldest_s)}` : "nothing waits";
@@ -28,14 +45,13 @@ function showTotals({ totals }) {
     tile("Delivered", `${number(totals.delivered_mps)}/s`, `${number(totals.failed_mps)} failed attempts/s`),
     tile("Waiting", number(totals.waiting), oldest, address("queue")),
     tile("Held", number(totals.held), "until released", address("queue", { state: "held" })),
-    tile("Nodes", `${totals.relays_in_use} of ${totals.relays}`, "in use", address("nodes")),
-    totals.hosts > 0 && tile("Providers", `${totals.hosts_in_use} of ${totals.hosts}`, "in use", address("nodes")));
+    tile("Nodes", `${totals.relays_in_use} of ${totals.relays}`, "accept mail", address("nodes")),
+    totals.hosts > 0 &&
+      tile("Providers", `${totals.hosts_in_use} of ${totals.hosts}`, "can take mail", address("providers")));
 }
 
 function showEvents(events) {
-  if (!events.length) return empty("No node or provider has changed its state.");
-  return h("ol.list.events", { tabindex: 0, "aria-label": "Changes" }, events.map(event =>
-    h("li", { key: `${event.at} ${event.name} ${event.text}` },
-      h("span.dim", moment(event.at)),
-      h("span.swatch", { class: event.kind }, h("b", event.name), ` ${event.text}`))));
+  if (!events.length) return empty("No outage was recorded.");
+  return h("ol.list.events", { tabindex: 0, "aria-label": "Latest outages" }, events.map(event =>
+    h("li", { key: keyOf(event) }, h("span.dim", moment(event.at)), showSummary(event))));
 }

@@ -30,7 +30,8 @@ export function show(context) {
 function showList({ cluster, query, data, memory }) {
   const filter = Object.fromEntries(FILTERS.filter(name => query[name]).map(name => [name, query[name]]));
   const isFiltered = Object.keys(filter).length > 0;
-  const picks = (memory.picks ??= new Map());
+  memory.picks ??= new Map();
+  const { picks } = memory;
   const choices = values => [["", "Any"], ...values.map(value => [value, value])];
   const totals = `${number(cluster.totals.waiting)} waiting and ${number(cluster.totals.held)} held in the cluster`;
   return [
@@ -90,7 +91,7 @@ function showActions(filter, isFiltered, picks) {
   };
   const act = action => {
     const picked = Object.create(null);
-    for (const row of picks.values()) (picked[row.node] ??= []).push(row.queue_id);
+    for (const row of picks.values()) picked[row.node] = [...(picked[row.node] ?? []), row.queue_id];
     changeQueue(action, filter, picks.size ? picked : null, clear);
   };
   return [

@@ -11,7 +11,7 @@ export const load = query => get("routes", query);
 
 const KINDS = { host: "provider", peer: "node", mx: "MX hosts" };
 const STATES = {
-  up: "in use", unknown: "not tried yet", refusing: "refusing mail", "set-aside": "set aside",
+  unknown: "not tried yet", refusing: "refusing mail", "set-aside": "set aside",
   "out-of-quota": "out of quota",
 };
 
@@ -33,6 +33,8 @@ export function show({ cluster, query, data }) {
   ];
 }
 
+const showName = ({ hop, label }) => (hop.startsWith("host:") ? link(label, "provider", { name: hop.slice(5) }) : label);
+
 function showReliability(hop) {
   if (!hop.is_measured) return h("span.dim", "unmeasured");
   return [percent(hop.reliability), detail(`${percent(hop.availability)} available`)];
@@ -47,7 +49,7 @@ function showRoute(node, route) {
   return card(`Route ${route.class_id}`, [pin, waiting],
     lines.length > 0 && h("p.padded", lines.map(line => [`${sentence(line)}.`, h("br")])),
     table(route.next_hops, hop => hop.hop, [
-      ["Next hop", hop => [hop.label, detail(KINDS[hop.hop.split(":")[0]])], "name"],
+      ["Next hop", hop => [showName(hop), detail(KINDS[hop.hop.split(":")[0]])], "name"],
       route.tiers.length > 1 && ["Tier", hop => (hop.tier ? `${hop.tier}` : ""), "number"],
       ["State", hop => badge(STATES[hop.state] ?? hop.state, toneOf(hop.state))],
       ["Share of mail", hop => meter(hop.share)],

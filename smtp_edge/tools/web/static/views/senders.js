@@ -31,7 +31,7 @@ export function show({ cluster, data }) {
   ];
 }
 
-export function showSenderLimits(cluster, { uses, stops }) {
+function showSenderLimits(cluster, { uses, stops }) {
   const action = use => [`Mail ${ABOVE_LIMIT[use.action] ?? use.action} `, use.over && badge("limit reached", "bad")];
   return card("Limits of senders", "fullest first", table(uses, use => `${use.name} ${use.limit}`, [
     ["Sender", use => use.name, "name text"],

@@ -7,7 +7,6 @@ from dataclasses import replace
 from smtp_edge.admin.client.health import NodeState
 from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause, DoubtfulMail, Finding
 from smtp_edge.tools.web.advice import read_entries
-from smtp_edge.tools.web.live import find_events
 from smtp_edge.tools.web.page_data import build_page, split_numbers
 from smtp_edge.tools.web.rates import Key
 from smtp_edge.tools.web.sample import Sample
@@ -157,15 +156,9 @@ def test_names_with_numbers_stand_in_their_order() -> None:
     assert sorted(names, key=split_numbers) == ["10.0.0.9", "a", "mx2", "mx2-1", "mx10"]
 
 
-def test_events_are_the_changes_between_two_pages() -> None:
-    before = build_page(sample(link("mx1", "a"), link("mx1", "b", "down")), {})
-    after = build_page(sample(link("mx1", "a", "down"), link("mx1", "b"), second="unreachable"), {})
-    assert [(event["name"], event["text"]) for event in find_events(before, after)] == [
-        ("mx2", "is unreachable"),
-        ("a", "is down"),
-        ("b", "is in use again"),
-    ]
-    assert list(find_events(after, after)) == []
+def test_only_a_host_that_gets_mail_is_in_use() -> None:
+    page = build_page(sample(link("mx1", "a"), link("mx1", "b")), {Key("mx1", "default", "host:a", "accepted"): 0.1})
+    assert [host["status"]["text"] for host in page["exits"]] == ["in use", "ready"]
 
 
 def test_advice_is_a_prepared_search_and_no_shell_text() -> None:

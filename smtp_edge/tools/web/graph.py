@@ -1,0 +1,221 @@
+"""Builds the routing graph of one route for the console: its providers by tier, and its links with their scores.
+
+A node's links come from its own routing table. Those of a node that has not answered are what gossip last said of
+them. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from statistics import fmean
+
+from smtp_edge.admin.wording import find_share, is_measured, name_hop, reword_routing
+from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.tools.web.nodes import Json
+from smtp_edge.tools.web.page_data import FAULTS, MX, MX_NAME, PEER, TONES, describe_exit, split_numbers
+from smtp_edge.tools.web.rates import Key
+from smtp_edge.tools.web.sample import Sample
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+ALL_DOMAINS = f"{MX}*"
+"""The route that stands for all direct delivery, and its one exit."""
+HEALTHY_MIN = 0.9
+"""A measured link whose availability or reliability is lower is weak, and so is shown even while it is idle."""
+FULL_VERDICTS = ("no-room", "no-slot")
+
+
+def list_routes(class_ids: Sequence[str]) -> list[str]:
+    """Return the routes that have a graph. The first is shown unless another one is chosen."""
+    domains = [name for name in class_ids if name.startswith(MX)]
+    routes = [name for name in class_ids if name not in domains]
+    if domains:
+        routes += [ALL_DOMAINS, *domains]
+    return sorted(routes, key=lambda name: name == EVENTS_CLASS)
+
+
+def build_graph(sample: Sample, rates: Mapping[Key, float], relays: Sequence[Json], route: str) -> Json:
+    """Return the `tiers`, `links` and `detours` of a route. `relays` are the entries of the nodes in the page."""
+    names = {relay["node_id"]: relay["name"] for relay in relays if relay["listed"]}
+    present = {relay["name"] for relay in relays if relay["present"]}
+    rows = {name: _find_row(state.routes.routes, route) for name, state in sample.relays.items()}
+    links: list[Json] = []
+    for name in names.values():
+        flows = _sum_flows(rates, name, route)
+        own = _read_row(rows[name], flows) if name in rows else _read_gossip(sample.links, name, route)
+        links += _place_links(own, name, names, present)
+    tiers = _build_tiers(links, present)
+    order = [*(host["name"] for tier in tiers for host in tier["providers"]), *names.values()]
+    places = {name: place for place, name in enumerate(order)}
+    links.sort(key=lambda link: places[link["to"]])
+    return {"route": route, "tiers": tiers, "links": links, "detours": _list_detours(relays, links)}
+
+
+def _find_row(rows: Iterable[pb.RouteEntry], route: str) -> pb.RouteEntry:
+    """Return a node's row for a route, which is empty if the node lacks the route."""
+    found = [row for row in rows if _fold(row.class_id, route) == route]
+    if not found:
+        return pb.RouteEntry()
+    return _merge_domains(found) if route == ALL_DOMAINS else found[0]
+
+
+def _merge_domains(rows: Sequence[pb.RouteEntry]) -> pb.RouteEntry:
+    """Return one row for direct delivery. Its link to the MX hosts has mean scores, and works if any domain does."""
+    merged = copy.deepcopy(max(rows, key=_reaches_domain))
+    domains = [hop for row in rows for hop in row.next_hops if hop.hop.startswith(MX)]
+    weights = [hop.samples + 1 for hop in domains]
+    for hop in merged.next_hops:
+        if hop.hop.startswith(MX):
+            for score in ("availability", "reliability", "latency_s", "length"):
+                setattr(hop, score, fmean([getattr(domain, score) for domain in domains], weights))
+            hop.samples = sum(weights) - len(weights)
+            hop.hop = ALL_DOMAINS
+            hop.reason = f"the scores are means over the domains in the routing table ({len(domains)})"
+    return merged
+
+
+def _reaches_domain(row: pb.RouteEntry) -> bool:
+    return any(hop.hop.startswith(MX) and hop.state not in FAULTS for hop in row.next_hops)
+
+
+def _fold(name: str, route: str) -> str:
+    """Return the id that a class or a hop has in the graph of a route."""
+    return ALL_DOMAINS if route == ALL_DOMAINS and name.startswith(MX) else name
+
+
+def _sum_flows(rates: Mapping[Key, float], relay: str, route: str) -> dict[str, float]:
+    """Return the messages a second of a route that each next hop accepts from a node."""
+    flows: dict[str, float] = defaultdict(float)
+    for key, mps in rates.items():
+        if (key.relay, key.outcome) == (relay, "accepted") and _fold(key.class_id, route) == route:
+            flows[_fold(key.hop, route)] += mps
+    return flows
+
+
+def _read_row(row: pb.RouteEntry, flows: Mapping[str, float]) -> Iterator[Json]:
+    """Yield a node's links. While none of them has mail, those that would get the next messages are marked."""
+    exits = {hop for tier in row.tiers for hop in tier.exits}.union(row.exits, flows)
+    working = {hop.hop for hop in row.next_hops if hop.state not in FAULTS}
+    flows = {hop: flows[hop] for hop in working.intersection(flows)}  # a rate is a mean, and outlasts its link
+    for hop in row.next_hops:
+        if hop.hop.startswith((PEER, MX)) or hop.hop in exits:
+            is_next = hop.verdict == "chosen" or find_share(hop) > 0
+            yield _read_scores(hop) | {
+                "mps": round(flows.get(hop.hop, 0.0), 2),
+                "is_path": hop.hop in flows if flows else is_next and hop.hop in working,
+                "is_pinned": hop.hop == row.pinned_to,
+                "verdict": hop.verdict,
+                "reason": hop.reason,
+            }
+
+
+def _read_gossip(links: Iterable[pb.Link], relay: str, route: str) -> Iterator[Json]:
+    for link in links:
+        if link.origin_name == relay and (link.hop.startswith(PEER) or route in link.classes):
+            yield _read_scores(link) | {"age_s": link.age_s, "by_gossip": True}
+
+
+def _read_scores(link: pb.NextHop | pb.Link) -> Json:
+    """Return the entry of a link without mail."""
+    fault = FAULTS.get(link.state, "")
+    is_weak = is_measured(link) and min(link.availability, link.reliability) < HEALTHY_MIN
+    working_tone = "warn" if is_weak or link.state in ("suspect", "half-open") else ""
+    return {
+        "hop": link.hop,
+        "state": link.state,
+        "fault": fault,
+        "tone": TONES.get(fault, "bad") if fault else working_tone,
+        "availability": link.availability,
+        "reliability": link.reliability,
+        "is_measured": is_measured(link),
+        "latency_s": link.latency_s,
+        "length": link.length,
+        "cost": link.cost,
+        "age_s": 0.0,
+        "by_gossip": False,
+        "mps": 0.0,
+        "is_path": False,
+        "is_pinned": False,
+        "verdict": "",
+        "reason": "",
+    }
+
+
+def _place_links(links: Iterable[Json], relay: str, names: Mapping[str, str], present: set[str]) -> Iterator[Json]:
+    """Add their ends to the links of one node. A link from or to a node that is unreachable is `is_stale`."""
+    for link in links:
+        hop = link["hop"]
+        to_relay = hop.startswith(PEER)
+        if to_relay and hop.removeprefix(PEER) not in names:
+            continue
+        target = MX_NAME if hop == ALL_DOMAINS else name_hop(hop, names)
+        is_stale = relay not in present or (to_relay and target not in present)
+        reason = reword_routing(link["reason"], names)
+        yield link | {"from": relay, "to": target, "to_relay": to_relay, "is_stale": is_stale, "reason": reason}
+
+
+def _build_tiers(links: Iterable[Json], present: set[str]) -> list[Json]:
+    """Group the providers by their lowest cost at any node, the cheapest first."""
+    by_hop = defaultdict(list)
+    for link in links:
+        if not link["to_relay"]:
+            by_hop[link["hop"]].append(link)
+    by_cost = defaultdict(list)
+    for hop in sorted(by_hop, key=split_numbers):
+        own = by_hop[hop]
+        mps = sum(link["mps"] for link in own)
+        status = describe_exit([link for link in own if link["from"] in present], mps)
+        provider = {"hop": hop, "name": own[0]["to"], "direct": hop.startswith(MX), "mps": mps, "status": status}
+        by_cost[min(link["cost"] for link in own)].append(provider)
+    return [{"cost": cost, "providers": by_cost[cost]} for cost in sorted(by_cost)]
+
+
+def _list_detours(relays: Iterable[Json], links: Iterable[Json]) -> list[Json]:
+    """Return each node that passes mail to other nodes, with the reason."""
+    by_origin = defaultdict(list)
+    for link in links:
+        by_origin[link["from"]].append(link)
+    detours = []
+    for relay in relays:
+        own = by_origin[relay["name"]]
+        peers = [link["to"] for link in own if link["to_relay"] and link["is_path"]]
+        if peers:
+            onward = [link for peer in peers for link in by_origin[peer] if link["is_path"]]
+            why = "it is draining" if relay["draining"] else _explain_detour(own, onward)
+            detours.append({"node": relay["name"], "through": peers, "why": why})
+    return detours
+
+
+def _explain_detour(own: Sequence[Json], onward: Sequence[Json]) -> str:
+    """Say why a node with the links `own` does not itself send to the providers that its peers use."""
+    if any(link["is_pinned"] for link in own):
+        return "an operator has pinned the route"
+    exits = {link["to"]: link for link in own if not link["to_relay"]}
+    used = [link["to"] for link in onward if not link["to_relay"]]
+    failed = [name for name, link in exits.items() if link["fault"]]
+    by_obstacle = defaultdict(list)
+    for name in dict.fromkeys(used + failed):
+        by_obstacle[_name_obstacle(exits.get(name))].append(name)
+    by_obstacle.pop("", None)
+    reasons = [form.format(" and to ".join(names)) for form, names in by_obstacle.items()]
+    if _has_only_dearer_exits(exits.values(), onward):
+        reasons.append("the providers that it reaches itself cost more")
+    return ", and ".join(reasons) or "that way had room sooner"
+
+
+def _has_only_dearer_exits(exits: Iterable[Json], onward: Iterable[Json]) -> bool:
+    own_costs = [link["cost"] for link in exits if not link["fault"]]
+    onward_costs = [link["cost"] for link in onward if not link["to_relay"]]
+    return bool(own_costs and onward_costs) and min(own_costs) > max(onward_costs)
+
+
+def _name_obstacle(link: Json | None) -> str:
+    """Return what keeps mail off a link, with a place for the provider's name, or an empty string."""
+    if link is None:
+        return "it has no link to {}"
+    if link["fault"]:
+        return f"its own link to {{}} is {link['fault']}"
+    if link["state"] == "standby":
+        return "it leaves the connections to {} to other nodes, which share the limits"
+    return "its own link to {} is full" if link["verdict"] in FULL_VERDICTS else ""

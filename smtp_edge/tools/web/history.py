@@ -1,0 +1,61 @@
+"""Prepares the stored outages and the availability of providers for the console. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+from smtp_edge.admin import outage_words
+from smtp_edge.admin.client.outages import DAY_S, HOST, Logbooks, compute_availability
+from smtp_edge.core.queue.logbook import Kind
+from smtp_edge.tools.web.nodes import Json
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+WEEK_S = 7 * DAY_S
+UNKNOWN_MIN_S = 15
+"""Less unobserved time is not mentioned, because some has always passed since the nodes' last look."""
+TONES: Mapping[str, str] = {Kind.FAILURE: "bad", Kind.QUOTA: "warn", Kind.DRAIN: "info", Kind.STOP: "info"}
+
+
+def convert_outages(merged: pb.ListOutagesResponse, *, with_mail: bool = False) -> Json:
+    """Return the `outages` in words, how many are `omitted`, and the `missing` nodes."""
+    return {
+        "outages": [_convert_outage(outage, with_mail=with_mail) for outage in merged.outages],
+        "omitted": merged.omitted,
+        "missing": [{"name": name, "reason": reason} for name, reason in sorted(merged.missing.items())],
+    }
+
+
+def convert_availability(logbooks: Logbooks, now_s: float) -> list[Json]:
+    """Return the availability of each provider in the last `day` and `week`."""
+    providers: dict[str, Json] = defaultdict(dict)
+    for span, length_s in (("day", DAY_S), ("week", WEEK_S)):
+        for item in compute_availability(logbooks, now_s - length_s, now_s):
+            providers[item.provider][span] = {
+                "text": outage_words.describe_availability(item),
+                "detail": _describe_gaps(item),
+            }
+    return [{"name": name} | spans for name, spans in providers.items()]
+
+
+def _describe_gaps(item: pb.Availability) -> str:
+    parts = [f"out for {outage_words.format_length(item.unavailable_s)}"] if item.unavailable_s else []
+    if item.unknown_s > UNKNOWN_MIN_S:
+        parts.append(f"unknown for {outage_words.format_length(item.unknown_s)}")
+    return ", ".join(parts)
+
+
+def _convert_outage(outage: pb.Outage, *, with_mail: bool) -> Json:
+    return {
+        "at": outage.since_unix_s,
+        "until": outage.until_unix_s,
+        "ongoing": outage.ongoing,
+        "times": outage.times,
+        "name": outage.subject.partition(":")[2],
+        "is_provider": outage.subject.startswith(HOST),
+        "text": outage_words.describe_course(outage),
+        "kind": TONES.get(outage.kind, "dim"),
+        "reason": outage_words.describe_reason(outage),
+        "witnesses": outage_words.describe_witnesses(outage),
+        "mail": list(outage_words.describe_mail(outage)) if with_mail else [],
+    }

@@ -1,0 +1,73 @@
+"""From the routing tables of the nodes to the graph of one route."""
+
+import pytest
+
+from router.decision import HopState
+from smtp_edge.admin.client.health import NodeState
+from smtp_edge.tools.web.graph import build_graph, list_routes
+from smtp_edge.tools.web.page_data import build_page
+from smtp_edge.tools.web.rates import Key
+from smtp_edge.tools.web.sample import Sample
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+
+def hop(name, state="up", **fields):
+    return pb.NextHop(hop=name, state=state, **fields)
+
+
+def row(*hops, class_id="default", **fields):
+    return pb.RouteEntry(class_id=class_id, exits=["host:main", "host:spare"], next_hops=hops, **fields)
+
+
+def build(rows, flows=(), links=(), route="default"):
+    nodes = [pb.Node(node_id=name, name=name, state="up") for name in "ab"]
+    tables = {name: pb.GetRoutesResponse(routes=own) for name, own in rows.items()}
+    relays = {name: NodeState(pb.GetStatusResponse(), pb.GetQueueResponse(), table) for name, table in tables.items()}
+    sample = Sample(0.0, "a", nodes, links, relays)
+    rates = {Key(*flow.split(), "accepted"): 2.0 for flow in flows}
+    return build_graph(sample, rates, build_page(sample, rates)["relays"], route)
+
+
+def test_the_providers_of_the_route_stand_by_tier_and_only_one_with_its_mail_is_in_use():
+    table = row(hop("host:spare", cost=10), hop("host:main"), hop("host:other"))
+    graph = build({"a": [table]}, ["a default host:main", "a partners host:spare"])
+    tiers = [[(host["name"], host["status"]["text"]) for host in tier["providers"]] for tier in graph["tiers"]]
+    assert tiers == [[("main", "in use")], [("spare", "ready")]]
+
+
+@pytest.mark.parametrize("flows", [[], ["a default host:main"]])
+@pytest.mark.parametrize("state", HopState)
+def test_a_link_is_marked_only_in_a_state_that_takes_mail(state, flows):
+    (link,) = build({"a": [row(hop("host:main", state, verdict="chosen"))]}, flows)["links"]
+    assert (link["is_path"], not link["fault"]) == (state.takes_mail, state.takes_mail)
+
+
+@pytest.mark.parametrize(
+    ("own", "why"),
+    [
+        (row(), "it has no link to main"),
+        (row(hop("host:main", "down")), "its own link to main is down"),
+        (row(hop("host:main", verdict="no-slot")), "its own link to main is full"),
+        (row(hop("host:main", "standby")), "it leaves the connections to main to other nodes, which share the limits"),
+        (row(hop("host:main", cost=5)), "the providers that it reaches itself cost more"),
+        (row(hop("host:main"), pinned_to="peer:b"), "an operator has pinned the route"),
+    ],
+)
+def test_the_graph_says_why_mail_goes_through_a_peer(own, why):
+    own.next_hops.append(hop("peer:b"))
+    graph = build({"a": [own], "b": [row(hop("host:main"))]}, ["a default peer:b", "b default host:main"])
+    assert graph["detours"] == [{"node": "a", "through": ["b"], "why": why}]
+
+
+def test_a_node_that_does_not_answer_has_the_links_that_gossip_knows_with_their_age():
+    heard = pb.Link(origin_name="b", hop="host:main", classes=["default"], age_s=40, reliability=0.5, samples=20)
+    (link,) = build({"a": []}, links=[heard])["links"]
+    assert [link[key] for key in ("from", "age_s", "reliability", "tone")] == ["b", 40, 0.5, "warn"]
+
+
+def test_direct_delivery_is_one_route_that_a_dead_domain_does_not_stop():
+    states = {"mx:x.example": "down", "mx:y.example": "up", "mx:z.example": "up"}
+    rows = [row(hop(name, state), class_id=name) for name, state in states.items()]
+    flows = [f"a {name} {name}" for name in list(states)[1:]]
+    (link,) = build({"a": rows}, flows, route=list_routes(["delivery-events", *states])[0])["links"]
+    assert (link["to"], link["state"], link["mps"]) == ("MX hosts", "up", 4.0)
