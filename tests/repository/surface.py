@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import importlib
 import inspect
+import re
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,12 +17,20 @@ from typing import Any, get_args
 import click
 from google.protobuf.descriptor import Descriptor
 
+from smtp_edge.admin.client.cluster import Cluster
+from smtp_edge.admin.metrics import server as metrics
 from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.auth.backends import BUILT_IN as AUTHENTICATORS
 from smtp_edge.cli import cli
+from smtp_edge.config.sections.feedback import FEEDBACK_PATH
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import Section, list_keys
+from smtp_edge.features.http.session import METHODS
 from smtp_edge.sinks.engine.bindings import BUILT_IN as SINKS
+from smtp_edge.tools.web.access import TokenGate
+from smtp_edge.tools.web.live import LivePage
+from smtp_edge.tools.web.nodes import Nodes
+from smtp_edge.tools.web.server import build_application
 from smtpmesh.admin.v1 import admin_pb2
 from smtpmesh.gossip.v1 import gossip_pb2
 from tests.unit.smtp_edge.admin.metric_samples import SAMPLE
@@ -46,6 +55,7 @@ def collect_surface() -> set[str]:
         *list_configuration(Settings),
         *list_definitions(admin_pb2),
         *list_definitions(gossip_pb2),
+        *list_http_routes(),
         *list_metrics(),
         *list_plugins(),
         *(line for name in PYTHON_MODULES for line in list_python(name)),
@@ -91,6 +101,20 @@ def list_fields(message: Descriptor) -> Iterator[str]:
         yield f"field {field.full_name} = {field.number} type {field.type}{' repeated' * field.is_repeated}"
     for nested in message.nested_types:
         yield from list_fields(nested)
+
+
+def list_http_routes() -> Iterator[str]:
+    """The routes of HTTP listeners, of the port for metrics, and of the console."""
+    yield from (f"http listener {method} {path}" for path, methods in METHODS.items() for method in methods)
+    yield f"http listener POST {FEEDBACK_PATH}NAME"
+    yield from (f"http metrics GET {path}" for path in (metrics.PATH, metrics.LIVE, metrics.READY))
+    console = build_application(LivePage(Nodes(Cluster([]))), TokenGate("", read_only=False))
+    for route in console.router.routes():
+        form = route.get_info()
+        stem = form["formatter"].removeprefix("/{token}").partition("{")[0]
+        names = re.search(r">([\w|]+)\)$", form["pattern"].pattern)
+        if route.method != "HEAD":
+            yield from (f"http console {route.method} {stem}{name}" for name in (names[1] if names else "").split("|"))
 
 
 def list_metrics() -> Iterator[str]:
