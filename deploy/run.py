@@ -8,7 +8,7 @@
     python3 deploy/run.py test --slow               all other tests; installs the programs that they need
     python3 deploy/run.py test --newest             the quick tests under the newest Python that can be installed
     python3 deploy/run.py test PYTEST-ARGUMENTS     pytest alone; put --slow first to install those programs
-    python3 deploy/run.py lint                      ruff, mypy, import contracts
+    python3 deploy/run.py lint                      ruff, mypy, import contracts, and Biome for the JavaScript
     python3 deploy/run.py protos                    regenerate the code under proto/
     python3 deploy/run.py requirements              write docs/rfc.md from the tests
     python3 deploy/run.py reference                 write the reference pages of the manual from the code
@@ -143,6 +143,8 @@ NO_TESTS_COLLECTED = 5
 BENCH_KINDS = ("benchmarks", "fuzzers", "fault_trials", "release_checks")
 """The folders of tests/bench that hold programs. A bench is run by its name alone, so the names must differ."""
 PROTOS = [f"smtpmesh/{name}/v1/{name}.proto" for name in ("admin", "copies", "feedback", "gossip", "senders")]
+BIOME_ARGUMENTS = ("lint", "--error-on-warnings", "smtp_edge/tools/web/static")
+"""How the console's JavaScript is checked. The rules are in biome.json."""
 CONSOLE_SCRIPT = """#!/bin/sh
 '''exec' "{python}" "$0" "$@"
 ' '''
@@ -314,9 +316,13 @@ def pytest(*arguments):
 
 
 def lint(_arguments):
-    """Run ruff, the checks for dense statements and imported tests, mypy and the import contracts."""
+    """Run ruff, the checks for dense statements and imported tests, mypy, the import contracts and Biome."""
     prepare([RUN_LOCK, DEV_LOCK])
-    return check()
+    biome = install_biome()
+    if biome is None:
+        say("the JavaScript is not checked: that needs biome, or micromamba to install it")
+        return check()
+    return check() or call([biome, *BIOME_ARGUMENTS])
 
 
 def check(output=None):
@@ -534,6 +540,7 @@ def install_peers():
         installed = beside.map(install_pip, PIP_PEERS, PIP_PEERS.values())
         unpack_peers()
         install_helm()
+        install_biome()
         list(installed)
 
 
@@ -541,6 +548,11 @@ def install_helm():
     """Install Helm for the chart's tests, unless the machine has it."""
     if not shutil.which("helm"):
         install_conda("helm", "kubernetes-helm", "helm")
+
+
+def install_biome():
+    """Install the linter for JavaScript, unless the machine has it. Return its path, or None."""
+    return shutil.which("biome") or install_conda("biome", "biome=2.4", "biome")
 
 
 def install_conda(folder, package, command):
