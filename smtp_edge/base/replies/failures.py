@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from router.addresses import canonical_address
 from router.reading import About, Stage
-from smtp_edge.base.replies.phrases import Phrase, extract_words
+from smtp_edge.base.replies.phrases import Phrase, extract_words, join_words
 from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyContext, ReplyReader
 from smtp_edge.reply import Reply, clean_text
 
@@ -18,7 +18,6 @@ WORDS_CHARACTERS_MAX = 500
 """The words of a report are cut to this length."""
 UNKNOWN_USER_STATUSES = ("5.1.1", "5.1.6")
 """The status codes for a mailbox that does not exist, and for one that has moved for good (RFC 3463 section 3.2)."""
-FULL_MAILBOX_STATUS = "5.2.2"
 POLICY_STATUS = "5.7."
 """The beginning of the status codes for security and policy (RFC 3463 section 3.8)."""
 _UNKNOWN_USER = (
@@ -40,28 +39,38 @@ _BY_STATUS = {
     "5.1.0": Phrase("address rejected"),
 }
 """How Microsoft 365, Outlook.com and Cisco's gateways refuse an address that is not in their directory."""
-_OTHER_CAUSE = (
-    "full|quota|overquota|storage|space|temporar~|disabled|suspended|locked|frozen|suppress~",
-    "spam|blocked|blacklist~|blocklist~|policy|preferences|sender|relaying",
-    "domain * exist|found",
-    "allowed|permi~|authori~|unauthori~|authenticat~|later|maintenance|forward~|expan~|member|members",
-    "relay access|denied",
-)
-"""Words with which a reply names or hints at a cause that may pass, or that does not lie in the address."""
+_OTHER_STATUS = re.compile(r"4\..*|5\.(?:1\.[278]|2\.[23])")
+"""Matches the status codes that are transient, or blame the domain, the sender or a size (RFC 3463 section 3)."""
 _NO_CAUSE = re.compile(
     r"user|recipient|mailbox|address|account|customer|name|e|mail|email|destination|server|rcpt|to|smtp|command|table"
     r"|unknown|invalid|bad|inactive|unallocated|unavailable|undeliverable|rejected|refused|found|known|misspelled"
     r"|requested|action|taken|sorry|no|not|longer|here|this|that|the|our|is|was|does|could|be|or|on|in|reply|\w*\d\w*"
 )
 """Matches a word that says no more than that an address is refused. Any other word may name another cause."""
+_FILLER = re.compile(
+    r"a|an|and|any|are|as|at|by|can|cannot|cant|couldnt|do|for|has|have|i|if|it|my|of|one|such|there|wasnt|we|with|your?"
+    r"|users|recipients|addresses|addressee|person|alias|box|id|exists?|existent|non|valid|incorrect|deleted|anymore"
+    r"|message|deliver|delivered|delivery|accepted|aborted|reject|error|failed|failure|problem|permanent|other|attempts"
+    r"|host|ip|system|site|local|virtual|remote|returned|said|says|response|reason|code|unable|bounced|unroute?able"
+    r"|please|check|checking|double|verify|try|again|tried|trying|reach|send|sent|entered|specified|given|following"
+    r"|spelling|typos|unnecessary|spaces|correct|see|go|visit|refer|learn|more|information|details|help"
+    r"|contact|postmaster|administrator|support|assistance|make|sure|ensure|spelled|correctly|because|after|been|but"
+    r"|mode|normal|dd|.smtp|chkuser|vpopmail|usersearch"  # the signatures of some servers
+    r"|adresse|d|au|dau|moins|un|destinataire|invalide"  # Orange and La Poste say it in French first
+)
+"""Matches a word that servers put around a denial: grammar, the fate of the message, and advice to its author."""
+_PLACE = re.compile(r"\b(?:in|at|on|by) (?:\w+ ){0,2}(?:table|lookup|domain|directory|database)\b|\bfrom remote\b")
+"""Matches the words that say where a server has looked for an address, or which server has replied."""
+_TOKEN = re.compile(r"https?://\S+|(?<![\w.])[45]\d\d-|[\w+/=-]+(?:\.[\w+/=-]+)*")
+_REFERENCE = re.compile(r"://|=|\d|\..*\.|\.[a-z]+$")
+"""Matches within a token that is a link, a parameter, an id or the name of a host."""
 _LISTED = Phrase("suppress~")
 _CLEAR = tuple(map(Phrase, _UNKNOWN_USER))
-_UNCLEAR = tuple(map(Phrase, _OTHER_CAUSE))
 _TYPE = re.compile(r"^[\w-]{1,20} ?; ?")
 """Matches the type of a diagnostic code (RFC 3464 section 2.3.6)."""
 _CODE = re.compile(r"(?:^|said: | (?=\d{3}-'))([45][0-5]\d)(?=[ :-]|$)[ :'-]*")
 """Matches the code of a reply at the start, or after the words with which Postfix and Cisco's gateways quote it."""
-_ADDRESS = re.compile(r"""(?:"[^"@]*"|(?<!\w)\w[\w.+=%&'-]*|\*+)@[\w-]+(?:\.[\w-]+)*""")
+_ADDRESS = re.compile(r"""(?:"[^"@]*"|(?<!\w)\w[\w.+=%&'-]*|\*+)@(?:[\w-]+(?:\.[\w-]+)*|\[[\w.:]+\])""")
 _NAME = r"(\w+(?:[.+-]\w+)*)"
 _LOCAL_NAMES = (
     re.compile(rf"""[<"'`]{_NAME}[>"']"""),
@@ -118,8 +127,8 @@ def read_failure(words: str, recipient: str = "", reader: ReplyReader = SHIPPED_
     all_words = extract_words(_QUOTED_HOST.sub(" ", words), (recipient,))
     is_final = reply.permanent and len(words) < WORDS_CHARACTERS_MAX
     is_of_recipient = is_final and not _names_other_address(words, text, recipient)
-    has_no_other_cause = about is About.RECIPIENT and not any(phrase.find(all_words) for phrase in _UNCLEAR)
-    is_unknown_user = denies_mailbox and is_of_recipient and has_no_other_cause
+    is_denied = denies_mailbox and is_of_recipient and about is About.RECIPIENT
+    is_unknown_user = is_denied and _says_nothing_else(words, reply.status, recipient)
     return Failure(about, reply, is_unknown_user, is_of_recipient and bool(_LISTED.find(all_words)))
 
 
@@ -132,10 +141,25 @@ def _read_cause(reply: Reply, recipient: str, reader: ReplyReader) -> About:
 
 def _denies_mailbox(words: str, status: str) -> bool:
     """Return True if words say that a mailbox does not exist, or if the status does and the words add nothing."""
-    phrases = (*_CLEAR, _BY_STATUS[status]) if status in _BY_STATUS else _CLEAR
-    if any(phrase.find(words) for phrase in phrases):
-        return status != FULL_MAILBOX_STATUS
+    if any(phrase.find(words) for phrase in _list_denials(status)):
+        return True
     return status in UNKNOWN_USER_STATUSES and all(map(_NO_CAUSE.fullmatch, words.split()))
+
+
+def _list_denials(status: str) -> tuple[Phrase, ...]:
+    return (*_CLEAR, _BY_STATUS[status]) if status in _BY_STATUS else _CLEAR
+
+
+def _says_nothing_else(words: str, status: str, recipient: str) -> bool:
+    """Return True if all that stands beside a denial is known to be harmless. Other causes are too many to list."""
+    if any(map(_OTHER_STATUS.fullmatch, _STATUS.findall(words))):
+        return False
+    text = _ADDRESS.sub(" ", _IP_ADDRESS.sub(" ", _QUOTED_HOST.sub(" ", words)))
+    prose = join_words(_TOKEN.sub(lambda token: " " if _REFERENCE.search(token[0]) else token[0], text))
+    own_name = join_words(recipient.rpartition("@")[0])
+    known = set(own_name.split()).union(*(phrase.words for phrase in _list_denials(status)))
+    rest = set(_PLACE.sub(" ", prose).split()) - known
+    return all(_NO_CAUSE.fullmatch(word) or _FILLER.fullmatch(word) for word in rest)
 
 
 def _names_other_address(words: str, reply_text: str, recipient: str) -> bool:

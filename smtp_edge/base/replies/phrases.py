@@ -67,6 +67,11 @@ class Phrase:
                 self._parts.append(choices)
         self._needed = [[words for words, _ in choices] for choices in self._parts if choices]
 
+    @property
+    def words(self) -> set[str]:
+        """All words that the phrase names, with all their alternatives."""
+        return {word for choices in self._needed for word in choices}
+
     def find(self, words: str) -> str:
         """Return the part of `words`, a result of `extract_words`, that matches the phrase, or an empty string."""
         for choices in self._needed:  # this spares most patterns from ever being compiled

@@ -37,6 +37,35 @@ def test_words_must_name_no_other_cause(words, is_dead):
     assert read_failure(join_failure(words), ANN).is_unknown_user is is_dead
 
 
+@pytest.mark.parametrize(
+    ("addition", "is_dead"),
+    [
+        ("[mx7.example.com] 4Xk9Lm2Pq-ab.12", True),
+        ("Please check the spelling, and see https://example.com/help/bounces", True),
+        ("relay=[192.0.2.7]", True),
+        ("Adresse invalide", True),
+        ("in virtual alias table", True),
+        ("(in reply to RCPT TO command)", True),
+        ("(LDAP is down)", False),
+        ("The From address does not exist", False),
+        ("during a migration", False),
+        ("Weiterleitung fehlgeschlagen", False),
+        ("(generated from ann@example.net)", False),
+        ("or access denied", False),
+        ("<bob@[192.0.2.7]>", False),
+        ("for bob%40example.com", False),
+        ("for bob at example.com", False),
+        ("Please try again later", False),
+        ("<450 4.1.1>", False),
+        ("(5.1.8)", False),
+    ],
+)
+def test_a_denial_counts_only_if_the_rest_of_the_words_is_understood(addition, is_dead):
+    for wording in WORDINGS:
+        words = f"{wording.format(name='ann', address=ANN)}; {addition}"
+        assert read_failure(words, ANN).is_unknown_user is is_dead, words
+
+
 def play(cluster, steps):
     signs = {"bounce": Sign.BOUNCE, "refuse": Sign.REFUSAL, "listed": Sign.LISTED}
     for step in steps.split(", "):
