@@ -28,6 +28,8 @@ ADDRESS_NAMES = (
     *("mail", "to", "toemail", "recipientemail", "recipientaddress", "emailadresse"),
 )
 """The names of a column with addresses. SendGrid uses the first, Mailgun the second, SES and Postmark the third."""
+SENDER_NAMES = ("from", "fromemail", "fromaddress", "sender", "replyto", "returnpath")
+"""The names of a column whose addresses are not those of recipients."""
 DELIMITERS = ",;\t|"
 TITLE_LINES_MAX = 50
 """The names of the columns must be on one of these first lines."""
@@ -69,6 +71,8 @@ def parse_file(text: str, column: str = "", *, with_terms: bool = True) -> list[
         rows = _read_table(text, *header)
     elif column:
         raise ValueError(f"no column is named {column!r}")
+    elif (header := _find_header(text, SENDER_NAMES)) is not None:
+        raise ValueError(f"line {header[0] + 1} names a column of senders, but none such as 'email'; use --column")
     else:
         rows = _read_list(text)
     found: dict[str, Listed] = {}
@@ -133,9 +137,18 @@ def _read_row(row: _Row, names: Sequence[str], *, with_terms: bool) -> Listed | 
     except ValueError as error:
         raise ValueError(f"cannot be read: {error}") from None
     cells = dict(row.cells)
-    if cells.get("inactive", "").lower() == "false":
+    if _is_still_mailed(cells.get("inactive", "").lower()):
         return None
     return _read_terms(address, cells) if with_terms and cells.keys() >= {"origin", "until"} else Listed(address)
+
+
+def _is_still_mailed(inactive: str) -> bool:
+    """Read Postmark's column `Inactive`. Raises ValueError, as for a value that a spreadsheet has translated."""
+    if inactive in ("false", "no", "0"):
+        return True
+    if inactive in ("true", "yes", "1", ""):
+        return False
+    raise ValueError(f"has {inactive[:40]!r} in the column 'inactive'; write true or false")
 
 
 def _read_terms(address: str, cells: Mapping[str, str]) -> Listed:
@@ -166,7 +179,7 @@ def _read_json(text: str, names: Sequence[str]) -> Iterator[_Row]:
     items = (item for document in _list_documents(text) for item in _list_items(document, names))
     for number, item in enumerate(items, 1):
         members = item if isinstance(item, tuple) else [(names[0], item)]
-        cells = [(_fold(name), str(value)) for name, value in members if isinstance(value, str | bool)]
+        cells = [(_fold(name), str(value)) for name, value in members if isinstance(value, str | int)]
         yield _Row(f"item {number}", [(name, cell.encode(errors="replace").decode()) for name, cell in cells])
 
 

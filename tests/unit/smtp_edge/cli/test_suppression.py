@@ -5,9 +5,11 @@ import csv
 import io
 
 import pytest
+from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smtp_edge.cli.mail.suppression import add
 from smtp_edge.cli.mail.suppression_files import (
     ORIGINS,
     Listed,
@@ -25,6 +27,8 @@ FILES = {
     "mailgun": "address,code,error,created_at\na@x.test,550,c@x.test,\nb@x.test\n",
     "spreadsheet": "sep=;\nExported by c@x.test;;\n\n#;Address;E-Mail \n1;High St, 2; a@x.test\n;;\n2;;b@x.test\n",
     "joined": "Reason\tEmail Address\nc@x.test\ta@x.test\n\ufeffReason\tEmail Address\n\tb@x.test\n",
+    "postmark": "Email,Inactive\na@x.test,TRUE\nb@x.test,1\nc@x.test,0\nd@x.test,FALSE\n",
+    "numbers": '[{"Email": "a@x.test", "Inactive": 1}, "b@x.test", {"Email": "c@x.test", "Inactive": 0}]',
     "ses json": '{"SuppressedDestinationSummaries": [{"EmailAddress": "a@x.test"}, {"EmailAddress": "b@x.test"}]}',
     "sendgrid json": '[{"reason": "c@x.test", "email": "a@x.test"}, "b@x.test"]',
     "mailgun pages": '{"items": [{"address": "a@x.test"}], "paging": {}}\n{"items": [{"address": "b@x.test"}]}',
@@ -41,6 +45,8 @@ def test_only_the_column_of_addresses_is_read(name):
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
+        ("Email;Inactive\na@x.test;FALSCH\n", "line 2 has 'falsch' in the column 'inactive'"),
+        ("From,Subject\nc@x.test,Hello\n", "line 1 names a column of senders"),
         ("", "the file has no address"),
         ("address,origin,until\na@x.test,bounce,\n", "lacks the column 'by'"),
         ("email\n\na@x.test\nb.x.test\n", "line 4 has no address"),
@@ -60,6 +66,11 @@ def test_only_the_column_of_addresses_is_read(name):
 def test_an_ambiguous_file_is_refused_with_its_cause(text, cause):
     with pytest.raises(ValueError, match=cause):
         parse_file(text)
+
+
+def test_a_pattern_is_not_added_as_if_it_were_an_address(tmp_path):
+    result = CliRunner().invoke(add, ["a@x.test", "*@x.test", "--admin", f"unix:{tmp_path}/none"])
+    assert (result.exit_code, "*@x.test is a pattern" in result.output) == (2, True)
 
 
 def test_the_operator_can_name_the_column():
