@@ -44,7 +44,7 @@ from smtp_edge.features.feedback.catch_up import CatchUp
 from smtp_edge.features.feedback.inbox import Inbox, Match
 from smtp_edge.features.feedback.journal import ENTRY_KIND, PAGE_COUNT, Fact, Journal, JournalError, decode_body
 from smtp_edge.features.feedback.marks import MARKED_FORMATS, build_mark
-from smtp_edge.features.feedback.outages import TAKEN_MAX, Denial
+from smtp_edge.features.feedback.outages import TAKEN_MAX, Denial, get_domain
 from smtp_edge.features.feedback.report import Report, is_usable, list_mailed_reports
 from smtp_edge.features.feedback.sharing import Sharing
 from smtp_edge.features.feedback.steering import KnownBlock, Steering
@@ -174,7 +174,6 @@ class Feedback:
         self._dispatcher.resume()
         await asyncio.gather(self._tasks.stop(), *self._reading)
         with contextlib.suppress(JournalError):
-            await self._refill()
             await self._save([])
         self._context.problems.clear(Cause.SUPPRESSION_UNSAVED)
         await self.journal.close()
@@ -209,6 +208,7 @@ class Feedback:
 
     async def _refill(self) -> None:
         """Write the entries and reports in memory into a file that has replaced a damaged one."""
+        await self.journal.check()
         replaced_count = self.journal.replaced_count
         if replaced_count == self._refilled_count:
             return
@@ -355,7 +355,7 @@ class Feedback:
             return
         now_s = self._wall()
         taken_s = match.taken.at.timestamp()
-        domain = report.recipient.rpartition("@")[2]
+        domain = get_domain(report.recipient)
         blame = KnownBlock(report.exit, domain, report.words, since_s=now_s, blamed_s=taken_s, delay_s=now_s - taken_s)
         if (fact := self._steering.weigh_report(blame, report.recipient, now_s)) is not None:
             self._steering.apply(fact)  # the next report builds on it
@@ -368,6 +368,8 @@ class Feedback:
             return
         if report.kind is Later.COMPLAINED:
             self._verdicts.note_complaint(report.recipient, report.exit, report.words, self._wall())
+            return
+        if self._is_incoming(match.mail.entry, get_domain(report.recipient)):
             return
         sign = _read_sign(failure, Sign.BOUNCE) if report.is_hard else None
         if sign := Sign.LISTED if report.is_listed else sign:
@@ -424,24 +426,28 @@ class Feedback:
     def _may_deny(self, hop: Hop, entry: QueueEntry, recipient: Recipient, reading: Reading) -> bool:
         """Return True if a refusal is of a kind that can count against its address."""
         is_at_rcpt = reading.stage is Stage.RCPT and reading.about is About.RECIPIENT
-        is_of_stranger = reading.of_stranger or entry.stranger
-        return is_at_rcpt and not is_of_stranger and not self._is_mail_store(hop, recipient)
+        is_incoming = reading.of_stranger or self._is_incoming(entry, canonical_domain(recipient.domain))
+        return is_at_rcpt and not is_incoming and not self._is_mail_store(hop)
+
+    def _is_incoming(self, entry: QueueEntry, domain: str) -> bool:
+        """Return True for a stranger's mail, and for mail to an own domain. Its failures suppress no address."""
+        return entry.stranger or self._own_domains.matches(domain)
 
     def _judge_refusal(self, hop: Hop, denial: Denial, reply: Reply) -> None:
         words = join_failure(reply.line)
         if sign := _read_sign(read_failure(words, denial.address, self._context.configuration.reader), Sign.REFUSAL):
             self._verdicts.note_denial(sign, denial, hop.id, words, denial.sent_s)
 
-    def _is_mail_store(self, hop: Hop, recipient: Recipient) -> bool:
+    def _is_mail_store(self, hop: Hop) -> bool:
         """Return True if an exit has the recipient's mailbox, which may be created at any time."""
         target = self._context.target_of(hop.id)
-        is_local = target is None or bool(target.sink) or target.protocol == "lmtp"
-        return is_local or self._own_domains.matches(canonical_domain(recipient.domain))
+        return target is None or bool(target.sink) or target.protocol == "lmtp"
 
     # -- operators -----------------------------------------------------------------------------------------------------
 
     async def list_suppressed(self, text: str, count_max: int) -> tuple[list[SuppressedAddress], int]:
         """Return the newest entries whose addresses contain `text`, and the number of all such entries."""
+        await self._refill()
         facts, count = await self.journal.search_entries(text, count_max)
         return list(_decode_entries(facts)), count
 
@@ -482,6 +488,7 @@ class Feedback:
 
     async def _save(self, facts: Sequence[Fact]) -> None:
         """Store these facts and all earlier ones, also in the queue's database if there is one."""
+        await self._refill()
         await self.journal.flush()
         await self.journal.write(facts)
         if self._archive is not None:

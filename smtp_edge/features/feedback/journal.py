@@ -64,6 +64,12 @@ class JournalError(Exception):
     """Raised when the file cannot be read or written."""
 
 
+class _FactsLost(sqlite3.DatabaseError):
+    """Raised for damage that SQLite does not report by itself."""
+
+    sqlite_errorcode = sqlite3.SQLITE_CORRUPT
+
+
 class Fact(NamedTuple):
     """Something that all nodes should know."""
 
@@ -114,6 +120,8 @@ class Journal:
         self._on_fact = on_fact
         self._thread = ThreadPoolExecutor(1, "feedback")
         self._connection: sqlite3.Connection | None = None
+        self._stamps: list[tuple[int, ...]] = []
+        """The state in which the last call has left the file and its log."""
         self._position = 0
         self._first_position = 0
         """The first position that was given out since the file was opened, or 0."""
@@ -132,6 +140,11 @@ class Journal:
             for fact in page.facts:
                 self._on_fact(fact)
             page = await self.read_after(page.position)
+
+    async def check(self) -> None:
+        """Replace the file if another program has removed or damaged it. A failure is reported, and not raised."""
+        with contextlib.suppress(JournalError):
+            await self._run(lambda _: None)
 
     async def write(self, facts: Sequence[Fact], source: Source | None = None) -> None:
         """Store those of the facts that are newer than the known ones, and the position of the node that has sent them.
@@ -257,15 +270,35 @@ class Journal:
 
     def _call(self, work: Callable[..., T], arguments: Sequence[object]) -> T:
         try:
+            if self._connection is not None and self._stamps != self._read_stamps():
+                self._reopen()
             connection = self._connection or self._connect()
             with connection:
-                return work(connection, *arguments)
+                result = work(connection, *arguments)
+            self._stamps = self._read_stamps()
+            return result
         except sqlite3.Error as error:
             self.close_file()
             if _is_damage(error):
                 self._path.replace(self._path.with_suffix(".damaged"))
                 Path(f"{self._path}-wal").unlink(missing_ok=True)
             raise
+
+    def _read_stamps(self) -> list[tuple[int, ...]]:
+        stamps: list[tuple[int, ...]] = []
+        for suffix in ("", "-wal"):
+            with contextlib.suppress(FileNotFoundError):
+                status = os.stat(f"{self._path}{suffix}")
+                stamps.append((status.st_ino, status.st_size, status.st_mtime_ns))
+        return stamps
+
+    def _reopen(self) -> None:
+        """Check a file that another program has changed. SQLite would go on with its cache, or with a deleted file."""
+        position = self._position
+        self.close_file()
+        connection = self._connect()
+        if self._position < position or connection.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
+            raise _FactsLost("it was removed or overwritten while in use")
 
     def _connect(self) -> sqlite3.Connection:
         os.close(os.open(self._path, os.O_CREAT | os.O_RDWR, 0o600))

@@ -241,6 +241,40 @@ def test_a_lone_node_fills_its_damaged_file_from_memory():
         assert list_suppressing(mesh) == "a"
 
 
+@pytest.mark.parametrize("suffix", ["", "-wal"])
+@pytest.mark.parametrize("content", [None, b"", b"no database" * 9000], ids=["removed", "emptied", "overwritten"])
+def test_an_idle_node_fills_a_file_that_is_lost_while_it_is_open(suffix, content):
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build_single(mesh, "a")
+        mesh.run(1)
+        suppress(mesh, "a", [ANN])
+        mesh.kill("a", at=2)
+        mesh.restart("a", at=3)
+        mesh.run(3)
+        suppress(mesh, "a", PEOPLE[:1])
+        mesh.run(1)
+        path = mesh.relays["a"].node.settings.node.data_dir / (journal.FILE + suffix)
+        if content is None:
+            path.unlink()
+        else:
+            path.write_bytes(content)
+        mesh.kill("a", at=11)
+        mesh.restart("a", at=12)
+        mesh.run(8)
+        assert (list_suppressing(mesh), list_suppressing(mesh, PEOPLE[0])) == ("a", "a")
+
+
+@pytest.mark.parametrize(("stranger", "suppressing"), [(False, "a"), (True, "")])
+def test_a_bounce_of_a_strangers_mail_suppresses_nobody(stranger, suppressing):
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build_single(mesh, "a")
+        mesh.bounce_later("only", NO_USER, recipient=ANN, delay_s=2)
+        mesh.load("a", 1, until=2, even=True, sender=APP, recipient=ANN, stranger=stranger)
+        mesh.run(8)
+        assert count_reports(mesh, "matched")
+        assert list_suppressing(mesh) == suppressing
+
+
 def test_a_full_list_is_named_and_takes_no_further_address(monkeypatch):
     monkeypatch.setattr(suppression, "ADDRESSES_MAX", 12)
     with Mesh(seed=1, sample_s=0) as mesh:

@@ -1,6 +1,7 @@
 """The file with the facts: merging, positions, expiry and damage."""
 
 import itertools
+import os
 
 import pytest
 
@@ -39,6 +40,14 @@ async def test_a_damaged_file_is_replaced_and_its_readers_miss_nothing(tmp_path)
     assert (await journal.read_after(99_000_000)).facts == [FACTS[0]]
     assert [problem.cause for problem in problems.current()] == ["state-file"]
     assert (tmp_path / FILE).stat().st_mode & 0o777 == 0o600
+    await journal.close()
+
+
+async def test_a_file_that_another_program_has_only_touched_is_kept(tmp_path):
+    journal = Journal(tmp_path, lambda: 10.0, Problems(), lambda _: None)
+    await journal.write(FACTS[:1])
+    os.utime(tmp_path / FILE, (1, 1))
+    assert (await journal.read_after(0)).facts == [FACTS[0]]
     await journal.close()
 
 
