@@ -12,8 +12,8 @@ from smtp_edge.admin.client.answers import CallError
 from smtp_edge.base.replies.failures import WORDS_CHARACTERS_MAX
 from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
 from smtp_edge.config.sections.feedback import SUPPRESS_MAX_S
-from smtp_edge.features.feedback.feedback import Feedback, ListFull, SuppressedAddress
 from smtp_edge.features.feedback.report import strip_brackets
+from smtp_edge.features.feedback.stored_list import ListFull, StoredList, SuppressedAddress
 from smtp_edge.features.feedback.suppression import Entry, Origin
 from smtp_edge.node.node import Node
 from smtp_edge.reply import clean_text
@@ -38,10 +38,10 @@ async def list_suppressed(node: Node, request: pb.ListSuppressedRequest) -> pb.L
     text = canonical_address(text) if "@" in text else fold_text(text)
     count_max = min(request.count_max or LISTED_DEFAULT, LISTED_MAX)
     if request.by_address:
-        items = await feedback.list_by_address(text, request.after, count_max)
+        items = await feedback.stored_list.list_by_address(text, request.after, count_max)
         count = 0
     else:
-        items, count = await feedback.list_suppressed(text, count_max)
+        items, count = await feedback.stored_list.list_suppressed(text, count_max)
     response = pb.ListSuppressedResponse(count=count, has_feedback=True)
     for item in items:
         response.addresses.add(
@@ -58,15 +58,15 @@ async def list_suppressed(node: Node, request: pb.ListSuppressedRequest) -> pb.L
 @changes
 async def suppress(node: Node, request: pb.SuppressRequest, by: str) -> pb.SuppressResponse:
     """Let no mail go to some addresses, at any node."""
-    feedback = _get_feedback(node)
+    stored = _get_list(node)
     addresses = _read_addresses([entry.address for entry in request.entries] or request.addresses)
     if not 0 <= request.for_s <= SUPPRESS_MAX_S:
         raise CallError(f"an address can be suppressed for at most {SUPPRESS_MAX_S // 86400} days", INVALID_ARGUMENT)
     try:
         if request.entries:
-            changed = await feedback.restore(list(map(_read_entry, request.entries)))
+            changed = await stored.restore(list(map(_read_entry, request.entries)))
         else:
-            changed = await feedback.suppress(addresses, by, request.reason, request.for_s)
+            changed = await stored.suppress(addresses, by, request.reason, request.for_s)
     except ListFull as error:
         raise CallError(str(error), FAILED_PRECONDITION) from None
     log.warning("order", order="suppress", what=_describe(addresses), by=by)
@@ -77,15 +77,15 @@ async def suppress(node: Node, request: pb.SuppressRequest, by: str) -> pb.Suppr
 async def unsuppress(node: Node, request: pb.SuppressRequest, by: str) -> pb.SuppressResponse:
     """Let some addresses get mail again, at all nodes."""
     addresses = _read_addresses(request.addresses)
-    changed = await _get_feedback(node).unsuppress(addresses)
+    changed = await _get_list(node).unsuppress(addresses)
     log.warning("order", order="unsuppress", what=_describe(addresses), by=by)
     return pb.SuppressResponse(changed=changed)
 
 
-def _get_feedback(node: Node) -> Feedback:
+def _get_list(node: Node) -> StoredList:
     if node.feedback.running is None:
         raise CallError("addresses are suppressed only with a section [feedback]", FAILED_PRECONDITION)
-    return node.feedback.running
+    return node.feedback.running.stored_list
 
 
 def _read_addresses(texts: Sequence[str]) -> list[str]:

@@ -5,55 +5,50 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import structlog
-from msgspec.structs import replace
 
 from router.addresses import canonical_address, canonical_domain
 from router.decision import PEER, Hop, HopKind
 from router.patterns import DOMAINS, PatternSet
-from router.policy import Submission
 from router.priority import Priority
 from router.reading import About, Reading, Stage
 from router.refusals.blocks import Block
 from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding
 from smtp_edge.base.replies.failures import Failure, join_failure, read_failure
 from smtp_edge.base.runtime.background import BackgroundTasks
-from smtp_edge.base.runtime.content_threads import run_in_content_thread
-from smtp_edge.base.smtp.report_mail import READ_BYTES_MAX, may_be_report, parse_report_mail
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.base.storage.spool import MailDataLost
-from smtp_edge.config.sections.feedback import FEEDBACK_PATH, SUPPRESS_MAX_S, FeedbackSettings, Format
+from smtp_edge.config.sections.feedback import FEEDBACK_PATH, Format
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.dsn import is_report
-from smtp_edge.core.hooks import Ticket, WebhookRefusal
+from smtp_edge.core.hooks import WebhookRefusal
 from smtp_edge.core.queue.entry import Claim, HistoryNote, NewEntry, QueueEntry
 from smtp_edge.core.queue.late_outcomes import LateOutcome, Later, list_handovers, list_late_outcomes
 from smtp_edge.core.queue.query import Query, Status
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.core.send.attempt import AttemptResult
-from smtp_edge.envelope import Client, MailData, ReceivedMessage, Recipient
-from smtp_edge.features.feedback import archive, inbox, steering, suppression
+from smtp_edge.envelope import Recipient
+from smtp_edge.features.feedback import archive, inbox, steering
 from smtp_edge.features.feedback.archive import Archive
 from smtp_edge.features.feedback.catch_up import CatchUp
 from smtp_edge.features.feedback.inbox import Inbox, Match
-from smtp_edge.features.feedback.journal import ENTRY_KIND, PAGE_COUNT, Fact, Journal, JournalError, decode_body
+from smtp_edge.features.feedback.journal import ENTRY_KIND, Fact, Journal, JournalError, decode_body
+from smtp_edge.features.feedback.mailed_reports import MailedReports
 from smtp_edge.features.feedback.marks import MARKED_FORMATS, build_mark
 from smtp_edge.features.feedback.outages import TAKEN_MAX, Denial, get_domain
-from smtp_edge.features.feedback.report import Report, is_usable, list_mailed_reports
+from smtp_edge.features.feedback.report import Report
 from smtp_edge.features.feedback.sharing import Sharing
 from smtp_edge.features.feedback.steering import KnownBlock, Steering
-from smtp_edge.features.feedback.suppression import Entry, Origin
+from smtp_edge.features.feedback.stored_list import StoredList
+from smtp_edge.features.feedback.suppression import Entry
 from smtp_edge.features.feedback.traffic import Traffic
 from smtp_edge.features.feedback.verdicts import Sign, Verdicts
 from smtp_edge.features.feedback.webhook import ProviderWebhook
 from smtp_edge.reply import Reply
-from smtp_edge.sinks.message.new_body import read_stuffed
 
 log = structlog.get_logger()
 
@@ -68,31 +63,15 @@ RESUME_S = 0.05
 """The time between two checks whether the node has caught up, while mail waits for that."""
 RECALLED_PAGES_MAX = 200
 """So many pages of the history are read to learn which addresses took mail before the node's start."""
-READING_MAX = 200
-"""The most bounces and complaints by mail that wait to be parsed. Further ones only pass through."""
 
 BuildEvents = Callable[[FoundMail, HistoryNote, LateOutcome, str], Sequence[NewEntry]]
 """Returns the queue entries with the event about a late outcome, given the exit's acceptance and what it is about."""
 
 
-@dataclass(frozen=True, slots=True)
-class SuppressedAddress:
-    """An entry of the list, for operators. The times are Unix times."""
-
-    address: str
-    entry: Entry
-    since_s: float
-    until_s: float
-
-
-class ListFull(Exception):
-    """Raised if the list has no room for an operator's entries."""
-
-
 class Feedback:
     """The feedback of a node that has the section `[feedback]`. Call `start`, `configure` and `stop`.
 
-    `steer` tells the router all blocks. The methods for operators raise JournalError.
+    `steer` tells the router all blocks.
     """
 
     def __init__(
@@ -113,7 +92,6 @@ class Feedback:
         self._own_domains = PatternSet.parse(DOMAINS, ())
         """The domains for which the listeners take mail from anybody. Their hosts are mail stores."""
         self._tasks = BackgroundTasks()
-        self._reading: set[asyncio.Task[None]] = set()
         self.journal = Journal(folder, self._wall, context.problems, self._apply)
         self._traffic = Traffic()
         self._steering = Steering(self._traffic, steer)
@@ -122,10 +100,11 @@ class Feedback:
         self.suppression = self._verdicts.suppression
         self._catch_up = CatchUp(context.now)
         self._has_paused = asyncio.Event()
-        self._refilled_count = 0
         table = context.store.fact_table
         self._archive = Archive(table, self.journal, self._wall, context.problems) if table else None
         self.inbox = Inbox(context, self.journal, self._act)
+        self.stored_list = StoredList(self.journal, self._archive, self._verdicts, self.inbox, self._wall)
+        self._mailed_reports = MailedReports(self.inbox)
         self._appliers: Mapping[str, Callable[[Fact], None]] = {
             inbox.KIND: self.inbox.apply,
             steering.KIND: self._steering.apply,
@@ -172,16 +151,16 @@ class Feedback:
         self._context.hooks.webhooks.clear()
         self._context.hooks.mark.attach(self._mark, when=False)
         self._dispatcher.resume()
-        await asyncio.gather(self._tasks.stop(), *self._reading)
+        await asyncio.gather(self._tasks.stop(), self._mailed_reports.finish())
         with contextlib.suppress(JournalError):
-            await self._save([])
+            await self.stored_list.save([])
         self._context.problems.clear(Cause.SUPPRESSION_UNSAVED)
         await self.journal.close()
         self._steer(())
 
     def _attach(self, *, when: bool) -> None:
         hooks = self._context.hooks
-        hooks.admit.attach(self, when=when)
+        hooks.admit.attach(self._mailed_reports, when=when)
         hooks.pause.attach(self._must_wait, when=when)
         hooks.bar.attach(self._find_bars, when=when)
         hooks.attempted.attach(self._note_attempt, when=when)
@@ -196,7 +175,7 @@ class Feedback:
                 expire_at = self._context.now() + len(self.suppression) / EXPIRED_PER_S
                 self.suppression.expire(self._wall())
             with contextlib.suppress(JournalError):
-                await self._refill()
+                await self.stored_list.refill()
                 await self.journal.flush()
                 await self.journal.write(self._steering.review(self._wall()))
                 await self.inbox.delete_displaced()
@@ -205,19 +184,6 @@ class Feedback:
                     self.inbox.prune(self._wall())
                     self._verdicts.prune(self._wall())
                     await self.journal.prune()
-
-    async def _refill(self) -> None:
-        """Write the entries and reports in memory into a file that has replaced a damaged one."""
-        await self.journal.check()
-        replaced_count = self.journal.replaced_count
-        if replaced_count == self._refilled_count:
-            return
-        addresses = self.suppression.list_addresses()
-        for start in range(0, len(addresses), PAGE_COUNT):
-            some = addresses[start : start + PAGE_COUNT]
-            await self.journal.write([fact for address in some for fact in self.suppression.recall(address)])
-        await self.journal.write(self.inbox.list_facts())
-        self._refilled_count = replaced_count
 
     async def _review_outages(self) -> None:
         """Look for outages of domains, until cancelled. A node that is catching up has only a part of the evidence."""
@@ -279,27 +245,6 @@ class Feedback:
             await self.inbox.store(reports)
         except JournalError:
             raise WebhookRefusal(503, "the reports cannot be stored now") from None
-
-    def check_recipient(self, client: Client, submission: Submission) -> None:
-        """Refuse nothing. This method and `check` implement the hook `admit`."""
-
-    def check(self, message: ReceivedMessage, ticket: Ticket) -> None:
-        """Begin to read a client's message if it may be a bounce or a complaint. It neither waits nor changes."""
-        if message.client.peer_id or not may_be_report(message.envelope.sender, message.data.header):
-            return
-        if len(self._reading) < READING_MAX:
-            task = asyncio.create_task(self._read_mail(message.data))
-            self._reading.add(task)
-            task.add_done_callback(self._reading.discard)
-
-    async def _read_mail(self, data: MailData) -> None:
-        try:
-            content = await _read_beginning(data)
-            mail = await run_in_content_thread(parse_report_mail, content)
-            await self.inbox.store(list(filter(is_usable, list_mailed_reports(mail))))
-        except (MailDataLost, JournalError) as error:
-            # Event feedback.not_stored: A bounce or a complaint by mail was passed on without being evaluated.
-            log.info("feedback.not_stored", reason=str(error))
 
     # -- reports whose message this node has ---------------------------------------------------------------------------
 
@@ -445,55 +390,6 @@ class Feedback:
 
     # -- operators -----------------------------------------------------------------------------------------------------
 
-    async def list_suppressed(self, text: str, count_max: int) -> tuple[list[SuppressedAddress], int]:
-        """Return the newest entries whose addresses contain `text`, and the number of all such entries."""
-        await self._refill()
-        facts, count = await self.journal.search_entries(text, count_max)
-        return list(_decode_entries(facts)), count
-
-    async def list_by_address(self, text: str, after: str, count_max: int) -> list[SuppressedAddress]:
-        """Return the entries whose addresses contain `text` and follow `after`, ordered by address."""
-        await self._refill()
-        return list(_decode_entries(await self.journal.list_entries(text, after, count_max)))
-
-    async def suppress(self, addresses: Collection[str], by: str, reason: str, for_s: float) -> int:
-        """Suppress canonical addresses at all nodes, as `restore` does. 0 s is the configured time."""
-        entry = Entry(Origin.OPERATOR, by, join_failure(reason))
-        until_s = self._wall() + (for_s or self._verdicts.settings.suppress_s or FeedbackSettings().suppress_s)
-        return await self.restore([SuppressedAddress(address, entry, 0.0, until_s) for address in addresses])
-
-    async def restore(self, items: Sequence[SuppressedAddress]) -> int:
-        """Add the entries that have not ended, all or none, and return their number. Raises ListFull."""
-        now_s = self._wall()
-        if sum(not self.suppression.has(item.address, now_s) for item in items) > self.suppression.room:
-            raise ListFull(f"the list is full: it takes {suppression.ADDRESSES_MAX} addresses")
-        facts = []
-        for item in items:
-            until_s = min(item.until_s, now_s + SUPPRESS_MAX_S)
-            facts += self.suppression.plan_entry(
-                item.address, replace(item.entry, since_s=item.since_s), until_s, now_s
-            )
-        await self._save(facts)
-        return len(facts)
-
-    async def unsuppress(self, addresses: Collection[str]) -> int:
-        """Let canonical addresses get mail again at all nodes, and return how many of them were suppressed."""
-        now_s = self._wall()
-        count = sum(self.suppression.has(address, now_s) for address in addresses)
-        facts = []
-        for address in addresses:
-            facts += self.suppression.plan_removal(address, now_s) + self._verdicts.plan_pardon(address, now_s)
-        await self._save(facts)
-        return count
-
-    async def _save(self, facts: Sequence[Fact]) -> None:
-        """Store these facts and all earlier ones, also in the queue's database if there is one."""
-        await self._refill()
-        await self.journal.flush()
-        await self.journal.write(facts)
-        if self._archive is not None:
-            await self._archive.save_now()
-
     def list_findings(self) -> list[Finding]:
         """Return the findings about blocked exits, domains, webhooks and the list."""
         findings = [
@@ -509,17 +405,6 @@ class Feedback:
             text = "mail waits for up to half a minute, while this node fetches the suppression list"
             findings.append(Finding(Cause.SUPPRESSION_BEHIND, "", NOTE, text, ""))
         return findings
-
-
-async def _read_beginning(data: MailData) -> bytes:
-    """Return the first `READ_BYTES_MAX` of a message, or a little more. Raises MailDataLost."""
-    content = b""
-    async with contextlib.aclosing(read_stuffed(data)) as chunks:
-        async for chunk in chunks:
-            content += chunk
-            if len(content) >= READ_BYTES_MAX:
-                break
-    return content
 
 
 def _read_sign(failure: Failure, if_dead: Sign) -> Sign | None:
@@ -542,9 +427,3 @@ def _list_passed(mail: FoundMail) -> Iterator[tuple[str, str, float]]:
     addresses = {_name_address(who) for who in mail.entry.envelope.recipients if who.address not in bounced}
     for handover in list_handovers(mail.history, addresses):
         yield handover.address, _name_message(mail.entry), handover.note.at.timestamp()
-
-
-def _decode_entries(facts: Sequence[Fact]) -> Iterator[SuppressedAddress]:
-    for fact in facts:
-        if (entry := decode_body(fact, Entry)) is not None:
-            yield SuppressedAddress(fact.key, entry, entry.since_s or fact.version, fact.expires_s)

@@ -121,7 +121,7 @@ def count_reports(mesh: Mesh, result: str) -> int:
 
 
 def suppress(mesh: Mesh, relay: str, addresses: list[str]) -> None:
-    mesh.relays[relay].order(lambda node: node.feedback.running.suppress(addresses, "root", "", 0))
+    mesh.relays[relay].order(lambda node: node.feedback.running.stored_list.suppress(addresses, "root", "", 0))
 
 
 @pytest.mark.parametrize(("senders", "result"), [("b", "matched"), ("aa", "ambiguous"), ("ab", "ambiguous")])
