@@ -94,7 +94,8 @@ def add(
     items = _collect(addresses, file, column, with_terms=for_s is None)
     if len({bool(item.origin) for item in items}) > 1:
         raise click.UsageError("add the entries of an export and other addresses in separate commands")
-    if patterns := [item.address for item in items if item.address.startswith("*@") and not item.origin]:
+    new = (item.address for item in items if not item.origin)
+    if patterns := [address for address in new if address.startswith("*@")]:
         raise click.UsageError(f"{patterns[0]} is a pattern, but the list takes single addresses; use [[access]] rules")
     _change(caller, items, ask, "suppressed")
 

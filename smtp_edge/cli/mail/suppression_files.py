@@ -139,7 +139,8 @@ def _read_row(row: _Row, names: Sequence[str], *, with_terms: bool) -> Listed | 
     cells = dict(row.cells)
     if _is_still_mailed(cells.get("inactive", "").lower()):
         return None
-    return _read_terms(address, cells) if with_terms and cells.keys() >= {"origin", "until"} else Listed(address)
+    is_export = cells.keys() >= {"origin", "until"} or len(cells.keys() & COLUMNS) >= len(COLUMNS) - 1
+    return _read_terms(address, cells) if with_terms and is_export else Listed(address)
 
 
 def _is_still_mailed(inactive: str) -> bool:

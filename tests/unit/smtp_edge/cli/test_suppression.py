@@ -48,6 +48,7 @@ def test_only_the_column_of_addresses_is_read(name):
         ("Email;Inactive\na@x.test;FALSCH\n", "line 2 has 'falsch' in the column 'inactive'"),
         ("From,Subject\nc@x.test,Hello\n", "line 1 names a column of senders"),
         ("", "the file has no address"),
+        ("address,by,reason,since,until\na@x.test,,,,\n", "lacks the column 'origin'"),
         ("address,origin,until\na@x.test,bounce,\n", "lacks the column 'by'"),
         ("email\n\na@x.test\nb.x.test\n", "line 4 has no address"),
         ("reason,email\nc@x.test,\n", "line 2 has no address"),
