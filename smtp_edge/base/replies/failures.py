@@ -62,8 +62,8 @@ _FILLER = re.compile(
 _PLACE = re.compile(r"\b(?:in|at|on|by) (?:\w+ ){0,2}(?:table|lookup|domain|directory|database)\b|\bfrom remote\b")
 """Matches the words that say where a server has looked for an address, or which server has replied."""
 _TOKEN = re.compile(r"https?://\S+|(?<![\w.])[45]\d\d-|[\w+/=-]+(?:\.[\w+/=-]+)*")
-_REFERENCE = re.compile(r"://|=|\d|\..*\.|\.[a-z]+$")
-"""Matches within a token that is a link, a parameter, an id or the name of a host."""
+_REFERENCE = re.compile(r"://|=$|\d|\..*\.|\.[a-z]+$")
+"""Matches within a token that is a link, an id, or the name of a host or a parameter."""
 _LISTED = Phrase("suppress~")
 _CLEAR = tuple(map(Phrase, _UNKNOWN_USER))
 _TYPE = re.compile(r"^[\w-]{1,20} ?; ?")

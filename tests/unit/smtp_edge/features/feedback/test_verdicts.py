@@ -49,6 +49,7 @@ def test_words_must_name_no_other_cause(words, is_dead):
         ("(LDAP is down)", False),
         ("The From address does not exist", False),
         ("during a migration", False),
+        ("reason=quota", False),
         ("Weiterleitung fehlgeschlagen", False),
         ("(generated from ann@example.net)", False),
         ("or access denied", False),
