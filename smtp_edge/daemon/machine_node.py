@@ -16,6 +16,7 @@ import structlog
 from smtp_edge.admin.server.server import AdminServer
 from smtp_edge.base.runtime.background import BackgroundTasks, handle_loop_errors
 from smtp_edge.base.runtime.outside_server import show_outages
+from smtp_edge.config.container_file import find_container_config
 from smtp_edge.config.settings import ClusterSettings, Settings
 from smtp_edge.config.workers import Worker
 from smtp_edge.control.crashing_mail import CrashingMail
@@ -46,6 +47,10 @@ class MachineNode:
         self._pickup = _build_pickup(self.node)
         self._next_start = NextStart(settings.sources, self.node.reloader.try_files)
         self._background = BackgroundTasks()
+        if config_path == find_container_config():
+            from smtp_edge.setup.new_node.container import watch_variables  # only a container needs this module
+
+            self.node.reloader.follow(watch_variables(config_path, os.environ, self.node.world.clock))
 
     async def start(self, stop: asyncio.Event) -> bool:
         """Open the queue and start the node. Raises NodeError.

@@ -493,6 +493,7 @@ class Node:
 
     def list_watched(self) -> Iterator[Watched[Any]]:
         """Yield all values that come from files which may change while the node runs."""
+        yield from self.reloader.watched_files  # first, so that a new password is not sent to the former host
         yield self._identity_files
         yield self._digests
         yield from self.outbound.files.watched_files

@@ -15,12 +15,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import structlog
 
 from gossip.pki.revocation_files import SUFFIX
 from smtp_edge.base.monitoring.error_text import tidy_error_text
+from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.diff import compare, find_files, hold_back
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.settings import Settings
@@ -117,6 +118,8 @@ class Reloader:
         self._waiting: asyncio.Task[ReloadReport] | None = None
         self._tasks: set[asyncio.Task[ReloadReport]] = set()
         self._over = False
+        self.watched_files: list[Watched[Any]] = []
+        """The values from which node.toml itself is written."""
 
     @property
     def next_settings(self) -> Settings:
@@ -135,11 +138,16 @@ class Reloader:
         async with self._one:
             pass
 
-    def hang_up(self) -> None:
-        """Start a reload for SIGHUP, unless one is already waiting for its turn."""
+    def follow(self, source: Watched[Any]) -> None:
+        """Reload whenever a value changes from which node.toml is written, and update that value before each reload."""
+        source.on_change = lambda: self.hang_up("a changed file")
+        self.watched_files.append(source)
+
+    def hang_up(self, by: str = "signal") -> None:
+        """Start a reload, as for SIGHUP, unless one is already waiting for its turn."""
         if self._waiting is not None:
             return
-        task = asyncio.get_running_loop().create_task(self.reload("signal"))
+        task = asyncio.get_running_loop().create_task(self.reload(by))
         self._waiting = task
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -171,6 +179,10 @@ class Reloader:
 
     async def _reload(self, dry_run: bool) -> ReloadReport:
         """Read and check the files, compare them with the settings in use, and apply them unless `dry_run` is set."""
+        for source in self.watched_files:
+            await source.current()
+            if source.fault:
+                return ReloadReport(mistakes=(source.describe_fault(),))
         before = self._node.settings
         try:
             wanted, warnings, contents = await asyncio.to_thread(_read, self._path, before, self._derive)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from smtp_edge.base.monitoring.error_text import tidy_error_text
+from smtp_edge.config.container_file import find_container_config
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -55,13 +56,6 @@ def find_config() -> Path:
     except OSError:
         return here
     return SYSTEM_CONFIG
-
-
-def find_container_config() -> Path | None:
-    """Return the file into which `run` writes the settings from environment variables, or None if there are none."""
-    if not (os.environ.get("SMTPMESH_SMART_HOSTS") or os.environ.get("SMTPMESH_SMART_HOSTS_FILE")):
-        return None
-    return Path(os.environ.get("SMTPMESH_DATA_DIR") or "/var/lib/smtpmesh").absolute() / "container" / "node.toml"
 
 
 def _choose_config(context: click.Context, _option: click.Parameter, config: Path) -> Path:

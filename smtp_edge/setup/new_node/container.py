@@ -3,7 +3,7 @@
 At each start the variables are written to an ordinary node.toml in the data folder, so that all commands and checks
 work as they do with a file. The node's key is created at the first start and then kept. Nobody may relay unless a
 variable says so, not even from loopback: some container networks make every client appear to come from there.
-The manual is `docs/deploy.md`.
+The file is written again when a file changes from which a variable is read. The manual is `docs/deploy.md`.
 """
 
 from __future__ import annotations
@@ -11,12 +11,14 @@ from __future__ import annotations
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from gossip.pki.identity import Authority, write_new
 from smtp_edge.auth.users import hash_password
+from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.environment import escape_variables, read_variable
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.toml_text import format_value
@@ -59,8 +61,8 @@ def write_configuration(config: Path, environment: Mapping[str, str], *, at: dat
     try:
         _provide_identity(folder, at)
         secrets: dict[str, str] = {}
-        text = _build_sections(folder, environment, secrets) + _build_exits(environment, secrets)
-        for name, content in {**secrets, config.name: escape_variables(text)}.items():
+        text = escape_variables(_build_sections(folder, environment, secrets)) + _build_exits(environment, secrets)
+        for name, content in {**secrets, config.name: text}.items():
             new = folder / f"{name}.new"
             new.unlink(missing_ok=True)
             write_new(new, content.encode(), mode=0o600)
@@ -77,12 +79,40 @@ def write_configuration(config: Path, environment: Mapping[str, str], *, at: dat
         raise ProvisionError("\n".join(_name_variable(str(problem)) for problem in error.problems)) from None
 
 
+def watch_variables(config: Path, environment: Mapping[str, str], clock: Callable[[], datetime]) -> Watched[list[str]]:
+    """Watch the files from which variables are read, and write node.toml again when their values change.
+
+    Values with a mistake leave node.toml as it is. Passwords and certificates are left out, because node.toml has only
+    the names of their files.
+    """
+    copied = set(_KNOWN) - {*_PATHS, "SMART_HOST_PASSWORD", "SMART_HOST_CA", "DATA_DIR"}
+    ours = [name for name in environment if name.startswith(PREFIX) and _shorten(name) in copied]
+    names = [name.removesuffix("_FILE") for name in ours if name.endswith("_FILE")]
+    written = [read_variable(environment, name) for name in names]
+
+    def load() -> list[str]:
+        values = [read_variable(environment, name) for name in names]
+        if values != written:
+            with TemporaryDirectory(dir=config.parent) as trial:
+                write_configuration(Path(trial, *config.parts[-2:]), environment, at=clock())
+            write_configuration(config, environment, at=clock())
+            written[:] = values
+        return values
+
+    return Watched(load, *(environment[f"{name}_FILE"] for name in names))
+
+
 def find_misspelt(environment: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each variable that resembles one of ours. Kubernetes sets others with the same prefix."""
     for name in environment:
-        short = re.sub(r"(_\d+)?(_FILE)?$", "", name.removeprefix(PREFIX), count=1)
+        short = _shorten(name)
         if name.startswith(PREFIX) and short not in _KNOWN and (meant := find_meant(short, _KNOWN)):
             yield f"{name} is ignored; did you mean {PREFIX}{meant}?"
+
+
+def _shorten(name: str) -> str:
+    """Return the name of a variable without its prefix, the number of a smart host and `_FILE`."""
+    return re.sub(r"(_\d+)?(_FILE)?$", "", name.removeprefix(PREFIX), count=1)
 
 
 def _provide_identity(folder: Path, at: datetime) -> None:
@@ -155,7 +185,10 @@ def _build_exits(environment: Mapping[str, str], secrets: dict[str, str]) -> str
         name, level = (read_variable(environment, PREFIX + variable) for variable in (user, tls))
         if bool(name) != bool(password_file):
             raise ValueError(f"{PREFIX}{user} and {PREFIX}{password} must be set together")
-        logins.append(SmartHostLogin(name, password_file, level, _find_path(environment, ca)))
+        login = SmartHostLogin(*map(escape_variables, (name, password_file, level, _find_path(environment, ca))))
+        if name and not environment.get(PREFIX + user):  # the node reads the user's file together with the password's
+            login = login._replace(user=f"${{{PREFIX}{user}}}")
+        logins.append(login)
     return build_exits(hosts, logins, source=f"{PREFIX}SMART_HOSTS")
 
 

@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import json
+import os
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
+from smtp_edge.auth.users import read_users
 from smtp_edge.cli.setup.configuration import check_config
 from smtp_edge.cli.setup.provision import init
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import Settings
+from smtp_edge.config.workers import ONLY_WORKER
+from smtp_edge.core.send.credential_files import Login
+from smtp_edge.daemon.machine_node import MachineNode
+from smtp_edge.setup.file_watcher import FileWatcher
 from smtp_edge.setup.new_node.container import find_misspelt, write_configuration
 from smtp_edge.setup.new_node.node_plan import ProvisionError
+from smtp_edge.testing.ports import find_port
+from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.unit.smtp_edge.core.send.certificates import issue
 
 
 def configure(folder: Path, **variables: str) -> Settings:
@@ -68,6 +77,40 @@ def test_a_later_start_keeps_the_key_and_forgets_old_settings(tmp_path: Path) ->
 def test_a_mistake_names_its_variable(tmp_path: Path, variables: dict[str, str], message: str) -> None:
     with pytest.raises(ProvisionError, match=message):
         configure(tmp_path, **variables)
+
+
+@pytest.mark.slow
+async def test_a_running_node_follows_the_files_of_its_variables(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def write(**values: str) -> None:
+        for name, value in values.items():
+            (folder / name).write_text(value)
+            monkeypatch.setenv(f"SMTPMESH_{name}_FILE", str(folder / name))
+
+    async def notice() -> None:
+        for _ in range(2):
+            await FileWatcher(node.list_watched, node.problems).check()
+
+    monkeypatch.setenv("SMTPMESH_DATA_DIR", str(folder))
+    monkeypatch.setenv("SMTPMESH_TLS_CERTIFICATE", str(issue("relay").write(folder / "tls.pem")))
+    write(SMART_HOSTS=f"127.0.0.1:{find_port(set())}", LISTEN="127.0.0.1:0", NETWORKS="10.0.0.0/8", USERS="ann:1")
+    write(SMART_HOST_USER="old", SMART_HOST_PASSWORD="first")
+    config = folder / "container" / "node.toml"
+    write_configuration(config, os.environ, at=datetime.now(UTC))
+    node = MachineNode(load_configuration(config)[0], config, ONLY_WORKER).node
+    await node.store.open()
+    await node.start()
+    try:
+        write(SMART_HOST_USER="newer", SMART_HOST_PASSWORD="second", NETWORKS="10.0.0.11/8")
+        await notice()
+        assert node.outbound.files.find_login("127.0.0.1", folder / "SMART_HOST_PASSWORD") == Login("newer", "second")
+        assert "SMTPMESH_NETWORKS: " in (await node.reloader.reload("sue")).mistakes[0]
+        assert load_configuration(config)[0].listener == node.settings.listener
+        write(NETWORKS="192.0.2.0/24", USERS="robert:2")
+        await notice()
+        await until(lambda: str(*node.settings.listener[0].allow_networks) == "192.0.2.0/24", limit_s=60)
+        assert list(read_users(node.settings.listener[0].auth_users)) == ["robert"]
+    finally:
+        await node.stop()
 
 
 def test_check_config_shows_no_id_of_a_key_that_it_throws_away(tmp_path: Path) -> None:
