@@ -74,6 +74,7 @@ class Exchange(asyncio.DatagramProtocol):
         self.server = server
         self.question = question
         self._use_tcp = use_tcp
+        self._uses_edns = wants_dnssec
         self._query_id = secrets.randbits(16)
         self._query = build_query(question, self._query_id, wants_dnssec=wants_dnssec)
         self._transport: asyncio.DatagramTransport | None = None
@@ -89,8 +90,18 @@ class Exchange(asyncio.DatagramProtocol):
     async def ask(self, timeout_s: float) -> Response:
         """Return the server's response. One that is truncated is asked for again by TCP, with the same time limit.
 
-        Raises dnspython's Timeout or another DNSException, OSError or EOFError.
+        After FORMERR, the query is repeated without EDNS, which the server may not know (RFC 6891 section 7). Raises
+        dnspython's Timeout or another DNSException, OSError or EOFError.
         """
+        response = await self._ask_once(timeout_s)
+        if response.code != FORMERR or not self._uses_edns:
+            return response
+        self._uses_edns = False
+        self._query_id ^= 1 + secrets.randbelow(0xFFFF)  # another id, so that a repeated FORMERR is ignored
+        self._query = build_query(self.question, self._query_id, wants_dnssec=True, use_edns=False)
+        return await self._ask_once(timeout_s)
+
+    async def _ask_once(self, timeout_s: float) -> Response:
         if not self._use_tcp:
             response = await self._ask_by_udp(timeout_s)
             if not response.flags & TRUNCATED:

@@ -84,10 +84,13 @@ class Response(NamedTuple):
     authority: tuple[Record, ...] = ()
 
 
-def build_query(question: Question, query_id: int, *, wants_dnssec: bool = False) -> bytes:
-    """Return a query that asks for recursion, as it is sent."""
+def build_query(question: Question, query_id: int, *, wants_dnssec: bool = False, use_edns: bool = True) -> bytes:
+    """Return a query that asks for recursion, as it is sent.
+
+    Without EDNS, the AD bit alone asks whether the answer was validated (RFC 6840 section 5.7).
+    """
     flags = RECURSION_DESIRED | AUTHENTIC if wants_dnssec else RECURSION_DESIRED
-    additional = [DNSSEC_RECORD] if wants_dnssec else []
+    additional = [DNSSEC_RECORD] if wants_dnssec and use_edns else []
     header = struct.pack(HEADER, query_id, flags, 1, 0, 0, len(additional))
     fields = struct.pack(QUESTION_FIELDS, question.kind, question.record_class)
     return b"".join((header, question.name.to_wire() or b"", fields, *additional))

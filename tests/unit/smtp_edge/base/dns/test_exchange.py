@@ -11,6 +11,7 @@ import dns.exception
 import dns.flags
 import dns.message
 import dns.name
+import dns.rcode
 import dns.rrset
 import pytest
 from dns.rdatatype import RdataType
@@ -130,6 +131,23 @@ async def test_a_truncated_response_is_asked_for_by_tcp(server: socket.socket, c
         truncated.flags |= dns.flags.TC
         server.sendto(cut(truncated.to_wire()), client)
         assert read_address(await asking) == "192.0.2.2"
+
+
+@pytest.mark.parametrize("code", [dns.rcode.NOERROR, dns.rcode.FORMERR])
+async def test_formerr_gets_one_retry_without_edns(server: socket.socket, code: dns.rcode.Rcode) -> None:
+    with closing(Exchange(Endpoint(*server.getsockname()), QUESTION, asyncio.Event(), wants_dnssec=True)) as exchange:
+        asking = asyncio.create_task(exchange.ask(60))
+        first, client = await receive(server)
+        bare_formerr = first[:2] + b"\x81\x01" + bytes(8)
+        server.sendto(bare_formerr, client)
+        second, _ = await asyncio.wait_for(receive(server), 10)
+        response = respond(second)
+        response.set_rcode(code)
+        server.sendto(bare_formerr, client)
+        server.sendto(response.to_wire(), client)
+        assert (await asking).code == code
+    queries = map(dns.message.from_wire, (first, second))
+    assert [(query.edns, dns.flags.to_text(query.flags)) for query in queries] == [(0, "RD AD"), (-1, "RD AD")]
 
 
 async def test_a_closed_port_counts_as_silence() -> None:
