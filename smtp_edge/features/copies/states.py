@@ -257,7 +257,8 @@ def judge_orphans(orphans: Orphans, votes: Mapping[NodeId, Vote], standing: Stan
     if newer or _is_out_of_date(orphans, votes.values(), alone=alone):
         return Verdict.HOLD if needs_no_consent else Verdict.AWAIT_OWNER
     silent = known.union(orphans.members).difference(votes, [orphans.owner])
-    if alone or _is_known_current(orphans, votes.keys(), silent):
+    may_go_alone = alone and _has_waited_for(silent, standing)
+    if may_go_alone or _is_known_current(orphans, votes.keys(), silent):
         return Verdict.TAKE_OVER
     if orphans.abandoned and all(is_dead(standing, node) for node in silent):
         return Verdict.HOLD
@@ -268,6 +269,14 @@ def _has_majority(votes: Iterable[Vote], members_count: int) -> bool:
     """Return True if more than half of the cluster, counting the keeper that asks, considers the owner dead."""
     agreeing = 1 + sum(1 for vote in votes if vote.away)
     return 2 * agreeing > members_count
+
+
+def _has_waited_for(silent: Set[NodeId], standing: Standing) -> bool:
+    """Return True if each of these relays is reachable, or has been away for `AWAY_S`.
+
+    A keeper that has just started may not have met a running relay yet that has already taken over the same mail.
+    """
+    return all(node in standing.heard_at or is_away(standing, node) for node in silent)
 
 
 def _is_known_current(orphans: Orphans, answered: Set[NodeId], silent: Set[NodeId]) -> bool:
