@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
 from time import perf_counter
 from typing import Any, ParamSpec, TypeVar
 
@@ -18,6 +19,8 @@ P = ParamSpec("P")
 
 HELD_S = 0.1
 """A sink that blocks the event loop for longer than this is named in the log."""
+CLEAN_UP_S = 2.0
+"""How long a call may go on after its time limit has cancelled it. A client may be waiting meanwhile."""
 THREADS_MAX = 16
 _threads = MarkingExecutor(THREADS_MAX, thread_name_prefix="sink")
 
@@ -34,6 +37,7 @@ class steps(Awaitable[T]):
         self._work = question.__await__()
         self._on_held = on_held
         self._waited_for: Any = None
+        self._last_limit: asyncio.Timeout | None = None
 
     def begin(self) -> bool:
         """Run the wrapped awaitable up to its first wait. Return True if it has finished, so that `result` is set.
@@ -41,6 +45,17 @@ class steps(Awaitable[T]):
         Call this in the task that will await the rest.
         """
         return self._step(None)
+
+    async def finish(self, limit_s: float) -> None:
+        """Run the wrapped awaitable to its end. Raises TimeoutError after `limit_s`, even if it catches cancellations.
+
+        An answer after the limit does not count, because a filter that was interrupted would seem to have no objection.
+        """
+        self._last_limit = asyncio.timeout(limit_s + CLEAN_UP_S)
+        async with self._last_limit, asyncio.timeout(limit_s) as limit:
+            await self
+        if limit.expired():
+            raise TimeoutError
 
     def __await__(self) -> Generator[Any, Any, T]:
         """Run the wrapped awaitable from where `begin` left it to its end, timing each stretch between two waits."""
@@ -52,6 +67,10 @@ class steps(Awaitable[T]):
             except BaseException as error:
                 thrown = error
             over = self._step(thrown)
+            if self._last_limit is not None and self._last_limit.expired():
+                with suppress(RuntimeError):  # the awaitable has caught GeneratorExit too, and is never resumed
+                    self._work.close()
+                raise TimeoutError
         return self.result
 
     def _step(self, thrown: BaseException | None) -> bool:

@@ -245,8 +245,7 @@ class Binding:
         try:
             work = steps(question, self._on_blocked)
             if not work.begin():
-                async with asyncio.timeout(self.limit_s(event)):
-                    await work
+                await work.finish(self.limit_s(event))
             answer = work.result
             if answer is not None and not isinstance(answer, wanted):
                 # Event sink.wrong_answer: A sink has returned something that is not allowed for the event.
@@ -374,8 +373,7 @@ class SinkChain:
                 # Event sink.doubtful_setting: A sink has a setting that is allowed, but probably a mistake.
                 log.warning("sink.doubtful_setting", sink=binding.name, reason=text)
             try:
-                async with asyncio.timeout(START_S):
-                    await binding.sink.start()
+                await steps(binding.sink.start(), lambda _: None).finish(START_S)
             except BaseException as error:
                 if not _is_failure(error):
                     raise
@@ -587,8 +585,7 @@ async def _stop(bindings: Sequence[Binding]) -> None:
         for server in binding.sink.outside_servers:
             server.close()
         try:
-            async with asyncio.timeout(STOP_S):
-                await binding.sink.stop()
+            await steps(binding.sink.stop(), lambda _: None).finish(STOP_S)
         except BaseException as error:
             if not _is_failure(error):
                 raise

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from contextlib import suppress
 
 import pytest
 import structlog
@@ -15,7 +16,7 @@ from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.api import PRIORITY_MAX, Avoid, NextHop, Route, RouteRequest, Sink, Unreachable, offload
 from smtp_edge.sinks.engine.bindings import digest_of, load_bindings
-from smtp_edge.sinks.engine.chain import FAILURE_RETRY_S, Binding, SinkChain, SinkError
+from smtp_edge.sinks.engine.chain import FAILURE_RETRY_S, Binding, SinkChain, SinkError, SinkTimeout
 from smtp_edge.sinks.engine.rules import MessageFacts, RuleError, parse_rule
 from smtp_edge.sinks.loop_watchdog import steps
 from tests.unit.smtp_edge.core.dispatch.fakes import Ordered
@@ -280,6 +281,22 @@ async def test_a_watched_question_is_cancelled_and_fails_like_any_other() -> Non
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(steps(question(None), lambda _: None), 0.01)
     assert seen == ["answered", "cancelled"]
+
+
+@pytest.mark.parametrize("caught", [asyncio.CancelledError, BaseException])
+@pytest.mark.parametrize("times", [1, 2, 4])
+async def test_a_sink_that_swallows_cancellations_still_times_out(caught: type, times: int, monkeypatch) -> None:
+    monkeypatch.setattr("smtp_edge.sinks.loop_watchdog.CLEAN_UP_S", 0.01)
+    waits_ended = []
+
+    async def question() -> None:
+        for _ in range(times):
+            with suppress(caught):
+                waits_ended.append(await asyncio.sleep(5))
+
+    with pytest.raises(SinkTimeout):
+        await Binding("stubborn", Silent(), timeout_s=0.01).ask("route", question(), Route)
+    assert (waits_ended, asyncio.current_task().cancelling()) == ([], 0)
 
 
 async def test_blocking_work_has_threads_of_its_own() -> None:
