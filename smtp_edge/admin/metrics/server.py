@@ -2,7 +2,7 @@
 
     /metrics    the metrics, in the text or OpenMetrics format, as the scraper asks
     /livez      200 as long as the event loop runs
-    /readyz     200 while the node accepts mail, otherwise 503 with the reason
+    /readyz     200 while the node accepts mail, otherwise 503 with the reason; worker 1 answers for all workers
 
 The server runs on the event loop, supports GET and HEAD, and closes the connection after each response. The server of
 prometheus_client is not used because it answers on threads, which must not read what the event loop changes.
@@ -25,6 +25,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from smtp_edge.admin.metrics.families import build_families
+from smtp_edge.admin.metrics.other_workers import READY, find_obstacles
 from smtp_edge.admin.metrics.sample import MetricsSample, read_sample
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.node.node import Node
@@ -34,8 +35,6 @@ log = structlog.get_logger()
 PATH = "/metrics"
 LIVE = "/livez"
 """The path of the liveness probe, for Kubernetes."""
-READY = "/readyz"
-"""The path of the readiness probe, for Kubernetes and load balancers."""
 STOPPING = "stopping"
 TEXT = "text/plain; charset=utf-8"
 CONNECTIONS_MAX = 16
@@ -129,7 +128,7 @@ class MetricsServer:
         path = target.partition("?")[0]
         with_body = method == "GET"
         if path in (LIVE, READY):
-            reason = self._find_obstacle() if path == READY else ""
+            reason = await self._find_obstacle() if path == READY else ""
             status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
             return _build_answer(status, TEXT, f"{reason or 'ok'}\n".encode(), with_body=with_body)
         if path != PATH:
@@ -144,7 +143,7 @@ class MetricsServer:
             return _refuse(HTTPStatus.INTERNAL_SERVER_ERROR)
         return _build_answer(HTTPStatus.OK, kind, body, with_body=with_body)
 
-    def _find_obstacle(self) -> str:
+    async def _find_obstacle(self) -> str:
         """Return the reason why the node is not ready for mail, or "" if it is ready."""
         if self._node.closed_because:
             return self._node.closed_because
@@ -154,7 +153,12 @@ class MetricsServer:
         if overload.overloaded:
             return f"overloaded: {overload}"
         trouble = self._node.store.trouble
-        return trouble.reason if trouble is not None else ""
+        if trouble is not None:
+            return trouble.reason
+        worker = self._node.worker
+        if worker.number > 1:
+            return ""
+        return "; ".join(await find_obstacles(Endpoint.parse(self._listen), worker.count))
 
     async def _scrape(self, accept: str) -> tuple[bytes, str]:
         registry = CollectorRegistry(auto_describe=False)

@@ -26,8 +26,10 @@ from smtp_edge.admin.metrics.families import CLASSES_MAX, build_families
 from smtp_edge.admin.metrics.sample import HOPS_MAX, MetricsSample, read_sample
 from smtp_edge.admin.metrics.server import CONNECTIONS_MAX, REQUEST_BYTES_MAX, MetricsError, MetricsServer
 from smtp_edge.base.storage.errors import StoreFault, StoreFaultKind
+from smtp_edge.config.workers import Worker
 from smtp_edge.core.queue.cut_through import CutThroughResult
 from smtp_edge.core.queue.entry import Claim, ClassBacklog, QueueSummary
+from smtp_edge.testing.ports import find_ports
 from tests.unit.smtp_edge.admin.metric_samples import AT, SAMPLE, get
 from tests.unit.smtp_edge.admin.views import NOW, STATS, FakeView, make_identity
 from tests.unit.smtp_edge.core.queue.builders import build_end, build_new
@@ -334,6 +336,23 @@ async def test_probes_report_liveness_and_readiness(address: str, view: FakeView
     await view.overrides.drain_node("test")
     assert (await get(address, "/readyz"))[::2] == (503, "draining\n")
     assert (await get(address, "/livez"))[::2] == (200, "ok\n")
+
+
+async def test_the_first_worker_is_ready_only_if_all_that_run_are(view: FakeView, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("smtp_edge.admin.metrics.other_workers.ANSWER_S", 0.2)
+    port = find_ports(3)
+    third = FakeView(tmp_path, make_identity(tmp_path))
+    view.worker = Worker(1, 3)
+    third.worker = Worker(3, 3)
+    servers = MetricsServer(view, f"127.0.0.1:{port}"), MetricsServer(third, f"127.0.0.1:{port + 2}")
+    address, _ = [await server.start() for server in servers]
+    assert (await get(address, "/readyz"))[::2] == (200, "ok\n")
+    with socket.create_server(("127.0.0.1", port + 1)):
+        assert (await get(address, "/readyz"))[::2] == (503, "worker 2: does not answer\n")
+    await third.overrides.drain_node("test")
+    assert (await get(address, "/readyz"))[::2] == (503, "worker 3: draining\n")
+    for server in servers:
+        await server.stop()
 
 
 async def test_node_is_not_ready_while_its_database_is_away(address: str, view: FakeView, monkeypatch) -> None:
