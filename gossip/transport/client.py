@@ -83,6 +83,8 @@ OPTIONS: list[tuple[str, Any]] = [
     ("grpc.use_local_subchannel_pool", 1),
 ]
 """The gRPC options of both client and server."""
+SILENCE_OPTIONS = {"grpc.server_handshake_timeout_ms": 20_000, "grpc.max_connection_idle_ms": 60_000}
+"""The options with which a server closes a connection that has no call. By default it would stay open for hours."""
 
 
 async def fetch_certificate(identity: Identity, address: str) -> bytes:

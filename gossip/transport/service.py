@@ -27,7 +27,7 @@ from gossip.protocol.machine import Machine
 from gossip.protocol.member_view import MemberView
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent, GossipStats
-from gossip.transport.client import OPTIONS, fetch_certificate, open_channel
+from gossip.transport.client import OPTIONS, SILENCE_OPTIONS, fetch_certificate, open_channel
 from gossip.transport.duplicate_identity import INSTANCE_BITS
 from gossip.transport.grpc_log import Repeats
 from gossip.transport.local_member import Gossip
@@ -189,7 +189,7 @@ class GossipService(Gossip):
 
     async def start(self) -> str:
         credentials = ServerCertificates(self._identity).credentials()
-        self._server = grpc.aio.server(options=OPTIONS)
+        self._server = grpc.aio.server(options=[*OPTIONS, *SILENCE_OPTIONS.items()])
         pb_grpc.add_GossipServicer_to_server(self._streams, self._server)
         self._add_calls(self._server)
         host, _, port_wanted = self._settings.listen.rpartition(":")

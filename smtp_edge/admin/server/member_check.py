@@ -56,6 +56,7 @@ class MembersOnly(ServerInterceptor):
             if inspect.isawaitable(answer):
                 return await answer
             async for message in answer:
+                await self._check(context)  # a stream must not outlast a revocation
                 await context.write(message)
             return None
 

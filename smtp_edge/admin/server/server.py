@@ -24,6 +24,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection
 
+from gossip.transport.client import SILENCE_OPTIONS
 from gossip.transport.server_certificates import ServerCertificates
 from smtp_edge.admin.calls.forwarder import Forwarder
 from smtp_edge.admin.client.connection import SERVICE
@@ -144,7 +145,7 @@ class AdminServer:
     async def _serve(self, listen: str) -> str:
         """Start a server, and return the address to which clients can connect. Raises AdminError."""
         guards = [MembersOnly(self._node)] if needs_certificates(listen) else []
-        server = grpc.aio.server(options=OPTIONS, interceptors=guards)
+        server = grpc.aio.server(options=[*OPTIONS, *SILENCE_OPTIONS.items()], interceptors=guards)
         self._servers.append(server)
         roles = ListenerRoles(self._node, listen)
         AdminService(self._node, roles).add_calls(server, with_events=True)
