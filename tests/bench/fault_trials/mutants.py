@@ -71,6 +71,7 @@ SUBJECTS = {
         (
             *(f"{UNIT}/{folder}" for folder in ("core/queue", "control", "features/copies", "features/canary")),
             f"{UNIT}/core/dispatch/routing",
+            "tests/models/test_queue.py",
         ),
     ),
     "access": Subject(
@@ -85,6 +86,8 @@ SUBJECTS = {
             f"{UNIT}/cli/setup/test_dkim_and_users.py",
             f"{UNIT}/config/test_invisible.py",
             "tests/dialogs",
+            "tests/models/test_access.py",
+            "tests/models/test_limits.py",
         ),
     ),
     "secrets": Subject(

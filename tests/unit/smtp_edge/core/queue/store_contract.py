@@ -211,16 +211,6 @@ class StoreContract:
 
     # -- settlements ---------------------------------------------------------------------------------------------------
 
-    async def test_late_finisher_changes_nothing(self, store: DatabaseStore) -> None:
-        stored = await store.put(build_new())
-        await store.settle([build_deferral(stored.claims[0], 0)])
-        (second,) = await store.claim(10, AT)
-        await store.settle([build_end(stored.claims[0], notes=(build_note("relayed"),))])
-        (listed,) = await store.list()
-        assert listed.delivery.state is DeliveryState.CLAIMED
-        await store.settle([build_end(second)])
-        assert await store.list() == []
-
     async def test_second_settlement_of_a_claim_changes_nothing(self, store: DatabaseStore) -> None:
         claim = (await store.put(build_new())).claims[0]
         await store.settle([build_end(claim), build_deferral(claim, 1)])
@@ -237,12 +227,6 @@ class StoreContract:
         assert again.delivery.in_doubt_hop == "peer:x"
         assert again.delivery.delay_notified
         assert again.entry.envelope.recipients == claim.entry.envelope.recipients
-
-    async def test_waiting_without_an_attempt_counts_none(self, store: DatabaseStore) -> None:
-        claim = (await store.put(build_new())).claims[0]
-        await store.settle([build_deferral(claim, 0, attempted=False)])
-        (again,) = await store.claim(10, AT)
-        assert again.delivery.attempts == 0
 
     async def test_claim_given_back_is_untouched(self, store: DatabaseStore) -> None:
         claim = (await store.put(build_new())).claims[0]
@@ -318,28 +302,6 @@ class StoreContract:
         assert await store.find_accepted(build_new(addresses=("other@example.org",)), "n/q/0") == ""
         assert len(await store.list()) == 1
 
-    async def test_report_is_committed_with_the_failure(self, store: DatabaseStore) -> None:
-        claim = (await store.put(build_new())).claims[0]
-        report = build_new("mx:sender.example")
-        await store.settle([build_end(claim, DeliveryState.FAILED, reports=(report,))])
-        (found,) = await store.claim(10, AT)
-        assert found.entry == report.entry
-
-    async def test_report_that_cannot_be_stored_keeps_the_claim(self, store: DatabaseStore) -> None:
-        claim = (await store.put(build_new())).claims[0]
-        bad = build_new(queue_id=claim.entry.queue_id)
-        with pytest.raises(StoreError):
-            await store.settle([build_end(claim, DeliveryState.FAILED, reports=(bad,))])
-        assert (await store.list())[0].delivery.state is DeliveryState.CLAIMED
-        await store.settle([build_end(claim)])
-        assert await store.list() == []
-
-    async def test_stale_settlement_stores_no_report(self, store: DatabaseStore) -> None:
-        claim = (await store.put(build_new())).claims[0]
-        stale = replace(build_end(claim, DeliveryState.FAILED, reports=(build_new(),)), token=claim.token + 1)
-        await store.settle([stale])
-        assert await store.claim(10, AT) == []
-
     @pytest.mark.parametrize("count", [1, 5])
     async def test_reports_can_be_stored_as_claimed(self, store: DatabaseStore, count: int) -> None:
         ends = [build_end((await store.put(build_new())).claims[0], reports=(build_new(),)) for _ in range(count + 1)]
@@ -409,11 +371,6 @@ class StoreContract:
         assert await release(store, new.entry.queue_id) == 1
         assert len(await store.claim(10, AT)) == 1
 
-    async def test_a_delivery_in_flight_cannot_be_held(self, store: DatabaseStore) -> None:
-        new = build_new()
-        await store.put(new)
-        assert await hold(store, new.entry.queue_id) == 0
-
     async def test_a_decision_counts_only_for_what_is_still_as_it_was_found(self, store: DatabaseStore) -> None:
         await store.put(build_new(), claim=False)
         (found,) = (await store.find(Selection(), 10)).found
@@ -428,15 +385,6 @@ class StoreContract:
         await store.settle([build_end(claim)])
         summary = await store.summary()
         assert (summary.failed, summary.relayed) == (1, 0)
-
-    async def test_a_delivery_that_moves_to_another_class_is_counted_there(self, store: DatabaseStore) -> None:
-        await store.put(build_new("one"), claim=False)
-        (found,) = (await store.find(Selection(), 10)).found
-        moved = replace(build_deferral(found, 0), class_id="two")
-        assert await store.change([OperatorDecision(DeliveryState.QUEUED, moved)]) == [True]
-        assert store.backlog_counts() == {"two": 1}
-        (claim,) = await store.claim(10, AT)
-        assert claim.delivery.class_id == "two"
 
     async def test_a_selection_finds_the_matching_deliveries(self, store: DatabaseStore) -> None:
         old = build_new("one", addresses=("a@x.example",), received_at=AT - timedelta(hours=2))
@@ -505,15 +453,6 @@ class StoreContract:
         (whole,) = (await store.find(Selection(), 10, with_data=True)).found
         assert (bare.entry.data.inline, bare.entry.data.size_bytes) == (b"", new.entry.data.size_bytes)
         assert whole.entry == new.entry
-
-    async def test_chosen_deliveries_are_claimed_as_far_as_they_wait(self, store: DatabaseStore) -> None:
-        waits, flies, rests = [build_new() for _ in range(3)]
-        await store.put(waits, claim=False)
-        await store.put(flies)
-        await store.put(rests, claim=False)
-        await hold(store, rests.entry.queue_id)
-        claims = await store.claim_these([(new.entry.queue_id, 0) for new in (waits, flies, rests)], AT)
-        assert [claim.delivery.queue_id for claim in claims] == [waits.entry.queue_id]
 
     async def test_the_shape_counts_domains_by_age(self, store: DatabaseStore) -> None:
         for minutes, addresses in [
@@ -694,15 +633,6 @@ class StoreContract:
         assert store.backlog_counts() == {"x": 1, "kept": 1, "y": 1}
         assert store.entries_count == 1
 
-    async def test_the_message_is_done_when_all_its_parts_are(self, store: DatabaseStore) -> None:
-        await store.put(build_new("old", addresses=("a@a.test", "b@b.test")), claim=False)
-        await store.regroup([build_regrouping((await store.page(("", -1), 10))[0], "x", "y")])
-        first, second = await store.claim(10, AT)
-        await store.settle([build_end(first)])
-        assert store.entries_count == 1
-        await store.settle([build_end(second)])
-        assert (store.entries_count, store.backlog_counts()) == (0, {})
-
     async def test_a_claim_ends_with_its_regrouping_and_only_the_current_one(self, store: DatabaseStore) -> None:
         (claim,) = (await store.put(build_new("old"))).claims
         assert await store.regroup([replace(build_regrouping(claim, "new"), token=claim.token + 1)]) == 0
@@ -710,32 +640,6 @@ class StoreContract:
         assert await store.regroup([build_regrouping(claim, "new")]) == 1
         await store.settle([build_end(claim)])  # too late
         assert store.backlog_counts() == {"new": 1}
-
-    async def test_regrouping_skips_a_delivery_whose_recipients_have_changed(self, store: DatabaseStore) -> None:
-        (claim,) = (await store.put(build_new("old", addresses=("a@a.test", "b@b.test")))).claims
-        plan = replace(build_regrouping(claim, "x", "y"), token=0)
-        await store.settle([build_deferral(claim, 1, recipients=(Recipient("b@b.test"),))])
-        assert await store.regroup([plan]) == 0
-        (left,) = await store.page(("", -1), 10)
-        assert [recipient.address for recipient in left.delivery.recipients] == ["b@b.test"]
-
-    async def test_held_mail_stays_held_when_it_is_regrouped(self, store: DatabaseStore) -> None:
-        new = build_new("old")
-        await store.put(new, claim=False)
-        await hold(store, new.entry.queue_id)
-        await store.regroup([build_regrouping((await store.page(("", -1), 10))[0], "new")])
-        assert await store.claim(10, AT) == []
-        (held,) = await store.list(states=[DeliveryState.HELD])
-        assert held.delivery.class_id == "new"
-
-    async def test_a_doubt_stays_with_what_is_whole_and_ends_with_what_is_parted(self, store: DatabaseStore) -> None:
-        for classes in (("new",), ("x", "y")):
-            (claim,) = (await store.put(build_new("old", addresses=("a@a.test", "b@b.test")))).claims
-            await store.settle([build_deferral(claim, 1, in_doubt_hop="peer:p")])
-            (waiting,) = [found for found in await store.page(("", -1), 10) if found.delivery.class_id == "old"]
-            await store.regroup([build_regrouping(waiting, *classes)])
-        doubts = {claim.delivery.class_id: claim.delivery.in_doubt_hop for claim in await store.list()}
-        assert doubts == {"new": "peer:p", "x": "", "y": ""}
 
     async def test_a_reply_is_recorded_whatever_characters_it_has(self, store: DatabaseStore) -> None:
         (claim,) = (await store.put(build_new())).claims

@@ -32,7 +32,7 @@ from smtp_edge.features.copies.kept_queue import (
     is_damage,
     set_aside,
 )
-from smtp_edge.features.copies.parts import build_parts, encode_mark
+from smtp_edge.features.copies.parts import encode_mark
 from smtp_edge.features.copies.states import KeeperState
 from smtp_edge.features.copies.store import CopiedStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
@@ -40,8 +40,7 @@ from tests.sqlite_files import connect_sqlite
 from tests.unit.smtp_edge.core.queue.builders import AT, HEADER, build_deferral, build_end, build_new, build_note
 from tests.unit.smtp_edge.core.queue.sqlite.stores import build_store, spooled
 from tests.unit.smtp_edge.core.queue.store_contract import ENTRIES_MAX, HISTORY, MakeStore, StoreContract
-
-OWNER = NodeId("a" * 32)
+from tests.unit.smtp_edge.features.copies.stand_in_keeper import OWNER, Keeper, build_opening, open_kept
 
 
 @pytest.fixture(autouse=True)
@@ -58,63 +57,9 @@ def close_kept_queues(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-def build_opening(session: int, *lineage: Mark) -> pb.Opening:
-    return pb.Opening(session=session, owner_name="relay-a", lineage=[encode_mark(mark) for mark in lineage])
-
-
 def build_part(*names: str, number: int = 1, **fields: Any) -> pb.Part:
     messages = [pb.Message(queue_id=name, columns=f'{{"queue_id": "{name}"}}') for name in names]
     return pb.Part(number=number, messages=messages, **fields)
-
-
-def open_kept(folder: Path, opening: pb.Opening, *parts: pb.Part) -> KeptQueue:
-    kept = KeptQueue(folder, "q")
-    kept.open(OWNER, opening)
-    for part in parts:
-        kept.add(opening, part)
-    return kept
-
-
-class Keeper:
-    """Stands in for a `Feed`. It has the copies in a file, as soon as it is asked for them."""
-
-    def __init__(self, folder: Path) -> None:
-        self.directory, self.changes = folder / "queue", list[QueueChanges]()
-        self.opening, self.lineage = build_opening(1), list[Mark]()
-        self.kept = open_kept(folder / "copies", self.opening)
-        self.answer, self.refusing, self.defers, self.asks = True, False, False, False
-
-    def begin(self, lineage: list[Mark]) -> None:
-        self.lineage = lineage
-
-    def add(self, changes: QueueChanges) -> None:
-        self.changes.append(changes)
-
-    async def wait_kept(self, queue_id: str) -> bool:
-        return self.answer
-
-    def refuses(self) -> bool:
-        return self.refusing
-
-    def is_left_out(self, queue_id: str) -> bool:
-        return False
-
-    def note_new(self, queue_id: str) -> None:
-        pass
-
-    def owns(self, queue_id: str) -> bool:
-        return not self.asks
-
-    def may_send(self, queue_id: str) -> bool:
-        return True
-
-    async def read(self) -> list[KeptMessage]:
-        """All copies."""
-        for number, changes in enumerate(self.changes, 1):
-            async for part in build_parts(number, changes, self.directory / "spool"):
-                self.kept.add(self.opening, part)
-        self.changes.clear()
-        return self.kept.read()
 
 
 def build_copied(folder: Path, keeper: Keeper, entries_max: int = 100_000) -> CopiedStore:

@@ -1,0 +1,19 @@
+"""Fixtures for the tests that compare with models."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def _no_public_authorities(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the system's file of certificate authorities, which each reload would parse anew."""
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+
+
+@pytest.fixture
+def check_every_password(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node would refuse a password for some seconds that has often been wrong, and has just become right."""
+    monkeypatch.setattr("smtp_edge.auth.guard.REPEATS_PER_MINUTE", 0)

@@ -1,0 +1,128 @@
+"""At each entrance of a real node, exactly those get in whom the model admits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
+
+import grpc
+import pytest
+
+from gossip.transport.client import SILENCE_OPTIONS
+from smtp_edge.admin.server.server import AdminServer
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.values.section import parse_section
+from smtp_edge.node.node import Node
+from smtpmesh.admin.v1 import admin_pb2 as pb
+from smtpmesh.admin.v1.admin_pb2_grpc import AdminStub, ForwardingStub
+from tests.models import node_model
+from tests.models.configurations import QUESTIONS, draw_configuration, find_telling
+from tests.models.histories import Dice, histories
+from tests.models.node_model import Configuration
+from tests.models.real_node import ADMIN, LIMIT_S, RealNode, prepare_node
+from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.unit.smtp_edge.node.worlds import build_world
+
+pytestmark = pytest.mark.usefixtures("check_every_password")
+CALLS = [it.name for it in pb.DESCRIPTOR.services_by_name["Admin"].methods if not it.server_streaming]
+CHANGES = [name for name in CALLS if not name.startswith(("Get", "List", "Explain", "Search", "Why", "WhatIf"))]
+HTTP2_OPENING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000 04 00 00000000 000000 04 01 00000000")
+"""The preface, empty settings, and the acknowledgement of the server's settings."""
+OPEN = {
+    "operators": ["sue", "id of tom", "elder", "expired", "stranger"],
+    "file ca.crt": ["old", "new"],
+    "peers": "change",
+}
+
+
+async def reload(real: RealNode, config: Configuration) -> None:
+    real.configure(config)
+    assert (await real.node.reloader.reload("sue")).mistakes == ()
+
+
+@histories(1, steps=5)
+async def test_clients_and_providers_get_in_as_the_model_says(history: list[Dice]) -> None:
+    async with prepare_node(draw_configuration(history[0])) as real, real.running():
+        for dice in history:
+            config = draw_configuration(dice)
+            await reload(real, config)
+            questions = [*find_telling(config, draw_configuration(dice), dice), *dice.sample(QUESTIONS["submit"], 25)]
+            await real.compare(config, [*(it for it in questions if it[0] == "submit"), *QUESTIONS["post"]])
+
+
+@asynccontextmanager
+async def run_peer(real: RealNode) -> AsyncIterator[None]:
+    """Run a second node, which lets the first make changes."""
+    sections = {
+        "node": {"name": "peer", "hostname": "peer.test", "data_dir": str(real.folder / "peer")},
+        "gossip": {"listen": "127.0.0.1:0", "join": [real.node.addresses["gossip"]]},
+        "mesh": {"listen": "127.0.0.1:0"},
+        "admin": {"peers": "change"},
+    }
+    peer = Node(parse_section(Settings, sections), build_world(real.identities["peer"]))
+    await peer.store.open()
+    await peer.start(AdminServer(peer))
+    try:
+        await until(lambda: all(len(node.gossip.snapshot().nodes) == 2 for node in (peer, real.node)), limit_s=LIMIT_S)
+        yield
+    finally:
+        await peer.stop()
+    await until(lambda: len(real.node.list_running()) == 1, limit_s=LIMIT_S)
+
+
+async def compare_calls(real: RealNode, config: Configuration) -> None:
+    """Try each caller at each entrance. Whatever `peer` may not do is also tried with every call of the service."""
+    await reload(real, config)
+    await real.compare(config, QUESTIONS["call"])
+    for entrance in ("admin", "gossip"):
+        for name in CALLS:
+            if not node_model.call(config, entrance, "peer", name in CHANGES):
+                assert (name, await real.invoke(entrance, "peer", ADMIN + name)) == (name, "PERMISSION_DENIED")
+
+
+@pytest.mark.slow
+async def test_rights_follow_joining_removal_revocation_and_the_retirement_of_an_authority() -> None:
+    config = draw_configuration(Dice(1)) | OPEN
+    async with prepare_node(config) as real, real.running():
+        await compare_calls(real, config)
+        async with run_peer(real):
+            for peers in ("none", "read", "change"):
+                await compare_calls(real, config | {"nodes": ["peer"], "peers": peers})
+            for caller in ("sue", "peer"):
+                request = pb.ForwardRequest(
+                    node_id=real.identities["peer"].node_id, method="UndrainNode", timeout_s=LIMIT_S
+                )
+                forwarded = await ForwardingStub(real.connect("admin", caller)).Forward(request)
+                assert forwarded.code == ("" if node_model.call(config, "admin", caller, True) else "PERMISSION_DENIED")
+        await AdminStub(real.connect("socket", "sue")).ForgetNode(pb.ForgetNodeRequest(name="peer"))
+        await compare_calls(real, config)
+        await compare_calls(real, config | {"revoked": ["peer", "tom"], "file ca.crt": ["new"]})
+
+
+async def test_a_stream_of_events_ends_with_the_rights_of_its_caller() -> None:
+    config = draw_configuration(Dice(1)) | OPEN
+    async with prepare_node(config) as real, real.running(), asyncio.timeout(LIMIT_S):
+        streams = [AdminStub(real.connect("admin", it)).WatchEvents(pb.WatchEventsRequest()) for it in ("sue", "elder")]
+        for stream in streams:
+            await stream.initial_metadata()
+        await reload(real, config | {"revoked": ["sue"], "file ca.crt": ["new"]})
+        real.node.events.close()
+        for stream in streams:
+            with pytest.raises(grpc.aio.AioRpcError, match="not a member"):
+                _ = [event async for event in stream]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", SILENCE_OPTIONS)
+async def test_a_silent_connection_is_closed(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(SILENCE_OPTIONS, option, 200)
+    async with prepare_node(draw_configuration(Dice(1))) as real, real.running(), asyncio.timeout(LIMIT_S):
+        context = real.identities["sue"].client_context()
+        context.set_alpn_protocols(["h2"])
+        tls = {"ssl": context, "server_hostname": ""} if "idle" in option else {}
+        for address in ("admin", "gossip"):
+            reader, writer = await asyncio.open_connection("127.0.0.1", real.get_port(address), **tls)
+            with closing(writer), suppress(ConnectionError):
+                writer.write(HTTP2_OPENING if tls else b"")
+                await reader.read()

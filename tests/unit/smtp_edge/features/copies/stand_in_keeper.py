@@ -1,0 +1,73 @@
+"""A keeper of second copies that gets the changes of a store without a network."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from gossip.linkstate import NodeId
+from smtp_edge.features.copies.capture import Mark, QueueChanges
+from smtp_edge.features.copies.kept_queue import (
+    KeptMessage,
+    KeptQueue,
+)
+from smtp_edge.features.copies.parts import build_parts, encode_mark
+from smtpmesh.copies.v1 import copies_pb2 as pb
+
+OWNER = NodeId("a" * 32)
+
+
+def build_opening(session: int, *lineage: Mark) -> pb.Opening:
+    return pb.Opening(session=session, owner_name="relay-a", lineage=[encode_mark(mark) for mark in lineage])
+
+
+def open_kept(folder: Path, opening: pb.Opening, *parts: pb.Part) -> KeptQueue:
+    kept = KeptQueue(folder, "q")
+    kept.open(OWNER, opening)
+    for part in parts:
+        kept.add(opening, part)
+    return kept
+
+
+class Keeper:
+    """Stands in for a `Feed`. It has the copies in a file, as soon as it is asked for them."""
+
+    def __init__(self, folder: Path) -> None:
+        self.directory, self.changes = folder / "queue", list[QueueChanges]()
+        self.opening, self.lineage = build_opening(1), list[Mark]()
+        self.kept = open_kept(folder / "copies", self.opening)
+        self.answer, self.refusing, self.defers, self.asks = True, False, False, False
+
+    def begin(self, lineage: list[Mark]) -> None:
+        self.lineage = lineage
+
+    def add(self, changes: QueueChanges) -> None:
+        self.changes.append(changes)
+
+    async def wait_kept(self, queue_id: str) -> bool:
+        return self.answer
+
+    async def confirm(self) -> bool:
+        return True
+
+    def refuses(self) -> bool:
+        return self.refusing
+
+    def is_left_out(self, queue_id: str) -> bool:
+        return False
+
+    def note_new(self, queue_id: str) -> None:
+        pass
+
+    def owns(self, queue_id: str) -> bool:
+        return not self.asks
+
+    def may_send(self, queue_id: str) -> bool:
+        return True
+
+    async def read(self) -> list[KeptMessage]:
+        """All copies."""
+        for number, changes in enumerate(self.changes, 1):
+            async for part in build_parts(number, changes, self.directory / "spool"):
+                self.kept.add(self.opening, part)
+        self.changes.clear()
+        return self.kept.read()
