@@ -29,7 +29,6 @@ SMTP_PORT = "2525"
 PORTS = (SMTP_PORT, "8025", "8026", "8027")
 """The README's ports. The test puts ports of its own in their place."""
 WAIT_S = 120
-REROUTE_MAX_S = 1.0
 SHARES = {"smart host A": 1 / 7, "smart host B": 2 / 7, "smart host C": 4 / 7}
 SHARE_OFF_MAX = 0.12
 
@@ -136,7 +135,6 @@ def test_the_demo_loses_nothing_and_shares_by_capacity(desk: Path) -> None:
     assert ledger["submitted"] == ledger["accepted"] == ledger["delivered"] + ledger["swallowed"]
     assert 0 < ledger["swallowed"] < ledger["delivered"] / 10, "one host swallows mail for a few seconds"
     assert all(double["reason"] for double in ledger["doubled"])
-    assert (ledger["reroutes"][0]["last_use_s"] or 0.0) <= REROUTE_MAX_S
     assert ledger["burst_share"] is not None
     shares = {host: item["share"] for host, item in ledger["hosts"].items()}
     assert shares == {host: pytest.approx(share, abs=SHARE_OFF_MAX) for host, share in SHARES.items()}

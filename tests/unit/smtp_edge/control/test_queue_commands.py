@@ -129,7 +129,7 @@ async def test_mail_is_handed_to_a_peer_with_its_time_and_attempts(tmp_path: Pat
         transfer = jobs[claim.delivery.queue_id].transfer
         assert transfer is not None
         assert transfer.attempts == 1
-        assert 3500 < transfer.due_s <= 3600
+        assert 60 * later - (datetime.now(UTC) - AT).total_seconds() - 1 <= transfer.due_s <= 3600
         assert "moved" in await events(bench, "Q00000000001")
 
 

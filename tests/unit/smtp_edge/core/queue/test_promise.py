@@ -80,8 +80,10 @@ class World:
         return self.new.entry.queue_id
 
     async def bring_to(self, state: str) -> None:
-        """From nothing."""
-        await self.store.open()
+        """Begin again with a new message. Emptying the queue is much quicker than creating one."""
+        self.execute("DELETE FROM note; DELETE FROM delivery; DELETE FROM body; DELETE FROM entry")
+        self.new = build_new(queue_id=IDS.new(AT))
+        self.claim = None
         if state == NONE:
             return
         (self.claim,) = (await self.store.put(self.new)).claims
@@ -114,7 +116,7 @@ class World:
     def execute(self, statement: str) -> None:
         """What a damaged disk does."""
         with connect_sqlite(self.folder / "queue.db") as connection:
-            connection.execute(statement)
+            connection.executescript(f"PRAGMA synchronous = OFF; {statement}")
         connection.close()
 
     async def find(self) -> list[Claim]:
@@ -255,12 +257,13 @@ def test_the_table_knows_every_state_and_every_step() -> None:
 async def test_every_step_in_every_state_does_what_the_table_says(tmp_path: Path, step: str) -> None:
     seen: set[Line] = set()
     states = [NONE] if step == "put" else STATES[1:]
-    for number, (before, act) in enumerate(itertools.product(states, STEPS[step])):
-        world = World(tmp_path / str(number))
+    world = World(tmp_path / "queue")
+    await world.store.open()
+    for before, act in itertools.product(states, STEPS[step]):
         await world.bring_to(before)
         found = world.state()
         await act(world)
         if world.state() != found:
             seen.add((found, step, world.state()))
-        await world.store.close()
+    await world.store.close()
     assert seen == {line for line in read_table() if line[1] == step}

@@ -73,6 +73,7 @@ def test_the_pause_follows_the_age(attempts: int, age_s: int, pause_s: int) -> N
     assert 0.75 * pause_s <= (next_at - AT).total_seconds() <= pause_s
 
 
+@pytest.mark.slow
 def test_greylisted_mail_keeps_its_schedule_while_a_peer_restarts() -> None:
     with Mesh() as mesh:
         mesh.host("main", replies=[HostReply("450 4.2.0 Greylisted, try again later", "rcpt", recipient="ann@*")])

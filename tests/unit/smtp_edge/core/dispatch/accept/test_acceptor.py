@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -308,7 +308,7 @@ async def test_mail_that_was_deferred_elsewhere_goes_on_where_it_was(tmp_path: P
         delivery = claim.delivery
         assert (delivery.state, delivery.attempts, delivery.delay_notified) == (DeliveryState.DEFERRED, 3, True)
         assert delivery.next_attempt_at is not None
-        assert 599 <= (delivery.next_attempt_at - before).total_seconds() <= 601
+        assert before <= delivery.next_attempt_at - timedelta(seconds=600) <= datetime.now(UTC)
         assert bench.client.attempts == []
 
 

@@ -73,14 +73,14 @@ async def draining(bench: Bench, *classes: str) -> AsyncIterator[DrainHandover]:
 
 async def test_mail_that_is_not_due_goes_to_a_peer_with_its_time_and_count(tmp_path: Path) -> None:
     async with Bench(tmp_path, Ordered(EXIT, PEER)) as bench:
-        await defer(bench)
+        deferred = await defer(bench)
         async with draining(bench):
             await until(lambda: bench.counters.relayed == 1)
         ((hop, job),) = bench.client.attempts
         assert hop == PEER
         assert job.transfer is not None
         assert (job.transfer.attempts, job.transfer.delay_notified) == (2, True)
-        assert 590 <= job.transfer.due_s <= 600
+        assert (deferred.next_attempt_at - datetime.now(UTC)).total_seconds() - 1 <= job.transfer.due_s <= 600
         assert job.transfer.age_s >= 300
         assert bench.store.backlog_counts() == {}
 

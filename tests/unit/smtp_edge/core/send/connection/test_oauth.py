@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ssl
 import sys
-import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -141,15 +140,19 @@ async def test_tokens_that_expire_in_the_middle_of_a_burst_refuse_nothing(
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate, key)
 
+    now = 0.0
+    first_used_at: dict[str, float] = {}
+
     def is_valid(token: str) -> bool:
-        return time.monotonic() + ahead_s < endpoint.issued_at[token] + 1
+        return now + ahead_s < first_used_at.setdefault(token, now) + 1
 
     script = Script(keywords=("STARTTLS",), keywords_tls=("AUTH XOAUTH2",), context=context, token=is_valid)
-    client = build_client(connect_timeout_s=5, attempt_timeout_s=5, idle_s=0)
+    client = build_client(connect_timeout_s=5, attempt_timeout_s=5, idle_s=0, tokens=AccessTokens(lambda: now))
     async with smtp_server(script) as server:
         target = DeliveryTarget(Hop.parse("host:m365"), "127.0.0.1", server.port, "encrypted", user="relay@example.org")
         target = replace(target, oauth=endpoint.settings)
         while len(endpoint.forms) < 4:
+            now += 0.3
             results = await asyncio.gather(*(send_and_wait(client, target, job()) for _ in range(5)))
             client.forget(target.hop)
             assert {result.kind for result in results} == {OutcomeKind.ACCEPTED}, results

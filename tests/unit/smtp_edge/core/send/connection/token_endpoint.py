@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -25,12 +24,10 @@ class Endpoint:
     answer: dict[str, object] = field(default_factory=lambda: {"expires_in": 3600})
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
-    issued_at: dict[str, float] = field(default_factory=dict)
 
     async def handle(self, request: web.Request) -> web.Response:
         self.forms.append({key: str(value) for key, value in (await request.post()).items()})
         token = {"access_token": f"t{len(self.forms)}"} if self.status == 200 else {}
-        self.issued_at |= dict.fromkeys(token.values(), time.monotonic())
         return web.json_response(token | self.answer, status=self.status, headers=self.headers)
 
 
