@@ -34,7 +34,7 @@ def read(connection: Connection, since_s: int, until_s: int) -> dict[Part, Count
 def read_documents(connection: Connection, kind: type[Document], since_s: int, until_s: int) -> dict[Part, Document]:
     """Return the counts or the pages of a period, as `read` does. Damaged rows are left out."""
     documents = {}
-    source = f"tally WHERE start_s >= ? AND start_s < ? AND part {'NOT LIKE' if kind is Counts else 'LIKE'} ?"
+    source = f"tally WHERE start_s >= ? AND start_s < ? AND {'NOT' if kind is Counts else ''} (part LIKE ?)"
     values = (since_s, until_s, f"{LOGBOOK}%")
     columns = fetch_columns(connection, ("start_s", "part", "document"), source, values)
     for start_s, part, document in sorted(zip(*columns, strict=True)):
