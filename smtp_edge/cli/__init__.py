@@ -136,7 +136,7 @@ class CommandsByTask(click.Group):
         width = max(len(name) for name in self.commands)
         limit = formatter.width - width - 6
         for heading in COMMANDS:
-            commands = list_commands(heading)
+            commands = [name for name in list_commands(heading) if not self.commands[name].hidden]
             with formatter.section(heading):
                 formatter.write_dl(
                     [(f"{name:<{width}}", self.commands[name].get_short_help_str(limit)) for name in commands]

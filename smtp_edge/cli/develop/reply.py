@@ -58,7 +58,7 @@ CONSEQUENCES = {
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object for each reply.")
 def reply(text: tuple[str, ...], stage: str, hop: str, config: Path | None, name: str, as_json: bool) -> None:
-    """Show what a server's refusal is about, and what follows.
+    """Show what a server's refusal means for the mail.
 
     TEXT is the reply with its code, such as "550 5.7.1 Sending paused". Without TEXT, one reply a line is read from
     standard input. No node is needed. The exit code is 1 if a line is not a 4yz or 5yz reply.

@@ -89,7 +89,7 @@ def find(
     caller: Caller,
     **texts: tuple[str, ...],
 ) -> None:
-    """Find waiting, delivered, bounced and refused mail on all nodes.
+    """Find mail on all nodes. It may be waiting, delivered, bounced or refused.
 
     Each of the WORDS may be an address, a domain, a Message-ID, a queue id, a client, a word of the subject, or the id
     that a provider gave the message. Case is ignored, and * and ? are wildcards. The words today, yesterday and a date

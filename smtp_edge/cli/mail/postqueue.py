@@ -36,7 +36,7 @@ Listed = dict[str, Any]
 """One message, with the members that `postqueue -j` prints."""
 
 
-@click.command("postqueue")
+@click.command("postqueue", hidden=True)
 @click.option("-p", "mode", flag_value="text", help="List the queue, as `mailq` does.")
 @click.option("-j", "mode", flag_value="json", help="List the queue with one JSON object for each message.")
 @CONFIG

@@ -128,7 +128,7 @@ def queue_list(**values: Any) -> None:
 @click.argument("queue_id")
 @CALL_MANY
 def queue_show(queue_id: str, caller: Caller) -> None:
-    """Show the recipients of one message, and its history on each node that has it."""
+    """Show a message's recipients, and its history on each node."""
     _show_found(caller, queue_id, _get_message, show_message)
 
 
@@ -275,7 +275,7 @@ def queue_repair(only_check: bool, force: bool, worker: int, config: Path) -> No
 @click.option("--user", default="", help="The node's role in the database. The default is the user in queue.store.")
 @CONFIG
 def queue_schema(user: str, config: Path) -> None:
-    """Print the SQL that creates or upgrades this node's tables in PostgreSQL.
+    """Print the SQL that creates or upgrades the PostgreSQL tables.
 
     An administrator runs it if the node's own user may not create tables. It can be run again, and while nodes run.
     """

@@ -269,7 +269,7 @@ class _RawCommand(click.Command):
 @click.command("sendmail", cls=_RawCommand, context_settings={"help_option_names": ["--help"]})
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def sendmail(arguments: tuple[str, ...]) -> None:
-    """Submit mail from standard input, like /usr/sbin/sendmail.
+    """Submit mail from standard input, as sendmail does.
 
     This command is meant for cron, PHP and scripts, and also works through a link named sendmail, mailq or newaliases.
     The options -t, -i, -f ADDRESS, -F NAME, -N, -R, -V, -bs, -bp and -q work as in sendmail.

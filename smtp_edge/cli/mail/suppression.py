@@ -46,7 +46,7 @@ ADDRESSES = combine(
 
 @click.group("suppression")
 def suppression_group() -> None:
-    """List, export, add and remove the addresses that get no mail.
+    """Manage the list of addresses that get no mail.
 
     Mail to such an address bounces without being offered to a provider. All nodes share the list, which needs the
     section [feedback].
@@ -66,7 +66,7 @@ def list_addresses(text: str, limit: int, caller: Caller) -> None:
 @suppression_group.command()
 @CALL
 def export(caller: Caller) -> None:
-    """Print the whole list as CSV, which `suppression add --file` reads again."""
+    """Print the whole list as CSV. `suppression add --file` reads it again."""
     write = write_json if caller.as_json else write_csv
     click.echo(write(_fetch_entries(caller, "")).encode(), nl=False)
 
@@ -117,7 +117,7 @@ def remove(
     origins: Sequence[str],
     caller: Caller,
 ) -> None:
-    """Let ADDRESSES get mail again, or the addresses that meet all of --domain, --since, --until and --origin.
+    """Let addresses get mail again. These are ADDRESSES, or those that meet all of the given filters.
 
     Mail that has bounced meanwhile is not sent again. The provider may have a list of its own.
     """

@@ -69,7 +69,7 @@ def apply(
     receive: bool,
     config: Path,
 ) -> None:
-    """Give this node's cluster.toml and its files to all nodes.
+    """Copy cluster.toml and its files to all other nodes.
 
     Every node checks the files first, with the environment of your login. Then all nodes that are reached change and
     reload, or none does. No file is deleted.

@@ -42,7 +42,7 @@ NOT_REACHED = "not told"
 
 @click.group("node")
 def node_group() -> None:
-    """Drain a node, resume it, or remove it from the cluster."""
+    """Drain, resume or remove a node."""
 
 
 @node_group.command("drain")

@@ -21,7 +21,7 @@ DRAIN_CHECK_S = 1.0
 NAME = click.option("--name", envvar="POD_NAME", required=True, help="The name of this pod. [default: $POD_NAME]")
 
 
-@click.group()
+@click.group(hidden=True)
 def pod() -> None:
     """Do the chores of a pod in Kubernetes."""
 
@@ -29,7 +29,7 @@ def pod() -> None:
 @pod.command()
 @click.argument("secret")
 def authority(secret: str) -> None:
-    """Create the cluster's authority in the Secret SECRET, unless that exists."""
+    """Create the cluster's CA in the Secret SECRET if it is missing."""
     from smtp_edge.setup.kubernetes import create_authority
 
     is_new = create_authority(secret, at=datetime.now(UTC))
@@ -42,7 +42,7 @@ def authority(secret: str) -> None:
 @NAME
 @CONFIG
 def sidecar(secret: Path, no_volumes: bool, name: str, config: Path) -> None:
-    """Issue and renew the pod's certificate, and forget pods that are gone.
+    """Keep the pod's certificate valid, and forget removed pods.
 
     FOLDER has the authority's tls.crt and tls.key. The command runs until SIGTERM.
     """

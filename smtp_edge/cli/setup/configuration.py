@@ -107,7 +107,7 @@ def _examine(config: Path) -> dict[str, Any]:
 @click.command("split-config")
 @CONFIG
 def split_config(config: Path) -> None:
-    """Move what all nodes share from node.toml to cluster.toml.
+    """Move shared settings from node.toml to cluster.toml.
 
     The node's settings stay the same, and a copy of the old file is kept. Run this on each node.
     """

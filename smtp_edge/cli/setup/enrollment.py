@@ -339,7 +339,7 @@ def _print_next_steps(node: JoinedNode, owner: Owner | None) -> None:
 @CONFIG
 @click.pass_context
 def leave(context: click.Context, timeout: float, config: Path) -> None:
-    """Remove this node from the cluster permanently: hand over its mail, then stop its service, if any.
+    """Remove this node from the cluster permanently. It hands over its mail, and then its service is stopped.
 
     The other nodes are notified at once, and no longer expect it to return.
     """

@@ -34,7 +34,7 @@ def _parse_address(text: str) -> str:
 
 @click.group("import")
 def import_group() -> None:
-    """Create a node from the configuration of another mail server."""
+    """Import the configuration of another mail server."""
 
 
 @import_group.command()
@@ -70,7 +70,7 @@ def postfix(
     root_alias: str | None,
     as_json: bool,
 ) -> None:
-    """Translate the configuration of Postfix, and list what became of each parameter.
+    """Translate Postfix's configuration, and report on each parameter.
 
     Reads the Postfix of this machine through postconf, or COPIES: a folder with main.cf, master.cf and the maps.
     Postfix is not changed. The exit code is 0 if the node will behave like Postfix, 1 if something was not taken or

@@ -84,7 +84,7 @@ def init(
     password_files: tuple[Path, ...],
     tls: str | None,
 ) -> None:
-    """Create the keys, certificates and node.toml of a new node.
+    """Create a new node with its keys and node.toml.
 
     Writes the files to FOLDER and shows the commands to run next. Existing files are never overwritten.
     """
@@ -282,7 +282,7 @@ def renew(folder: Path, parent: Path, days: int) -> None:
 @click.option("--name", help="The client's name, as for admin.operators. [default: the folder's name]")
 @DAYS
 def client_certificate(folder: Path, parent: Path, name: str | None, days: int) -> None:
-    """Create a certificate for a client of the admin service.
+    """Create a certificate for a client of the admin API.
 
     Writes ca.crt, node.crt and node.key to FOLDER, and none of the cluster's settings or secrets.
     """
@@ -305,7 +305,7 @@ def client_certificate(folder: Path, parent: Path, name: str | None, days: int) 
 @CONFIG
 @AUTHORITY_FOLDER
 def workers(count: int, config: Path, parent: Path | None) -> None:
-    """Configure a node to use N processes and processor cores.
+    """Configure a node to use N processes and CPU cores.
 
     Issues any missing certificates and writes `workers = N` into node.toml. The change takes effect after a restart. If
     you reduce the number, the extra workers deliver their remaining mail after the restart and then exit.
@@ -324,7 +324,7 @@ def workers(count: int, config: Path, parent: Path | None) -> None:
 @click.option("-o", "--output", type=FILE, help="File to write. [default: NODE_ID.revoked]")
 @click.option("--reason", default="", help="A note on why the node is revoked: one line of at most 200 characters.")
 def revoke(node: str, parent: Path, output: Path | None, reason: str) -> None:
-    """Exclude a node permanently by revoking its certificate.
+    """Revoke a node's certificate, to exclude it for good.
 
     Writes a revocation file that the other nodes need. This cannot be undone: to return, the machine must be set up as
     a new node.

@@ -46,7 +46,7 @@ def gossip() -> None:
 @gossip.command("stats")
 @CALL_ONE
 def gossip_stats(caller: Caller) -> None:
-    """Show this node's current gossip state, and its counters since it started."""
+    """Show this node's gossip state, and its counters since the start."""
     caller.show_one(lambda client: client.GetGossipStats(pb.GetGossipStatsRequest()), show_gossip_stats)
 
 

@@ -39,7 +39,7 @@ DOMAINS_SHOWN = 10
 @click.option("--all", "everything", is_flag=True, help=f"Show all domains, not only the first {DOMAINS_SHOWN}.")
 @CALL_ONE
 def routes(class_id: str, graph_format: str | None, wide: bool, everything: bool, caller: Caller) -> None:
-    """Show the routing table, with reasons for each next hop.
+    """Show the routing table, with its reasons.
 
     A class is all mail that can use the same exits. It is either a [[route]] of the configuration, or one domain
     (mx:DOMAIN) whose mail is delivered directly to its MX hosts. Routes come first, and then the domains that have the
