@@ -11,8 +11,12 @@ Key = tuple[str, int]
 class Delivery:
     sender: str
     content: bytes
+    constants: object
+    """All else that never changes, such as the envelope and the time of expiry."""
     route: str
     recipients: tuple[str, ...]
+    token: str
+    """The name by which a peer recognises a repeat."""
     tags: tuple[str, ...] = ()
     holds: tuple[str, ...] = ()
     is_claimed: bool = False
@@ -50,7 +54,10 @@ class QueueModel(dict[Key, Delivery]):
     def split(self, key: Key, parts: dict[str, tuple[str, ...]]) -> None:
         """Give the recipients new routes. A next hop would recognise only a delivery that has stayed whole."""
         whole = replace(self[key], is_claimed=False, wait=0, doubt=self[key].doubt if len(parts) == 1 else "")
-        self[key], *others = (replace(whole, route=route, tags=(route,), recipients=to) for route, to in parts.items())
+        self[key], *others = (
+            replace(whole, route=route, tags=(route,), recipients=to, token=f"{key} {route}")
+            for route, to in parts.items()
+        )
         for other in others:
             self.add(key[0], other)
 

@@ -19,7 +19,6 @@ from http.client import HTTPSConnection
 from pathlib import Path
 
 import grpc
-from hypothesis import note
 
 from gossip.pki.identity import Authority, Identity, write_new
 from gossip.pki.revocation_files import build_text
@@ -128,9 +127,8 @@ class RealNode:
         try:
             for question in questions:
                 got, details[question] = await getattr(self, question[0])(*question[1:])
-                if got != answer(config, question):
-                    note(f"the configuration: {config}")
-                    raise AssertionError(f"{question}: {got} {details[question]}, not {answer(config, question)}")
+                expected = answer(config, question)
+                assert got == expected, f"{question}: {got} {details[question]}, not {expected}, with {config}"
         finally:
             while self._http:
                 self._http.popitem()[1].close()

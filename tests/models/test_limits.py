@@ -167,13 +167,13 @@ def test_the_quotas_of_accounts_are_used_and_not_exceeded(ending: str, history: 
 
 
 def draw_sender_limit(dice: Dice, by: str) -> SenderLimit:
-    quota = Quota(dice.randint(6, 12), dice.choice(UNITS), DAY_S)
-    only = dice.sample(NAMES[by], dice.pick(0, 0, 1, 2))
-    return SenderLimit(quota, by, dice.pick("defer", "hold", "refuse"), only, dice.some(NAMES[by], 0.2))
+    quota = Quota(dice.randint(4, 9), dice.choice(UNITS), DAY_S)
+    only = dice.sample(NAMES[by], dice.pick(0, 2))
+    return SenderLimit(quota, by, dice.pick("defer", "hold", "refuse"), only, dice.sample(NAMES[by], dice.pick(0, 1)))
 
 
 @pytest.mark.slow
-@histories(3, steps=45)
+@histories(6, steps=40)
 def test_senders_are_limited_and_stopped_as_the_model_says(history: list[Dice]) -> None:
     first = history[0]
     limits = [draw_sender_limit(first, by) for by in first.sample(list(NAMES), first.pick(2, 3))]

@@ -16,6 +16,7 @@ import pytest
 from hypothesis import note
 
 from router.policy import RoutePolicy
+from router.priority import Priority
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import NodeSettings, RouteSettings, Settings, SmartHostSettings
 from smtp_edge.control.queue_commands import QueueCommands
@@ -79,6 +80,8 @@ class Trial:
         return Delivery(
             sender=claim.entry.envelope.sender,
             content=data.path.read_bytes() if data.path else data.inline,
+            constants=(replace(claim.entry, data=data.header), it.lane, it.priority),
+            token=it.transfer_token,
             route=it.class_id,
             recipients=tuple(recipient.address for recipient in it.recipients),
             tags=it.policy.require_tags,
@@ -103,7 +106,12 @@ class Trial:
         queue_id = next(self.ids)
         content = HEADER + queue_id.encode() + b"\xff" * dice.pick(1, SETTINGS.inline_bytes_max) + b"\r\n"
         routes = dice.sample(ROUTES, dice.randint(1, 3))
-        new = build_new(*routes, data=MailData(len(content), content, header=HEADER), queue_id=queue_id)
+        new = build_new(
+            *routes,
+            data=MailData(len(content), content, header=HEADER),
+            queue_id=queue_id,
+            priority=dice.pick(*Priority),
+        )
         deliveries = []
         for it in new.deliveries:
             to = tuple(Recipient(f"{it.class_id}@{domain}") for domain in dice.sample(DOMAINS, dice.randint(1, 3)))
@@ -232,8 +240,9 @@ class Trial:
                 self.model.split(key, parts)
                 if token:
                     self.stale.append(self.claims.pop(key))
+            priority = self.found[key].delivery.priority
             groups = tuple(
-                ClassGroup(route, tuple(map(Recipient, to)), next(self.ids), policy=RoutePolicy((route,)))
+                ClassGroup(route, tuple(map(Recipient, to)), f"{key} {route}", priority, RoutePolicy((route,)))
                 for route, to in parts.items()
             )
             plans.append(Reclassification(*key, token, tuple(map(Recipient, planned)), groups))
@@ -263,8 +272,21 @@ class Trial:
     async def order(self, dice: Dice) -> None:
         action = dice.pick(*OrderAction, *[OrderAction.HOLD] * 2, *[OrderAction.RELEASE] * 4)
         holder = dice.choice(HOLDERS) if action in ("hold", "release") and dice.chance() else "operator"
+        await self.give_order(dice, action, holder, *self.draw_selection(dice))
+
+    async def hold_by_several(self, dice: Dice) -> None:
+        """Let all holders hold one message, and most of them release it in another order."""
+        for queue_id, _ in dice.some(self.model.list_free())[:1]:
+            keys = [key for key in self.model if key[0] == queue_id]
+            for action, share in ((OrderAction.HOLD, 1), (OrderAction.RELEASE, 0.8)):
+                for holder in dice.some((*HOLDERS, "operator"), share):
+                    await self.give_order(dice, action, holder, Selection((queue_id,)), keys)
+                    await self.compare()
+
+    async def give_order(
+        self, dice: Dice, action: OrderAction, holder: str, selection: Selection, keys: list[Key]
+    ) -> None:
         route = dice.choice(ROUTES) if action == "move" else ""
-        selection, keys = self.draw_selection(dice)
         self.model.stopped = dice.some(SENDERS, 0.25)
         hold = None if holder == "operator" else build_hold(holder)
         order = QueueOrder(action, selection, "sue", class_id=route, all=True, hold=hold, dry_run=dice.chance(0.1))
@@ -321,7 +343,8 @@ WEIGHTS = {
     Trial.claim: 10,
     Trial.settle: 12,
     Trial.split: 5,
-    Trial.order: 20,
+    Trial.order: 16,
+    Trial.hold_by_several: 0.7,
     Trial.wake: 2,
     Trial.wait_and_prune: 2,
     Trial.restart: 1,
