@@ -12,6 +12,6 @@ import_module("smtp_edge.daemon.process")
 import_module("smtp_edge.daemon.supervisor")
 import_module("smtp_edge.testing.forks")
 with contextlib.suppress(ImportError):  # uvloop is optional
-    import_module("smtp_edge.base.runtime.fast_loop")
+    import_module("uvloop")
 gc.freeze()
 gc.enable()

@@ -69,13 +69,22 @@ def run_node(settings: Settings, config_path: Path, worker: Worker = ONLY_WORKER
         flush_logs()
 
 
-def _run_loop(main: Coroutine[None, None, int]) -> int:
-    """Run `main` on uvloop if that is installed, and on asyncio's own loop otherwise."""
+def _create_loop() -> asyncio.AbstractEventLoop:
+    """Create uvloop's event loop if version 0.24 or later is installed, and otherwise asyncio's own.
+
+    Earlier versions close the descriptor of a connection that breaks while it is set up, and its socket later closes
+    the same number again. One of them may be installed for another program.
+    """
     try:
-        from smtp_edge.base.runtime.fast_loop import FastLoop as new_event_loop
+        import uvloop
     except ImportError:
-        from asyncio import new_event_loop  # type: ignore[assignment]
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        return asyncio.new_event_loop()
+    version = tuple(map(int, uvloop.__version__.split(".")[:2]))  # type: ignore[attr-defined]
+    return uvloop.new_event_loop() if version >= (0, 24) else asyncio.new_event_loop()
+
+
+def _run_loop(main: Coroutine[None, None, int]) -> int:
+    with asyncio.Runner(loop_factory=_create_loop) as runner:
         try:
             return runner.run(main)
         finally:  # the process does not wait for remotes to answer its QUIT, so those connections end with it

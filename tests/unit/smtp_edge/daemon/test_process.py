@@ -8,7 +8,7 @@ import ssl
 import struct
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 
@@ -77,13 +77,8 @@ def test_a_connection_that_breaks_at_its_first_write_closes_no_other_file(method
     assert process._run_loop(open_broken_connection()) == -1
 
 
-def test_the_socket_of_an_open_connection_stays_usable() -> None:
-    async def open_connection() -> int:
-        client, other = socket.socketpair()
-        with other:
-            transport, _ = await asyncio.get_running_loop().create_connection(SpeaksFirst, sock=client)
-            assert (other.recv(5), client.getsockname()) == (b"hello", "")
-            transport.close()
-        return 0
-
-    process._run_loop(open_connection())
+@pytest.mark.parametrize(("version", "package"), [("0.23.0", "asyncio"), ("0.24.0", "uvloop"), ("1.0.0b1", "uvloop")])
+def test_only_a_uvloop_that_closes_no_descriptor_twice_is_used(version: str, package: str, monkeypatch) -> None:
+    monkeypatch.setattr("uvloop.__version__", version)
+    with closing(process._create_loop()) as loop:
+        assert type(loop).__module__.startswith(package)
