@@ -5,6 +5,8 @@ A line begins after CRLF and at the very start of mail data, also where a CRLF i
 
 from __future__ import annotations
 
+DOT = b"."
+"""Searched for first, because Base64 has none, and one byte is found ten times faster than three."""
 DOT_LINE = b"\r\n."
 """The start of a line that begins with a dot."""
 
@@ -19,13 +21,8 @@ def unstuff(whole: bytes) -> bytes:
     return _replace_dots(whole, b"\r\n").removeprefix(b".")
 
 
-def has_dot(chunk: bytes) -> bool:
-    """Return True if there is a dot anywhere. Base64 has none, and one byte is found ten times faster than three."""
-    return b"." in chunk
-
-
 def _replace_dots(chunk: bytes, start: bytes) -> bytes:
-    return chunk.replace(DOT_LINE, start) if has_dot(chunk) else chunk
+    return chunk.replace(DOT_LINE, start) if DOT in chunk else chunk
 
 
 class DotStuffing:
@@ -53,7 +50,7 @@ class DotCount:
 
     def feed(self, chunk: bytes) -> None:
         """Count the stuffed dots in the next chunk of mail data."""
-        if has_dot(chunk):
+        if DOT in chunk:
             self.count += chunk.count(DOT_LINE) + (self._tail + chunk[:2]).count(DOT_LINE)
         self._tail = (self._tail + chunk[-2:])[-2:]
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 
-from smtp_edge.base.smtp.dot_stuffing import DotStuffing, has_dot
+from smtp_edge.base.smtp.dot_stuffing import DOT, DotStuffing
 from smtp_edge.base.smtp.line_ends import CRS_MAX, LINE_END, LONE_DOT, TextChunks
 
 END = LONE_DOT
@@ -43,7 +43,7 @@ class DataReader:
     def feed(self, chunk: bytes | bytearray) -> bytes:
         """Add received bytes and return the mail data among them, up to and including the LF before the final dot."""
         joined = self._held + chunk
-        if not self._any_line_end and has_dot(joined) and (end := joined.find(END)) >= 0:
+        if not self._any_line_end and DOT in joined and (end := joined.find(END)) >= 0:
             data = joined[: end + 2]
             self._held = b""
             self.rest = joined[end + len(END) :]
