@@ -106,7 +106,14 @@ class Accounts(Cluster):
         for host in self.relays[name].node.settings.smart_host:
             if how == "kill" and not host.elsewhere:
                 self.cut_off[host.name] += [LARGEST._replace(at=self.now)] * self.inflight(name, host.name)
+        if how == "kill" and any(map(self.is_nearly_used, ACCOUNTS)):
+            self.uncounted.append(LARGEST)  # the node may have used its turn, and its gossip ends before it says so
         super().take_away(name, how)
+
+    def is_nearly_used(self, account: str) -> bool:
+        """The nodes take turns at a remainder that is too small to divide."""
+        one_each = [LARGEST] * len(self.names)
+        return any(it.find_room(self.arrivals[account], self.now) < it.weigh(one_each) for it in self.quotas[account])
 
     def flood_both_sides(self, dice: Dice) -> None:
         note(f"{self.now:.1f} s: a is cut off")
