@@ -144,7 +144,7 @@ BENCH_KINDS = ("benchmarks", "fuzzers", "fault_trials", "release_checks")
 """The folders of tests/bench that hold programs. A bench is run by its name alone, so the names must differ."""
 PROTOS = [f"smtpmesh/{name}/v1/{name}.proto" for name in ("admin", "copies", "feedback", "gossip", "senders")]
 BIOME_ARGUMENTS = ("lint", "--error-on-warnings", "smtp_edge/tools/web/static")
-"""How the console's JavaScript is checked. The rules are in biome.json."""
+"""How the console's JavaScript is checked. The rules are in smtp_edge/tools/web/biome.json."""
 CONSOLE_SCRIPT = """#!/bin/sh
 '''exec' "{python}" "$0" "$@"
 ' '''

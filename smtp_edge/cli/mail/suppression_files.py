@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 from router.addresses import canonical_address
 from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox, quote_local
-from smtp_edge.config.tables import split_fields
 from smtp_edge.config.text_files import drop_invisible
 
 COLUMNS = ("address", "origin", "by", "reason", "since", "until")
@@ -253,6 +252,8 @@ def _read_table(text: str, start: int, delimiter: str) -> Iterator[_Row]:
 
 def _read_list(text: str) -> Iterator[_Row]:
     """Yield the only address of each line. The lines above the first address are titles."""
+    from smtp_edge.config.tables import split_fields  # this would slow down `smtpmesh --help`
+
     has_begun = False
     for number, given in enumerate(text.split("\n"), 1):
         line = drop_invisible(given)[0]
