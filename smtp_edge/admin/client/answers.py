@@ -6,11 +6,14 @@ This module imports no gRPC, so that commands that only print their help start q
 from __future__ import annotations
 
 import enum
+import socket
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Generic, TypeVar
 
-from smtp_edge.config.values.endpoints import ClusterFiles
+from smtp_edge.config.values.endpoints import UNIX, ClusterFiles
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -37,6 +40,17 @@ class Entry:
     """The certificate files to connect with, or None if the address needs no certificate."""
     worker: str = ""
     """The node's name according to the caller's configuration. Empty if only the address is known."""
+    local_socket: Path | None = None
+    """The socket that the node has beside the port in `address`. Its callers may make changes."""
+
+    def prefer_socket(self) -> Entry:
+        """Return an entry for the local socket if this user can connect to it now, and otherwise this entry."""
+        if self.local_socket is not None:
+            with socket.socket(socket.AF_UNIX) as probe, suppress(OSError):
+                probe.setblocking(False)
+                probe.connect(str(self.local_socket))
+                return Entry(f"{UNIX}{self.local_socket}", worker=self.worker)
+        return self
 
 
 class Failure(enum.Enum):

@@ -71,6 +71,7 @@ class Cluster:
 
     def ask_entries(self, ask: Ask[T]) -> list[NodeAnswer[T]]:
         """Call `ask` for each entry and for no other node, and return the answers in the order of the entries."""
+        self._entries = [entry.prefer_socket() for entry in self._entries]  # a node may start after its console
         return _run_all([partial(self._ask_entry, entry, entry.worker, ask) for entry in self._entries])
 
     def ask(self, ask: Ask[T], *, nodes: Collection[str] = (), changes: bool = False) -> list[NodeAnswer[T]]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import socket
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -51,18 +50,13 @@ class NodeLocation:
         return self.name if number == self.workers == 1 else f"{self.name}-{number}"
 
     def admin_of(self, number: int) -> str:
-        """Return a worker's admin address as seen from this machine. Raises ValueError if admin.listen is unusable.
-
-        If admin.listen is a port, the local socket is still preferred, because its callers may make changes.
-        """
+        """Return a worker's admin.listen as seen from this machine. Raises ValueError if it is unusable."""
         if self.admin_listen.startswith(UNIX):
             path = Path(self.admin_listen.removeprefix(UNIX))
             if path.is_absolute() or ".." in path.parts:  # outside data_dir, so number the socket's name
                 return f"{UNIX}{number_file(self.data_dir / path, number)}"
             return f"{UNIX}{worker_folder(self.data_dir, number) / path}"
-        port = Endpoint.parse(move_port(self.admin_listen, number - 1)).dialled_locally()
-        local = worker_folder(self.data_dir, number) / LOCAL_SOCKET.removeprefix(UNIX)
-        return f"{UNIX}{local}" if _accepts_connections(local) else str(port)
+        return str(Endpoint.parse(move_port(self.admin_listen, number - 1)).dialled_locally())
 
     def cluster_of(self, number: int) -> ClusterFiles:
         """Return the certificate and key files of worker `number`."""
@@ -89,15 +83,6 @@ def _list_folders(data_dir: Path) -> dict[int, Path]:
         click.echo(f"warning: the disk of {data_dir} does not answer, so removed workers are left out", err=True)
         return {}
     return found
-
-
-def _accepts_connections(path: Path) -> bool:
-    """Return True if a process listens on the Unix socket at `path`, and this user may connect to it."""
-    with socket.socket(socket.AF_UNIX) as probe, suppress(OSError):
-        probe.setblocking(False)
-        probe.connect(str(path))
-        return True
-    return False
 
 
 def read_location(config: Path) -> NodeLocation:
@@ -213,7 +198,10 @@ def _list_endpoints(config: Path, chosen: int | None) -> list[Entry]:
             address = node.admin_of(number)
         except ValueError as error:
             fail(f"{config}: admin.listen: {error}", EXIT_BAD_CONFIGURATION)
-        at_socket = address.startswith(UNIX)
-        cluster = node.cluster_of(number) if needs_certificates(node.admin_listen) and not at_socket else None
-        endpoints.append(Entry(address, cluster, "" if chosen else node.name_of(number)))
+        entry = Entry(address, worker="" if chosen else node.name_of(number))
+        if not address.startswith(UNIX):
+            files = node.cluster_of(number) if needs_certificates(node.admin_listen) else None
+            local_socket = worker_folder(node.data_dir, number) / LOCAL_SOCKET.removeprefix(UNIX)
+            entry = Entry(address, files, entry.worker, local_socket).prefer_socket()
+        endpoints.append(entry)
     return endpoints

@@ -7,11 +7,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from smtp_edge.admin.client.cluster import Cluster
 from smtp_edge.cli import cli
-from smtp_edge.cli.shared.endpoints import read_location
+from smtp_edge.cli.shared.endpoints import find_endpoints, read_location
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.values.endpoints import ClusterFiles
 from smtp_edge.config.workers import list_workers
+from smtp_edge.testing.ports import find_port
+from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.admin.views import Served
 
 MINIMAL = '[node]\nname = "mx1"\n[[route]]\nvia = ["mx"]\n'
@@ -57,3 +60,12 @@ def test_every_worker_is_where_its_own_settings_put_it(tmp_path: Path, settings:
         cluster = own.cluster
         assert found.cluster_of(worker.number) == ClusterFiles(cluster.ca, cluster.certificate, cluster.key)
     assert list(found.list_workers()) == list(range(1, count + 1))
+
+
+def test_a_console_that_starts_before_its_node_uses_the_socket_once_it_exists(served: Served, folder: Path) -> None:
+    config = folder / "node.toml"
+    config.write_text(f'[node]\ndata_dir = "late"\n[admin]\nlisten = "127.0.0.1:{find_port(set())}"\n')
+    with Cluster(find_endpoints(config, None)) as cluster:
+        (folder / "late").symlink_to(folder)
+        (answer,) = cluster.ask_entries(lambda client: client.GetStatus(pb.GetStatusRequest()).name)
+    assert answer.value == "relay-a"
