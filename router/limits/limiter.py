@@ -265,7 +265,7 @@ class Limiter:
         """Return why no message may begin now, as a clause for an operator; an empty string if one may."""
         for quota in self.quotas:
             if quota.is_used_up():
-                return f"its quota of {quota.limit} is used up"
+                return quota.explain_lack()
         if self.rate.paused_at is not None and now < self.rate.next_at:
             return f"it has refused mail for {now - self.rate.paused_at:.0f} s because of a limit: {self.reply}"
         for pace in self.paces:

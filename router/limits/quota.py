@@ -130,6 +130,12 @@ class Quota:
         """Return True if the remaining quota is too small for this cost, so that a short wait would not help."""
         return min(cost, self._compute_size(urgent)) > self._compute_remaining(urgent)
 
+    def explain_lack(self) -> str:
+        """Return why nothing remains of the quota, as a clause for an operator."""
+        if self._compute_remaining(urgent=False) + self._set_aside > 0:
+            return f"the rest of its quota of {self.limit} is set aside for absent nodes"
+        return f"its quota of {self.limit} is used up"
+
     def estimate_budget(self, wall: float, span_s: float) -> int:
         """Estimate how much mail without urgency all relays may send in the next `span_s` seconds.
 
