@@ -9,6 +9,8 @@ from collections.abc import Iterator, Sequence
 from gossip.linkstate import NodeId, NodeInfo, Snapshot
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
 from router.decision import PEER, Hop, HopKind, HopState
+from router.explain.conditions import Condition
+from router.links.measured_link import MeasuredLink
 from router.policy import MX_VIA, split_class_id
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.logbook import Kind, Sight, Topic
@@ -115,7 +117,7 @@ class Lookout:
         if link is not None and condition.state is HopState.HANGING:
             age_s = max(0.0, now - link.hangs.silent_since)
             proven_at = link.hangs.counted_at if link.hangs.is_ejected else now
-        return Sight(condition.state.value, condition.reason, tuple(sorted(routes)), age_s, now - proven_at)
+        return Sight(condition.state.value, _explain(condition, link), tuple(sorted(routes)), age_s, now - proven_at)
 
     def _list_routes(self, hop: Hop) -> set[str]:
         return {MX_VIA if rule.direct else rule.name for rule in self._node.table.rules if hop.name in rule.via}
@@ -164,3 +166,11 @@ class Lookout:
         if now - since < SETTLE_S:
             return None
         return Kind.FAILURE, Sight(states.usual.state.value, states.usual.reason, age_s=now - since)
+
+
+def _explain(condition: Condition, link: MeasuredLink | None) -> str:
+    """Return why a smart host takes no mail, or nothing if only the worker that retries the host knows the cause."""
+    if condition.state is HopState.DRAINING:
+        return f"ordered {condition.reason}"
+    is_hearsay = condition.state is HopState.DOWN and link is not None and link.is_on_standby
+    return "" if is_hearsay else condition.reason

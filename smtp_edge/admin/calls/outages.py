@@ -73,7 +73,9 @@ async def get_delivered(node: Node, request: pb.GetDeliveredRequest) -> pb.GetDe
     response = pb.GetDeliveredResponse()
     for period in request.periods:
         providers = response.periods.add().providers
-        for name, counts in count_mail(pages, period.since_unix_s, period.until_unix_s, set(period.routes)).items():
+        routes = set(period.routes)
+        mail = count_mail(pages, period.since_unix_s, period.until_unix_s, routes, only_backlog=period.only_backlog)
+        for name, counts in mail.items():
             providers.add(provider=name, recipients=counts.total(), delay_counts=[counts[n] for n in range(BUCKETS)])
         await asyncio.sleep(0)  # mail goes on between the periods
     return response

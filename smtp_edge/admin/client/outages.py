@@ -10,9 +10,10 @@ That takes two rounds of calls, because the node that takes over the mail need n
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
@@ -38,6 +39,8 @@ MARGIN_S = DAY_S
 """How far an outage is followed beyond the period that was asked for."""
 AFTER_S = 120
 """For this long after an outage, deliveries are counted too, because mail that has waited leaves then."""
+SAME_FAULT_S = 3
+"""Nodes may notice the same short fault this far apart."""
 WATCHED_SHARE_MIN = 0.9
 """A node that has watched this part of an outage without seeing it is named as unaffected."""
 UNOBSERVED = "unobserved"
@@ -137,7 +140,7 @@ def plan_counts(merged: pb.ListOutagesResponse) -> pb.GetDeliveredRequest:
         end_s = outage.until_unix_s
         request.periods.add(since_unix_s=outage.since_unix_s, until_unix_s=end_s, routes=outage.routes)
         after_s = 0 if outage.ongoing else AFTER_S
-        request.periods.add(since_unix_s=end_s, until_unix_s=end_s + after_s, routes=outage.routes)
+        request.periods.add(since_unix_s=end_s, until_unix_s=end_s + after_s, routes=outage.routes, only_backlog=True)
     return request
 
 
@@ -196,7 +199,7 @@ def _split_runs(sightings: Iterable[_Seen], gap_s: float) -> list[list[_Seen]]:
     return runs
 
 
-def _build_outage(run: Sequence[_Seen], watched: Iterable[_Seen]) -> pb.Outage:
+def _build_outage(run: Sequence[_Seen], watched: Sequence[_Seen]) -> pb.Outage:
     """Combine the sightings of one outage, which are ordered by their start."""
     last = max(run, key=attrgetter("until_s")).sighting
     outage = pb.Outage(
@@ -205,10 +208,11 @@ def _build_outage(run: Sequence[_Seen], watched: Iterable[_Seen]) -> pb.Outage:
     by_node = defaultdict(list)
     for seen in run:
         by_node[seen.node].append(seen.sighting)
-    pieces = _sweep([run], outage.since_unix_s, outage.until_unix_s)
-    outage.out_s = round(sum(length_s * min(1.0, max(out.values(), default=0.0)) for length_s, (out,) in pieces), 1)
+    stretches = _split_runs(run, SAME_FAULT_S)
+    blind_s = list(_measure_blind_gaps(stretches, watched))
+    outage.out_s = round(sum(map(_measure_stretch_s, stretches)) + sum(blind_s), 1)
     outage.untested_s = _measure_untested_s(run)
-    outage.times = max(map(_count_times, by_node.values()))
+    outage.times = max(len(stretches) - len(blind_s), *map(_count_times, by_node.values()))
     outage.ongoing = any(own[-1].ongoing for own in by_node.values())
     outage.ended = last.ended and not outage.ongoing
     outage.seen_by.extend(sorted(by_node))
@@ -218,6 +222,36 @@ def _build_outage(run: Sequence[_Seen], watched: Iterable[_Seen]) -> pb.Outage:
     if all(routes):
         outage.routes.extend(sorted(set().union(*routes)))
     return outage
+
+
+def _measure_stretch_s(stretch: Sequence[_Seen]) -> float:
+    """Return the time for which overlapping sightings prove a fault.
+
+    The times of a sighting's interruptions are unknown, so adding it to another node's could count a fault twice.
+    """
+    own_s: dict[str, float] = defaultdict(float)
+    for seen in stretch:
+        own_s[seen.node] += seen.until_s - seen.since_s - seen.sighting.paused_s
+    unbroken = [seen for seen in stretch if not seen.sighting.paused_s]
+    length_s = max(seen.until_s for seen in stretch) - stretch[0].since_s
+    return min(length_s, max(_measure_covered_s(unbroken, 0, math.inf), *own_s.values()))
+
+
+def _measure_blind_gaps(stretches: Iterable[Sequence[_Seen]], watched: Sequence[_Seen]) -> Iterator[float]:
+    """Yield the length of each gap in an outage in which no node saw a recovery, as when all nodes restart.
+
+    A node that has just started may watch a subject for a moment before it meets the fault again.
+    """
+    for before, after in pairwise(stretches):
+        last = max(before, key=attrgetter("until_s"))
+        if not last.sighting.ended and _measure_covered_s(watched, last.until_s, after[0].since_s) <= BLIND_S:
+            yield after[0].since_s - last.until_s
+
+
+def _measure_covered_s(sightings: Sequence[_Seen], since_s: float, until_s: float) -> float:
+    """Return how much of a period the sightings of any node cover."""
+    pieces = _sweep([sightings], since_s, until_s)
+    return sum(length_s * min(1.0, max(shares.values(), default=0.0)) for length_s, (shares,) in pieces)
 
 
 def _measure_untested_s(run: Sequence[_Seen]) -> float:

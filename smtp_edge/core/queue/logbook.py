@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import enum
 import math
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import msgspec
 
-from smtp_edge.base.monitoring.histogram import BUCKETS, Histogram
+from smtp_edge.base.monitoring.histogram import BUCKETS, DELAY_BOUNDS_S, Histogram
 from smtp_edge.core.queue.tally import QUARTER_S, UNSAVED_MAX
 
 FLAP_S = 300
@@ -82,6 +83,11 @@ class Spell(msgspec.Struct, omit_defaults=True):
     routes: tuple[str, ...] = ()
     untested_s: float = 0.0
     """As in `Sight`, at `until_s`."""
+
+    def add_reason(self, state: str, reason: str) -> None:
+        """Record a state, and its reason unless one is known. Copies of the spell do not change."""
+        if not self.reasons.get(state):
+            self.reasons = self.reasons | {state: reason[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()}
 
 
 class Slice(msgspec.Struct, array_like=True):
@@ -216,9 +222,7 @@ class Logbook:
             spell.has_ended = False
         spell.untested_s = round(sight.untested_s, 2)
         if sight.state:
-            spell.reasons.setdefault(
-                sight.state, sight.reason[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
-            )
+            spell.add_reason(sight.state, sight.reason)
             spell.routes = tuple(sorted({*spell.routes, *sight.routes})) if spell.routes and sight.routes else ()
 
 
@@ -244,30 +248,37 @@ def join_spells(pages: Iterable[Summary]) -> list[Spell]:
             joined.untested_s = spell.untested_s
             joined.has_ended = spell.has_ended
             joined.recoveries += spell.recoveries
-            joined.reasons = joined.reasons | (spell.reasons | joined.reasons)  # the first state and reason stay first
+            for state, reason in spell.reasons.items():
+                joined.add_reason(state, reason)
         if not (joined.has_ended or joined.paused_s):
             unfinished[spell.subject, spell.kind, spell.until_s] = joined
     return spells
 
 
 def count_mail(
-    pages: Iterable[Summary], since_s: float, until_s: float, routes: Collection[str]
+    pages: Iterable[Summary], since_s: float, until_s: float, routes: Collection[str], *, only_backlog: bool = False
 ) -> dict[str, Counter[int]]:
-    """Return the recipients of a period by provider and bucket of the delay. Without `routes`, all mail counts."""
+    """Return the recipients of a period by provider and bucket of the delay. Without `routes`, all mail counts.
+
+    `only_backlog` leaves out the mail whose delay is too short for it to have been waiting when the period began.
+    """
     counts: dict[str, Counter[int]] = defaultdict(Counter)
-    for mail in _select_mail(pages, since_s, until_s):
-        for route in mail.keys() & (routes or mail):
-            for provider, buckets in mail[route].items():
-                counts[provider].update(buckets)
+    for part in _select_slices(pages, since_s, until_s):
+        bucket_min = bisect_left(DELAY_BOUNDS_S, part.since_s - since_s) if only_backlog else 0
+        for route in part.mail.keys() & (routes or part.mail):
+            for provider, buckets in part.mail[route].items():
+                for bucket, count in buckets.items():
+                    if bucket >= bucket_min:
+                        counts[provider][bucket] += count
     return counts
 
 
-def _select_mail(pages: Iterable[Summary], since_s: float, until_s: float) -> Iterator[Mail]:
-    """Yield the mail of each slice whose middle lies in a period. A summary counts as one slice."""
+def _select_slices(pages: Iterable[Summary], since_s: float, until_s: float) -> Iterator[Slice | Summary]:
+    """Yield each slice whose middle lies in a period. A summary counts as one slice."""
     for page in pages:
         if page.since_s < until_s and page.until_s > since_s:
             parts: Iterable[Slice | Summary] = page.slices if isinstance(page, Page) else [page]
-            yield from (part.mail for part in parts if since_s <= (part.since_s + part.until_s) / 2 < until_s)
+            yield from (part for part in parts if since_s <= (part.since_s + part.until_s) / 2 < until_s)
 
 
 def add_mail(total: Mail, more: Mail) -> None:

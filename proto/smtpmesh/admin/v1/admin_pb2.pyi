@@ -3772,7 +3772,7 @@ class Outage(_message.Message):
 
     @_builtins.property
     def afterwards(self) -> _containers.RepeatedCompositeFieldContainer[Global___Delivered]:
-        """in the next 2 minutes, in which mail that has waited leaves"""
+        """the mail of the next 2 minutes that may have waited since before its end"""
 
     def __init__(
         self,
@@ -4015,8 +4015,11 @@ class MailPeriod(_message.Message):
     SINCE_UNIX_S_FIELD_NUMBER: _builtins.int
     UNTIL_UNIX_S_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
+    ONLY_BACKLOG_FIELD_NUMBER: _builtins.int
     since_unix_s: _builtins.float
     until_unix_s: _builtins.float
+    only_backlog: _builtins.bool
+    """leave out mail whose delay shows that it was accepted after the period began"""
     @_builtins.property
     def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """as in Outage"""
@@ -4027,10 +4030,11 @@ class MailPeriod(_message.Message):
         since_unix_s: _builtins.float = ...,
         until_unix_s: _builtins.float = ...,
         routes: _abc.Iterable[_builtins.str] | None = ...,
+        only_backlog: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["routes", b"routes", "since_unix_s", b"since_unix_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_backlog", b"only_backlog", "routes", b"routes", "since_unix_s", b"since_unix_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -50,6 +50,10 @@ def merge(*nodes):
         (["x" + "." * 40 + "xx."], ["was down for 20 s", "was down for 10 s"], (400, 30, 0)),
         ([".xx    .."], ["was not observed for 50 s", "was down for at least 10 s"], (20, 10, 50)),
         ([".xx    ..", ".xxxx...."], ["was down for 40 s"], (40, 40, 0)),
+        ([".xx    xx."], ["was not observed for 50 s", "was down for 1 min 20 s"], (10, 30, 50)),
+        ([".xx    ....x."], ["was not observed for 50 s", "was down for 20 s in all, 2 times"], (50, 20, 50)),
+        ([".xx    xx.", ".xxx...xx."], ["was down for 50 s in all, 2 times"], (40, 50, 0)),
+        ([".x....", "....x."], ["was down for 20 s in all, 2 times"], (50, 0, 0)),
     ],
     ids=[
         "none",
@@ -61,6 +65,10 @@ def merge(*nodes):
         "apart",
         "unobserved",
         "observed by another",
+        "across a restart",
+        "again after a restart",
+        "recovered during a restart",
+        "one link after the other",
     ],
 )
 def test_looks_become_outages_and_availability(nodes, courses, times_s):
@@ -84,6 +92,16 @@ def test_only_the_mail_of_the_period_and_its_routes_is_counted():
     pages = write("...xxxx...").pages.values()
     assert count_mail(pages, START_S + 30, START_S + 70, ["default"]) == {"spare": {1: 4}}
     assert count_mail(pages, START_S + 30, START_S + 70, ["partners"]) == {}
+
+
+@pytest.mark.parametrize("known_from", [1, 100], ids=["same page", "next page"])
+def test_a_reason_that_becomes_known_later_is_kept(known_from):
+    logbook = Logbook({})
+    for number in range(110):
+        sight = Sight("down", f"refusal {number}" if number >= known_from else "")
+        logbook.record({Topic("host:main", Kind.FAILURE): sight}, START_S + 10 * number)
+    (seen,) = convert_logbook(logbook.pages.values(), logbook.last_look_s).sightings
+    assert seen.faults[0].reason == f"refusal {known_from}"
 
 
 def test_a_host_that_flaps_takes_bounded_room():

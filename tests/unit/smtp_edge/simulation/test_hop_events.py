@@ -24,8 +24,8 @@ FAULTS = {
 }
 
 
-def ask(mesh, method, request):
-    return mesh._runner.run(mesh.relays["a"].call(lambda node: Calls(node).answer(method, request)))
+def ask(mesh, method, request, relay="a"):
+    return mesh._runner.run(mesh.relays[relay].call(lambda node: Calls(node).answer(method, request)))
 
 
 def listen(mesh, take, **fields):
@@ -139,3 +139,49 @@ def test_the_absence_of_a_node_is_one_sighting_with_its_length(mesh, fault, cure
     (seen,) = [item for item in logbook.sightings if item.kind != "watched"]
     assert (seen.subject, seen.kind, seen.ended) == ("node:b", kind, True)
     assert seen.until_unix_s - seen.since_unix_s == pytest.approx(40, abs=5)
+
+
+def list_reasons(mesh, *relays):
+    """Return the reasons that some relays have stored for the outages of the host `main`."""
+    logbooks = [ask(mesh, "ListSightings", pb.ListSightingsRequest(until_unix_s=1e10), relay) for relay in relays]
+    sightings = [item for logbook in logbooks for item in logbook.sightings if item.subject == "host:main"]
+    return {fault.reason for item in sightings for fault in item.faults if fault.reason}
+
+
+def test_workers_store_the_cause_of_an_outage_and_not_who_has_told_them(mesh):
+    mesh.host("main")
+    mesh.relay("a", ["main"], workers=2)
+    mesh.kill("main", at=10)
+    mesh.send("a-1", "ann@example.org", at=11)
+    (reason,) = list_reasons(mesh.run(20), "a-1", "a-2")
+    assert "refused" in reason
+
+
+def test_a_drain_names_who_has_ordered_it(mesh):
+    declare(mesh)
+    mesh.drain("main", at=1)
+    (reason,) = list_reasons(mesh.run(5), "a")
+    assert reason.startswith("ordered by ")
+
+
+def test_a_quota_that_is_kept_for_absent_nodes_is_not_called_used_up(mesh):
+    mesh.host("main", limits=["60/day"])
+    mesh.relay("a", ["main"])
+    mesh.relay("b", ["main"])
+    mesh.stop("a", at=8)
+    mesh.kill("b", at=12)
+    mesh.restart("a", at=14)
+    assert list_reasons(mesh.run(20), "a") == {"the rest of its quota of 60/day is set aside for absent nodes"}
+
+
+def test_only_mail_that_may_have_waited_for_an_outage_counts_afterwards(mesh):
+    mesh.host("main")
+    mesh.relay("a", ["main"])
+    mesh.drain("main", at=2)
+    mesh.send("a", "waits@example.org", at=5)
+    mesh.delay_replies("main", 4, at=10)
+    mesh.undrain("main", at=20)
+    mesh.send("a", "later@example.org", at=70)
+    (outage,) = ask(mesh.run(100), "ListOutages", pb.ListOutagesRequest()).outages
+    assert mesh.delivered == 2
+    assert [item.recipients for item in outage.afterwards] == [1]
