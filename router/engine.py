@@ -334,6 +334,8 @@ class RoutingEngine:
         link = self._adjacency.get(hop)
         if link is None or began < link.replaced_at or not link.steady:
             return False
+        if link.deferrals is not None and link.deferrals.is_outage(now):
+            return False
         link.record_accepted(latencies_s, size_bytes, now)
         count = len(latencies_s)
         self._credits.end(hop, class_id, count, count, credit, now, urgent=urgent)

@@ -6,7 +6,7 @@ One link is a `measured_link`, which has these parts:
     congestion_window   how many transactions may run at once
     estimators          availability, reliability, capacity, speed, latency and delay
     stall               whether the transactions in flight have gone without a reply for too long
-    deferrals           the hop's recent 4yz replies, for operators
+    deferrals           whether the hop defers all mail, or only some messages
 
 All links of a node are its `adjacency`, which has these parts:
 

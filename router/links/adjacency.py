@@ -221,6 +221,7 @@ class Adjacency:
         before = breaker.state
         was_first_trial = breaker.on_first_trial
         planned_retry_at = breaker.retry_at
+        deferrals = link.deferrals
         failed_count = len(self._get_failed(link.hop))
         breaker.pause_min_s = failed_count / TRIALS_PER_S if failed_count > TRIALS_PER_S else 0.0
 
@@ -229,8 +230,10 @@ class Adjacency:
             self._plan_retry(link)
         has_first_success = was_first_trial and breaker.state is HALF_OPEN and breaker.successes > 0
         has_improved = bool(transitions) and before in (HALF_OPEN, *FAILED) and link.in_service
+        accepts_again = deferrals is not None and link.deferrals is None and deferrals.is_outage(now)
+        has_recovered = has_first_success or has_improved or accepts_again
         transitions += self._note_ejection(link)
-        return _build_changes(transitions, recovered=(link.hop,) if has_first_success or has_improved else ())
+        return _build_changes(transitions, recovered=(link.hop,) if has_recovered else ())
 
     def note_unanswered(self, attempt: Unanswered, now: float) -> RoutingChanges:
         """Record that an attempt has gone unanswered, which frees its slot and may eject its hop."""

@@ -1,12 +1,29 @@
-"""Tells the 4yz replies that show a fault of the host from other ones, and keeps the recent replies for operators."""
+"""Tells an exit that can be reached but defers all mail from one that defers only some messages.
+
+No mail is held back because of this. Operators are told, and the waiting mail is retried when such an outage ends.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from router.decision import AttemptOutcome
+from router.decision import AttemptOutcome, HopKind, OutcomeKind
 from router.reading import About, Reading, Stage
 from router.refusals.runs import RUN_MAX, RUN_MIN
+from router.refusals.suspensions import WAKE_AFTER_S
+
+FAILED_MESSAGES_MAX = 1000
+"""Most messages whose first failure at a smart host is remembered. The oldest are forgotten first."""
+
+
+def is_deferral(outcome: AttemptOutcome) -> bool:
+    """Return True for a 4yz reply to a message, or if a smart host has broken off after it got all of the message.
+
+    An API's status 500 is of the second kind. A host that stays silent is judged by `router.links.hangs` instead.
+    """
+    if outcome.kind is OutcomeKind.IN_DOUBT:
+        return outcome.hop.kind is HopKind.SMART_HOST and not outcome.was_unanswered
+    return outcome.kind is OutcomeKind.MESSAGE_REFUSED and outcome.reading is not None and not outcome.reading.permanent
 
 
 def is_own_deferral(reading: Reading | None) -> bool:
@@ -18,8 +35,10 @@ def is_own_deferral(reading: Reading | None) -> bool:
 
 @dataclass(slots=True)
 class Deferrals:
-    """The 4yz replies that an exit has given since it last accepted a message. They are only shown to operators."""
+    """The deferrals of an exit since it last accepted a message."""
 
+    since: float
+    """When the first deferral happened, in monotonic seconds."""
     reply: str = ""
     """The latest reply."""
     at: float = 0.0
@@ -28,12 +47,23 @@ class Deferrals:
     are_of_all_mail: bool = False
     """Whether the exit has deferred enough messages for a fault of its own that it seems to take none."""
 
-    def add(self, outcome: AttemptOutcome, now: float) -> None:
-        """Record a deferral. An unexplained one counts only at a retry, because it may be greylisting."""
+    def add(self, outcome: AttemptOutcome, now: float, *, others_pass: bool) -> None:
+        """Record a deferral. An unexplained one counts only at a retry, because it may be greylisting or chance.
+
+        `others_pass` is True if the exit has accepted mail since this message first failed, which then proves nothing.
+        """
         self.reply = outcome.reason
         self.at = now
-        if outcome.reading is not None and is_own_deferral(outcome.reading):
-            is_sure = outcome.reading.about is About.HOST or outcome.message in self.messages
-            if len(self.messages) < RUN_MAX:
-                self.messages.add(outcome.message)
-            self.are_of_all_mail |= is_sure and len(self.messages) >= RUN_MIN
+        reading = outcome.reading
+        may_be_own_fault = outcome.kind is OutcomeKind.IN_DOUBT or is_own_deferral(reading)
+        if others_pass or not may_be_own_fault:
+            return
+        is_explained = reading is not None and reading.about is About.HOST
+        is_sure = is_explained or outcome.message in self.messages
+        if len(self.messages) < RUN_MAX:
+            self.messages.add(outcome.message)
+        self.are_of_all_mail |= is_sure and len(self.messages) >= RUN_MIN
+
+    def is_outage(self, now: float) -> bool:
+        """Return True if the exit has deferred all mail for so long that its recovery should wake that mail."""
+        return self.are_of_all_mail and now - self.since >= WAKE_AFTER_S

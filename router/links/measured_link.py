@@ -37,7 +37,7 @@ from router.decision import (
 from router.limits.limiter import Limiter
 from router.links.breaker import IN_SERVICE, ON_TRIAL, RESTING, Breaker
 from router.links.congestion_window import CongestionWindow
-from router.links.deferrals import Deferrals, is_own_deferral
+from router.links.deferrals import FAILED_MESSAGES_MAX, Deferrals, is_deferral, is_own_deferral
 from router.links.estimators import FAILURE_S, Availability, Capacity, Delay, Latency, Reliability, Speed
 from router.links.hangs import Hangs
 from router.links.stall import StallWatch
@@ -128,6 +128,8 @@ class MeasuredLink:
     speed: Speed = field(default_factory=Speed)
     hangs: Hangs = field(default_factory=Hangs)
     deferrals: Deferrals | None = None
+    first_deferred_at: dict[str, float] = field(default_factory=dict)
+    """When a smart host first deferred each recent message, by its id."""
     is_deferring: bool = False
     """Whether the last failure was a 4yz reply that the host would give to other relays too."""
     is_insecure: bool = False
@@ -547,9 +549,17 @@ class MeasuredLink:
             self.is_insecure = outcome.kind is TLS_FAILED
         if outcome.kind is ACCEPTED:
             self.deferrals = None
-        elif outcome.kind is OutcomeKind.MESSAGE_REFUSED and outcome.reading and not outcome.reading.permanent:
-            self.deferrals = self.deferrals or Deferrals()
-            self.deferrals.add(outcome, now)
+        elif is_deferral(outcome):
+            self._note_deferral(outcome, now)
+
+    def _note_deferral(self, outcome: AttemptOutcome, now: float) -> None:
+        first_at = now
+        if self.hop.kind is HopKind.SMART_HOST:  # there are too many domains to keep a table for each
+            first_at = self.first_deferred_at.setdefault(outcome.message, now)
+            if len(self.first_deferred_at) > FAILED_MESSAGES_MAX:
+                del self.first_deferred_at[next(iter(self.first_deferred_at))]
+        self.deferrals = self.deferrals or Deferrals(since=now)
+        self.deferrals.add(outcome, now, others_pass=first_at < self.accepted_at)
 
     def _release_slots(self, count: int, size_bytes: int) -> None:
         self.inflight = max(0, self.inflight - count)

@@ -104,3 +104,15 @@ def test_a_refused_message_of_another_route_does_not_make_a_suspension_look_outd
     mesh.run(60.5)
     routes, _, _ = mesh._runner.run(mesh.relays["r1"].call(read_views))
     assert {host.hop: host.state for host in routes.hosts}["host:a"] == "refusing"
+
+
+def test_all_mail_follows_the_first_message_that_the_only_host_accepts_again(mesh):
+    mesh.host("a", replies=[OUT_OF_ORDER])
+    mesh.relay("r1", ["a"])
+    for number in range(8):
+        mesh.send("r1", ["ann@example.net"], at=1 + 3 * number)
+    mesh.run(100)
+    mesh.answer("a")
+    mesh.send("r1", ["ann@example.net"], at=101)
+    mesh.run(5)
+    assert mesh.delivered == 9
