@@ -120,7 +120,7 @@ def _is_listener(host: str, bound: Endpoint, settings: Settings) -> bool:
 def _has_own_name(host: str, bound: Endpoint, settings: Settings) -> bool:
     """Return True if a host has this node's name. That proves no loop, because DNS may give the name to another."""
     names = {name.lower().removesuffix(".") for name in (settings.node.hostname, socket.gethostname(), bound.host)}
-    return host in names and parse_address(host) is None and host != "localhost"
+    return host in names - {"", "localhost"} and parse_address(host) is None
 
 
 def _check_recipients(key: str, route: RouteSettings) -> Iterator[Problem]:

@@ -50,6 +50,7 @@ def test_a_smart_host_at_the_address_of_a_listener_is_an_error(host: str, port: 
         ("", socket.gethostname(), 25, socket.gethostname() != "localhost"),
         ("relay.test", "relay.test", 587, False),
         ("relay.test", "other.test", 25, False),
+        ("", "", 25, False),  # a sink, a socket or an API has no host
     ],
 )
 def test_a_smart_host_with_the_name_of_the_node_gets_a_warning(
