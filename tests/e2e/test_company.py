@@ -45,8 +45,8 @@ class Company:
             "https://tickets.example.org": f"http://127.0.0.1:{self.tickets.port}",
             '"smtp.a.example"': f'"127.0.0.1"\nport = {self.main.port}',
             '"smtp.b.example"': f'"127.0.0.1"\nport = {self.second.port}',
-            '"mx1.example.org"': f'"mx1.example.org"\nport = {self.inbound}',
-            "mx1.example.org": self.machines.address(1),
+            'host = "mx1.example.org"': f'host = "{self.machines.address(1)}"\nport = {self.inbound}',
+            "mx1.example.org:": f"{self.machines.address(1)}:",
             ':25"': f':{self.inbound}"',
             ':587"': f':{self.submission}"',
         }.items():
@@ -71,8 +71,9 @@ class Company:
             (self.folder / "example.org" / name).mkdir(parents=True)
         for node in NODES:
             (self.folder / node / "cluster.toml").write_text(self.read("cluster.toml"))
-            with (self.folder / node / "node.toml").open("a") as config:
-                config.write(self.read(f"{node}.toml"))
+            config = self.folder / node / "node.toml"
+            named = config.read_text().replace("[node]", f'[node]\nhostname = "{node}.example.org"')
+            config.write_text(named + self.read(f"{node}.toml"))
         self.run(*SMTPMESH, "user", "add", "ann", "--config", "mx1/node.toml", given=PASSWORD)
 
     def start(self):
@@ -148,6 +149,7 @@ def test_an_alias_to_the_list_gives_each_member_one_signed_copy(company, dkim_ke
     wait_until(lambda: company.list_stored("ann", subject) and company.list_stored("bob", subject), 30, "the copies")
     (outside,) = wait_for(company.main, subject)
     assert verifies(outside, dkim_key)
+    assert outside.count(b"DKIM-Signature:") == (2 if author == "bob@example.org" else 1)  # the author's and the list's
     assert [len(company.list_stored(name, subject)) for name in ("ann", "bob")] == [1, 1]
 
 
@@ -167,6 +169,12 @@ def test_an_invoice_leaves_by_its_provider_with_a_signed_footer(company, dkim_ke
     assert invoice.rstrip().endswith(b"no. 12345")
     assert verifies(invoice, dkim_key)
     wait_until(lambda: company.list_stored("ann", f"report at {node}"), 30, "local mail of the same sender")
+
+
+@pytest.mark.parametrize("node", NODES)
+def test_a_stranger_reaches_the_postmaster_without_a_domain(company, node):
+    company.send(node, "dee@example.net", "Postmaster", f"complaint at {node}")
+    wait_until(lambda: company.list_stored("ann", f"complaint at {node}"), 30, "the postmaster's mail")
 
 
 def test_only_the_staff_has_the_command(company):
