@@ -49,6 +49,8 @@ IN_DOUBT_RETRY_S = 1.0
 The pause is short because another relay recognises the repeat and only confirms it. Any other host may deliver every
 copy, so from its second lost reply on, the message follows the retry schedule.
 """
+OF_ONE_EVENT = ("4.2.0", "4.3.0", "4.4.2")
+"""The statuses of an event that its endpoint has refused, failed on or not answered, while others may pass."""
 EVENTS_RETRY_S = 1.0
 """Seconds before delivery events are repeated if the endpoint has accepted others of their entry."""
 MEMORY_ATTEMPTS_MAX = 5
@@ -194,7 +196,7 @@ def record_attempt(claim: Claim, result: AttemptResult, reply: Reply | None) -> 
     if isinstance(reply, SoftenedRefusal):
         reason = WaitReason.TLS_REFUSED
     elif reply is not None and reply.transient and not is_about_session:
-        refuses_event = claim.entry.has_events and reply.status == "4.2.0"
+        refuses_event = claim.entry.has_events and reply.status in OF_ONE_EVENT
         reason = WaitReason.ENDPOINT_REFUSED if refuses_event else WaitReason.DEFERRED
     return before.renew(reason, str(reply or result.reason or "no reply"))
 

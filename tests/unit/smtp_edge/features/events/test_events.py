@@ -8,12 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from router.decision import OutcomeKind
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.outside_server import ServerOut
 from smtp_edge.config.sections.events import CLIENT, EventSettings
+from smtp_edge.core.dispatch.settle.settlement import record_attempt
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueuedDelivery, QueueEntry, RecipientFate, Settlement
-from smtp_edge.core.queue.wait import Wait
+from smtp_edge.core.queue.wait import Stuck, Wait
+from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Envelope, MailData, Original, Recipient
 from smtp_edge.features.applications.webhook import GONE, WebhookAnswer
 from smtp_edge.features.events.writer import Event, EventWriter, encode_events, list_events
@@ -155,6 +158,20 @@ async def test_an_event_that_is_never_answered_does_not_pause_the_endpoint() -> 
     sink = Endpoint(None, 1)
     statuses = [(await sink.deliver(make_delivery(number)))[0].status for number in (1, 2)]
     assert statuses == ["4.4.2", "2.0.0"]
+
+
+@pytest.mark.parametrize(("status", "is_stuck"), [(400, True), (500, True), (None, True), (503, False)])
+async def test_an_event_counts_as_stuck_unless_its_failure_pauses_the_endpoint(status, is_stuck) -> None:
+    class Endpoint(ModelledWebhook):
+        async def _post(self, key, content_type, body):
+            if status is None:
+                raise ServerOut("no answer")
+            return WebhookAnswer(status)
+
+    (reply,) = await Endpoint(None, 1).deliver(make_delivery(1))
+    claim = Claim(replace(make_entry(), has_events=True), QueuedDelivery("q", 0, "delivery-events", (ANN,)), 1)
+    wait = record_attempt(claim, AttemptResult(OutcomeKind.MESSAGE_REFUSED), reply)
+    assert (wait.stuck is Stuck.ENDPOINT_REFUSED) == is_stuck
 
 
 async def test_events_share_the_connections_and_one_that_fails_or_hangs_stops_no_other() -> None:
