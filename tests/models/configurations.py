@@ -15,8 +15,11 @@ from tests.models.node_model import Configuration
 DOORS = ("smtp", "http")
 HOSTS = ("one", "two")
 SERVERS = ("east", "west")
+ADDRESSES = ("127.0.0.1", "127.0.0.5")
 CLIENTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
 LOGINS = ("", "ann:first", "ann:second", "bob:first", "bob:second")
+ACCOUNT_FIELDS = {"open": "", "expiring": "::::::99999:", "expired": "::::::1:", "barred": "::::::nologin"}
+"""What follows the password in a file of users, as in /etc/shadow or a file of Dovecot."""
 SENDERS = ("ann@a.test", "bob@a.test", "bob@b.test")
 DOMAINS = ("x.test", "y.test", "sub.x.test")
 RECIPIENTS = (*(f"to@{domain}" for domain in DOMAINS), "to%y.test@x.test")
@@ -39,6 +42,7 @@ QUESTIONS: dict[str, list[Question]] = {
         *product(["call"], ("admin", "gossip"), CALLERS, (False, True)),
         *product(["call"], SERVICES, CALLERS, [False]),
     ],
+    "guess": [("guess", 3)],
     "deliver": list(product(["deliver"], SENDERS, DOMAINS)),
 }
 
@@ -46,7 +50,10 @@ QUESTIONS: dict[str, list[Question]] = {
 def draw_configuration(dice: Dice) -> Configuration:
     """Return a configuration, any of whose values may be combined with those of another."""
     config = {
+        "drained": False,
         **{f"rule {number}": _draw_rule(dice, number) for number in (1, 2, 3)},
+        "rule 0": ("reject", {"client": ["cidr:blocked"], "sender": dice.sample(SENDERS, 1)}),
+        "file blocked": dice.sample(CLIENTS, 1),
         "file networks": dice.sample(CLIENTS, 1),
         "file domains": dice.sample(DOMAINS, 1),
         "file senders": dice.sample([f"{user}: {it}" for user in ("ann", "bob") for it in SENDERS], dice.pick(1, 4)),
@@ -63,6 +70,9 @@ def draw_configuration(dice: Dice) -> Configuration:
         "routes": dice.some([(DOMAINS[:2], [], "one"), (DOMAINS[1:], [], "two"), (["*"], SENDERS[:1], "two")], 0.7),
         "default": dice.choice(HOSTS),
         "window_max": dice.pick(50, 60),
+        "address": dice.choice(ADDRESSES),
+        "failures_max": dice.pick(0, 1, 2),
+        "file accounts": {dice.pick("ann", "bob"): dice.pick(*ACCOUNT_FIELDS)},
     }
     for name in ("users", "staff"):
         users = dice.sample(("ann", "bob"), dice.pick(1, 2, 2))
@@ -122,9 +132,11 @@ def find_telling(config: Configuration, other: Configuration, dice: Dice) -> lis
 def build_files(config: Configuration) -> dict[str, str]:
     """Return the text of each table and secret."""
     files = {key.removeprefix("file "): value for key, value in config.items() if key.startswith("file ")}
+    accounts = files.pop("accounts")
     for name in ("users", "staff"):
-        files[name] = [login.replace(":", ":{PLAIN}") for login in files[name]]
-    for name in ("networks", "domains"):
+        logins = (login.split(":") for login in files[name])
+        files[name] = [f"{user}:{{PLAIN}}{word}{ACCOUNT_FIELDS[accounts.get(user, 'open')]}" for user, word in logins]
+    for name in ("networks", "blocked", "domains"):
         files[name] = [f"{item} OK" for item in files[name]]
     files["aliases"] = [f"@{domain}: all@{target}" for domain, target in files["aliases"].items()]
     return {name: "\n".join(lines) + "\n" for name, lines in files.items()}
@@ -143,11 +155,12 @@ def build_toml(config: Configuration, folder: Path, ports: Mapping[str, int], id
         "[limits]\nauth_failures_per_client = 0\nauth_failures_per_user = 0",
         _format("[[auth]]", name="staff", use="file", path="staff"),
         _format("[[listener]]", name="own", listen=f"127.0.0.1:{ports['own']}", **own),
+        f"limits.auth_failures_per_client = {config['failures_max']}",
         *(_build_listener(config, door, ports[door]) for door in DOORS),
         _format("[[access]]", action="permit", listener=["own"]),
         *_build_exits(config, ports),
     ]
-    for action, conditions in filter(None, (config[f"rule {number}"] for number in (1, 2, 3))):
+    for action, conditions in filter(None, (config[f"rule {number}"] for number in range(4))):
         lines.append(_format("[[access]]", action=action, **conditions))
     if only := config["limited"]:
         limit = {"limits": ["1 recipients/day"], "by": "sender", "action": "refuse", "listeners": ["own"]}
@@ -169,7 +182,8 @@ def _build_listener(config: Configuration, door: str, port: int) -> str:
     keys["auth_required"] = users and keys["auth_required"]
     keys["senders"] = users and keys["senders"] and "senders"
     keys["tls"] = "implicit" if door == "http" else "starttls"
-    return _format("[[listener]]", name=door, protocol=door, listen=f"127.0.0.1:{port}", certificate="tls.pem", **keys)
+    keys["listen"] = f"{config['address']}:{port}"
+    return _format("[[listener]]", name=door, protocol=door, certificate="tls.pem", **keys)
 
 
 def _build_exits(config: Configuration, ports: Mapping[str, int]) -> Iterable[str]:

@@ -11,6 +11,7 @@ class Mail(NamedTuple):
     user: str = ""
     sender: str = ""
     at: float = 0.0
+    listener: str = "smtp"
 
     @property
     def domain(self) -> str:
@@ -39,8 +40,11 @@ class SenderLimit(NamedTuple):
     action: str
     only: list[str]
     but: list[str]
+    listeners: list[str]
 
     def is_exceeded(self, passed: list[Mail], mail: Mail) -> bool:
+        if self.listeners and mail.listener not in self.listeners:
+            return False
         name = getattr(mail, self.by)
         if not name or name in self.but or (self.only and name not in self.only):
             return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 Configuration = dict[str, Any]
@@ -15,12 +16,27 @@ def is_listed(config: Configuration, items: list[str], value: str) -> bool:
     return bool(names & set(items).union(*tables))
 
 
+def list_tables(config: Configuration) -> set[str]:
+    """Which tables do the listeners and the access rules name?"""
+    return set(re.findall(r"(?:cidr|hash):(\w+)", str(config)))
+
+
+def passes_rules(config: Configuration, facts: dict[str, str]) -> bool:
+    """The first access rule whose conditions are all met decides."""
+    for action, conditions in filter(None, (config[f"rule {number}"] for number in range(4))):
+        if all(is_listed(config, items, facts[name]) for name, items in conditions.items()):
+            return action == "permit"
+    return True
+
+
 def submit(config: Configuration, door: str, tls: bool, client: str, login: str, sender: str, recipient: str) -> bool:
     """May a client send this mail? After a failed login, an SMTP client goes on without one."""
     own = {key.removeprefix(f"{door} "): value for key, value in config.items() if key.startswith(f"{door} ")}
     may_log_in = own["users"] and (tls or client in own["legacy_networks"])
     user = login.partition(":")[0] if may_log_in and login in config["file " + own["users"]] else ""
-    if not tls and own["tls_required"]:
+    if config["file accounts"].get(user) in ("expired", "barred"):
+        user = ""
+    if config["drained"] or (not tls and own["tls_required"]):
         return False
     if door == "http" and login and not user:
         return False
@@ -29,13 +45,15 @@ def submit(config: Configuration, door: str, tls: bool, client: str, login: str,
     if user and own["senders"] and f"{user}: {sender}" not in config["file senders"]:
         return False
     facts = {"listener": door, "client": client, "user": user, "sender": sender, "recipient": recipient}
-    for action, conditions in filter(None, (config["rule 1"], config["rule 2"], config["rule 3"])):
-        if all(is_listed(config, items, facts[name]) for name, items in conditions.items()):
-            if action != "permit":
-                return False
-            break
+    if not passes_rules(config, facts):
+        return False
     is_inbound = "%" not in recipient and is_listed(config, own["relay_domains"], recipient)
     return bool(user) or is_listed(config, own["allow_networks"], client) or is_inbound
+
+
+def guess(config: Configuration, count: int) -> int:
+    """How many of a new client's wrong passwords are checked?"""
+    return min(count, config["failures_max"] or count)
 
 
 def post(config: Configuration, host: str, secret: str) -> bool:

@@ -16,6 +16,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from http.client import HTTPSConnection
+from ipaddress import ip_network
 from pathlib import Path
 
 import grpc
@@ -30,7 +31,7 @@ from smtp_edge.node.world import World
 from smtp_edge.setup.file_watcher import FileWatcher
 from smtp_edge.testing.ports import find_port
 from smtpmesh.feedback.v1.feedback_pb2 import ListFactsRequest
-from tests.models.configurations import CALLERS, DOORS, SERVERS, Question, answer, build_files, build_toml
+from tests.models.configurations import ADDRESSES, CALLERS, DOORS, SERVERS, Question, answer, build_files, build_toml
 from tests.models.node_model import Configuration
 from tests.unit.smtp_edge.core.send.certificates import issue, server_context
 from tests.unit.smtp_edge.node.worlds import FREE_BYTES
@@ -64,6 +65,8 @@ class RealNode:
         """One connection for all users at an address, as a proxy has."""
         self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
         """A connection stays open while its calls are allowed, so that it meets the end of its rights."""
+        self._address = ADDRESSES[0]
+        self._new_clients = map(str, ip_network("127.1.0.0/16").hosts())
         self._issue_certificates()
 
     def _issue_certificates(self) -> None:
@@ -78,7 +81,7 @@ class RealNode:
         self.write("node.key", self.identities["relay"].key_pem.decode())
         root = issue("root", ca=True)
         self.write("tls-ca.crt", root.pem.decode())
-        issue("server", root, addresses=("127.0.0.1",)).write(self.folder / "tls.pem").chmod(0o600)
+        issue("server", root, addresses=ADDRESSES).write(self.folder / "tls.pem").chmod(0o600)
         self._tls = ssl.create_default_context(cadata=root.pem.decode())
         (self.folder / "revocations").mkdir()
 
@@ -116,14 +119,17 @@ class RealNode:
                 await self._channels.popitem()[1].close()
             await self.node.stop()
 
-    async def notice_files(self) -> None:
+    async def notice_files(self) -> set[str]:
+        """Let the node look at its files, and return the names of those that it cannot use."""
         watcher = FileWatcher(self.node.list_watched, self.node.problems)
         for _ in range(2):
             await watcher.check()
+        return {path.name for watched in self.node.list_watched() if watched.fault for path in watched.paths}
 
     async def compare(self, config: Configuration, questions: Iterable[Question]) -> dict[Question, object]:
         """Assert that the node answers as the model does, and return the details of its answers."""
         details = {}
+        self._address = config["address"]
         try:
             for question in questions:
                 got, details[question] = await getattr(self, question[0])(*question[1:])
@@ -148,7 +154,7 @@ class RealNode:
         """Go on until RCPT whatever the replies are, and return them."""
         replies = []
         try:
-            with closing(smtplib.SMTP("127.0.0.1", self.ports["smtp"], "client.test", LIMIT_S, (client, 0))) as smtp:
+            with closing(smtplib.SMTP(self._address, self.ports["smtp"], "client.test", LIMIT_S, (client, 0))) as smtp:
                 if tls:
                     smtp.starttls(context=self._tls)
                 replies.append(smtp.ehlo())
@@ -162,12 +168,22 @@ class RealNode:
     def _request(self, client: str, path: str, login: str, body: object) -> int:
         if client not in self._http:
             options = {"timeout": LIMIT_S, "source_address": (client, 0), "context": self._tls}
-            self._http[client] = HTTPSConnection("127.0.0.1", self.ports["http"], **options)
+            self._http[client] = HTTPSConnection(self._address, self.ports["http"], **options)
         headers = {"Content-Type": "application/json"} | ({"Authorization": f"Basic {_encode(login)}"} if login else {})
         self._http[client].request("POST", path, json.dumps(body), headers)
         with self._http[client].getresponse() as response:
             response.read()
             return response.status
+
+    async def guess(self, count: int) -> Answer:
+        def try_passwords(client: str) -> list[int]:
+            with closing(smtplib.SMTP("127.0.0.1", self.ports["own"], "client.test", LIMIT_S, (client, 0))) as smtp:
+                smtp.starttls(context=self._tls)
+                smtp.ehlo()
+                return [smtp.docmd("AUTH PLAIN " + _encode(f"\0ann\0wrong{number}"))[0] for number in range(count)]
+
+        codes = await asyncio.to_thread(try_passwords, next(self._new_clients))
+        return codes.count(535), codes
 
     async def post(self, host: str, secret: str) -> Answer:
         status = await asyncio.to_thread(self._request, "127.0.0.1", f"/v1/feedback/{host}", f"any:{secret}", [])

@@ -11,13 +11,15 @@ import pytest
 
 from gossip.transport.client import SILENCE_OPTIONS
 from smtp_edge.admin.server.server import AdminServer
+from smtp_edge.config.sections.listeners import AccessSettings
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import parse_section
+from smtp_edge.core.receive.policy.access_rules import AccessRules, AccessStage, ClientFacts
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1.admin_pb2_grpc import AdminStub, ForwardingStub
 from tests.models import node_model
-from tests.models.configurations import QUESTIONS, draw_configuration, find_telling
+from tests.models.configurations import CLIENTS, DOORS, QUESTIONS, RECIPIENTS, SENDERS, draw_configuration, find_telling
 from tests.models.histories import Dice, histories
 from tests.models.node_model import Configuration
 from tests.models.real_node import ADMIN, LIMIT_S, RealNode, prepare_node
@@ -49,6 +51,23 @@ async def test_clients_and_providers_get_in_as_the_model_says(history: list[Dice
             await reload(real, config)
             questions = [*find_telling(config, draw_configuration(dice), dice), *dice.sample(QUESTIONS["submit"], 25)]
             await real.compare(config, [*(it for it in questions if it[0] == "submit"), *QUESTIONS["post"]])
+
+
+@histories(1, steps=100)
+def test_a_rule_decides_only_when_the_session_knows_all_its_conditions(history: list[Dice]) -> None:
+    """Without a node, many more rules can be tried. Those with tables are left out."""
+    values = {"client": CLIENTS, "user": ("", "ann", "bob"), "sender": SENDERS, "recipient": RECIPIENTS}
+    known_counts = {AccessStage.CONNECT: 1, AccessStage.HELO: 1, AccessStage.MAIL: 3, AccessStage.RCPT: 4}
+    for dice in history:
+        drawn = draw_configuration(dice)
+        config = {key: None if "cidr:" in str(rule) else rule for key, rule in drawn.items() if key.startswith("rule")}
+        tables = [{"action": action, **conditions} for action, conditions in filter(None, config.values())]
+        door = dice.choice(DOORS)
+        rules = AccessRules([parse_section(AccessSettings, table) for table in tables], door)
+        for _ in range(10):
+            facts = [(name, dice.choice(items)) for name, items in values.items()]
+            refusals = [rules.decide(ClientFacts(**dict(facts[:count])), at) for at, count in known_counts.items()]
+            assert any(refusals) != node_model.passes_rules(config, dict(facts, listener=door)), (config, door, facts)
 
 
 @asynccontextmanager

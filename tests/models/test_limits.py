@@ -7,6 +7,9 @@ from collections import defaultdict
 import pytest
 from hypothesis import note
 
+from router.decision import AttemptOutcome, ExitHop, OutcomeKind
+from router.limits.limit import parse_limit
+from router.policy import RouteRule
 from smtp_edge.auth.api import Authenticator
 from smtp_edge.auth.guard import Guard
 from smtp_edge.config.sections.listeners import LimitsSettings
@@ -17,6 +20,7 @@ from smtp_edge.envelope import Client
 from smtp_edge.simulation import Mesh
 from tests.models.histories import Dice, histories
 from tests.models.limits_model import Logins, Mail, Quota, SenderLimit, judge_sender
+from tests.unit.router.example_meshes import CLASS, build_engine, host
 
 DAY_S = 86_400
 UNITS = ("messages", "recipients")
@@ -103,9 +107,9 @@ class Accounts(Cluster):
             self.sent[self.submit(dice.choice(self.list_present()), mail, domain)] = mail, domain
 
     def take_away(self, name: str, how: str) -> None:
-        for host in self.relays[name].node.settings.smart_host:
-            if how == "kill" and not host.elsewhere:
-                self.cut_off[host.name] += [LARGEST._replace(at=self.now)] * self.inflight(name, host.name)
+        for account in self.relays[name].node.settings.smart_host:
+            if how == "kill" and not account.elsewhere:
+                self.cut_off[account.name] += [LARGEST._replace(at=self.now)] * self.inflight(name, account.name)
         if how == "kill" and any(map(self.is_nearly_used, ACCOUNTS)):
             self.uncounted.append(LARGEST)  # the node may have used its turn, and its gossip ends before it says so
         super().take_away(name, how)
@@ -173,10 +177,40 @@ def test_the_quotas_of_accounts_are_used_and_not_exceeded(ending: str, history: 
             cluster.run(65).check()
 
 
+@histories(10, steps=60)
+def test_a_node_counts_what_a_host_may_have_taken_whatever_is_reloaded_meanwhile(history: list[Dice]) -> None:
+    """Mail counts while it is in flight, and afterwards with the recipients that the host has not refused."""
+    units = history[0].sample(UNITS, history[0].pick(1, 2))
+    hop = host("one")
+    engine = build_engine(1, ["one"])
+    in_flight: list[Mail] = []
+    taken: list[Mail] = []
+    quotas: list[Quota] = []
+    for now, dice in enumerate(history):
+        if not quotas or dice.chance(0.2):
+            quotas = [Quota(dice.randint(3, 6 + now // 2), unit, DAY_S) for unit in units]
+            limits = tuple(parse_limit(str(quota)) for quota in quotas)
+            engine.reconfigure([RouteRule(CLASS, ("*",), ("one",))], [ExitHop(hop, "one", limits=limits)], now)
+        if in_flight and dice.chance():
+            count = in_flight.pop(dice.randrange(len(in_flight))).recipients
+            kind = dice.pick(OutcomeKind.ACCEPTED, OutcomeKind.IN_DOUBT, OutcomeKind.MESSAGE_REFUSED)
+            refused = dice.randrange(count)
+            engine.record(AttemptOutcome(hop, kind, now, recipients=count, recipients_refused=refused), CLASS, now)
+            taken += [] if kind is OutcomeKind.MESSAGE_REFUSED else [Mail(count - refused)]
+        mail = Mail(dice.randint(1, LARGEST.recipients))
+        fits = all(quota.find_room([*taken, *in_flight, mail], now) >= 0 for quota in quotas)
+        assert engine.limits.limiters[hop].admits(mail.recipients, now) == fits, (quotas, taken, in_flight, mail)
+        if fits:
+            engine.begin(hop, CLASS, now, recipients=mail.recipients)
+            in_flight.append(mail)
+
+
 def draw_sender_limit(dice: Dice, by: str) -> SenderLimit:
     quota = Quota(dice.randint(4, 9), dice.choice(UNITS), DAY_S)
     only = dice.sample(NAMES[by], dice.pick(0, 2))
-    return SenderLimit(quota, by, dice.pick("defer", "hold", "refuse"), only, dice.sample(NAMES[by], dice.pick(0, 1)))
+    action = dice.pick("defer", "hold", "refuse")
+    but = dice.sample(NAMES[by], dice.pick(0, 1))
+    return SenderLimit(quota, by, action, only, but, listeners=dice.pick([], [], ["other", "smtp"], ["other"]))
 
 
 @pytest.mark.slow
@@ -193,7 +227,9 @@ def test_senders_are_limited_and_stopped_as_the_model_says(history: list[Dice]) 
         for name in cluster.names:
             cluster.relay(name, ["one"])
         for it in limits:
-            cluster.sender_limit([str(it.quota)], by=it.by, action=it.action, only=it.only, except_=it.but)
+            cluster.sender_limit(
+                [str(it.quota)], by=it.by, action=it.action, only=it.only, except_=it.but, listeners=it.listeners
+            )
         cluster.run(1)
         for dice in history:
             disturb(cluster, stopped, dice)

@@ -101,6 +101,8 @@ class Trial:
         summary = await self.store.summary()
         assert (self.store.entries_count, summary.bytes_stored) == (len(sizes), sum(sizes.values()))
         assert (self.store.backlog_counts(), summary.held) == (backlogs, len(self.model) - backlogs.total())
+        deferred = Counter(it.delivery.class_id for it in self.found.values() if it.delivery.state == "deferred")
+        assert Counter(self.store.moving()) == backlogs - deferred
 
     def draw_message(self, dice: Dice) -> NewEntry:
         queue_id = next(self.ids)
