@@ -51,6 +51,18 @@ async def change(real: RealNode, before: Configuration, dice: Dice, first: Confi
     return after
 
 
+async def change_each_file(real: RealNode, config: Configuration, dice: Dice) -> Configuration:
+    """Change the files one by one, because a node that notices one of them may read the others with it."""
+    for key, value in draw_configuration(dice).items():
+        if key.startswith("file "):
+            note(f"alone: {key} = {value}")
+            before, config = config, config | {key: value}
+            real.configure(config)
+            await real.notice_files()
+            await real.compare(config, find_telling(config, before, dice))
+    return config
+
+
 async def lose_tables(real: RealNode, config: Configuration, dice: Dice) -> None:
     """Delete some tables for a while. The node must notice exactly those that it uses."""
     lost = set(dice.some(("networks", "blocked", "domains")))
@@ -72,6 +84,7 @@ async def test_a_reload_equals_a_fresh_start(history: list[Dice]) -> None:
                 config = await change(real, config, dice, first)
                 if dice.chance(0.25):
                     await lose_tables(real, config, dice)
+                    config = await change_each_file(real, config, dice)
             reloaded = await real.compare(config, find_telling(config, first, history[0]))
         shutil.rmtree(real.folder / "data")
         async with real.running():
