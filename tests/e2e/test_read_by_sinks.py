@@ -7,6 +7,7 @@ parts that it had, and all others as they were.
 from __future__ import annotations
 
 import email
+import html
 import re
 import smtplib
 from collections.abc import Iterator
@@ -92,5 +93,6 @@ async def test_a_disclaimer_leaves_everything_else_as_it_was() -> None:
         assert len(edited) <= 2, path
         for now in edited:
             text = bytes(now.get_payload(decode=True)).decode(now.get_content_charset() or "ascii", "replace")  # type: ignore[arg-type]
-            assert "Grüße, Example Ltd" in text, path
+            shown = html.unescape(text) if now.get_content_type() == "text/html" else text
+            assert "Grüße, Example Ltd" in shown, path
     assert changed > MESSAGES_MIN // 2
