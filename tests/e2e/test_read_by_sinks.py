@@ -78,6 +78,16 @@ def test_a_replaced_body_is_relayed_with_its_own_body_type(scene: Scene) -> None
     assert ["BODY=8BITMIME" in message.mail for message in kept] == [True, True]
 
 
+def show(part) -> str:
+    """Return the characters that a reader sees. Text in an unknown charset is read as ASCII."""
+    raw = part.get_payload(decode=True)
+    try:
+        text = raw.decode(part.get_content_charset() or "ascii", "replace")
+    except LookupError:
+        text = raw.decode("ascii", "replace")
+    return html.unescape(text) if part.get_content_type() == "text/html" else text
+
+
 async def test_a_disclaimer_leaves_everything_else_as_it_was() -> None:
     changed = 0
     for path in collected():
@@ -91,8 +101,5 @@ async def test_a_disclaimer_leaves_everything_else_as_it_was() -> None:
         edited = [now for was, now in pairs if not was.is_multipart() and was.get_payload() != now.get_payload()]
         assert all(now.get_content_type() in ("text/plain", "text/html") for now in edited), path
         assert len(edited) <= 2, path
-        for now in edited:
-            text = bytes(now.get_payload(decode=True)).decode(now.get_content_charset() or "ascii", "replace")  # type: ignore[arg-type]
-            shown = html.unescape(text) if now.get_content_type() == "text/html" else text
-            assert "Grüße, Example Ltd" in shown, path
+        assert all("Grüße, Example Ltd" in show(now) for now in edited), path
     assert changed > MESSAGES_MIN // 2
