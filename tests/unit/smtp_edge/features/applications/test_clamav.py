@@ -6,7 +6,7 @@ import asyncio
 import socket
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 import pytest
 from hypothesis import given
@@ -108,8 +108,9 @@ async def test_a_message_that_is_too_large_is_not_even_sent() -> None:
     assert b"Not scanned; larger than 10 bytes" in outcome.content
 
 
-async def silent(reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) -> None:
-    await reader.read()
+async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with closing(writer):
+        await reader.read()
 
 
 async def mad(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
