@@ -1,4 +1,4 @@
-# kubectl apply -k deploy/kubernetes, as docs/kubernetes.md describes.
+# kubectl apply -k deploy/kubernetes, as docs/deploy.md describes.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [smtpmesh.yaml]

@@ -1,4 +1,4 @@
-# Rendered from the Helm chart with values.yaml, as docs/kubernetes.md describes.
+# Rendered from the Helm chart with values.yaml, as docs/deploy.md describes.
 # Sources: 5181ba5ec8207043
 ---
 # Source: smtpmesh/templates/network.yaml

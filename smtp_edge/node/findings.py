@@ -51,7 +51,7 @@ class Findings:
             if key not in before or before[key].level is not finding.level:
                 fields = {"cause": str(finding.cause), "subject": finding.subject, "severity": finding.level.word}
                 write = log.warning if finding.level else log.info
-                # Event finding.began: A [finding](reference-findings.md) has begun, or its level has changed.
+                # Event finding.began: A [finding](on-call.md) has begun, or its level has changed.
                 write("finding.began", **fields, text=finding.describe(), entry=finding.entry)
         return list(self._known.values() if bounds == DEFAULT_BOUNDS else map(self._date, judge(facts, bounds)))
 

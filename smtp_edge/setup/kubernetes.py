@@ -1,7 +1,7 @@
 """What the pods of the Helm chart need beyond a relay: an authority in a Secret, certificates, and the replica count.
 
 A pod's key is derived from the authority's key and the pod's name. So a pod is the same member after every restart,
-with or without its volume, and nothing about it has to be stored. The manual is `docs/kubernetes.md`.
+with or without its volume, and nothing about it has to be stored. The manual is `docs/deploy.md`.
 """
 
 from __future__ import annotations

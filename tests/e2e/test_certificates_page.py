@@ -1,4 +1,4 @@
-"""Every command of docs/certificates.md, in the order of the page, on a running cluster of three nodes."""
+"""Every command for the CA in docs/certificates.md, in the order of the page, on a running cluster of three nodes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from smtp_edge.testing.ports import find_port
 from tests.e2e.scene import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "certificates.md").read_text("utf-8")
+PAGE = (ROOT / "docs" / "certificates.md").read_text("utf-8").partition("\n## Certificates from certbot\n")[0]
 BLOCKS = re.findall(r"^```sh\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
 NAMES = ("mx1", "mx2", "mx3")
 ENVIRONMENT = dict(os.environ, PATH=f"{Path(sys.prefix) / 'bin'}{os.pathsep}{os.environ['PATH']}")

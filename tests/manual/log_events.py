@@ -25,7 +25,7 @@ INTRODUCTION = """
     A node logs to standard error, and so with systemd to the journal. Each line has a time, a level, the name of the
     node, an event and the event's fields, which this page lists after the level. Programs should read the log with
     `[log] format = "json"`. A message has one `transaction` line when it arrives, and one `attempt` line for each
-    attempt to deliver it. Alert on [findings](reference-findings.md) rather than on the log.
+    attempt to deliver it. Alert on [findings](on-call.md) rather than on the log.
 """
 LEVELS = {"debug": "debug", "info": "info", "warning": "warning", "error": "error", "exception": "error"}
 """The level of each method of a logger."""

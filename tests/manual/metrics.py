@@ -18,7 +18,7 @@ METRICS = """
 """
 ALERTS = """
     The file `deploy/monitoring/alerts.yml` has these rules. They expect the scrape job to be called `smtpmesh`. An
-    alert that shows a [finding](reference-findings.md) has the level of that finding, unless its entry names another.
+    alert that shows a [finding](on-call.md) has the level of that finding, unless its entry names another.
 """
 SUFFIXES = {"counter": "_total", "info": "_info"}
 CAUSES_NAMED_MAX = 10

@@ -1,6 +1,6 @@
 """The generated pages, each with the function that returns its text."""
 
-from tests.manual import commands, findings, keys, log_events, metrics, sinks
+from tests.manual import commands, keys, log_events, metrics, sinks
 
 RENDERERS = {
     "reference-commands.md": commands.render,
@@ -8,5 +8,4 @@ RENDERERS = {
     "reference-sinks.md": sinks.render,
     "reference-metrics.md": metrics.render,
     "reference-log.md": log_events.render,
-    "reference-findings.md": findings.render,
 }

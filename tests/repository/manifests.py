@@ -75,7 +75,7 @@ def build_heading() -> str:
     """Return the first lines of the manifests. Their digest shows without Helm whether the manifests are current."""
     sources = [VALUES, CHART / "Chart.yaml", CHART / "values.yaml", *sorted(CHART.glob("templates/*"))]
     digest = hashlib.sha256(b"".join(path.read_bytes() for path in sources)).hexdigest()[:16]
-    return f"# Rendered from the Helm chart with values.yaml, as docs/kubernetes.md describes.\n# Sources: {digest}\n"
+    return f"# Rendered from the Helm chart with values.yaml, as docs/deploy.md describes.\n# Sources: {digest}\n"
 
 
 if __name__ == "__main__":

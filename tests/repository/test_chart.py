@@ -101,7 +101,7 @@ def test_every_file_that_the_configuration_names_is_mounted(name: str, load: Loa
 
 @needs_helm
 def test_the_documented_command_gives_a_provider_with_verified_tls(load: Load) -> None:
-    text = (DEPLOY.parent / "docs/kubernetes.md").read_text("utf-8").replace("\\\n", "")
+    text = (DEPLOY.parent / "docs/deploy.md").read_text("utf-8").partition("\n## Kubernetes\n")[2].replace("\\\n", "")
     (line,) = re.findall(r"helm install (.*)", text)
     command = [HELM, "template", "--kube-version=1.29.0", *shlex.split(line)]
     manifests = subprocess.check_output(command, cwd=DEPLOY.parent, text=True)

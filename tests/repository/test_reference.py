@@ -58,8 +58,10 @@ def test_every_metric_has_an_entry() -> None:
     assert names <= {*re.findall(r"(?m)^- `(\w+)`", read("metrics"))}
 
 
-def test_every_finding_has_an_entry() -> None:
-    assert re.findall(r"(?m)^- \[([\w-]+)\]", read("findings")) == list(Cause)
+def test_the_entry_of_each_finding_has_its_usual_level() -> None:
+    entries = re.findall(r"(?ms)^### (\S+)$(.*?)(?=^#|\Z)", (DOCS / "on-call.md").read_text("utf-8"))
+    levels = {name: re.findall(r"Usual level: (\w+)", text) or ["warning"] for name, text in entries}
+    assert levels == {cause: [cause.level.word] for cause in Cause}
 
 
 def test_every_stage_of_a_refusal_has_a_log_event() -> None:

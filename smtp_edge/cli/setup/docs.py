@@ -13,6 +13,8 @@ from smtp_edge.base.runtime.manual import find_manual
 
 PATTERNS = ("*.md", "deploy/*.toml", "deploy/scenarios/*.toml", "deploy/fail2ban/*.conf", "proto/**/*.proto")
 """Glob patterns of the files that `smtpmesh docs` lists after the pages, relative to the manual's folder."""
+CODE_OR_HEADING = re.compile(r"(?ms)^```.*?^```|^(?P<level>##+) (?P<title>[^\n]+)")
+"""Blocks of code match too, so that a comment in one is not taken for a heading."""
 
 
 def list_groups(manual: Path) -> dict[str, dict[str, Path]]:
@@ -38,6 +40,21 @@ def read_title(file: Path) -> str:
     return ""
 
 
+def build_anchor(title: str) -> str:
+    """Return the name by which links refer to a heading."""
+    return re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
+
+
+def select_section(text: str, name: str) -> str:
+    """Return the section that has this heading or anchor, with its subsections, or the whole text if there is none."""
+    headings = (found for found in CODE_OR_HEADING.finditer(text) if found["level"])
+    first = next((found for found in headings if build_anchor(found["title"]) == build_anchor(name)), None)
+    if first is None:
+        return text
+    ends = (found.start() for found in headings if len(found["level"]) <= len(first["level"]))
+    return text[first.start() : next(ends, len(text))]
+
+
 @click.command("docs")
 @click.argument("page", default="")
 def docs(page: str) -> None:
@@ -57,12 +74,12 @@ def docs(page: str) -> None:
                 click.echo(f"  {name:{width}}  {read_title(file)}")
         return
     page, _, section = page.partition("#")
-    path = pages.get(page) or pages.get(page.removesuffix(".md").rpartition("/")[2])
-    if path is None:
-        near = get_close_matches(page, pages, n=1)
+    moved = tomllib.loads((manual / "docs" / "moved.toml").read_text("utf-8"))
+    name = page.removesuffix(".md").rpartition("/")[2]
+    name, _, moved_section = moved.get(name, name).partition("#")
+    if name not in pages:
+        near = get_close_matches(page, [*pages, *moved], n=1)
         advice = f"did you mean {near[0]!r}?" if near else "`smtpmesh docs` lists them"
         raise click.BadParameter(f"there is no page {page!r}; {advice}", param_hint="PAGE")
-    text = path.read_text("utf-8")
-    heading = "[- ]".join(map(re.escape, section.split("-")))  # an anchor has a hyphen for each space
-    part = re.search(rf"(?ims)^##+ {heading}$.*?(?=^##|\Z)", text) if section else None
-    click.echo_via_pager((part[0] if part else text).rstrip("\n"))
+    text = select_section(pages[name].read_text("utf-8"), moved_section)
+    click.echo_via_pager(select_section(text, section).rstrip("\n"))

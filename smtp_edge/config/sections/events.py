@@ -40,7 +40,7 @@ class EventSettings(Section):
     Example: "events-ca.crt"
     """
     proxy: bool = False
-    """If true, requests go through the proxy in `https_proxy` (docs/proxies.md)."""
+    """If true, requests go through the proxy in `https_proxy` (docs/install.md#outgoing-proxies)."""
     types: Annotated[tuple[EventType, ...], Meta(min_length=1)] = get_args(EventType)
     """The kinds of event that are sent (docs/delivery-events.md)."""
     timeout_s: Annotated[float, Meta(gt=0, le=120)] = 15.0

@@ -4,7 +4,7 @@
     (alias, list)                             ONE settlement ends the old delivery and stores the new entries
 
 Recipients that an `expand` binding may replace are stored as one delivery of the class `expand:`; nothing else about
-them is decided before the 250. Bounces and the mail of sinks take the steps of other mail (docs/mail-flow.md).
+them is decided before the 250. Bounces and the mail of sinks take the steps of other mail (docs/configuration.md).
 """
 
 from __future__ import annotations

@@ -57,8 +57,8 @@ class HeaderChecks(Sink):
         mime_tables: The tables for the headers of MIME parts and attached messages, for example to refuse file names.
             If set, they also get the message's `Content-` fields and `MIME-Version`.
         remove: Names of fields that are always removed.
-        own_mail: Also edit the header of [bounces and the mail of sinks](mail-flow.md), which are never refused or
-            held.
+        own_mail: Also edit the header of [bounces and the mail of sinks](configuration.md#mail-flow), which are never
+            refused or held.
     """
 
     def __init__(

@@ -93,7 +93,7 @@ class Webhook(Sink):
         refused: After a 4xx answer: `quarantine` holds the message for an operator, `bounce` returns it to the sender.
         timeout_s: Time limit of a request.
         ca_file: Certificate authorities in PEM; empty = those of the system.
-        proxy: Send through the [proxy](proxies.md) in `https_proxy`.
+        proxy: Send through the [proxy](install.md#outgoing-proxies) in `https_proxy`.
     """
 
     def __init__(
