@@ -13,6 +13,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from router.decision import HopState
 from smtp_edge.cli import cli
 from tests.repository.pages import DOCS, FENCE, GROUPS, MOVED, PAGES, ROOT
 
@@ -25,6 +26,7 @@ FOLDERS = {
 PATH = re.compile(rf"(?<![\w/.:$-])(?:{'|'.join(FOLDERS)})(?:/[\w.*-]*[\w*])+")
 MODULE = re.compile(r"(?<![\w/.-])(?:smtp_edge|tests)(?:\.\w+)+")
 """Not `router` and `gossip`: in the pages, these begin configuration keys and log events."""
+BENCH_PAGES = sorted(ROOT.glob("tests/bench/*/*.md"))
 NOT_OF_THE_REPOSITORY = {"tests/unit/PACKAGE"}
 PUBLISHED_NAMES = """
     README CHANGELOG addresses architecture automation backup builtin-sinks certificates checks configuration console
@@ -111,7 +113,7 @@ def test_a_file_or_module_that_does_not_exist_is_found() -> None:
     assert list_missing_names(", ".join(missing)) == missing
 
 
-@pytest.mark.parametrize("page", [*PAGES, ROOT / ".github" / "SECURITY.md"], ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [*PAGES, *BENCH_PAGES, ROOT / ".github" / "SECURITY.md"], ids=lambda page: page.stem)
 def test_links_lead_somewhere(page: Path) -> None:
     assert list(list_broken_links(page)) == []
 
@@ -138,11 +140,10 @@ def test_the_index_has_a_row_for_every_other_page_in_its_group() -> None:
     assert listed == {group: [name for name in names if name != "index"] for group, names in GROUPS.items()}
 
 
-def test_both_lists_of_promises_have_the_same_numbers() -> None:
-    def list_promises(name: str) -> list[tuple[str, str]]:
-        return re.findall(r"(?m)^(\d)\. \*\*\[?(\S+ \S+ \w+)", (ROOT / "docs" / name).read_text("utf-8"))
-
-    assert list_promises("delivery-guarantees.md") == list_promises("queue-internals.md") != []
+def test_one_table_has_all_states_of_a_link() -> None:
+    rows = {page.stem: set(re.findall(r"(?m)^\| `([\w-]+)` \|", page.read_text("utf-8"))) for page in DOCS}
+    assert [name for name, words in rows.items() if "half-open" in words] == ["routing"]
+    assert set(HopState) <= rows["routing"]
 
 
 def test_the_docs_command_lists_the_pages_by_group() -> None:

@@ -1,6 +1,7 @@
 """The invariant that mail never strands: due mail does not wait for long while a smart host that it can reach is idle.
 
-Paths are found in the simulator's own links and hosts, not in a relay's graph. docs/queue-internals.md has the rules.
+Paths are found in the simulator's own links and hosts, not in a relay's graph. The rules are in
+tests/bench/fault_trials/custody.md.
 """
 
 from __future__ import annotations

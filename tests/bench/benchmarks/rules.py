@@ -6,7 +6,7 @@
 seeds, with its range. Delays are in seconds, from a client's 250 until a host has the message. The cost is that of a
 delivered message, with 100 for a backup host. The command exits with 1 if a rule gains less than 5 %. Such a rule needs
 a better scenario, or should be deleted. It also exits with 1 if a patch no longer fits the code, or if the table of
-rules in docs/architecture.md differs from the list.
+results in `rules.md` differs from the list.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.bench.lab.rule_removals import REMOVALS
 from tests.bench.lab.rule_scenarios import Span
 from tests.bench.lab.runs import hush
 
-ARCHITECTURE = Path(__file__).parents[3] / "docs/architecture.md"
+RESULTS = Path(__file__).with_suffix(".md")
 GAIN_MIN = 1.05
 DRAIN_MAX_S = 150
 """A cluster gets this long after its last message to empty its queues. Mail that is left counts with its age."""
@@ -69,12 +69,12 @@ def compare(rule: str, seed: int) -> tuple[float, float]:
         return with_rule, measure(removal.scenario, seed)[removal.figure]
 
 
-def check_manual() -> bool:
-    """Return whether the manual lists each rule with its scenario, and print the rows that differ."""
-    rows = re.findall(r"^\| ([^|]+) \| [^|]+ \| `(\w+)`: ([a-z ]+) \|", ARCHITECTURE.read_text(), re.MULTILINE)
+def check_results() -> bool:
+    """Return whether `rules.md` lists each rule with its scenario, and print the rows that differ."""
+    rows = re.findall(r"^\| ([^|]+) \| [^|]+ \| `(\w+)`: ([a-z ]+) \|", RESULTS.read_text(), re.MULTILINE)
     differing = set(rows) ^ {(rule, removal.scenario.__name__, removal.figure) for rule, removal in REMOVALS.items()}
     for row in sorted(differing):
-        print(f"only in {ARCHITECTURE.name if row in rows else 'rule_removals.py'}: {', '.join(row)}")
+        print(f"only in {RESULTS.name if row in rows else 'rule_removals.py'}: {', '.join(row)}")
     return not differing
 
 
@@ -93,7 +93,7 @@ def main() -> int:
         parser.error(f"there is no rule {unknown.pop()!r}; there are: {', '.join(REMOVALS)}")
     rules = arguments.rules or list(REMOVALS)
     fitting = [rule for rule in rules if check_fit(rule, [REMOVALS[rule].patch])]
-    is_current = check_manual() and fitting == rules
+    is_current = check_results() and fitting == rules
     rows = [["rule", "scenario", "figure", "with the rule", "without"]]
     unproven = []
     with ProcessPoolExecutor(initializer=hush) as pool:

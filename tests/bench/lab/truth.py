@@ -1,6 +1,6 @@
 """Compares the findings of simulated relays with the truth: the faults that were played, and the mail on the disks.
 
-docs/contributing.md states the rules. Only the relays' own lists count, so a dead relay must be named by another.
+`fault_trials/findings.md` states the rules. Only the relays' own lists count, so a dead relay must be named by another.
 """
 
 from __future__ import annotations
