@@ -80,7 +80,7 @@ class NodeSettings(Section):
     workers: Annotated[int, Meta(ge=1, le=WORKERS_MAX)] = 1
     """The number of processes that share the listeners, one for each core.
 
-    Each is a node of its own: it needs 120 MB, and certificates (`smtpmesh workers N`). Worker K adds K - 1 to the
+    Each is a node of its own: it needs memory and certificates (`smtpmesh workers N`). Worker K adds K - 1 to the
     ports of gossip, mesh, metrics and TCP admin, and uses the folder data_dir/worker-K (worker 1: data_dir). Of a limit
     that is marked as divided among workers, each gets an equal share, rounded up. A client with few connections can
     reach that share early, because a connection stays with one worker.

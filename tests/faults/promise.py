@@ -1,4 +1,4 @@
-"""What a killed relay leaves of a message: compares it with the last table of docs/queue-internals.md.
+"""What a killed relay leaves of a message: compares it with the table in `crash_points.md`.
 
 Every kill is looked up in the table: what is on disk, what the client was told, what the next hop has. A remains that
 the table does not know is a fault, and so is, over all kills, a row of the table that never occurs.
@@ -16,7 +16,7 @@ from pathlib import Path
 from tests.faults.trial import Trial
 from tests.faults.world import MESSAGES
 
-PAGE = Path(__file__).parents[2] / "docs" / "queue-internals.md"
+PAGE = Path(__file__).with_name("crash_points.md")
 NONE = "-"
 _CELLS = re.compile(r"^\| (.+) \|$", re.MULTILINE)
 WIDTH = 8

@@ -14,7 +14,7 @@ import smtp_edge.cli
 from smtp_edge.cli import COMMANDS, cli, list_commands
 from tests.manual.markdown import Undescribed, build_entry, build_page, convert_plain, list_code, wrap
 
-COMMON_COUNT_MIN = 20
+COMMON_COUNT_MIN = 6
 """An option that this many commands have is described once, at the top of the page."""
 TYPES = {"text": "text", "integer": "whole number", "float": "number", "directory": "folder"}
 

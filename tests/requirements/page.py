@@ -44,12 +44,9 @@ def _overview(documents: Sequence[Document]) -> Iterator[str]:
 
 
 def _row(requirement: Requirement, evidence: Sequence[Evidence]) -> str:
-    shown = ", ".join(f"[{_words(item.name)}](../tests/{item.path})" for item in evidence)
+    paths = dict.fromkeys(item.path for item in evidence)
+    shown = ", ".join(f"[{Path(path).stem}](../tests/{path})" for path in paths)
     deviation = f"**Deviation:** {requirement.deviation}" if requirement.deviation else ""
     last = " ".join(word for word in (deviation, shown) if word)
     text = requirement.text.replace("|", "\\|")
     return f"| {requirement.section} | {requirement.role} | {requirement.level} | {text} | {last} |"
-
-
-def _words(name: str) -> str:
-    return name.removeprefix("test_").replace("_", " ")

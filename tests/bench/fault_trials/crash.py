@@ -5,7 +5,7 @@
 Each point is a process of its own and the next start after it (tests/faults): some two seconds, half an hour in all.
 What the columns say: points that were hit; faults (a false 250, a loss, a start that fails, damage, what was left
 behind): must be none; doubles: messages that arrived twice because nobody could know that they had arrived. The last
-table says how often a message stood in each row of docs/queue-internals.md when the relay was killed.
+table says how often a message stood in each row of tests/faults/crash_points.md when the relay was killed.
 """
 
 from __future__ import annotations
