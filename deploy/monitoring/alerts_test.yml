@@ -295,7 +295,7 @@ tests:
     - exp_labels: {severity: warning, instance: 'mx1'}
       exp_annotations:
         summary: 'mx1 runs 0.75 s late'
-        description: 'It has too little processor time.'
+        description: 'It has too little CPU time.'
 - name: SmtpmeshFinding
   interval: 1m
   input_series:

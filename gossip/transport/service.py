@@ -354,7 +354,7 @@ class GossipService(Gossip):
         self._warned_at = at
         for end in find_ending(find_ends(self._identity), at):
             if end.kind is CertificateKind.AUTHORITY:
-                # Event gossip.authority_ends: The certificate of the cluster's authority expires soon.
+                # Event gossip.authority_ends: The certificate of the cluster's CA expires soon.
                 log.warning("gossip.authority_ends", reason=end.describe(at), days=end.days_left(at))
 
     def _check_revocation(self, body: bytes, signature: bytes) -> NodeId:

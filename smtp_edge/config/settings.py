@@ -91,7 +91,7 @@ class ClusterSettings(Section):
     """[cluster]: the certificates that prove membership of the cluster, which `smtpmesh init` creates."""
 
     ca: Path = Path("ca.crt")
-    """The authority of the cluster. While it is being replaced, the file has the old and the new one."""
+    """The CA of the cluster. While it is being replaced, the file has the old and the new one."""
     certificate: Path = Path("node.crt")
     """The certificate of this node. `smtpmesh renew` issues a new one for the same key."""
     key: Path = Path("node.key")
@@ -110,7 +110,7 @@ class ClusterSettings(Section):
     manual_renewal: bool = False
     """If true, `health` does not report that the certificate could not be renewed now, but only that it ends soon.
 
-    Set it if you renew certificates by hand, or run the authority only now and then.
+    Set it if you renew certificates by hand, or run the CA only now and then.
     """
 
     @property
@@ -215,13 +215,13 @@ class SmartHostSettings(Explicit):
     tls: TlsWord = "opportunistic"
     """`opportunistic` uses TLS if the host offers it, and `encrypted` demands TLS with any certificate.
 
-    `starttls` and `implicit` verify the certificate with an authority. `dane` verifies it with TLSA records, and needs
+    `starttls` and `implicit` verify the certificate with a CA. `dane` verifies it with TLSA records, and needs
     `dns.trust_ad`.
     """
     tls_ca: Path | None = None
-    """A PEM file with the authority.
+    """A PEM file with the CA.
 
-    If absent: the authorities of this machine.
+    If absent: the CAs of this machine.
     Example: "uplink-ca.crt"
     """
     tls_version_min: Literal["1.0", "1.1", "1.2", "1.3"] | None = None
@@ -514,16 +514,16 @@ class TlsSettings(Section):
     level: Literal["none", "opportunistic", "encrypted", "verified", "dane"]
     """The lowest level that sessions must reach. `none` also ignores the policies of the domain.
 
-    `verified` accepts a certificate that an authority, DANE or MTA-STS confirms. `dane` accepts only TLSA records.
+    `verified` accepts a certificate that a CA, DANE or MTA-STS confirms. `dane` accepts only TLSA records.
 
     Example: "verified"
     """
     names: tuple[CertificateName, ...] = ()
     """The certificate must have one of these names, which may begin with `*.`. Empty = the name of the MX host."""
     ca: Path | None = None
-    """A PEM file with the authority.
+    """A PEM file with the CA.
 
-    If absent: the authorities of this machine.
+    If absent: the CAs of this machine.
     Example: "partner-ca.crt"
     """
     version_min: Literal["1.2", "1.3"] | None = None
@@ -555,9 +555,9 @@ class MtaStsSettings(Section):
     port: Port = 443
     """The port of policy hosts. Change it for tests only."""
     ca: Path | None = None
-    """A PEM file with the authority of policy hosts.
+    """A PEM file with the CA of policy hosts.
 
-    If absent: the authorities of this machine.
+    If absent: the CAs of this machine.
     Example: "lab-ca.crt"
     """
 
@@ -591,7 +591,7 @@ class QueueSettings(Section):
     Example: "db.pw"
     """
     copies: Annotated[int, Meta(ge=1, le=2)] = 1
-    """With 2, another node also stores each message before the client gets 250, and delivers it if this machine dies.
+    """With 2, a message has a replica at another node before its 250. That node delivers it if this machine dies.
 
     That is for clusters without a shared database.
     """

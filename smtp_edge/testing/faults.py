@@ -35,7 +35,7 @@ class HostReply:
     """A rule that makes a provider in a test give a negative reply. Raises ValueError if the reply is impossible."""
 
     code: int | str
-    """The SMTP reply code, which must be 4yz or 5yz, or the whole reply. After 421 the host closes the connection.
+    """The SMTP reply code, which must be 4xx or 5xx, or the whole reply. After 421 the host closes the connection.
 
     A whole reply is given as it is written, and may have several lines. `status` and `text` are not used then.
     """
@@ -56,7 +56,7 @@ class HostReply:
 
     def __post_init__(self) -> None:
         if isinstance(self.code, int) and not 400 <= self.code <= 599:
-            raise ValueError(f"a host refuses with 4yz or 5yz, not with {self.code}")
+            raise ValueError(f"a host refuses with 4xx or 5xx, not with {self.code}")
         if self.at not in get_args(Stage):
             raise ValueError(f"at {self.at!r}: a host answers at {', '.join(get_args(Stage))}")
         if self.at in SESSION_STAGES and self.sender != "*":

@@ -101,6 +101,8 @@ def describe_option(option: click.Option, context: click.Context) -> str:
 
 def describe_type(kind: click.ParamType) -> str:
     """Return the words for the type of an option's value, with its bounds."""
+    if isinstance(kind, click.types.FuncParamType):
+        return "text"
     if isinstance(kind, click.Choice):
         return f"one of {list_code(kind.choices)}"
     name = kind.name.removesuffix(" range")

@@ -88,7 +88,7 @@ def _build_findings(findings: Iterable[Finding]) -> Metric:
 
 
 def _build_certificates(ends: Iterable[CertificateEnd]) -> Metric:
-    text = "When certificates end: those of this node, its listeners, its smart hosts, the authority and other nodes."
+    text = "When certificates end: those of this node, its listeners, its smart hosts, the CA and other nodes."
     family = GaugeMetricFamily("smtpmesh_certificate_expires_timestamp_seconds", text, labels=["kind", "name"])
     first: dict[tuple[str, str], float] = {}
     for end in islice(ends, CERTIFICATES_MAX):

@@ -61,7 +61,7 @@ def reply(text: tuple[str, ...], stage: str, hop: str, config: Path | None, name
     """Show what a server's refusal means for the mail.
 
     TEXT is the reply with its code, such as "550 5.7.1 Sending paused". Without TEXT, one reply a line is read from
-    standard input. No node is needed. The exit code is 1 if a line is not a 4yz or 5yz reply.
+    standard input. No node is needed. The exit code is 1 if a line is not a 4xx or 5xx reply.
     """
     from smtp_edge.base.replies.parsing import parse_refusal
     from smtp_edge.base.replies.reader import ReplyContext, ReplyReader, suggest_entry

@@ -37,7 +37,7 @@ GOSSIP_MAX_S = 35.0
 @click.option(
     "--undo",
     is_flag=True,
-    help="Go back one version, and no further. This node keeps the replaced files as NAME.undone.",
+    help="Roll back one version, and no further. This node keeps the replaced files as NAME.undone.",
 )
 @click.option("--dry-run", is_flag=True, help="Only have the nodes check the files, and show what would change.")
 @click.option("--yes", is_flag=True, help="Do not ask. Without a terminal, the command never asks.")

@@ -33,7 +33,7 @@ def authority(secret: str) -> None:
     from smtp_edge.setup.kubernetes import create_authority
 
     is_new = create_authority(secret, at=datetime.now(UTC))
-    click.echo(f"The Secret {secret} {'has a new authority' if is_new else 'exists, and is kept'}.")
+    click.echo(f"The Secret {secret} {'has a new CA' if is_new else 'exists, and is kept'}.")
 
 
 @pod.command()
@@ -44,7 +44,7 @@ def authority(secret: str) -> None:
 def sidecar(secret: Path, no_volumes: bool, name: str, config: Path) -> None:
     """Keep the pod's certificate valid, and forget removed pods.
 
-    FOLDER has the authority's tls.crt and tls.key. The command runs until SIGTERM.
+    FOLDER has the CA's tls.crt and tls.key. The command runs until SIGTERM.
     """
     from gossip.pki.identity import IdentityError
     from smtp_edge.setup.kubernetes import KubernetesError, list_gone, provide_identity, read_replicas

@@ -37,7 +37,8 @@ def add(domains: tuple[str, ...], selector: str | None, config: Path) -> None:
     """Sign the mail of domains, and print their DNS records.
 
     The command makes a key and adds its section to the configuration. The section signs for every client that may
-    relay, on any listener, and for the node's own mail. It never signs for a stranger.
+    relay, on any listener, and for the node's own mail. It never signs for an unauthenticated client outside
+    allow_networks.
     """
     from smtp_edge.config.shared_file import find_shared_file
     from smtp_edge.features.applications.dkim import parse_domains, parse_selector

@@ -258,7 +258,7 @@ WORKERS = click.option(
     default=1,
     show_default=True,
     type=click.IntRange(1, 64),
-    help="Number of processes; each can use one processor core.",
+    help="Number of processes; each can use one CPU core.",
 )
 
 

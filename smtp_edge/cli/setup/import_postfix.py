@@ -161,4 +161,4 @@ def _print_conclusion(config: Path | None, missed_count: int, problems: list[str
     quoted = shlex.quote(str(config))
     click.echo(f"{config} is written. Next:")
     click.echo(f"  smtpmesh check-config --config {quoted}")
-    click.echo("  smtpmesh docs postfix   (how to switch over, and how to go back)")
+    click.echo("  smtpmesh docs postfix   (how to switch over, and how to roll back)")

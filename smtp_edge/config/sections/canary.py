@@ -73,9 +73,9 @@ class CanarySettings(Section):
     oauth: str = ""
     """The name of an [[oauth]] section, instead of `password_file`."""
     tls_ca: Path | None = None
-    """A PEM file with the authority of the IMAP server.
+    """A PEM file with the CA of the IMAP server.
 
-    If absent: the authorities of this machine.
+    If absent: the CAs of this machine.
     Example: "imap-ca.crt"
     """
 

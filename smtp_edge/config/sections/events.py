@@ -34,9 +34,9 @@ class EventSettings(Section):
     Example: "events.secret"
     """
     ca_file: Path | None = None
-    """A PEM file with the authority of the endpoint.
+    """A PEM file with the CA of the endpoint.
 
-    If absent: the authorities of this machine.
+    If absent: the CAs of this machine.
     Example: "events-ca.crt"
     """
     proxy: bool = False

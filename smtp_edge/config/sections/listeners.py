@@ -85,26 +85,26 @@ class LimitsSettings(Explicit):
     bad_commands_max: Annotated[int, Meta(ge=1, le=1000)] = 20
     """The session ends after this many malformed or misplaced commands.
 
-    If absent: 20, only for strangers.
+    If absent: 20, only for unauthenticated clients outside `allow_networks`.
     """
     idle_commands_max: Annotated[int, Meta(ge=5, le=100_000)] = 100
     """The session ends after this many commands without a message.
 
     These are NOOP, RSET, EHLO, VRFY, HELP, AUTH, and MAIL without mail data.
 
-    If absent: 100, only for strangers.
+    If absent: 100, only for unauthenticated clients outside `allow_networks`.
     """
     refused_recipients_max: Annotated[int, Meta(ge=1, le=100_000)] = 100
     """The session ends after this many refused recipients. Low values slow down the guessing of addresses.
 
-    If absent: 100, only for strangers.
+    If absent: 100, only for unauthenticated clients outside `allow_networks`.
     """
     messages_per_session_max: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     """Most messages in one session, which clients are told as MAILMAX (RFC 9422). 0 = no limit."""
     session_s_max: Annotated[float, Meta(ge=0, le=7 * 86400)] = 7200
     """A session of this age ends between two messages. 0 = no limit.
 
-    If absent: 7200, only for strangers.
+    If absent: 7200, only for unauthenticated clients outside `allow_networks`.
     """
     greeting_delay_s: Annotated[float, Meta(ge=0, le=60)] = 0
     """The pause before the greeting, which delays all clients.
@@ -114,14 +114,14 @@ class LimitsSettings(Explicit):
     data_bytes_per_s_min: Annotated[int, Meta(ge=0, le=MIB)] = 100
     """A slower transfer of a message ends the session. 0 = no limit.
 
-    If absent: 100, only for strangers.
+    If absent: 100, only for unauthenticated clients outside `allow_networks`.
     """
     data_window_s: Annotated[float, Meta(gt=0, le=3600)] = 60
     """The period over which `data_bytes_per_s_min` is measured."""
     handshakes_max: Annotated[int, Meta(ge=1, le=10_000)] = 200
     """Most handshakes of implicit TLS at the same time. More need CPU and memory. Further clients wait.
 
-    If absent: 200, only for strangers.
+    If absent: 200, only for unauthenticated clients outside `allow_networks`.
     """
     handshake_timeout_s: Annotated[float, Meta(gt=0, le=300)] = 30
     """The time to complete a TLS handshake.
@@ -235,25 +235,25 @@ class ListenerSettings(Explicit):
     connections_max: Annotated[int, Meta(ge=1)] = 1000
     """Most open sessions, of some 30 KiB each.
 
-    If absent: 1000 of strangers, and 1000 of clients that may relay, whose further connections wait
-    (docs/old-devices.md).
+    If absent: 1000 of unauthenticated clients outside `allow_networks`, and 1000 of clients that may relay, whose
+    further connections wait (docs/old-devices.md).
     """
     connections_per_client_max: Annotated[int, Meta(ge=1)] = 100
     """Most open sessions of one client (see `limits.client_prefix_v4`).
 
-    If absent: 100, only for strangers.
+    If absent: 100, only for unauthenticated clients outside `allow_networks`.
     """
     idle_timeout_s: Annotated[float, Meta(gt=0)] = 300
     """A silent client is disconnected after this time. RFC 5321 recommends 300."""
     bare_newlines: Literal["refuse", "normalise"] = "refuse"
     """What happens to lines that end in CR or LF alone.
 
-    If absent: `refuse` only for strangers.
+    If absent: `refuse` only for unauthenticated clients outside `allow_networks`.
     """
     pipelining: Literal["strict", "lenient"] = "strict"
     """`strict` disconnects a client that talks out of turn: before the greeting, or after EHLO, DATA or AUTH.
 
-    If absent: `strict` only for strangers.
+    If absent: `strict` only for unauthenticated clients outside `allow_networks`.
     """
     syntax: Literal["strict", "lenient"] = "strict"
     """`lenient` reads the commands, addresses and headers of clients that may relay as Postfix does.

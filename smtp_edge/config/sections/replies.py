@@ -60,7 +60,7 @@ class ReplySettings(Section):
     hosts: tuple[str, ...] = ()
     """The names of the smart hosts to which the section applies. Empty = all servers."""
     class_: Annotated[int, Meta(ge=0, le=5)] = field(default=0, name="class")
-    """4 = only 4yz replies, 5 = only 5yz replies, 0 = both."""
+    """4 = only 4xx replies, 5 = only 5xx replies, 0 = both."""
     period: Literal["", "session", "second", "minute", "hour", "day", "month"] = ""
     """The period of a limit that the reply does not name."""
 

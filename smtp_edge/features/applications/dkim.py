@@ -61,11 +61,12 @@ class DKIM(Sink):
         domain: Signs mail whose From address is in this domain, or in one of this list, or below it.
         selector: The public key is published in DNS at `SELECTOR._domainkey.DOMAIN`.
         key: PEM file with an RSA or Ed25519 private key.
-        mail: `own` signs the mail of clients that may relay and mail that begins at this node, but never a stranger's,
-            a forward of it, or a post that a moderator has approved; `submitted` signs the mail of all clients that the
-            rule selects, even of strangers; `originated` signs mail that begins at this node: that of [lists](#lists),
-            including the posts they pass on, that of other sinks, and bounces and other DSNs. Mail that begins at this
-            node is also signed if only its envelope sender is in the domain.
+        mail: `own` signs the mail of clients that may relay and mail that begins at this node, but never that of
+            another client, a forward of it, or a post that a moderator has approved; `submitted` signs the mail of all
+            clients that the rule selects, even of unauthenticated clients from outside; `originated` signs mail that
+            begins at this node: that of [lists](#lists), including the posts they pass on, that of other sinks, and
+            bounces and other DSNs. Mail that begins at this node is also signed if only its envelope sender is in the
+            domain.
         convert: Before signing, [convert](configuration.md) 8-bit text, UTF-8 header fields and lines above 998 bytes,
             so that the signature stays valid at hosts that refuse them (RFC 6376 section 5.3). With `false`, a
             conversion for such a host breaks the signature.

@@ -65,7 +65,7 @@ class MTAHooks(Sink):
         url: The service's address: `https`, or `http` only for loopback addresses.
         stages: When the service is asked: `connect`, `ehlo`, `auth`, `mail`, `rcpt` or `data`.
         auth_file: File with the value of the Authorization field, for example `Bearer SECRET`.
-        ca_file: Certificate authorities in PEM; empty = those of the system.
+        ca_file: CA certificates in PEM; empty = those of the system.
         contents: `false` sends the header without the body.
         signed: If the hook replaces the body of a signed message: as for [milter](#milter).
     """

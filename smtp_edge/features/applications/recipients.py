@@ -111,7 +111,7 @@ class Recipients(Sink):
     Settings:
         ask: Host and port of the mail store. It is asked with `MAIL` and `RCPT`; valid addresses are remembered for an
             hour, unknown ones for five minutes. If it does not answer, the recipient is accepted. Its replies are
-            [read like a smart host's](refusals.md); an unclear 5yz counts only if the store still accepts an address
+            [read like a smart host's](refusals.md); an unclear 5xx counts only if the store still accepts an address
             that it knew.
         lmtp: The store speaks LMTP.
         path: Instead of `ask`: a [table](addresses.md) of valid addresses and patterns, such as the
@@ -216,7 +216,7 @@ class Recipients(Sink):
     async def _judge(self, server: aiosmtplib.SMTP, address: str) -> bool | None:
         """Send RCPT, and return whether the address exists, or None if the reply is about something else.
 
-        A 5yz reply that does not blame the recipient stands if the mail store still accepts an address that it knew.
+        A 5xx reply that does not blame the recipient stands if the mail store still accepts an address that it knew.
         """
         response = await server.execute_command(b"RCPT", f"TO:<{address}>".encode())
         code = response.code

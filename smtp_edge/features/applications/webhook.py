@@ -92,7 +92,7 @@ class Webhook(Sink):
             libraries cannot verify with it.
         refused: After a 4xx answer: `quarantine` holds the message for an operator, `bounce` returns it to the sender.
         timeout_s: Time limit of a request.
-        ca_file: Certificate authorities in PEM; empty = those of the system.
+        ca_file: CA certificates in PEM; empty = those of the system.
         proxy: Send through the [proxy](install.md#outgoing-proxies) in `https_proxy`.
     """
 

@@ -107,11 +107,11 @@ class CertificateRenewal:
                 break
             else:
                 self._on_renewed()
-                # Event certificate.renewed: The authority has issued a new cluster certificate for this node.
+                # Event certificate.renewed: The CA has issued a new cluster certificate for this node.
                 log.info("certificate.renewed", expires=f"{find_end(identity.certificate_pem):%Y-%m-%d}")
                 return True
         for address, reason in failures.items():
-            # Event certificate.not_renewed: The authority could not be reached, or has refused to renew the
+            # Event certificate.not_renewed: The CA could not be reached, or has refused to renew the
             #   certificate.
             log.warning("certificate.not_renewed", authority=address, reason=reason, **words)
         if not failures and (self._reminded_at is None or at - self._reminded_at >= REMINDER):

@@ -71,7 +71,7 @@ class Excuse(enum.Enum):
     CLIENT_REPLY = "twice", "the reply to the client was lost", "once for each reply"
     HOST_REPLY = "twice", "the reply of a host was lost", "once for each reply"
     PEER_REPLY = "twice", "a peer's reply was lost, and was not repeated in time", "once for each transfer"
-    KEPT = "twice", "a relay that could not store or copy mail has answered 4yz", "once for each reply"
+    KEPT = "twice", "a relay that could not store or copy mail has answered 4xx", "once for each reply"
     UNRECORDED = "twice", "a relay ended before it could record that mail had left", "what left just before"
     OLD_COPY = "twice", "a keeper could not learn that mail had left", f"what was being sent, and {ENDS_MAX} more"
     ALONE = "twice", 'a keeper with "alone" was out of touch with the owner', "what it took over, once for each cut"
@@ -183,7 +183,7 @@ class Excuses:
             self._arrivals[Tracked.of(item), relay] = _Arrival(self._now())
 
     def record_refusal(self, relay: SimulatedRelay, parcels: Sequence[Parcel], since: float, *, is_peer: bool) -> None:
-        """Record that a relay has answered 4yz or 5yz to mail that it has received at the time `since`."""
+        """Record that a relay has answered 4xx or 5xx to mail that it has received at the time `since`."""
         spells = self._history.select({Trouble.BAD_DISK}, relay)
         has_failed = any(spell.ended >= since for spell in spells)
         needs_copy = relay.settings.queue.copies_missing == "defer"

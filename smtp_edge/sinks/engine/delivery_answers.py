@@ -24,6 +24,6 @@ def spread(recipients: Sequence[Recipient], answer: Reply | Sequence[object] | N
     answers: dict[Recipient, Answer] = {}
     for recipient, one in zip(recipients, answer, strict=True):
         if not (isinstance(one, Quarantine) or (isinstance(one, Reply) and one.code // 100 in (2, 4, 5))):
-            raise ValueError(f"{one!r} is not a valid answer; return a Reply of 2yz, 4yz or 5yz, or Quarantine")
+            raise ValueError(f"{one!r} is not a valid answer; return a Reply of 2xx, 4xx or 5xx, or Quarantine")
         answers[recipient] = one
     return answers

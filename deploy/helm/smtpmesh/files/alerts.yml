@@ -165,13 +165,13 @@ groups:
     labels: *level
     annotations: *finding
   - alert: SmtpmeshTooSlow
-    # The timers of a node run more than half a second late, because it has too little processor time.
+    # The timers of a node run more than half a second late, because it has too little CPU time.
     expr: 'smtpmesh_gossip_timer_lag_seconds > 0.5'
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: '{{ $labels.instance }} runs {{ $value }} s late'
-      description: 'It has too little processor time.'
+      description: 'It has too little CPU time.'
   - alert: SmtpmeshFinding
     # Every other warning and critical finding.
     expr: 'smtpmesh:finding{level!="note",cause!~"exit-down|exit-refusing|overloaded|queue-fails|mail-waits|events-wait|node-unreachable|cut-off|node-stopped|reload-refused|restart-needed|configuration-differs|drains-differ|cluster-certificate|mail-certificate|file-unusable|sender-above-limit|sender-mail-held|damaged-mail"}'

@@ -25,4 +25,4 @@ async def test_mail_that_is_refused_on_a_weaker_connection_is_reported(
     async with Bench(tmp_path, Ordered("host:h")) as bench:
         bench.client.answer = lambda _hop, _job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (reply,), reply)
         await bench.acceptor.accept(message())
-        await until(lambda: "1 wait although they were refused with 5yz" in str(bench.problems.current()))
+        await until(lambda: "1 wait although they were refused with 5xx" in str(bench.problems.current()))

@@ -251,7 +251,7 @@ def test_a_single_message_that_waits_after_an_unknown_5yz_is_reported(mesh: Mesh
     build(mesh, HostReply(ODD, "dot"))
     send(mesh, 1)
     mesh.run(5)
-    assert "False 1 wait although they were refused with 5yz" in problems(mesh)
+    assert "False 1 wait although they were refused with 5xx" in problems(mesh)
 
 
 def test_one_slow_search_of_a_small_queue_does_not_hide_stuck_mail(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -76,7 +76,7 @@ def test_a_rate_limit_counts_the_last_minute_of_what_it_names() -> None:
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        ({"code": 250}, "refuses with 4yz or 5yz, not with 250"),
+        ({"code": 250}, "refuses with 4xx or 5xx, not with 250"),
         ({"code": 550, "at": "quit"}, "answers at connect, greeting, ehlo, auth, mail, rcpt, data, dot"),
         ({"code": "250 ok"}, "begins with a code from 400 to 599"),
         ({"code": 550, "at": "greeting", "sender": "x"}, "does not know the sender"),
