@@ -26,7 +26,7 @@ FOLDERS = {
 PATH = re.compile(rf"(?<![\w/.:$-])(?:{'|'.join(FOLDERS)})(?:/[\w.*-]*[\w*])+")
 MODULE = re.compile(r"(?<![\w/.-])(?:smtp_edge|tests)(?:\.\w+)+")
 """Not `router` and `gossip`: in the pages, these begin configuration keys and log events."""
-BENCH_PAGES = sorted(ROOT.glob("tests/bench/*/*.md"))
+PAGES_OF_TESTS = sorted(ROOT.glob("tests/**/*.md"))
 NOT_OF_THE_REPOSITORY = {"tests/unit/PACKAGE"}
 PUBLISHED_NAMES = """
     README CHANGELOG addresses architecture automation backup builtin-sinks certificates checks configuration console
@@ -113,7 +113,9 @@ def test_a_file_or_module_that_does_not_exist_is_found() -> None:
     assert list_missing_names(", ".join(missing)) == missing
 
 
-@pytest.mark.parametrize("page", [*PAGES, *BENCH_PAGES, ROOT / ".github" / "SECURITY.md"], ids=lambda page: page.stem)
+@pytest.mark.parametrize(
+    "page", [*PAGES, *PAGES_OF_TESTS, ROOT / ".github" / "SECURITY.md"], ids=lambda page: page.stem
+)
 def test_links_lead_somewhere(page: Path) -> None:
     assert list(list_broken_links(page)) == []
 

@@ -6,15 +6,17 @@ from pathlib import Path
 
 from tests.requirements.evidence import Evidence, collect_evidence
 from tests.requirements.lists import Requirement, read_documents
-from tests.requirements.page import PAGE, render
+from tests.requirements.page import PAGE, TABLE, render_page, render_table
 
 
 def all_requirements() -> list[Requirement]:
     return [requirement for document in read_documents() for requirement in document.requirements]
 
 
-def test_the_page_is_fresh() -> None:
-    assert PAGE.read_text("utf-8") == render(read_documents(), collect_evidence()), "python3 deploy/run.py requirements"
+def test_the_pages_are_fresh() -> None:
+    advice = "python3 deploy/run.py requirements"
+    assert PAGE.read_text("utf-8") == render_page(read_documents()), advice
+    assert TABLE.read_text("utf-8") == render_table(read_documents(), collect_evidence()), advice
 
 
 def test_each_requirement_is_shown_by_a_test_or_deviated_from_for_a_reason() -> None:

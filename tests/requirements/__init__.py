@@ -5,6 +5,7 @@ the section number distinguishes several requirements of one section. A fourth e
 Requirements for mailbox stores, mail programs and gateways are not listed, and few of the MAYs are.
 
 Tests name what they show: `@pytest.mark.rfc("5321 4.1.1.5")`, which can be repeated, and in a dialogue the line
-`# rfc: 5321 4.1.1.5, 2034 4a`. `python3 deploy/run.py requirements` writes docs/rfc.md. `tests/repository` fails if
-that page is out of date, if a requirement has neither a test nor a reason, or if a test names an unknown requirement.
+`# rfc: 5321 4.1.1.5, 2034 4a`. `python3 deploy/run.py requirements` writes docs/rfc.md and `table.md`.
+`tests/repository` fails if one of them is out of date, if a requirement has neither a test nor a reason, or if a test
+names an unknown requirement.
 """

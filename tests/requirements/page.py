@@ -1,4 +1,4 @@
-"""The page: lists and evidence, as Markdown."""
+"""Renders the manual's page of RFCs and deviations, and the table of all requirements with their tests."""
 
 from __future__ import annotations
 
@@ -9,8 +9,16 @@ from tests.requirements.evidence import Evidence
 from tests.requirements.lists import Document, Requirement
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "rfc.md"
-HEAD = """\
+PAGE_HEAD = """\
 # RFC requirements
+
+smtpmesh meets every MUST and SHOULD that these RFCs have for a relay, apart from the [deviations](#deviations).
+Requirements for mail stores, mail programs and gateways are left out. In the source, `tests/requirements/table.md`
+lists each requirement with its tests. `python3 deploy/run.py requirements` writes both pages.
+"""
+TABLE = Path(__file__).with_name("table.md")
+TABLE_HEAD = """\
+# RFC requirements and their tests
 
 What the mail RFCs require of a relay, and the tests that show that smtpmesh complies or the reason why it deviates.
 
@@ -23,9 +31,22 @@ name the requirements that they show.
 """
 
 
-def render(documents: Sequence[Document], evidence: Mapping[str, Sequence[Evidence]]) -> str:
-    """The page."""
-    lines = [HEAD, *_overview(documents), ""]
+def render_page(documents: Sequence[Document]) -> str:
+    """Return the page of the manual."""
+    lines = [PAGE_HEAD, *_overview(documents), "", "## Deviations", ""]
+    lines += ["| RFC | section | requirement | what smtpmesh does |", "|---|---|---|---|"]
+    for document in documents:
+        lines += [
+            f"| {document.number} | {wanted.section} | {wanted.level}: {wanted.text} | {wanted.deviation} |"
+            for wanted in document.requirements
+            if wanted.deviation
+        ]
+    return "\n".join(lines) + "\n"
+
+
+def render_table(documents: Sequence[Document], evidence: Mapping[str, Sequence[Evidence]]) -> str:
+    """Return the page that has all requirements."""
+    lines = [TABLE_HEAD]
     for document in documents:
         lines += [f"## RFC {document.number}: {document.title}", "", "| section | who | | what | shown by |"]
         lines.append("|---|---|---|---|---|")
@@ -44,9 +65,12 @@ def _overview(documents: Sequence[Document]) -> Iterator[str]:
 
 
 def _row(requirement: Requirement, evidence: Sequence[Evidence]) -> str:
-    paths = dict.fromkeys(item.path for item in evidence)
-    shown = ", ".join(f"[{Path(path).stem}](../tests/{path})" for path in paths)
+    shown = ", ".join(f"[{_words(item.name)}](../{item.path})" for item in evidence)
     deviation = f"**Deviation:** {requirement.deviation}" if requirement.deviation else ""
     last = " ".join(word for word in (deviation, shown) if word)
     text = requirement.text.replace("|", "\\|")
     return f"| {requirement.section} | {requirement.role} | {requirement.level} | {text} | {last} |"
+
+
+def _words(name: str) -> str:
+    return name.removeprefix("test_").replace("_", " ")
