@@ -146,6 +146,7 @@ def main() -> None:
     parser.add_argument("--no-debian", dest="debian", action="store_false", help="leave out the Debian packages")
     parser.add_argument("--no-image", dest="image", action="store_false", help="leave out the image and the chart")
     parser.add_argument("--no-trial", dest="trial", action="store_false", help="only for a commit between releases")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="run only these parts of the trial")
     options = parser.parse_args()
     build = Build(options.cache, options.commit, options.extras, options.base)
     if git(ROOT, "status", "--porcelain"):
@@ -160,8 +161,8 @@ def main() -> None:
     if output.exists():
         sys.exit(f"{output} exists; remove it, or name another folder with --output")
     kinds = ["python", *["debian"] * options.debian, *["image", "chart"] * options.image]
-    untried = [part for part, kind in PARTS.items() if options.trial and kind in kinds and not build.has_passed(part)]
-    if untried:
+    untried = [part for part in options.parts if PARTS[part] in kinds and not build.has_passed(part)]
+    if options.trial and untried:
         run(sys.executable, "-m", "tests.bench.release_checks.shipped", *build.options, *untried, folder=ROOT)
     build.collect(kinds, output)
     print(f"smtpmesh {build.version} is in {output}:\n{(output / 'SHA256SUMS').read_text()}", end="")

@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:
-      # The packages are for this release of Debian. The trial boots systemd, containers and a kubelet.
+      # The packages are for this release of Debian. The trial boots systemd.
       image: debian:12
       options: --privileged --init
       volumes:
@@ -30,23 +30,17 @@ jobs:
         run: |
           apt-get update -qq
           apt-get install -y -qq ca-certificates git openssl python3 python3-venv binutils iproute2 procps chromium \
-            libatomic1 mmdebstrap systemd-container buildah podman podman-compose runc netavark aardvark-dns iptables \
-            containerd catatonit containernetworking-plugins
+            libatomic1 mmdebstrap systemd-container buildah
           git config --system --add safe.directory '*'
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0  # the version and the trial of an upgrade need the history
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - name: Install Kubernetes for the trial of the chart
-        run: |
-          micromamba create --yes --quiet --prefix /opt/kubernetes --override-channels -c conda-forge \
-            kubernetes kubernetes-helm etcd coredns
       - name: Check that the tag is the version of its commit
         run: test "v$(python3 deploy/version.py)" = "$GITHUB_REF_NAME"
-      - run: PATH="$PATH:/opt/kubernetes/bin" python3 deploy/run.py release --cache /cache --output dist/files
+      # The other parts of the trial start podman or a kubelet, which need controllers in nested control groups. This
+      # container delegates none, so whoever makes the release runs those parts before pushing the tag.
+      - run: python3 deploy/run.py release --cache /cache --output dist/files --parts wheel git debian
       - uses: actions/upload-artifact@v4
         with:
           name: files

@@ -80,6 +80,10 @@ def test_a_release_needs_each_part_of_the_trial_that_it_has_not_passed(
         SystemExit, match=r"this failed: false -m tests.bench.release_checks.shipped .* wheel image compose chart$"
     ):
         make_release()
+    workflow = (ROOT / ".github/workflows/release.yml").read_text("utf-8")
+    (parts,) = re.findall(r"run.py release .* (--parts .*)", workflow)
+    with pytest.raises(SystemExit, match=r"--base= wheel$"):  # its container cannot start podman or a kubelet
+        make_release(*parts.split())
     assert not (tmp_path / "release").exists()
 
 
