@@ -63,7 +63,10 @@ class steps(Awaitable[T]):
         while not over:
             thrown: BaseException | None = None
             try:
-                yield self._waited_for
+                if self._waited_for is None or type(self._waited_for) is asyncio.Future:
+                    yield self._waited_for
+                else:
+                    yield from self._wait_for_child(self._waited_for).__await__()
             except BaseException as error:
                 thrown = error
             over = self._step(thrown)
@@ -72,6 +75,18 @@ class steps(Awaitable[T]):
                     self._work.close()
                 raise TimeoutError
         return self.result
+
+    async def _wait_for_child(self, child: asyncio.Future[Any]) -> None:
+        """Wait for a task or a `gather`, and pass cancellations on to it, but give up at the last limit.
+
+        A task that awaits the child directly is never woken if the child ignores its cancellation.
+        """
+        while not child.done():
+            try:
+                await asyncio.wait([child])
+            except asyncio.CancelledError:
+                if not child.cancel() or (self._last_limit is not None and self._last_limit.expired()):
+                    raise
 
     def _step(self, thrown: BaseException | None) -> bool:
         """Run the awaitable up to its next wait, after raising `thrown` in it if given. Return True at its end."""

@@ -299,6 +299,40 @@ async def test_a_sink_that_swallows_cancellations_still_times_out(caught: type, 
     assert (waits_ended, asyncio.current_task().cancelling()) == ([], 0)
 
 
+@pytest.mark.parametrize("spawn", [asyncio.create_task, asyncio.gather])
+async def test_a_sink_times_out_although_its_own_task_swallows_cancellations(spawn, monkeypatch) -> None:
+    monkeypatch.setattr("smtp_edge.sinks.loop_watchdog.CLEAN_UP_S", 0.01)
+
+    async def retry() -> None:
+        for _ in range(3):
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(5)
+
+    child = spawn(retry())
+    with pytest.raises(SinkTimeout):
+        await Binding("stubborn", Silent(), timeout_s=0.01).ask("route", child, Route)
+    assert (child.done(), asyncio.current_task().cancelling()) == (False, 0)
+    child.cancel()
+    await asyncio.gather(child, return_exceptions=True)
+
+
+async def test_a_sink_gets_the_result_the_error_and_the_cancellation_of_its_own_task() -> None:
+    async def fail() -> None:
+        raise KeyError
+
+    async def question() -> str:
+        with pytest.raises(KeyError):
+            await asyncio.create_task(fail())
+        sleeper = asyncio.create_task(asyncio.sleep(5))
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.01):
+                await sleeper
+        assert sleeper.cancelled()
+        return await asyncio.create_task(asyncio.sleep(0, "answer"))
+
+    assert await Binding("busy", Silent()).ask("route", question(), str) == "answer"
+
+
 async def test_blocking_work_has_threads_of_its_own() -> None:
     assert (await offload(lambda prefix: prefix + threading.current_thread().name, prefix="in ")).startswith("in sink")
 
