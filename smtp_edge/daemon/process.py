@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import faulthandler
 import gc
+import os
 import signal
 import sys
 import warnings
@@ -39,6 +40,8 @@ With Python's default of 700, collecting costs a sixteenth of the processor time
 """
 STOP_MAX_S = 72.0
 """Time limit for stopping. After it, the process prints the stack of each thread and ends as if killed."""
+LEFT_TASKS_S = 5.0
+"""How long the tasks that are left after the node has stopped may take to end. A sink's task may never do so."""
 EMPTY_CHECK_S = 1.0
 """Time between two checks whether a worker that was removed from the configuration still has mail in its queue."""
 
@@ -86,9 +89,21 @@ def _create_loop() -> asyncio.AbstractEventLoop:
 def _run_loop(main: Coroutine[None, None, int]) -> int:
     with asyncio.Runner(loop_factory=_create_loop) as runner:
         try:
-            return runner.run(main)
+            exit_code = runner.run(main)
+            runner.get_loop().call_later(LEFT_TASKS_S, _abandon_tasks, exit_code)
+            return exit_code
         finally:  # the process does not wait for remotes to answer its QUIT, so those connections end with it
             warnings.simplefilter("ignore", ResourceWarning)
+
+
+def _abandon_tasks(exit_code: int) -> None:
+    """End the process at once, because asyncio would wait without a limit for the tasks that it has cancelled."""
+    for task in asyncio.all_tasks():
+        # Event node.task_abandoned: The node has stopped, and its process ends without waiting longer for a task, such
+        #   as one of a sink that ignores its cancellation.
+        log.warning("node.task_abandoned", task=repr(task.get_coro()))
+    flush_logs()
+    os._exit(exit_code)
 
 
 async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
