@@ -134,14 +134,17 @@ async def test_a_stream_of_events_ends_with_the_rights_of_its_caller() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("option", SILENCE_OPTIONS)
-async def test_a_silent_connection_is_closed(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_ports_close_a_silent_connection(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SILENCE_OPTIONS, option, 200)
     async with prepare_node(draw_configuration(Dice(1))) as real, real.running(), asyncio.timeout(LIMIT_S):
         context = real.identities["sue"].client_context()
         context.set_alpn_protocols(["h2"])
         tls = {"ssl": context, "server_hostname": ""} if "idle" in option else {}
+        local = real.connect("socket", "sue")
+        await AdminStub(local).GetStatus(pb.GetStatusRequest())
         for address in ("admin", "gossip"):
             reader, writer = await asyncio.open_connection("127.0.0.1", real.get_port(address), **tls)
             with closing(writer), suppress(ConnectionError):
                 writer.write(HTTP2_OPENING if tls else b"")
                 await reader.read()
+        assert local.get_state() is grpc.ChannelConnectivity.READY

@@ -145,7 +145,9 @@ class AdminServer:
     async def _serve(self, listen: str) -> str:
         """Start a server, and return the address to which clients can connect. Raises AdminError."""
         guards = [MembersOnly(self._node)] if needs_certificates(listen) else []
-        server = grpc.aio.server(options=[*OPTIONS, *SILENCE_OPTIONS.items()], interceptors=guards)
+        # Only the owner can open the socket, and gRPC's clients print a line whenever an idle connection is closed.
+        silence = {} if listen.startswith(UNIX) else SILENCE_OPTIONS
+        server = grpc.aio.server(options=[*OPTIONS, *silence.items()], interceptors=guards)
         self._servers.append(server)
         roles = ListenerRoles(self._node, listen)
         AdminService(self._node, roles).add_calls(server, with_events=True)
