@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Sets up .venv beside this checkout, then runs a developer's command.
 
-    python3 deploy/run.py demo [--keep] [--json]    three relays and three smart hosts with real mail; some are killed
+    python3 deploy/run.py demo [--keep] [--json]    three nodes and three smart hosts with real mail; some die or hang
     python3 deploy/run.py demo --scene replication  a database table that is replicated by mail
     python3 deploy/run.py test                      lint, types, import contracts and the quick tests
     python3 deploy/run.py test --changed [COMMIT]   the same, but only the tests of the folders that differ from main

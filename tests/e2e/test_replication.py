@@ -47,7 +47,7 @@ def test_a_table_is_equal_on_the_other_side_of_the_mesh_whatever_breaks_in_betwe
     assert account.rows > 500
     assert account.changes_applied + account.changes_stale == CHANGES + account.changes_sent_again
     assert account.changes_sent_again >= 500
-    assert [kill.name for kill in cluster.kills] == ["relay A", "relay B"]
+    assert [kill.name for kill in cluster.kills] == ["node A", "node B"]
     assert account.lines()[-1].startswith("the tables are equal")
 
 

@@ -1,12 +1,12 @@
 """The demo: it starts a real cluster on loopback, breaks parts of it, and accounts for every message.
 
     run             plays one of the two scenes, and cleans up afterwards
-    failover        the default scene: a smart host and a relay are killed, a host swallows mail, and a burst comes
+    failover        the default scene: smart hosts die, swallow mail and hang, a node is killed, and a burst comes
     replication     the second scene: a database table is copied by mail, over `cuttable_links`
-    cluster         configures the relays and smart hosts, which `smtp_edge.testing` runs
+    cluster         configures the nodes and smart hosts, which `smtp_edge.testing` runs
     smart_host      the command with which the compose file starts a stand-in for a provider
     submit          smtplib clients that count a message as accepted only after its 250
-    relay_watch     reads the relays' routing tables and logs
+    relay_watch     reads the nodes' routing tables and logs
     ledger          compares accepted with delivered mail, and explains duplicates
     screen          prints the timeline and the live table
 

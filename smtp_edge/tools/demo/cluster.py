@@ -70,17 +70,19 @@ class Cluster(LocalCluster):
         external: Mapping[str, int] | None = None,
         settings: str = "",
         workers: int = 1,
+        prefix: str = "relay",
     ) -> None:
         """Create the cluster's files in `directory`, without starting anything.
 
         `external` maps the names of further smart hosts to their ports. `settings` is TOML that is appended to every
-        relay's configuration. `workers` is the number of processes of each relay.
+        node's configuration. `workers` is the number of processes of each node, and `prefix` begins its name.
         """
         super().__init__(directory)
         self._page: ChildProcess | None = None
         self._external = dict(external or {})
         self._settings = settings
         self._workers = workers
+        self._prefix = prefix
         self.kills: list[Kill] = []
         self.plans = {plan.name: plan for plan in hosts}
         for plan in hosts:
@@ -92,7 +94,8 @@ class Cluster(LocalCluster):
 
     def add_relay(self, letter: str, authority: Authority | None = None) -> Relay:
         """Create a relay's folder with key, certificate and configuration. `authority` replaces the cluster's CA."""
-        relay = self.add_node(f"relay {letter}", relay_hostname(letter), workers=self._workers, authority=authority)
+        hostname = f"{self._prefix}-{letter.lower()}.demo.test"
+        relay = self.add_node(f"{self._prefix} {letter}", hostname, workers=self._workers, authority=authority)
         relay.config.write_text(self._configuration(relay), encoding="utf-8")
         return relay
 
@@ -157,11 +160,6 @@ class Cluster(LocalCluster):
     def logs(self) -> dict[str, Path]:
         """Return the path of each relay's log, by name."""
         return {name: relay.server.log for name, relay in self.relays.items()}
-
-
-def relay_hostname(letter: str) -> str:
-    """Return the host name of the relay with this letter, such as `relay-a.demo.test`."""
-    return f"relay-{letter.lower()}.demo.test"
 
 
 CONFIGURATION = """\

@@ -1,4 +1,4 @@
-"""TCP forwarders on loopback that let the demo cut the network between its relays.
+"""TCP forwarders on loopback that let the demo cut the network between its nodes.
 
 A cut closes open connections and refuses new ones. The forwarders run in their own thread.
 """
@@ -83,7 +83,7 @@ class CuttableLinks:
 
 
 def link_relays(cluster: Cluster, links: CuttableLinks) -> None:
-    """Configure the relays to reach each other only through `links`. Call this before the cluster starts."""
+    """Configure the nodes to reach each other only through `links`. Call this before the cluster starts."""
     relays = cluster.relays.values()
     fronts = {relay.ports[use]: find_port(set()) for relay in relays for use in ("gossip", "mesh")}
     for port, front in fronts.items():

@@ -1,10 +1,11 @@
 """The demo's default scene: it sends real mail through a cluster, breaks parts of it, and accounts for every message.
 
-     0 s   three relays and three smart hosts of 20, 40 and 80 msg/s, as separate processes on loopback
+     0 s   three nodes and three smart hosts of 20, 40 and 80 msg/s, as separate processes on loopback
     12 s   kill -9 of the fastest smart host under full load; it comes back 8 s later
-    25 s   kill -9 of a relay that has mail in its queue; it comes back 4 s later
+    25 s   kill -9 of a node that has mail in its queue; it comes back 4 s later
     31 s   a smart host answers 250 and delivers nothing, until its canaries have set it aside
-    then   the clients stop and the queues drain; one relay gets a burst, and the ledger is printed
+    then   the clients stop and the queues drain; one node gets a burst
+    last   the fastest smart host hangs at RCPT under light load, and the ledger is printed
 
 While the fastest smart host is dead, the demo lowers the load and says so, because the others take only 60 msg/s.
 """
@@ -22,7 +23,7 @@ from pathlib import Path
 from smtp_edge.admin import messages as pb
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.testing.admin_calls import AdminCalls
-from smtp_edge.testing.faults import Faults
+from smtp_edge.testing.faults import Faults, HangRule
 from smtp_edge.testing.log_reader import LogReader
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import Ledger, build_ledger, to_json, to_text
@@ -36,9 +37,9 @@ HOSTS = tuple(
 )
 """The demo's smart hosts. As with real providers, their reply times vary, and they defer mail that comes too fast."""
 VICTIM_HOST = "smart host C"
-"""The smart host that is killed. It is the fastest one."""
-VICTIM_RELAY = "relay B"
-"""The relay that is killed with mail in its queue."""
+"""The smart host that is killed, and later hangs. It is the fastest one."""
+VICTIM_NODE = "node B"
+"""The node that is killed with mail in its queue."""
 FULL_MPS = 126.0
 """The messages per second that the demo's clients normally submit.
 
@@ -60,28 +61,32 @@ HOST_BACK_S = 20.0
 """When `VICTIM_HOST` is started again."""
 SPEED_UP_S = 22.0
 """When the clients return to `FULL_MPS`."""
-KILL_RELAY_S = 25.0
-"""When `VICTIM_RELAY` is killed."""
-RELAY_BACK_S = 29.0
-"""When `VICTIM_RELAY` is started again."""
+KILL_NODE_S = 25.0
+"""When `VICTIM_NODE` is killed."""
+NODE_BACK_S = 29.0
+"""When `VICTIM_NODE` is started again."""
 SWALLOW_S = 31.0
 """When `SWALLOWING_HOST` stops delivering."""
 SWALLOWING_HOST = "smart host A"
 """The smart host that answers 250 for a while, but delivers no canaries."""
 CANARY_WAIT_S = 30.0
-"""How long the demo waits for the relays to set that host aside, and again for them to take it back."""
+"""How long the demo waits for the nodes to set that host aside, and again for them to take it back."""
 CANARY = '[canary]\nto = "canary@check.demo.test"\nfrom = "canary@demo.test"\ninterval_s = 1\ntimeout_s = 2\n'
-"""The relays' settings for canaries, with times that are short enough to watch."""
+"""The nodes' settings for canaries, with times that are short enough to watch."""
 DRAIN_MAX_S = 15.0
 """How long the demo waits for the queues to become empty."""
-BURST_RELAY = "relay A"
-"""The relay that gets the burst at the end."""
+BURST_NODE = "node A"
+"""The node that gets the burst."""
 BURST_COUNT = 840
 """The messages of the burst, for which the smart hosts together need six seconds."""
 BURST_MPS = 1000.0
 """The rate at which the burst is submitted, which is far above the smart hosts' capacity."""
+CODE_COUNT = 40
+"""The messages that are submitted while `VICTIM_HOST` hangs. They last longer than the nodes need to notice it."""
+CODE_MPS = 5.0
+"""The rate at which those messages are submitted."""
 REROUTE_WAIT_S = 5.0
-"""How long the demo waits for all relays to notice that `VICTIM_HOST` is dead."""
+"""How long the demo waits for all nodes to notice that `VICTIM_HOST` is dead."""
 QUIET_S = 0.5
 """How long all queues must stay empty before they count as drained."""
 
@@ -89,7 +94,7 @@ QUIET_S = 0.5
 @contextlib.contextmanager
 def play(folder: Path, screen: Screen, *, json_output: bool, keep: bool) -> Iterator[bool]:
     """Play the scene and print its ledger. Yield whether the ledger balances, while the cluster is still up."""
-    with Cluster(folder, hosts=HOSTS, settings=CANARY) as cluster:
+    with Cluster(folder, hosts=HOSTS, settings=CANARY, prefix="node") as cluster:
         ledger = Story(cluster, screen).tell()
         screen.close()
         _print_ledger(ledger, screen, json_output)
@@ -123,21 +128,23 @@ class Story:
             self._calls.await_members()
             say(f"ready after {time.monotonic() - started:.1f} s: every node sees {len(self._cluster.relays)} members")
             say(f"watch it in your browser: {self._cluster.open_page()}")
-            self._say_routes("relay A")
+            self._say_routes("node A")
             targets = self._cluster.submission_targets()
             self._submitter = Submitter(targets, rate_mps=self._rate_mps)
             self._burst = Submitter(
-                {BURST_RELAY: targets[BURST_RELAY]}, rate_mps=BURST_MPS, count_max=BURST_COUNT, prefix="burst"
+                {BURST_NODE: targets[BURST_NODE]}, rate_mps=BURST_MPS, count_max=BURST_COUNT, prefix="burst"
             )
+            self._codes = Submitter(targets, rate_mps=CODE_MPS, count_max=CODE_COUNT, prefix="code")
             self._began = time.monotonic()
             self._began_at = time.time()
             self._shown_at = self._began
             self._submitter.start()
             say(f"clients (smtplib) submit {FULL_MPS:.0f} msg/s to all nodes in turn; no weights are configured")
             self._host_dies()
-            self._relay_dies()
+            self._node_dies()
             self._host_swallows()
             self._burst_arrives()
+            self._host_hangs()
             return self._account()
         finally:
             self._calls.close()
@@ -156,21 +163,21 @@ class Story:
         self._say_reroute(watch, killed_at)
         self._until(SLOW_DOWN_S)
         self._set_rate(REDUCED_MPS, "the survivors carry 60")
-        self._say_routes("relay A")
+        self._say_routes("node A")
         self._until(HOST_BACK_S)
         self._cluster.restart(VICTIM_HOST)
         self._say(f"{VICTIM_HOST} is back; the nodes try single messages, then more and more")
         self._until(SPEED_UP_S)
         self._set_rate(FULL_MPS, "as before")
 
-    def _relay_dies(self) -> None:
-        self._until(KILL_RELAY_S)
-        waiting = self._calls.waiting(VICTIM_RELAY)
-        self._cluster.kill(VICTIM_RELAY)
-        self._say(f"kill -9 {VICTIM_RELAY} with {waiting} messages in its queue")
-        self._until(RELAY_BACK_S)
-        self._cluster.restart(VICTIM_RELAY)
-        self._say(f"{VICTIM_RELAY} is back with its queue, and delivers what it had accepted")
+    def _node_dies(self) -> None:
+        self._until(KILL_NODE_S)
+        waiting = self._calls.waiting(VICTIM_NODE)
+        self._cluster.kill(VICTIM_NODE)
+        self._say(f"kill -9 {VICTIM_NODE} with {waiting} messages in its queue")
+        self._until(NODE_BACK_S)
+        self._cluster.restart(VICTIM_NODE)
+        self._say(f"{VICTIM_NODE} is back with its queue, and delivers what it had accepted")
 
     def _host_swallows(self) -> None:
         self._until(SWALLOW_S)
@@ -186,7 +193,7 @@ class Story:
         """Wait until a smart host is set aside or none is. Return the text of the finding, if there is one."""
         until_s = self._elapsed_s() + CANARY_WAIT_S
         while True:
-            answer: pb.GetStatusResponse | None = self._calls.call(BURST_RELAY, "GetStatus")
+            answer: pb.GetStatusResponse | None = self._calls.call(BURST_NODE, "GetStatus")
             findings = answer.findings if answer else ()
             set_aside = [finding for finding in findings if finding.cause == Cause.EXIT_SET_ASIDE]
             texts = [finding.text for finding in set_aside if finding.level != "note"]
@@ -199,12 +206,27 @@ class Story:
         self._rate_mps = 0.0
         self._say("the clients stop; waiting for the queues to drain")
         self._drain()
-        self._say(f"a newsletter: {BURST_RELAY} gets {BURST_COUNT} messages at once")
-        self._burst.start()
-        while not self._burst.join(0.2):
-            self._show_if_due()
-        self._say_routes(BURST_RELAY)
+        self._say(f"a newsletter: {BURST_NODE} gets {BURST_COUNT} messages at once")
+        self._submit_all(self._burst)
+        self._say_routes(BURST_NODE)
         self._drain()
+
+    def _host_hangs(self) -> None:
+        host = self._cluster.hosts[VICTIM_HOST]
+        host.set_faults(Faults(hangs=(HangRule(at="rcpt"),)))
+        self._say(f"{VICTIM_HOST} hangs: it greets, but never answers RCPT; clients submit {CODE_COUNT} login codes")
+        self._rate_mps = CODE_MPS
+        self._submit_all(self._codes)
+        self._rate_mps = 0.0
+        self._drain()
+        self._say_routes("node A")
+        host.set_faults(Faults())
+
+    def _submit_all(self, submitter: Submitter) -> None:
+        """Keep the display up to date while some clients submit all their messages."""
+        submitter.start()
+        while not submitter.join(0.2):
+            self._show_if_due()
 
     def _drain(self) -> None:
         """Wait until all queues have been empty for `QUIET_S`, but no longer than `DRAIN_MAX_S`."""
@@ -222,7 +244,7 @@ class Story:
             time.sleep(0.1)
 
     def _account(self) -> Ledger:
-        """Build the ledger from the records of the clients and the smart hosts, and from the relays' logs."""
+        """Build the ledger from the records of the clients and the smart hosts, and from the nodes' logs."""
         cluster = self._cluster
         attempts = read_attempts(cluster.logs())
         waiting = [self._calls.waiting(relay) for relay in cluster.relays]
@@ -232,6 +254,7 @@ class Story:
             self._submitter.submissions(),
             cluster.arrivals(),
             burst=self._burst.submissions(),
+            during_hang=self._codes.submissions(),
             kills=cluster.kills,
             doubts=find_doubts(attempts, host_names),
             reroutes=[measure_reroute(VICTIM_HOST, hop, killed_at, watch.seen_at, attempts)],
@@ -287,7 +310,7 @@ class Story:
             DemoSnapshot(
                 elapsed_s=self._elapsed_s(),
                 offered_mps=self._rate_mps,
-                accepted=self._submitter.counts().accepted + self._burst.counts().accepted,
+                accepted=sum(clients.counts().accepted for clients in (self._submitter, self._burst, self._codes)),
                 delivered=len(self._delivered),
                 recent_shares={host: count / max(1, recent.total()) for host, count in sorted(recent.items())},
                 recent_mps=recent.total() / since_s,
@@ -306,7 +329,7 @@ def _print_ledger(ledger: Ledger, screen: Screen, json_output: bool) -> None:
 
 def _print_next(cluster: Cluster, screen: Screen, keep: bool) -> None:
     """Print commands that the operator can try on the cluster."""
-    relay = cluster.relays["relay A"]
+    relay = cluster.relays["node A"]
     host, port = relay.smtp
     command = _command()
     screen.say(

@@ -1,7 +1,7 @@
-"""Compares the mail that the demo's relays accepted with the mail that was delivered. Times are Unix seconds.
+"""Compares the mail that the demo's nodes accepted with the mail that was delivered. Times are Unix seconds.
 
-It does not trust the relays: the clients set the ids and digests, and these are compared with what the smart hosts
-recorded. The relays' logs are used only to explain duplicates. The ledger balances if every accepted message arrived
+It does not trust the nodes: the clients set the ids and digests, and these are compared with what the smart hosts
+recorded. The nodes' logs are used only to explain duplicates. The ledger balances if every accepted message arrived
 unchanged, and every duplicate has a cause outside the mesh.
 
 A duplicate at an exit (RFC 1047) happens when the sender never sees the reply to the first copy, because the sender,
@@ -26,17 +26,17 @@ REASON_WINDOW_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """The client's record of one message that it submitted: when, to which relay, and with what result."""
+    """The client's record of one message that it submitted: when, to which node, and with what result."""
 
     message_id: str
     body_sha256: str
     submitted_at: float
     accepted_at: float | None = None
-    """The time at which a relay answered 250, or None if none did."""
+    """The time at which a node answered 250, or None if none did."""
     relay: str = ""
-    """The relay that answered 250."""
+    """The node that answered 250."""
     doubts: tuple[str, ...] = ()
-    """The relays that received the final dot but never answered. The client then tried the next relay."""
+    """The nodes that received the final dot but never answered. The client then tried the next node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +48,9 @@ class Arrival:
     at: float
     body_sha256: str
     relay: str
-    """The name of the relay that delivered this copy."""
+    """The name of the node that delivered this copy."""
     entered: str = ""
-    """Where the message entered the mesh, as `RELAY QUEUE_ID` from the oldest Received header of a relay."""
+    """Where the message entered the mesh, as `NODE QUEUE_ID` from the oldest Received header of a node."""
     is_swallowed: bool = False
     """True if the host has answered 250 while it delivered nothing."""
 
@@ -66,7 +66,7 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class Doubt:
-    """A relay's log entry about a connection that was lost between the final dot and the reply."""
+    """A node's log entry about a connection that was lost between the final dot and the reply."""
 
     relay: str
     host: str
@@ -75,18 +75,18 @@ class Doubt:
 
 @dataclass(frozen=True, slots=True)
 class Reroute:
-    """The measurement of how long the relays kept using a next hop after it was killed."""
+    """The measurement of how long the nodes kept using a next hop after it was killed."""
 
     hop: str
     killed_at: float
     last_use_s: float | None
-    """Seconds from the kill to the last attempt by a relay that still considered the hop usable, or None."""
+    """Seconds from the kill to the last attempt by a node that still considered the hop usable, or None."""
     seen_s: Mapping[str, float | None]
-    """For each relay, the seconds from the kill until it marked the hop unusable, or None if it never did."""
+    """For each node, the seconds from the kill until it marked the hop unusable, or None if it never did."""
 
     @property
     def everywhere_s(self) -> float | None:
-        """Seconds from the kill until every relay had marked the hop unusable, or None if one never did."""
+        """Seconds from the kill until every node had marked the hop unusable, or None if one never did."""
         seen = list(self.seen_s.values())
         return max((value for value in seen if value is not None), default=None) if None not in seen else None
 
@@ -102,8 +102,8 @@ class Double:
     kind: str
     """The place at which the duplicate delivery arose: `exit`, `submission` or `mesh`.
 
-    `exit` means that a smart host's reply was lost, and `submission` that a relay's reply to the client was lost.
-    `mesh` means that nothing explains it, so the relays are at fault.
+    `exit` means that a smart host's reply was lost, and `submission` that a node's reply to the client was lost.
+    `mesh` means that nothing explains it, so the nodes are at fault.
     """
 
 
@@ -133,7 +133,7 @@ class Ledger:
     reroutes: tuple[Reroute, ...] = ()
     kills: tuple[Kill, ...] = ()
     waiting: int | None = 0
-    """The number of messages that are still in the relays' queues, or None if a relay does not answer.
+    """The number of messages that are still in the nodes' queues, or None if a node does not answer.
 
     These messages have not arrived, so they are also listed in `lost`.
     """
@@ -141,6 +141,8 @@ class Ledger:
     """The least time that the hosts' rates allow for a burst, divided by the time until its last message arrived."""
     swallowed: int = 0
     """The number of accepted messages that only a swallowing host has taken."""
+    hang_delay_s_max: float | None = None
+    """The longest delay of the messages that were submitted while a smart host hung."""
 
     @property
     def balanced(self) -> bool:
@@ -165,6 +167,7 @@ def build_ledger(
     arrivals: Iterable[Arrival],
     *,
     burst: Sequence[Submission] = (),
+    during_hang: Sequence[Submission] = (),
     kills: Sequence[Kill] = (),
     doubts: Sequence[Doubt] = (),
     reroutes: Sequence[Reroute] = (),
@@ -174,9 +177,9 @@ def build_ledger(
 ) -> Ledger:
     """Compare submissions with arrivals. Shares count the arrivals within `window`, or all if it is None.
 
-    `burst` has further submissions. Their share of the optimum is measured if all of them have arrived.
+    `burst` and `during_hang` have further submissions. Each group is measured only if all of it has arrived.
     """
-    sent = {submission.message_id: submission for submission in (*submissions, *burst)}
+    sent = {submission.message_id: submission for submission in (*submissions, *burst, *during_hang)}
     arrived = _group_by_message(arrivals)
     accepted = {name for name, submission in sent.items() if submission.accepted_at is not None}
     copies = [arrival for group in arrived.values() for arrival in group]
@@ -200,6 +203,7 @@ def build_ledger(
         kills=tuple(kills),
         waiting=waiting,
         burst_share=_measure_burst(burst, arrived, rates),
+        hang_delay_s_max=_measure_longest_delay(during_hang, arrived),
     )
 
 
@@ -228,6 +232,13 @@ def _measure_burst(
     ended_at = max(arrived[item.message_id][0].at for item in burst)
     optimum_s = len(burst) / sum(rates.values())
     return optimum_s / (ended_at - began_at)
+
+
+def _measure_longest_delay(sent: Sequence[Submission], arrived: Mapping[str, Sequence[Arrival]]) -> float | None:
+    """Return the most seconds from a submission to its first copy, or None unless all messages have arrived."""
+    if not all(item.message_id in arrived for item in sent):
+        return None
+    return max((arrived[item.message_id][0].at - item.submitted_at for item in sent), default=None)
 
 
 def count_shares(arrivals: Iterable[Arrival], window: tuple[float, float] | None = None) -> dict[str, float]:
@@ -275,7 +286,7 @@ def _explain_submission(submission: Submission, before: Arrival, after: Arrival,
 
 
 def _explain_kill(before: Arrival, after: Arrival, kills: Sequence[Kill]) -> _Cause | None:
-    """Return the cause of the copy `after` if the relay or the host of the copy `before` was killed at that time."""
+    """Return the cause of the copy `after` if the node or the host of the copy `before` was killed at that time."""
     for kill in kills:
         gap_s = kill.at - before.at
         near = abs(gap_s) <= REASON_WINDOW_S and (kill.back_at is None or before.at <= kill.back_at)
@@ -290,7 +301,7 @@ def _explain_kill(before: Arrival, after: Arrival, kills: Sequence[Kill]) -> _Ca
 
 
 def _explain_doubt(before: Arrival, doubts: Sequence[Doubt]) -> _Cause | None:
-    """Return the cause of a further copy if the relay has logged that it lost the reply to the copy `before`."""
+    """Return the cause of a further copy if the node has logged that it lost the reply to the copy `before`."""
     for doubt in doubts:
         if doubt.relay == before.relay and doubt.host == before.host and abs(doubt.at - before.at) <= REASON_WINDOW_S:
             reason = f"{before.relay} lost the connection to {before.host} between the final dot and the reply"
@@ -319,7 +330,7 @@ def parse_arrival(line: str, host: str, relay_names: Mapping[str, str]) -> Arriv
 
 
 def _find_entry(received: Sequence[str], relay_names: Mapping[str, str]) -> str:
-    """Return the relay and queue id from the oldest Received header that one of the relays wrote."""
+    """Return the node and queue id from the oldest Received header that one of the nodes wrote."""
     for value in reversed(received):
         words = value.replace(";", " ").split()
         by = words[words.index("by") + 1] if "by" in words[:-1] else ""
@@ -369,6 +380,7 @@ def to_json(ledger: Ledger) -> dict[str, object]:
             for reroute in ledger.reroutes
         ],
         "burst_share": _rounded(ledger.burst_share),
+        "hang_delay_s_max": _rounded(ledger.hang_delay_s_max),
         "kills": [asdict(kill) for kill in ledger.kills],
     }
 
@@ -393,6 +405,8 @@ def to_text(ledger: Ledger) -> str:
     lines += [line for reroute in ledger.reroutes for line in _reroute_lines(reroute)]
     if ledger.burst_share is not None:
         lines.append(f"burst: delivered at {ledger.burst_share:.0%} of the optimum, the capacity of all smart hosts")
+    if ledger.hang_delay_s_max is not None:
+        lines.append(f"hang: the other smart hosts took each message within {ledger.hang_delay_s_max:.1f} s")
     lines.append("the ledger balances" if ledger.balanced else "THE LEDGER DOES NOT BALANCE")
     return "\n".join(lines)
 

@@ -1,4 +1,4 @@
-"""Reads the relays' routing tables through admin calls, and their delivery attempts from their logs.
+"""Reads the nodes' routing tables through admin calls, and their delivery attempts from their logs.
 
 The demo uses this for the live table, the time to reroute, and the causes of duplicates at an exit. It does not use it
 to decide whether mail arrived.
@@ -24,7 +24,7 @@ POLL_S = 0.05
 
 
 class DownWatch:
-    """Records when each relay marks a next hop as unusable. It polls each relay in its own thread."""
+    """Records when each node marks a next hop as unusable. It polls each node in its own thread."""
 
     def __init__(self, calls: AdminCalls, relays: Iterable[str], hop: str) -> None:
         self._calls = calls
@@ -34,12 +34,12 @@ class DownWatch:
         self._threads = [threading.Thread(target=self._poll, args=(relay,), daemon=True) for relay in self.seen_at]
 
     def start(self) -> None:
-        """Start polling the relays. Call this before the next hop is killed."""
+        """Start polling the nodes. Call this before the next hop is killed."""
         for thread in self._threads:
             thread.start()
 
     def finish(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for all relays to mark the hop unusable, then stop polling."""
+        """Wait up to `timeout_s` for all nodes to mark the hop unusable, then stop polling."""
         deadline = time.monotonic() + timeout_s
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
@@ -57,7 +57,7 @@ class DownWatch:
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One delivery attempt, from an `attempt` line in a relay's log."""
+    """One delivery attempt, from an `attempt` line in a node's log."""
 
     relay: str
     hop: str
@@ -68,7 +68,7 @@ class Attempt:
 
 
 def read_attempts(logs: Mapping[str, Path]) -> list[Attempt]:
-    """Return all delivery attempts in the relays' logs, sorted by start time."""
+    """Return all delivery attempts in the nodes' logs, sorted by start time."""
     attempts = [_parse_attempt(relay, line) for relay, path in logs.items() for line in LogReader(relay, path).read()]
     return sorted((attempt for attempt in attempts if attempt), key=lambda attempt: attempt.began_at)
 
@@ -93,7 +93,7 @@ def find_doubts(attempts: Iterable[Attempt], host_names: Mapping[str, str]) -> l
 def measure_reroute(
     label: str, hop: str, killed_at: float, seen_at: Mapping[str, float | None], attempts: Iterable[Attempt]
 ) -> Reroute:
-    """Compute how long after `killed_at` a next hop was last used, and when each relay marked it unusable."""
+    """Compute how long after `killed_at` a next hop was last used, and when each node marked it unusable."""
     uses = [
         attempt.began_at - killed_at
         for attempt in attempts

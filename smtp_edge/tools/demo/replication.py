@@ -1,11 +1,11 @@
-"""The demo's second scene: a database table is replicated by mail from relay A to relay B, despite failures.
+"""The demo's second scene: a database table is replicated by mail from node A to node B, despite failures.
 
     A  has the table; its `replicate` sink sends the changes to apply@b.replication
     B  has the copy; its `applier` sink applies each change once
-    C  is a relay between them
+    C  is a node between them
 
-10,000 random changes are made on A. Meanwhile relay A is killed (kill -9), all links between the nodes are cut for a
-few seconds, and relay B is killed. Then 500 changes are marked as unsent, as a kill at the worst moment would leave
+10,000 random changes are made on A. Meanwhile node A is killed (kill -9), all links between the nodes are cut for a
+few seconds, and node B is killed. Then 500 changes are marked as unsent, as a kill at the worst moment would leave
 them. At the end the two tables are compared row by row. A trigger on the copy records every write, which shows that no
 change was applied twice.
 
@@ -43,13 +43,13 @@ KEYS = 1000
 TRANSACTION = 20
 """The number of changes that are made to the source table in one transaction."""
 KILL_A_AT = 0.25
-"""The fraction of all changes after which relay A is killed."""
+"""The fraction of all changes after which node A is killed."""
 CUT_AT = 0.5
 """The fraction of all changes after which the links are cut."""
 KILL_B_AT = 0.75
-"""The fraction of all changes after which relay B is killed."""
+"""The fraction of all changes after which node B is killed."""
 DOWN_S = 1.0
-"""The time until a killed relay is started again."""
+"""The time until a killed node is started again."""
 CUT_S = 4.0
 """How long the links stay cut."""
 AGAIN = 500
@@ -57,7 +57,7 @@ AGAIN = 500
 DRAIN_MAX_S = 180.0
 """How long the demo waits after the last change until all changes are sent and applied."""
 LOCK_S = 30.0
-"""How long the demo waits for a database that a relay has locked."""
+"""How long the demo waits for a database that a node has locked."""
 SEED = 7
 """The seed of the random changes, so that every run makes the same ones."""
 
@@ -114,9 +114,9 @@ class Account:
     changes_made: int
     changes_unsent: int
     messages_sent: int
-    """The number of messages that relay A logged as sent. A kill may leave one out."""
+    """The number of messages that node A logged as sent. A kill may leave one out."""
     messages_applied: int
-    """The number of distinct messages that relay B applied."""
+    """The number of distinct messages that node B applied."""
     messages_repeated: int
     """The number of messages that arrived again and were ignored."""
     changes_applied: int
@@ -128,12 +128,12 @@ class Account:
     rows: int
     rows_different: int
     waiting: int
-    """The number of messages left in the relays' queues."""
+    """The number of messages left in the nodes' queues."""
     seconds: float
 
     @property
     def changes_sent_again(self) -> int:
-        """The number of changes that relay A sent more than once."""
+        """The number of changes that node A sent more than once."""
         return self.changes_applied + self.changes_stale - self.changes_made
 
     @property
@@ -174,18 +174,18 @@ def play(folder: Path, screen: Screen, *, json_output: bool, keep: bool) -> Iter
 
 @contextmanager
 def mesh(folder: Path) -> Iterator[tuple[Cluster, CuttableLinks]]:
-    """Set up the two databases, and three relays that are connected by links that can be cut."""
+    """Set up the two databases, and three nodes that are connected by links that can be cut."""
     links = CuttableLinks()
     try:
-        with Cluster(folder, hosts=(), settings=SHARED) as cluster:
+        with Cluster(folder, hosts=(), prefix="node", settings=SHARED) as cluster:
             for name, more in (("a", ""), ("b", EFFECTS)):
                 with _connect(folder / f"{name}.db") as connection:
                     connection.execute("PRAGMA journal_mode = WAL")
                     connection.executescript(f"{TABLE};{more}")
             roles = {
-                "relay A": SENDING.format(path=folder / "a.db", batch=BATCH, columns=COLUMNS),
-                "relay B": APPLYING.format(path=folder / "b.db", columns=COLUMNS),
-                "relay C": BETWEEN,
+                "node A": SENDING.format(path=folder / "a.db", batch=BATCH, columns=COLUMNS),
+                "node B": APPLYING.format(path=folder / "b.db", columns=COLUMNS),
+                "node C": BETWEEN,
             }
             link_relays(cluster, links)
             for name, relay in cluster.relays.items():
@@ -196,7 +196,7 @@ def mesh(folder: Path) -> Iterator[tuple[Cluster, CuttableLinks]]:
 
 
 def _configure(relay: Relay, role: str) -> None:
-    """Route mail for b.replication to the exit `apply`, and append the TOML text `role` to the relay's node.toml."""
+    """Route mail for b.replication to the exit `apply`, and append the TOML text `role` to the node's node.toml."""
     text = relay.config.read_text(encoding="utf-8")
     text = text.replace('domains = ["*"]\nvia = []', 'domains = ["b.replication"]\nvia = ["apply"]')
     relay.config.write_text(text + role, encoding="utf-8")
@@ -243,20 +243,20 @@ class Scene:
 
     def _break(self) -> None:
         """Cause the scene's failures one after another, while the changes are being made."""
-        self._kill("relay A", KILL_A_AT)
+        self._kill("node A", KILL_A_AT)
         self._wait_made(CUT_AT)
-        self._say(f"all links between the relays are cut for {CUT_S:.0f} s")
+        self._say(f"all links between the nodes are cut for {CUT_S:.0f} s")
         self._links.cut()
         time.sleep(CUT_S)
         self._links.heal()
         self._say("the links are back")
-        self._kill("relay B", KILL_B_AT)
+        self._kill("node B", KILL_B_AT)
         with _connect(self._source_path) as connection:
             count = connection.execute(SEND_AGAIN, (AGAIN,)).rowcount
         self._say(f"{count} sent changes are marked to be sent again")
 
     def _kill(self, name: str, share: float) -> None:
-        """Kill a relay once a fraction `share` of all changes is made, and start it again after `DOWN_S`."""
+        """Kill a node once a fraction `share` of all changes is made, and start it again after `DOWN_S`."""
         self._wait_made(share)
         self._cluster.kill(name)
         self._say(f"kill -9 {name}")
@@ -289,7 +289,7 @@ class Scene:
             connection.execute(UPSERT, (key, f"change {self._made}", rng.random()))
 
     def _has_outbox(self) -> bool:
-        """Return True once relay A has installed the triggers that record the changes of the source table."""
+        """Return True once node A has installed the triggers that record the changes of the source table."""
         with _connect(self._source_path) as connection:
             return bool(connection.execute("SELECT 1 FROM sqlite_master WHERE type = 'trigger'").fetchone())
 
@@ -311,7 +311,7 @@ class Scene:
         return self._account(self._waiting(calls))
 
     def _waiting(self, calls: AdminCalls) -> int:
-        """Return the number of messages in all queues. A relay that does not answer counts as having one."""
+        """Return the number of messages in all queues. A node that does not answer counts as having one."""
         counts = [calls.waiting(name) for name in self._cluster.relays]
         return sum(1 if count is None else count for count in counts)
 
@@ -325,7 +325,7 @@ class Scene:
             effects, distinct = copy.execute("SELECT count(*), count(DISTINCT name) FROM effects").fetchone()
             rows = set(source.execute("SELECT * FROM parts"))
             copied = set(copy.execute("SELECT * FROM parts"))
-        log = LogReader("relay A", self._cluster.relays["relay A"].server.log).read()
+        log = LogReader("node A", self._cluster.relays["node A"].server.log).read()
         return Account(
             changes_made=made,
             changes_unsent=made - sent,

@@ -1,6 +1,6 @@
 """Prints the demo's output: a live table on a terminal, and plain lines otherwise.
 
-The narration (`say`) is the same in both. The table has a row for each relay and next hop.
+The narration (`say`) is the same in both. The table has a row for each node and next hop.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class DemoSnapshot:
     """Each smart host's share of the mail that arrived since the previous snapshot."""
     recent_mps: float
     relays: Mapping[str, pb.RouteEntry | None]
-    """The first row of each relay's routing table, or None if the relay does not answer."""
+    """The first row of each node's routing table, or None if the node does not answer."""
 
 
 class PlainScreen:
@@ -101,7 +101,7 @@ def describe_moment(moment: DemoSnapshot) -> str:
     """Format a snapshot as one line: the time, counters, the smart hosts' recent shares, and queue lengths."""
     shares = " ".join(f"{host.removeprefix('smart host ')} {share:.0%}" for host, share in moment.recent_shares.items())
     queues = " ".join(
-        f"{relay.removeprefix('relay ')} {view.backlog if view else '-'}" for relay, view in moment.relays.items()
+        f"{relay.removeprefix('node ')} {view.backlog if view else '-'}" for relay, view in moment.relays.items()
     )
     return (
         f"{moment.elapsed_s:5.1f} s  offered {moment.offered_mps:3.0f}/s  accepted {moment.accepted:5d}  "
@@ -110,7 +110,7 @@ def describe_moment(moment: DemoSnapshot) -> str:
 
 
 def describe_routes(relay: str, view: pb.RouteEntry) -> list[str]:
-    """Format a relay's routing table as lines of text, with its legend."""
+    """Format a node's routing table as lines of text, with its legend."""
     rows = [COLUMNS, *map(_list_cells, view.next_hops)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
@@ -124,7 +124,7 @@ def _list_cells(hop: pb.NextHop) -> tuple[str, ...]:
 
 
 def build_table(moment: DemoSnapshot) -> Table:
-    """Build the live table for a snapshot, with a row for each relay and next hop."""
+    """Build the live table for a snapshot, with a row for each node and next hop."""
     from rich.table import Table
 
     table = Table(title=describe_moment(moment), title_justify="left", expand=False, caption=f"{ASSUMED}; {OWN_LINKS}")

@@ -1,7 +1,7 @@
-"""Clients that submit mail with smtplib in threads, so that no relay code decides what counts as accepted.
+"""Clients that submit mail with smtplib in threads, so that no node code decides what counts as accepted.
 
-A message counts as accepted only when its 250 has been read. If a relay refuses or dies, the client tries the next one.
-If the relay dies between the final dot and its reply, the client cannot know the result, so it records the doubt and
+A message counts as accepted only when its 250 has been read. If a node refuses or dies, the client tries the next one.
+If the node dies between the final dot and its reply, the client cannot know the result, so it records the doubt and
 sends the message again.
 """
 
@@ -20,11 +20,11 @@ from smtp_edge.testing.records import ID_HEADER
 from smtp_edge.tools.demo.ledger import Submission
 
 REPLY_TIMEOUT_S = 20.0
-"""How long a client waits for a reply before it tries the next relay."""
+"""How long a client waits for a reply before it tries the next node."""
 PAUSE_S = 0.1
-"""The pause after every relay has failed to accept a message, before the next round."""
+"""The pause after every node has failed to accept a message, before the next round."""
 ROUNDS_MAX = 200
-"""How many times a client tries all relays before it gives up on a message."""
+"""How many times a client tries all nodes before it gives up on a message."""
 BURST_S = 0.5
 """How far the clients may fall behind their schedule and still catch up. Beyond that, the rate drops."""
 
@@ -57,12 +57,12 @@ class Counts:
 
 @dataclass(slots=True)
 class Connections:
-    """The open SMTP sessions of one client thread, by relay name."""
+    """The open SMTP sessions of one client thread, by node name."""
 
     sessions: dict[str, smtplib.SMTP] = field(default_factory=dict)
 
     def get(self, relay: str, host: str, port: int) -> smtplib.SMTP:
-        """Return the open session with a relay, connecting first if there is none."""
+        """Return the open session with a node, connecting first if there is none."""
         session = self.sessions.get(relay)
         if session is None:
             session = smtplib.SMTP(host, port, local_hostname="client.demo.test", timeout=REPLY_TIMEOUT_S)
@@ -71,7 +71,7 @@ class Connections:
         return session
 
     def drop(self, relay: str) -> None:
-        """Close the session with a relay without sending QUIT."""
+        """Close the session with a node without sending QUIT."""
         session = self.sessions.pop(relay, None)
         if session is not None:
             session.close()
@@ -83,7 +83,7 @@ class Connections:
 
 
 class Submitter:
-    """Runs `thread_count` clients that together submit `rate_mps` messages per second to the relays in turn."""
+    """Runs `thread_count` clients that together submit `rate_mps` messages per second to the nodes in turn."""
 
     def __init__(
         self,
@@ -171,7 +171,7 @@ class Submitter:
         return None if self._stop.wait(max(0.0, turn_at - now)) else number
 
     def _submit(self, connections: Connections, number: int, message_id: str, message: bytes) -> None:
-        """Offer a message to the relays in turn until one accepts it. Its `number` decides which relay is first."""
+        """Offer a message to the nodes in turn until one accepts it. Its `number` decides which node is first."""
         names = list(self._relays)
         for step in range(ROUNDS_MAX * len(names)):
             relay = names[(number + step) % len(names)]
@@ -189,7 +189,7 @@ class Submitter:
                     self._doubt_count += 1
 
     def _offer(self, connections: Connections, relay: str, message: bytes) -> str:
-        """Submit a message to one relay. Return `accepted`, `refused`, or `doubt` if the final reply was lost."""
+        """Submit a message to one node. Return `accepted`, `refused`, or `doubt` if the final reply was lost."""
         host, port = self._relays[relay]
         may_have_arrived = False
         try:

@@ -51,6 +51,14 @@ def test_a_burst_is_compared_with_the_capacity_of_all_hosts() -> None:
     assert (unfinished.lost, unfinished.burst_share) == (("b2",), None)
 
 
+def test_the_mail_of_a_hang_is_judged_by_its_longest_delay() -> None:
+    codes = [sent("c1"), sent("c2")]
+    ledger = build_ledger([sent("m1")], [came("m1", at=130), came("c1", at=105.5), came("c2")], during_hang=codes)
+    assert "hang: the other smart hosts took each message within 5.5 s" in to_text(ledger)
+    unfinished = build_ledger([], [came("c1")], during_hang=codes)
+    assert (unfinished.lost, unfinished.hang_delay_s_max) == (("c2",), None)
+
+
 def test_an_accepted_message_that_did_not_arrive_is_lost() -> None:
     ledger = build_ledger([sent("m1"), sent("m2")], [came("m1")])
     assert ledger.lost == ("m2",)
@@ -198,6 +206,7 @@ def test_json_keeps_its_keys() -> None:
         "unanswered": 0,
         "waiting": 0,
         "burst_share": None,
+        "hang_delay_s_max": None,
         "swallowed": 0,
         "lost": [],
         "changed": [],

@@ -26,7 +26,7 @@ MOMENT = DemoSnapshot(
     delivered=590,
     recent_shares={"smart host A": 0.14, "smart host C": 0.86},
     recent_mps=108.4,
-    relays={"relay A": VIEW, "relay B": None},
+    relays={"node A": VIEW, "node B": None},
 )
 
 
@@ -37,8 +37,8 @@ def test_a_moment_is_one_line() -> None:
 
 
 def test_a_routing_table_in_plain_text() -> None:
-    assert describe_routes("relay A", VIEW) == [
-        "    routing table of relay A (smtpmesh routes): 3 waiting",
+    assert describe_routes("node A", VIEW) == [
+        "    routing table of node A (smtpmesh routes): 3 waiting",
         "    next hop  kind  verdict    state  share  capacity  latency  in use",
         "    c         host  chosen     up     100%   80.0/s    52 ms    5/8",
         "    a         host  edge-down  down   -      20.0/s?   -        0/4",
@@ -48,7 +48,7 @@ def test_a_routing_table_in_plain_text() -> None:
     ]
 
 
-def test_the_live_table_has_a_row_for_each_hop_and_for_a_silent_relay() -> None:
+def test_the_live_table_has_a_row_for_each_hop_and_for_a_silent_node() -> None:
     assert build_table(MOMENT).row_count == 3
 
 
