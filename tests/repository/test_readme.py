@@ -23,7 +23,7 @@ from tests.repository.pages import ROOT, list_blocks
 
 README = (ROOT / "README.md").read_text("utf-8")
 BLOCKS = [block.text for block in list_blocks(ROOT / "README.md")]
-_DIAGRAM, FIRST, SET_UP, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST = BLOCKS
+FIRST, SET_UP, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST = BLOCKS
 """The blocks of the README. A further one needs a name here, and a test."""
 SMTP_PORT = "2525"
 PORTS = (SMTP_PORT, "8025", "8026", "8027")
@@ -136,6 +136,9 @@ def test_the_demo_loses_nothing_and_shares_by_capacity(desk: Path) -> None:
     assert 0 < ledger["swallowed"] < ledger["delivered"] / 10, "one host swallows mail for a few seconds"
     assert all(double["reason"] for double in ledger["doubled"])
     assert ledger["burst_share"] is not None
+    assert ledger["hang_delay_s_max"] is not None
+    assert re.search(r"(?m)^ +c +host +\S+ +hanging ", done.stderr), done.stderr
+    assert not re.search(r"\brelays?\b", done.stdout + done.stderr)
     shares = {host: item["share"] for host, item in ledger["hosts"].items()}
     assert shares == {host: pytest.approx(share, abs=SHARE_OFF_MAX) for host, share in SHARES.items()}
 
