@@ -30,7 +30,7 @@ jobs:
         run: |
           apt-get update -qq
           apt-get install -y -qq ca-certificates git openssl python3 python3-venv binutils iproute2 procps chromium \
-            libatomic1 mmdebstrap systemd-container buildah
+            libatomic1 mmdebstrap systemd-container buildah podman podman-compose runc netavark aardvark-dns iptables
           git config --system --add safe.directory '*'
       - uses: actions/checkout@v4
         with:
