@@ -133,4 +133,4 @@ async def test_plain_mail_is_read_once_for_its_hash_and_once_for_the_new_header(
     await signer.sign(await signer.receive(HEADER, in_file=True))  # this imports what is needed
     data, before = await signer.receive(fill(4 * MIB) + b"\r\n", in_file=True), count_read_bytes()
     await signer.sign(data)
-    assert (count_read_bytes() - before) // data.size_bytes == 2
+    assert (count_read_bytes() - before) / data.size_bytes == pytest.approx(2, abs=0.1)
