@@ -5,8 +5,9 @@ when one is accepted. One pause teaches nothing, because a passing fault looks t
 keeps waiting, the relay sends at the rate that the host was seen to accept, pause included. That needs no guess of the
 period over which the host counts.
 
-The rate then grows with the cube of the progress since the last pause, as in TCP CUBIC (RFC 9438). It stays near the
-limit for a while, and is dropped within minutes if the host no longer objects.
+The rate then grows with the cube of the time since the last pause, as in TCP CUBIC (RFC 9438). It stays just under the
+limit for a while, and twice as long each time that the growth has met the limit again. It is dropped within minutes if
+the host no longer objects.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from router.pause import Pause
 MICRO = 10**6
 TRIAL_MIN_S = 0.05
 """The shortest gap between two test messages in a pause. With a higher value, the end of a pause is noticed later."""
+TRIAL_FIRST_S = 0.25
+"""The first gap, unless the learned rate is quicker. With a lower value, each pause has more refusals."""
 TRIAL_SOON_S = 10.0
 """The gap is a quarter of the pause so far, up to this time. Beyond that it is a fifteenth of the pause."""
 TRIAL_MAX_S = 600.0
@@ -29,28 +32,38 @@ LONG_PAUSE_S = 90.0
 """A host that refuses mail for longer has no rate to be learned: its quota is used up, or it is out of order."""
 CROWDED_S = 8.0
 """While other relays have all connections of a host, a pause counts as at most this long, so tests are 2 s apart."""
-DECREASE = 0.93
+DECREASE = 0.97
 """Each pause multiplies a learned rate by this factor. With a higher value, more refusals are needed to slow down.
 
 The mean since the last pause would be too low, because the relay has been below the limit for most of that time.
 """
-MEASURE_S = 2.0
+RESTART_MPS = 10.0
+"""After a pause, a relay that has no rate yet begins at this one. Messages that begin together are refused together."""
+RESTART_DOUBLING_S = 0.25
+"""That rate doubles in this time, as in the slow start of TCP, until a measurement can have ended."""
+MEASURE_S = 1.5
 """A rate is measured over at least this time. In a shorter one, chance decides which replies are counted."""
-FAR_BELOW = 0.5
+FAR_BELOW = 0.75
 """If the host accepts less than this share of the learned rate twice in a row, the rate falls to what it accepted.
 
 Once is not enough, because that may have been a passing fault.
 """
-DOUBLING_STEPS = 96.0
-"""Since the last pause, a learned rate has doubled `(steps / DOUBLING_STEPS) ** 3` times.
-
-A step is one second or one message accepted from any relay, whichever are more. With a higher value the host refuses
-less often, and a limit that was lifted is left more slowly.
-"""
-STEPS_PER_S = 10.0
-"""Most steps that count in a second, so that the rate at a quick host does not grow within moments."""
-DOUBLINGS_MAX = 6.0
+HEADROOM = 1.5
+"""A provisional rate is this many times what the host has accepted, so that the next measurement can find more."""
+DOUBLING_MIN_S = 12.0
+"""The shortest time after a pause in which a learned rate doubles. A higher value corrects a low estimate later."""
+DOUBLING_MESSAGES_MIN = 24
+"""At a low rate, the shortest such time is that of this many messages for each relay, since many relays collide."""
+DOUBLING_MAX_S = 330.0
+"""The longest such time. With a higher value the host refuses less often, and a raised limit is noticed later."""
+DOUBLING_SPANS = 4
+"""The first such time is this many times that of the measurement, which is about the period of the host's limit."""
+TESTED_DOUBLINGS = 0.03
+"""A pause after this much growth confirms the limit. An earlier one suggests that the host's refusals are erratic."""
+DOUBLINGS_MAX = 2.0
 """A learned rate is dropped when it has doubled this often without a pause."""
+HEARD_S = 1.0
+"""The other relays hear of a lowered rate within this time. Until then, the mean with theirs must not raise it."""
 IDLE_S = 0.3
 """If nothing was under way for this long, the time says nothing about the host's rate."""
 GROW_FIRST_S = 1.0
@@ -86,6 +99,8 @@ class LearnedRate:
         """For how long the host has refused the mail of all relays, at the last refusal."""
         self._only_sender: str | None = None
         """The sender of all messages that were refused in this pause; None if they had several."""
+        self._suspect: str | None = None
+        """The only sender of the last pause, if the host then took another's mail. Once may be chance."""
         self._crowded = False
         """Whether the last refusal said that other relays have all connections of the host."""
         self._resume_seen_at = -math.inf
@@ -98,13 +113,14 @@ class LearnedRate:
         self._taken = 0
         """The messages that were accepted since `_measured_at`."""
         self._disturbed_until = -math.inf
-        """A measurement that began before this time does not count."""
+        """A measurement that began before this time gives only a provisional rate."""
+        self._is_provisional = False
         self._was_far_below = False
 
         # -- the growth since the last pause --
         self._resumed_at = -math.inf
-        self._streak = 0
-        """The messages of all relays that were accepted since the last pause."""
+        self._doubling_s = DOUBLING_MIN_S
+        """The time after which the rate has doubled."""
         self._doublings = 0.0
 
     @property
@@ -116,6 +132,20 @@ class LearnedRate:
     def is_exhausted(self) -> bool:
         """Whether the host has refused mail for so long, or named so long a period, that backups should be used."""
         return self.paused_at is not None and self._refusing_s >= LONG_PAUSE_S
+
+    def is_asked_to_wait(self, now: float) -> bool:
+        """Return True during a wait that the host has asked for."""
+        return now < self._not_before
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether other relays have a backlog for the host too."""
+        return self._relays > 1
+
+    @property
+    def _is_for_one_sender(self) -> bool:
+        """Whether this pause, like the last one, has met only the mail of the same sender."""
+        return self._suspect is not None and self._suspect == self._only_sender
 
     def begin(self, now: float, idle_s: float) -> None:
         """Count a message that begins after nothing was under way for `idle_s` seconds."""
@@ -129,6 +159,9 @@ class LearnedRate:
             self._measuring &= had_waiting_mail
             if self.rate < math.inf:
                 self.next_at = max(self.next_at, now - SLACK_S) + 1 / self.rate
+            elif (resumed_s := now - self._resumed_at) < MEASURE_S:
+                rate = RESTART_MPS * 2 ** (resumed_s / RESTART_DOUBLING_S)
+                self.next_at = max(self.next_at, now - SLACK_S) + 1 / rate
 
     def refuse(self, began: float, now: float, sender: str, *, long: bool, crowded: bool = False) -> None:
         """Record a refusal about the rate. `long` says that the reply names a period of an hour or more.
@@ -158,26 +191,25 @@ class LearnedRate:
         """Record that the host accepted a message. If the message began during a pause, the pause ends."""
         self._taken += 1
         if self.paused_at is None:
-            self._streak += self._relays
             self.grow(now)
         elif began > self.paused_at and now >= self._not_before:
             if self.is_exhausted:
                 self.forget()
-            elif self._only_sender in (None, sender):  # otherwise the limit may be one sender's
+            elif sender == self._suspect or not self._is_for_one_sender:
                 self._learn(began)
+            self._suspect = None if sender == self._only_sender else self._only_sender
             self.paused_at = None
             self._resume_seen_at = now
             self._refusing_s = 0.0
             self.next_at = self._began_at + 1 / self.rate
 
     def grow(self, now: float) -> None:
-        """Raise the rate for the progress since the last pause, and drop what no longer seems to matter."""
+        """Raise the rate for the time since the last pause, and drop what no longer seems to matter."""
         if self.paused_at is not None:
             if now > self.next_at + max(LONG_PAUSE_S, self._refusing_s):  # no mail has come to test the host
                 self.forget()
         elif self.rate < math.inf:
-            elapsed_s = now - self._resumed_at
-            doublings = (max(elapsed_s, min(self._streak, STEPS_PER_S * elapsed_s)) / DOUBLING_STEPS) ** 3
+            doublings = ((now - self._resumed_at) / self._doubling_s) ** 3
             if doublings < DOUBLINGS_MAX:
                 self.rate = self.rate * 2 ** (doublings - self._doublings)
                 self._doublings = doublings
@@ -190,13 +222,15 @@ class LearnedRate:
         self.paused_at = None
         self.next_at = -math.inf
         self._not_before = -math.inf
-        self.measure_again(-math.inf)
-
-    def measure_again(self, after: float) -> None:
-        """Drop the learned rate, and learn the next one from the pauses that end `after` a time. A pause goes on."""
         self.rate = math.inf
         self.settled = 0.0
         self._measuring = False
+        self._resumed_at = -math.inf
+
+    def measure_again(self, after: float) -> None:
+        """Send more than the host was seen to accept, until a measurement that begins `after` a time sets the rate."""
+        self.rate *= HEADROOM
+        self._is_provisional = True
         self._disturbed_until = after
 
     def merge_reports(self, others: Sequence[LimitUse], now: float, *, is_of_account: bool = False) -> None:
@@ -211,7 +245,8 @@ class LearnedRate:
             self.rate *= before / self._relays
         rates = [use.rate_micro / MICRO for use in others if use.rate_micro and not use.paused]
         if rates and self.rate < math.inf and self.paused_at is None:  # the rate of a paused relay is about to fall
-            self.rate = (self.rate + sum(rates)) / (1 + len(rates))
+            mean = (self.rate + sum(rates)) / (1 + len(rates))
+            self.rate = min(self.rate, mean) if now < self._resumed_at + HEARD_S else mean
         takes_their_mail = not all(use.paused for use in others)
         if self.paused_at is not None and takes_their_mail and now >= self._not_before:
             kept_s = CROWDED_S if self._crowded else 0.0
@@ -226,29 +261,48 @@ class LearnedRate:
 
     def _learn(self, resumed_at: float) -> None:
         """Lower the rate at the end of a pause, or set it to what the host has accepted since an earlier one ended."""
-        if not self._measuring or self._measured_at < self._disturbed_until:
-            self._taken = 0
-            self._measured_at = resumed_at
-            self._measuring = True
-        else:
-            self.rate = max(1 / LONG_PAUSE_S, DECREASE * self.rate)
+        if not self._measuring:
+            self._begin_measurement(resumed_at)
+        elif not self._is_provisional:
+            self._slow_down()
         if (span_s := resumed_at - self._measured_at) >= MEASURE_S:
-            self.settled = max(1 / LONG_PAUSE_S, self._taken / span_s)
-            far_below = self.settled < FAR_BELOW * self.rate
-            if self.rate == math.inf or (far_below and self._was_far_below):
-                self.rate = self.settled
-                far_below = False
-            self._taken = 0
-            self._measured_at = resumed_at
-            self._was_far_below = far_below
+            self._use_measurement(span_s)
+            self._begin_measurement(resumed_at)
         self._resumed_at = resumed_at
-        self._streak = 0
         self._doublings = 0.0
+
+    def _begin_measurement(self, at: float) -> None:
+        self._measuring = True
+        self._measured_at = at
+        self._taken = 0
+
+    def _slow_down(self) -> None:
+        """Lower the rate, and let it grow more slowly if it was its growth that led to the pause."""
+        self.rate = max(1 / LONG_PAUSE_S, DECREASE * self.rate)
+        factor = 2 if self._doublings >= TESTED_DOUBLINGS else 0.5
+        shortest_s = max(DOUBLING_MIN_S, DOUBLING_MESSAGES_MIN * self._relays / self.rate)
+        self._doubling_s = min(max(shortest_s, factor * self._doubling_s), DOUBLING_MAX_S)
+
+    def _use_measurement(self, span_s: float) -> None:
+        """Set the rate to what the host has accepted in `span_s` seconds, unless the learned one is near that."""
+        self.settled = max(1 / LONG_PAUSE_S, self._taken / span_s)
+        rate_before_growth = self.rate / 2**self._doublings
+        far_below = self.settled < FAR_BELOW * rate_before_growth
+        if self.rate == math.inf or self._is_provisional or (far_below and self._was_far_below):
+            self._is_provisional = self._measured_at < self._disturbed_until
+            self.rate = self.settled + 0.5 / span_s  # a count of whole messages is short by a half on average
+            if self._is_provisional:
+                self.rate *= HEADROOM
+            self._doubling_s = min(DOUBLING_SPANS * span_s, DOUBLING_MAX_S)
+            far_below = False
+        self._was_far_below = far_below
 
     def _compute_trial_gap_s(self) -> float:
         """Return the time between two test messages. It grows with the pause, and with the relays that test too."""
         usual_s = 1 / (self.rate * self._relays)
-        shortest_s = max(TRIAL_MIN_S, usual_s * math.sqrt(self._relays) / 4, min(usual_s, 0.25))
+        shortest_s = max(TRIAL_MIN_S, usual_s * math.sqrt(self._relays) / 4)
+        if not self._is_for_one_sender:  # the mail of other senders would wait for nothing
+            shortest_s = max(shortest_s, min(1 / self.rate, TRIAL_FIRST_S) if self.settled else TRIAL_FIRST_S)
         by_pause_s = min(self._refusing_s / 4, max(TRIAL_SOON_S, self._refusing_s / 15), TRIAL_MAX_S)
         return max(shortest_s, by_pause_s)
 

@@ -25,14 +25,14 @@ from router.limits.scope import RateScope
 UNEXPLAINED_MIN = 5
 """This many deferrals in a row that name no reason are treated as a refusal about the rate.
 
-Once a rate is being learned, a single one is enough.
+Once a rate is being learned, a single one is enough, unless the host names its limit in other replies.
 """
 IN_MEMORY_MAX_S = 3600.0
 """After a host has refused mail for this long, its mail is deferred, so that delay notices and expiry take place."""
 DRAIN_S = 4.0
 """When a limit is found to be the account's, other relays need this long for the mail that they have got meanwhile.
 
-A rate that is measured before then is only a part of the limit.
+A rate that is measured before then is only a part of the limit. Relays with backlogs of their own keep their rates.
 """
 WAITING_S = 1.5
 """For how long a report of mail that a limiter holds back is valid. Waiting mail asks again every second."""
@@ -83,6 +83,8 @@ class Limiter:
         """When the host last refused a message or a session because of a limit."""
         self._unexplained = 0
         """The deferrals in a row that have named no reason."""
+        self._names_its_rate = False
+        """Whether a refusal has said that it is about the rate."""
         self._ended_at = -math.inf
         """When the last attempt ended."""
         self._refused_at = -math.inf
@@ -196,10 +198,12 @@ class Limiter:
             self.rate.accept(began, now, sender)
             if self.scope is not None:
                 self.scope.accept(now)
+        elif ending is Ending.RATE:
+            self._names_its_rate = True
         elif ending is Ending.UNEXPLAINED:
             self._unexplained += 1
             self._refused_at = now
-            if self._unexplained >= UNEXPLAINED_MIN or self.rate.active:
+            if self._unexplained >= UNEXPLAINED_MIN or (self.rate.active and not self._names_its_rate):
                 ending = Ending.RATE
         if ending in THROTTLED:
             self.throttled_at = now
@@ -224,9 +228,12 @@ class Limiter:
             return
         self._refused_at = now
         self.rate.refuse(began, now, sender, long=ending is Ending.QUOTA, crowded=ending is Ending.CONNECTIONS)
-        # A test during a pause is no evidence, because a host may lock out an address that has passed its limit.
-        if self.scope is not None and self.rate.paused_at is not None and began <= self.rate.paused_at:
+        if self.scope is None or self.rate.paused_at is None:
+            return
+        if began <= self.rate.paused_at:
             self.scope.refuse(began, self.open_count, now)
+        else:
+            self.scope.refuse_test(began, self.open_count)
 
     def note_waiting(self, count: int, now: float) -> None:
         """Record that `count` messages wait because this limiter has no free slot."""
@@ -239,7 +246,7 @@ class Limiter:
 
     def judge_scope(self, others: Iterable[LimitUse], now: float) -> None:
         """Judge whom the host's rate applies to, from this relay's counts and those of the `others`."""
-        if self.scope is not None and self.scope.judge(others, now):
+        if self.scope is not None and self.scope.judge(others, now) and not self.rate.is_shared:
             self.rate.measure_again(now + DRAIN_S)
 
     def on_timer(self, now: float, connections_max: int) -> None:
@@ -251,6 +258,7 @@ class Limiter:
         """Drop everything that was learned, because the operator may have had the limits raised."""
         self.rate.forget()
         self.connections.forget()
+        self._names_its_rate = False
         self._unexplained = 0
         self._refused_at = -math.inf
 
@@ -272,8 +280,10 @@ class Limiter:
             if now < pace.next_at:
                 part = f", {pace.part} of them by this node" if pace.part != pace.limit.count else ""
                 return f"it takes {pace.limit}{part}"
-        if now < self.rate.next_at and not self.rate.settled:
+        if self.rate.is_asked_to_wait(now):
             return f"it has asked for a pause, of which {self.rate.next_at - now:.0f} s are left"
+        if now < self.rate.next_at and not self.rate.settled:
+            return f"it has just refused mail because of a limit: {self.reply}"
         if now < self.rate.next_at:
             return f"it was seen to take about {describe_rate(self.rate.settled)} from this node"
         if not self.free_slots(now):

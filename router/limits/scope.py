@@ -20,6 +20,8 @@ SPANS_S = tuple(2.0**exponent for exponent in range(-5, 7))
 SPANS = len(SPANS_S)
 PERIODS_MAX = 3
 """The shortest span that holds a host's period is less than twice as long, and so touches at most this many periods."""
+SHORT_SPANS = SPANS_S.index(1.0)
+"""The number of spans below a second. A host with so short a period only spaces messages, and locks nobody out."""
 EVIDENCE_KEPT_S = 600.0
 """The counts and the finding are dropped after this time, because the host may have refused for another reason."""
 
@@ -48,6 +50,14 @@ class RateScope:
         self._fewest = tuple(map(min, counts, self._fewest or counts))
         self._kept_until = min(self._kept_until, now + EVIDENCE_KEPT_S)
         self._most = tuple(map(max, self._count_since(now), self._most))
+
+    def refuse_test(self, began: float, others: int) -> None:
+        """Record a further refusal during a pause.
+
+        It is no evidence for the longer spans, because a host may lock out an address that has passed its limit.
+        """
+        counts = [count + others for count in self._count_since(began)[:SHORT_SPANS]]
+        self._fewest = (*map(min, counts, self._fewest), *self._fewest[SHORT_SPANS:])
 
     def advertise(self) -> list[LimitUse]:
         """Return the counts for the other relays, or nothing if the host has not refused this one."""

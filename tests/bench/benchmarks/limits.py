@@ -1,10 +1,10 @@
 """How much of a provider's limits the relays use, and how often it refuses them: the real code in virtual time.
 
-    python3 deploy/run.py bench limits [--seeds 3] [--only WORD ...]
+    python3 deploy/run.py bench limits [--seeds 3] [--only WORD ...] [--hour 3 12]
 
 Each row has a simulated host with strict rolling limits, and one or three relays with more mail than it takes. The
 limits are either set in the relays' configuration or have to be learned. `--only` selects the rows whose names have all
-the words.
+the words. `--hour` instead runs an hour of overload at an unknown limit, with each of these numbers of relays.
 
 Whole simulated relays need many minutes for a virtual day. So the rows with a daily quota run the relays' routing
 engines without their queues, unless `--whole` is given.
@@ -16,6 +16,7 @@ import argparse
 import itertools
 import random
 import statistics
+import string
 import sys
 import time
 from bisect import bisect_left
@@ -34,7 +35,7 @@ from tests.unit.router.example_meshes import pick_hop
 
 USED_SET, USED_LEARNED, REFUSED_SET = 0.9, 0.75, 0.01
 """The bars. The host refuses every message beyond a limit, so few refusals also mean that it was hardly exceeded."""
-SUBMITTED_MPS, SURPLUS = 100.0, 1.2
+SURPLUS = 1.2
 BUSY_STEP_S, IDLE_STEP_S = 0.5, 7.0
 """The steps of time for engines without queues, while mail flows and while it does not. Transactions take one step."""
 
@@ -47,8 +48,11 @@ class Provider:
     connections: int
     seconds: float
     allowed: int
+    submitted_mps: float = 100.0
 
 
+HOUR = Provider("14/second", 0, 3600, 14 * 3600, submitted_mps=14 * SURPLUS)
+USED_HOUR, REFUSED_HOUR = 0.9, 0.03
 PROVIDERS = (
     Provider("14/second", 0, 120, 14 * 120),
     Provider("30/minute", 3, 1800, 30 * 30),
@@ -67,10 +71,10 @@ def run_relays(provider: Provider, relays: int, seed: int, *, known: bool) -> tu
             hidden_connections_max=provider.connections,
             connections_max=provider.connections // relays if known and provider.connections else 50,
         )
-        for name in "abc"[:relays]:
+        for name in string.ascii_lowercase[:relays]:
             mesh.relay(name, ["provider"])
             mesh.way(name, "provider", latency_s=0.02)
-            mesh.load(name, SUBMITTED_MPS / relays, until=SURPLUS * provider.allowed / SUBMITTED_MPS)
+            mesh.load(name, provider.submitted_mps / relays, until=SURPLUS * provider.allowed / provider.submitted_mps)
         mesh.run(provider.seconds)
         assert not mesh.lost
         assert not mesh.bounced
@@ -128,10 +132,11 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--only", nargs="*", default=[])
     parser.add_argument("--whole", action="store_true")
+    parser.add_argument("--hour", type=int, nargs="+", default=[], metavar="RELAYS")
     options, rows = parser.parse_args(), list[Row]()
     for provider, known, relays in itertools.product(PROVIDERS, (True, False), (1, 3)):
         name = f"{provider.limit}, {'set' if known else 'learned'}, {'one relay' if relays == 1 else 'three relays'}"
-        if not all(word in name for word in options.only):
+        if options.hour or not all(word in name for word in options.only):
             continue
         began = time.process_time()
         runs = [
@@ -144,6 +149,12 @@ def main() -> int:
             met = used >= USED_SET and refused <= REFUSED_SET
         rows.append(bar(name, wanted, measured, met=met))
         print(f"{name}: {measured} ({time.process_time() - began:.0f} s)", file=sys.stderr, flush=True)
+    for relays in options.hour:
+        used, refused = measure(HOUR, relays, seed=1, known=False, whole=True)
+        wanted, measured = f"{USED_HOUR} used, {REFUSED_HOUR:.0%} refused", f"{used:.3f} used, {refused:.1%} refused"
+        rows.append(
+            bar(f"an hour, {relays} relays", wanted, measured, met=used >= USED_HOUR and refused < REFUSED_HOUR)
+        )
     print(show(rows))
     return exit_code(rows)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from collections import deque
 from collections.abc import Callable, Sequence
 
@@ -39,6 +40,7 @@ class Relays:
         self.limiters = {
             name: Limiter("host", [Pace("key", parse_limit(limit))] if limit else []) for name in "abc"[:count]
         }
+        self.name_sender: Callable[[], str] = str
         self.reports: dict[str, LimitUse | None] = dict.fromkeys(self.limiters)
         self.taken, self.refused = list[float](), list[float]()
 
@@ -52,7 +54,7 @@ class Relays:
                     limiter.begin(self.now)
                     accepted = self.take(self.now)
                     (self.taken if accepted else self.refused).append(self.now)
-                    limiter.end(Ending.ACCEPTED if accepted else refusal, self.now, self.now)
+                    limiter.end(Ending.ACCEPTED if accepted else refusal, self.now, self.now, sender=self.name_sender())
                 elif name in busy:
                     limiter.note_waiting(count=100, now=self.now)
         return self
@@ -119,9 +121,27 @@ def test_an_unknown_rate_is_learned_whatever_its_period(limit: str, seconds: int
     assert len(relays.taken) >= 0.75 * parsed.count * seconds / parsed.period_s
 
 
-def test_a_learned_rate_makes_refusals_rare() -> None:
-    taken, refused = Relays(counting("14/second")).run(seconds=60).count_since(since=20)
-    assert refused < 0.05 * taken
+@pytest.mark.parametrize("has_many_senders", [False, True])
+def test_a_learned_rate_makes_refusals_rare_and_a_lifted_one_is_left_within_minutes(has_many_senders: bool) -> None:
+    relays = Relays(counting("14/second", until=600), count=3, step_s=0.025)
+    if has_many_senders:
+        relays.name_sender = lambda: f"bounces+{relays.now}"
+    taken, refused = relays.run(seconds=600).count_since(since=200)
+    assert taken > 0.9 * 14 * 400
+    assert refused < 0.01 * taken
+    assert relays.run(seconds=420).count_since(since=1010)[0] > 2 * 14 * 10
+
+
+def test_messages_begin_one_after_another_when_the_first_pause_has_ended() -> None:
+    relays = Relays(lambda now: now > 0.1, step_s=0.01).run(seconds=0.5)
+    assert 1 < len(relays.taken) < 8
+    assert relays.run(seconds=2.5).count_since(since=2.005) == (100, 0)
+
+
+def test_stray_refusals_do_not_wear_a_rate_down() -> None:
+    rng = random.Random(1)
+    relays = Relays(lambda _: rng.random() > 0.01, step_s=0.05).run(seconds=900)
+    assert relays.count_since(since=600)[0] > 0.8 * 20 * 300
 
 
 def test_a_host_that_takes_more_by_now_is_found_out() -> None:
@@ -165,6 +185,14 @@ def test_occasional_deferrals_are_no_limit() -> None:
     assert len(relays.taken) + len(relays.refused) == 500
 
 
+@pytest.mark.parametrize(("usual_refusal", "is_about_rate"), [(Ending.RATE, False), (Ending.UNEXPLAINED, True)])
+def test_one_deferral_is_about_the_rate_only_at_a_host_that_never_says_so(
+    usual_refusal: Ending, is_about_rate: bool
+) -> None:
+    relays = Relays(counting("14/second")).run(seconds=10, refusal=usual_refusal)
+    assert relays.limiters["a"].end(Ending.UNEXPLAINED, began=10.0, now=10.0) == is_about_rate
+
+
 def test_the_limit_of_one_sender_does_not_slow_down_others() -> None:
     limiter, now = Limiter("host"), 0.0
     for sender, ending in [("eve", Ending.RATE), ("ann", Ending.ACCEPTED)] * 10:
@@ -172,6 +200,7 @@ def test_the_limit_of_one_sender_does_not_slow_down_others() -> None:
         limiter.begin(now)
         limiter.end(ending, began=now, now=now, sender=sender)
     assert not limiter.rate.active
+    assert now < 1.0
 
 
 def test_connections_are_as_many_as_the_host_keeps_and_one_more_ever_more_rarely() -> None:

@@ -123,8 +123,26 @@ def learn(taken: int, *, disturbed_until: float = 0.0) -> LearnedRate:
     return rate
 
 
-def test_no_rate_is_learned_while_the_other_relays_finish_their_mail() -> None:
-    assert [learn(taken=20, disturbed_until=until).settled for until in (2.0, 4.0)] == [10.0, 0.0]
+def test_a_rate_stays_above_the_measured_one_while_the_other_relays_finish_their_mail() -> None:
+    assert [round(learn(taken=20, disturbed_until=until).rate) for until in (2.0, 4.0)] == [10, 15]
+
+
+def test_a_refused_test_shows_that_the_host_does_more_than_space_messages() -> None:
+    busy = refused_after(count=20, within_s=1)
+    other = refused_after(count=2, within_s=0.2)
+    assert not busy.judge(other.advertise(), now=NOW)
+    other.refuse_test(began=NOW + 0.3, others=0)
+    assert busy.judge(other.advertise(), now=NOW + 0.3)
+
+
+def test_the_mean_with_other_relays_does_not_undo_a_decrease_that_they_have_not_heard_of() -> None:
+    rate = learn(taken=20)
+    lowered = rate.rate
+    quicker = [LimitUse("host", rate_micro=12_000_000)]
+    rate.merge_reports(quicker, now=5.5)
+    assert rate.rate == lowered
+    rate.merge_reports(quicker, now=6.5)
+    assert rate.rate == (lowered + 12) / 2
 
 
 @pytest.mark.parametrize(("is_of_account", "factor"), [(True, 3), (False, 1)])
