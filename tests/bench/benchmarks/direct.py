@@ -1,6 +1,7 @@
 """Measures direct delivery beside Postfix, and what it costs as a node grows old.
 
     python3 deploy/run.py bench direct [--cases usual,new] [--messages 20000] [--rounds 3] [--workers 1,2]
+    python3 deploy/run.py bench direct --mode parts [--cases usual] [--messages 20000] [--rounds 3]
     python3 deploy/run.py bench direct --mode counts [--cases new] [--release COMMIT]
     python3 deploy/run.py bench direct --mode age [--messages 20000] [--rest 600]
     python3 deploy/run.py bench direct --mode soak [--minutes 20] [--rate 40]
@@ -13,7 +14,11 @@
 within each round, and each starts cold. Both may open 20 connections to a destination and 200 in all. For Postfix a
 destination is a domain, and for smtpmesh it is all domains of an operator together. Postfix caches TLS sessions and
 reuses connections, but does not look for MTA-STS policies. With `--release`, an earlier commit takes part too.
-smtpmesh uses the curve that the machine's OpenSSL prefers, and Postfix uses X25519 unless `--curve` names another.
+Both relays use the curve that the machine's TLS policy prefers. `--curve` gives Postfix another, such as X25519, which
+it would choose by itself. The table shows the curves that the hosts have seen.
+
+`parts` divides the processor time of one worker and of Postfix between their own code, libraries, OpenSSL and the
+kernel. It needs perf and py-spy; `tests/bench/lab/relays/sampling.py` has the method.
 
 `counts` prints the instructions for a message, for which a node runs some minutes under callgrind (Debian's package
 valgrind). `age` lets a node rest after its new domains, and then gives it as many again. `soak` gives two nodes with
@@ -26,23 +31,25 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import os
 import statistics
 import subprocess
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import NamedTuple
 
 import uvloop
 
 from tests.bench.benchmarks import production
 from tests.bench.lab.figures import spread, table
-from tests.bench.lab.relays import callgrind, ground, own, postfix
+from tests.bench.lab.relays import callgrind, ground, own, postfix, sampling
 from tests.bench.lab.relays.contender import HOSTNAME, Contender, Place, RelayError
 from tests.bench.lab.relays.ground import Ground
-from tests.bench.lab.relays.internet import Internet, draw_usual_domains, list_new_domains
+from tests.bench.lab.relays.internet import CURVES, Internet, draw_usual_domains, list_new_domains
 from tests.bench.lab.relays.process import PORT, Relay, write_pem
 
 STEP = 1000
@@ -57,6 +64,8 @@ GROWTH_MIB_MAX = 10.0
 NOISE = 1.1
 """The last thousand may cost this multiple of the first, because equal work varies by as much."""
 SOAK_POINTS = 20
+NAMED_MS_MIN = 0.03
+"""A package or library is named if it takes this much processor time for a message."""
 MESSAGE = (production.HEADER + production.LINE * 60).replace("\n", "\r\n").encode()
 NODE = """\
 cluster = {{ ca = "ca.crt", certificate = "node.crt", key = "node.key" }}
@@ -113,9 +122,9 @@ def build_node(workers: int = 1, number: int = 0, more: str = "") -> Contender:
     return Contender("smtpmesh", str, prepare, listeners=workers)
 
 
-def build_postfix(curve: str | None) -> Contender:
-    """Return the tuned Postfix, which uses only this curve for key exchanges if one is given."""
-    settings = {**POSTFIX, "tls_eecdh_auto_curves": curve} if curve else POSTFIX
+def build_postfix(curve: str) -> Contender:
+    """Return the tuned Postfix, which uses only this curve for key exchanges."""
+    settings = {**POSTFIX, "tls_eecdh_auto_curves": curve}
     return Contender(RIVAL, postfix.missing, lambda where: postfix.prepare(where, settings), yardstick=True)
 
 
@@ -129,15 +138,26 @@ async def measure(internet: Internet, relay: Relay, domains: Iterator[str], coun
     return Figures(rate, 1000 * (relay.spent_s() - spent_s) / count, internet.counts - counts)
 
 
+def list_relays(internet: Internet, workers: list[int], arguments: argparse.Namespace) -> list[Contender]:
+    """Return the nodes that take part, and then Postfix."""
+    rival = build_postfix(arguments.curve or internet.find_curve())
+    return [*own.list_versions(build_node, workers, arguments.release), rival]
+
+
+async def warm_up(internet: Internet, relay: Relay) -> None:
+    """Let a relay load its code and start its processes, with mail for domains that no case uses."""
+    await internet.send([relay.port], (f"w{domain}" for domain in list_new_domains()), WARM_COUNT)
+
+
 async def compare(internet: Internet, place: Ground, arguments: argparse.Namespace) -> Bars:
     """Print a row for each case and relay. Its last column compares the rates within each round."""
-    relays = [*own.list_versions(build_node, arguments.workers, arguments.release), build_postfix(arguments.curve)]
+    relays = list_relays(internet, arguments.workers, arguments)
     runs: dict[tuple[str, str], list[Figures]] = {(case, it.name): [] for case in arguments.cases for it in relays}
     for _ in range(arguments.rounds):
         for case in arguments.cases:
             for contender in relays:
                 with Relay(contender, place.disk / "relay") as relay:
-                    await internet.send([relay.port], (f"w{domain}" for domain in list_new_domains()), WARM_COUNT)
+                    await warm_up(internet, relay)
                     runs[case, contender.name].append(await measure(internet, relay, CASES[case](), arguments.messages))
     print(show_runs(runs))
     if "usual" not in arguments.cases:
@@ -150,32 +170,68 @@ async def compare(internet: Internet, place: Ground, arguments: argparse.Namespa
 
 def show_runs(runs: dict[tuple[str, str], list[Figures]]) -> str:
     """Return a table of the runs of each case and relay. The counts are for one message of the last round."""
-    counted = ("DNS queries", "connections", "encrypted messages")
-    rows = [["case", "relay", "messages/s", "processor ms", *counted, "times Postfix"]]
+    counted = ("DNS queries", "connections", "full handshakes", "resumed", "encrypted messages")
+    rows = [["case", "relay", "messages/s", "processor ms", *counted, "curve", "times Postfix"]]
     for (case, name), figures in runs.items():
         counts = figures[-1].counts
         row = [case, name, spread([it.rate for it in figures], digits=0), spread([it.processor_ms for it in figures])]
         row += [f"{counts[what] / counts['messages']:.2f}" for what in counted]
+        row += [" ".join(curve for curve in CURVES.values() if counts[curve])]
         ratios = [ours.rate / theirs.rate for ours, theirs in zip(figures, runs[case, RIVAL], strict=True)]
         rows.append([*row, spread(ratios)])
     return table(rows)
 
 
+async def divide_time(internet: Internet, place: Ground, arguments: argparse.Namespace) -> Bars:
+    """Print in which code each relay spends the processor time of a message."""
+    if reason := sampling.missing():
+        raise RelayError(reason)
+    relays = list_relays(internet, [1], arguments)
+    runs = defaultdict(list)
+    for _, case, contender in itertools.product(range(arguments.rounds), arguments.cases, relays):
+        with Relay(contender, place.disk / "relay") as relay:
+            await warm_up(internet, relay)
+            with sampling.sampling(relay.processes(), place.memory, is_python=not contender.yardstick) as shares:
+                figures = await measure(internet, relay, CASES[case](), arguments.messages)
+        runs[f"{case}, {contender.name}"].append({code: share * figures.processor_ms for code, share in shares.items()})
+    rows = [["processor ms", *sampling.Part, "in all"]]
+    for name, rounds in runs.items():
+        print(f"{name}: {name_largest(rounds)}\n")
+        cells = [spread([add_up(costs_ms, part) for costs_ms in rounds]) for part in sampling.Part]
+        rows.append([name, *cells, spread([sum(costs_ms.values()) for costs_ms in rounds])])
+    print(table(rows))
+    return {}
+
+
+def add_up(costs_ms: dict[sampling.Code, float], part: sampling.Part) -> float:
+    """Return the milliseconds of all code in one part."""
+    return sum(cost_ms for code, cost_ms in costs_ms.items() if code.part is part)
+
+
+def name_largest(rounds: list[dict[sampling.Code, float]]) -> str:
+    """Return the packages and libraries that take the most time, each with its mean milliseconds for a message."""
+    means_ms: dict[str, float] = defaultdict(float)
+    for costs_ms in rounds:
+        for code, cost_ms in costs_ms.items():
+            means_ms[code.name] += cost_ms / len(rounds)
+    names = sorted(means_ms, key=lambda name: -means_ms[name])
+    return ", ".join(f"{name} {means_ms[name]:.2f}" for name in names if means_ms[name] >= NAMED_MS_MIN)
+
+
 async def count_instructions(internet: Internet, place: Ground, arguments: argparse.Namespace) -> Bars:
-    """Print the instructions of all threads of a node for a message, without those that it needs while idle."""
-    out = place.memory / "callgrind"
-    tracer = callgrind.build_tracer(out)
+    """Print the instructions of all threads of a node for a message."""
+    loop = asyncio.get_running_loop()
+
+    def send(domains: Iterator[str], count: int) -> None:
+        for left in range(count, 0, -COUNTED_AT_ONCE):
+            asyncio.run_coroutine_threadsafe(internet.send([PORT], domains, min(left, COUNTED_AT_ONCE)), loop).result()
+
     for case in arguments.cases:
         for node in own.list_versions(build_node, [1], arguments.release):
             domains = CASES[case]()
-            with Relay(node, place.disk / "relay", tracer=tracer, start_s=callgrind.START_S) as relay:
-                await internet.send([relay.port], domains, WARM_COUNT)
-                await asyncio.sleep(callgrind.SETTLE_S)
-                with callgrind.counting(relay.pid, out) as busy:
-                    for _ in range(COUNTED // COUNTED_AT_ONCE):
-                        await internet.send([relay.port], domains, COUNTED_AT_ONCE)
-                figures = await asyncio.to_thread(callgrind.describe, relay.pid, out, busy, COUNTED)
-            print(f"{case}, {node.name}: {figures}")
+            with Relay(callgrind.trace(node), place.disk / "relay", start_s=callgrind.START_S) as relay:
+                figures = await asyncio.to_thread(callgrind.measure, relay, partial(send, domains), COUNTED)
+            print(f"{case}, {node.name}: {figures}", flush=True)
     return {}
 
 
@@ -226,7 +282,7 @@ async def soak(internet: Internet, place: Ground, arguments: argparse.Namespace)
     return {f"the last quarter adds under 2 MiB ({growth_mib:.1f})": growth_mib < 2}
 
 
-MODES = {"compare": compare, "counts": count_instructions, "age": age, "soak": soak}
+MODES = {"compare": compare, "parts": divide_time, "counts": count_instructions, "age": age, "soak": soak}
 
 
 async def open_internet(place: Ground) -> Internet:
@@ -254,7 +310,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--workers", type=own.parse_workers, default=[1], help="such as 1,2")
     parser.add_argument("--release", metavar="COMMIT", help="run this commit too")
-    parser.add_argument("--curve", help="for the key exchanges of Postfix, such as secp384r1")
+    parser.add_argument("--curve", help="for the key exchanges of Postfix, such as X25519; by default that of smtpmesh")
     parser.add_argument("--rest", type=float, default=600, help="seconds")
     parser.add_argument("--minutes", type=float, default=20)
     parser.add_argument("--rate", type=float, default=40, help="messages a second, for both nodes together")

@@ -314,8 +314,6 @@ def measure(contender: Contender, case: Case, count: int, place: Ground, endpoin
 
 def count_instructions(cases: dict[str, Case], release: str | None, place: Ground, endpoint: Endpoint) -> None:
     """Print the instructions of all threads of a node for a message of each case."""
-    out = place.memory / "callgrind"
-    tracer = callgrind.build_tracer(out)
     login = f"{USER}:{PASSWORD}"
     for name, timed in cases.items():
         case = replace(timed, sessions=1, small_mail=False)  # with more, the sizes of batches would vary
@@ -323,13 +321,10 @@ def count_instructions(cases: dict[str, Case], release: str | None, place: Groun
         (place.memory / "message").write_text(build_message(case), encoding="utf-8")
         for node in own.list_versions(partial(build_node, case, place), [1], release):
             endpoint.ids.clear()
-            relay = Relay(node, place.disk / "relay", tracer=tracer, tls=case.mix.tls, start_s=callgrind.START_S)
+            relay = Relay(callgrind.trace(node), place.disk / "relay", tls=case.mix.tls, start_s=callgrind.START_S)
             with load.sink(SINK_PORT, place.memory) as sink, relay:
-                send_through(case, count, login, place, sink, endpoint)
-                time.sleep(callgrind.SETTLE_S)
-                with callgrind.counting(relay.pid, out) as busy:
-                    send_through(case, count, login, place, sink, endpoint)
-                print(f"{name}, {node.name}: {callgrind.describe(relay.pid, out, busy, count)}", flush=True)
+                send = partial(send_through, case, login=login, place=place, sink=sink, endpoint=endpoint)
+                print(f"{name}, {node.name}: {callgrind.measure(relay, send, count)}", flush=True)
 
 
 def build_message(case: Case) -> str:

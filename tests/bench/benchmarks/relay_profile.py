@@ -225,16 +225,11 @@ def show_functions(functions: Sequence[Function], top: int) -> str:
 
 def count_instructions(node: Contender, mix: Mix, place: Ground) -> str:
     """For each message, one after the other: the node is so slow that several at once would miss their times."""
-    out = place.memory / "callgrind"
     with (
         load.sink(SINK_PORT, place.memory) as sink,
-        Relay(node, place.disk / "counted", tracer=callgrind.build_tracer(out), start_s=callgrind.START_S) as relay,
+        Relay(callgrind.trace(node), place.disk / "counted", start_s=callgrind.START_S) as relay,
     ):
-        send_through(mix, COUNTED // 2, sink, sessions=1)
-        time.sleep(callgrind.SETTLE_S)
-        with callgrind.counting(relay.pid, out) as count:
-            send_through(mix, COUNTED, sink, sessions=1)
-        return callgrind.describe(relay.pid, out, count, COUNTED)
+        return callgrind.measure(relay, lambda count: send_through(mix, count, sink, sessions=1), COUNTED)
 
 
 # -- mail --------------------------------------------------------------------------------------------------------------

@@ -1,70 +1,73 @@
-"""Counts the instructions of a process with callgrind (Debian's package valgrind). Other load does not change them."""
+"""Counts the instructions of a node with callgrind (Debian's package valgrind).
+
+The node's clock is slowed down as much as its work (`slow_clock.py`), so that its timers take little of the count.
+On a very busy machine, counts still differ by some percent. Compare those that took about the same time.
+"""
 
 from __future__ import annotations
 
-import contextlib
+import os
 import re
 import subprocess
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Callable
+from dataclasses import replace
 
-START_S = 180.0
+from tests.bench.lab.relays import slow_clock
+from tests.bench.lab.relays.contender import Contender, Place, RelayError
+from tests.bench.lab.relays.process import Relay
+
+START_S = 400.0
 """The time that a node may take to start under callgrind."""
-SETTLE_S = 6.0
-"""The time within which a node does the work that it puts off after a message, such as extending its index."""
+LOOK_S = 2.0
+LOOKS_MAX = 100
+IDLE_SHARE = 0.05
+"""A node has done its work when it uses less than this share of a core."""
+OUT = "callgrind"
+TRACER = ("valgrind", "-q", "--tool=callgrind", "--instr-atstart=no", "--trace-children=yes")
 
 
-@dataclass(slots=True)
-class Count:
-    """The result of `counting`, which is complete when its block has ended."""
+def trace(node: Contender) -> Contender:
+    """Return the same node under callgrind, which counts nothing yet."""
 
-    instructions: int = 0
-    seconds: float = 0.0
+    def prepare(place: Place) -> list[str]:
+        command = node.prepare(place)
+        at = command.index("-m")
+        command[at : at + 1] = ["-P", slow_clock.__file__]
+        return ["env", "PYTHONHASHSEED=0", *TRACER, f"--callgrind-out-file={place.folder / OUT}", *command]
 
-
-def build_tracer(out: Path) -> list[str]:
-    """Return the words that run a command under callgrind, which counts nothing yet and writes files named as `out`."""
-    return [
-        "valgrind",
-        "-q",
-        "--tool=callgrind",
-        "--instr-atstart=no",
-        "--trace-children=yes",
-        f"--callgrind-out-file={out}",
-    ]
+    return replace(node, prepare=prepare)
 
 
-@contextlib.contextmanager
-def counting(pid: int, out: Path) -> Iterator[Count]:
-    """Count the instructions of all threads of a process within the block, with the work that it puts off.
+def measure(relay: Relay, send: Callable[[int], object], messages: int) -> str:
+    """Warm up a traced node, and describe the instructions of all its threads for a message. Raises RelayError.
 
-    `out` is that of `build_tracer`.
+    `send` returns when the given number of messages have arrived.
     """
-    count = Count()
-    _control(pid, "-i", "on")
+    _catch_up(relay)
+    send(messages)
+    _catch_up(relay)
+    _control(relay.pid, "-i", "on")
     began = time.monotonic()
-    yield count
-    time.sleep(SETTLE_S)
-    _control(pid, "-i", "off")
-    count.seconds = time.monotonic() - began
-    _control(pid, "-d")
-    for file in out.parent.glob(f"{out.name}.*"):
-        count.instructions += sum(map(int, re.findall(r"^totals: (\d+)", file.read_text(), re.MULTILINE)))
-        file.unlink()
+    send(messages)
+    _catch_up(relay)
+    _control(relay.pid, "-i", "off")
+    took_s = time.monotonic() - began
+    _control(relay.pid, "-d")
+    dumps = "".join(file.read_text() for file in relay.folder.glob(f"{OUT}.*"))
+    instructions = sum(map(int, re.findall(r"^totals: (\d+)", dumps, re.MULTILINE)))
+    return f"{instructions / messages / 1000:.0f} thousand instructions, counted in {took_s:.0f} s"
 
 
-def describe(pid: int, out: Path, busy: Count, messages: int) -> str:
-    """Count a node that is idle now, and return the instructions of each message in `busy` without those of its timers.
-
-    Callgrind slows down a node's messages, but not its timers.
-    """
-    with counting(pid, out) as idle:
-        time.sleep(SETTLE_S)
-    whole = busy.instructions / messages / 1000
-    of_timers = idle.instructions * busy.seconds / idle.seconds / messages / 1000
-    return f"{whole - of_timers:.0f} thousand instructions, {whole:.0f} with the timers"
+def _catch_up(relay: Relay) -> None:
+    """Make the node do the work that it has put off, and wait until it is idle."""
+    os.kill(relay.pid, slow_clock.CATCH_UP_SIGNAL)
+    for _ in range(LOOKS_MAX):
+        spent_s = relay.spent_s()
+        time.sleep(LOOK_S)
+        if relay.spent_s() - spent_s < IDLE_SHARE * LOOK_S:
+            return
+    raise RelayError("the node does not become idle")
 
 
 def _control(pid: int, *order: str) -> None:

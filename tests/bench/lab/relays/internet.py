@@ -39,6 +39,12 @@ ROUND_TRIPS_MS = range(20, 151)
 LOOKUP_S = 0.01
 """The time that the name server takes for the names of distant hosts and their domains."""
 OWN = "own"
+KEY_SHARE = 51
+PRE_SHARED_KEY = 41
+"""The extension by which a server resumes a session (RFC 8446 section 4.2)."""
+SESSION_ID_OFFSET = 43
+CURVES = {23: "prime256v1", 24: "secp384r1", 25: "secp521r1", 29: "X25519", 30: "X448", 4588: "X25519MLKEM768"}
+"""OpenSSL's names of the groups for key exchanges, by their number in TLS."""
 
 
 class Operator(NamedTuple):
@@ -130,6 +136,26 @@ def _choose_address(name: bytes, group: str) -> bytes:
     return bytes((127, round_trip_ms)) + number.to_bytes(4)[:2]
 
 
+class Handshake(NamedTuple):
+    """What a server has chosen in a handshake of TLS 1.3."""
+
+    curve: str
+    is_resumed: bool
+
+
+def read_server_hello(record: bytes) -> Handshake:
+    """Read the first TLS record of a server (RFC 8446 section 4.1.3)."""
+    end = 5 + int.from_bytes(record[3:5])
+    at = SESSION_ID_OFFSET + 1 + record[SESSION_ID_OFFSET] + 5  # after the cipher, the compression and a length
+    extensions = {}
+    while at < end:
+        kind, size = struct.unpack_from("!HH", record, at)
+        extensions[kind] = record[at + 4 : at + 4 + size]
+        at += 4 + size
+    number = int.from_bytes(extensions.get(KEY_SHARE, b"")[:2])
+    return Handshake(CURVES.get(number, f"group {number}"), PRE_SHARED_KEY in extensions)
+
+
 class MxSession(asyncio.Protocol):
     """One session at an MX host, which accepts all mail. It does its own TLS, so that the handshake is delayed too."""
 
@@ -140,6 +166,7 @@ class MxSession(asyncio.Protocol):
         self._outgoing = ssl.MemoryBIO()
         self._tls: ssl.SSLObject | None = None
         self._unread = b""
+        self._handshake: Handshake | None = None
         self._is_in_data = False
         self._has_quit = False
 
@@ -158,6 +185,10 @@ class MxSession(asyncio.Protocol):
             if replies:
                 tls.write(replies)
             replies = self._outgoing.read()
+            if self._handshake is None and len(replies) > SESSION_ID_OFFSET:  # an alert is shorter
+                self._handshake = read_server_hello(replies)
+                self._counts[self._handshake.curve] += 1
+                self._counts["resumed" if self._handshake.is_resumed else "full handshakes"] += 1
         if replies:
             self._send(replies, self._round_trip_s)
 
@@ -220,14 +251,24 @@ class Internet:
         """What the name server and the hosts have seen so far."""
         self._message = message + b".\r\n"
         self._senders = itertools.count()
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 
     async def open(self, pem: Path) -> None:
         """Start the name server and the MX hosts. `pem` has the hosts' certificate and key."""
         loop = asyncio.get_running_loop()
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(pem)
+        self._context.load_cert_chain(pem)
         await loop.create_datagram_endpoint(lambda: NameServer(self.counts), local_addr=("127.0.0.1", 53))
-        await loop.create_server(lambda: MxSession(self.counts, context), "0.0.0.0", 25, backlog=1000)
+        await loop.create_server(lambda: MxSession(self.counts, self._context), "0.0.0.0", 25, backlog=1000)
+
+    def find_curve(self) -> str:
+        """Return the curve on which the hosts agree with a client that follows this machine's TLS policy."""
+        request = ssl.MemoryBIO()
+        response = ssl.MemoryBIO()
+        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(response, request, server_hostname="mx.test")
+        for side in (client, self._context.wrap_bio(request, response, server_side=True)):
+            with contextlib.suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+        return read_server_hello(response.read()).curve
 
     async def send(self, ports: Sequence[int], domains: Iterator[str], count: int, rate: float = math.inf) -> None:
         """Submit a message for each of the next domains, and wait until the hosts have them all. Raises RelayError."""
