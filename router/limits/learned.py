@@ -37,7 +37,7 @@ DECREASE = 0.97
 
 The mean since the last pause would be too low, because the relay has been below the limit for most of that time.
 """
-RESTART_MPS = 10.0
+RESTART_MPS = 6.0
 """After a pause, a relay that has no rate yet begins at this one. Messages that begin together are refused together."""
 RESTART_DOUBLING_S = 0.25
 """That rate doubles in this time, as in the slow start of TCP, until a measurement can have ended."""

@@ -133,9 +133,9 @@ def test_a_learned_rate_makes_refusals_rare_and_a_lifted_one_is_left_within_minu
 
 
 def test_messages_begin_one_after_another_when_the_first_pause_has_ended() -> None:
-    relays = Relays(lambda now: now > 0.1, step_s=0.01).run(seconds=0.5)
+    relays = Relays(lambda now: now > 0.1, step_s=0.01).run(seconds=0.7)
     assert 1 < len(relays.taken) < 8
-    assert relays.run(seconds=2.5).count_since(since=2.005) == (100, 0)
+    assert relays.run(seconds=2.3).count_since(since=2.005) == (100, 0)
 
 
 def test_stray_refusals_do_not_wear_a_rate_down() -> None:
