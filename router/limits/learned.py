@@ -43,6 +43,8 @@ RESTART_DOUBLING_S = 0.25
 """That rate doubles in this time, as in the slow start of TCP, until a measurement can have ended."""
 MEASURE_S = 1.5
 """A rate is measured over at least this time. In a shorter one, chance decides which replies are counted."""
+MEASURE_MESSAGES = 4
+"""A low rate is measured again over at least the time of this many messages, for the same reason."""
 FAR_BELOW = 0.75
 """If the host accepts less than this share of the learned rate twice in a row, the rate falls to what it accepted.
 
@@ -121,6 +123,8 @@ class LearnedRate:
         self._resumed_at = -math.inf
         self._doubling_s = DOUBLING_MIN_S
         """The time after which the rate has doubled."""
+        self._grown_from = math.inf
+        """The rate before the last growth that met the limit."""
         self._doublings = 0.0
 
     @property
@@ -265,7 +269,7 @@ class LearnedRate:
             self._begin_measurement(resumed_at)
         elif not self._is_provisional:
             self._slow_down()
-        if (span_s := resumed_at - self._measured_at) >= MEASURE_S:
+        if (span_s := resumed_at - self._measured_at) >= max(MEASURE_S, MEASURE_MESSAGES / self.rate):
             self._use_measurement(span_s)
             self._begin_measurement(resumed_at)
         self._resumed_at = resumed_at
@@ -278,10 +282,14 @@ class LearnedRate:
 
     def _slow_down(self) -> None:
         """Lower the rate, and let it grow more slowly if it was its growth that led to the pause."""
+        if self._doublings >= TESTED_DOUBLINGS:
+            self._doubling_s *= 2
+            self._grown_from = self.rate / 2**self._doublings
+        elif self.rate < self._grown_from:  # otherwise the last growth has not been undone yet
+            self._doubling_s /= 2
         self.rate = max(1 / LONG_PAUSE_S, DECREASE * self.rate)
-        factor = 2 if self._doublings >= TESTED_DOUBLINGS else 0.5
         shortest_s = max(DOUBLING_MIN_S, DOUBLING_MESSAGES_MIN * self._relays / self.rate)
-        self._doubling_s = min(max(shortest_s, factor * self._doubling_s), DOUBLING_MAX_S)
+        self._doubling_s = min(max(shortest_s, self._doubling_s), DOUBLING_MAX_S)
 
     def _use_measurement(self, span_s: float) -> None:
         """Set the rate to what the host has accepted in `span_s` seconds, unless the learned one is near that."""
