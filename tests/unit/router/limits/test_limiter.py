@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Sequence
 
 import pytest
@@ -136,18 +136,6 @@ def test_messages_begin_one_after_another_when_the_first_pause_has_ended() -> No
     relays = Relays(lambda now: now > 0.1, step_s=0.01).run(seconds=0.7)
     assert 1 < len(relays.taken) < 8
     assert relays.run(seconds=2.3).count_since(since=2.005) == (100, 0)
-
-
-def test_the_growth_slows_down_although_it_takes_several_pauses_to_undo_it() -> None:
-    minutes = Counter[float]()
-
-    def take(now: float) -> bool:
-        minutes[now // 60] += 1
-        return minutes[now // 60] <= 30
-
-    taken, refused = Relays(take, step_s=0.25).run(seconds=3600).count_since(since=1200)
-    assert taken > 0.95 * 30 * 40
-    assert refused < 0.1 * taken
 
 
 def test_stray_refusals_do_not_wear_a_rate_down() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossip.linkstate import LimitUse
-from router.limits.learned import LearnedRate
+from router.limits.learned import DOUBLING_MIN_S, LearnedRate
 from router.limits.limiter import Ending, Limiter
 from router.limits.scope import SPANS, RateScope
 from tests.unit.router.example_meshes import build, succeed
@@ -133,6 +133,18 @@ def test_a_refused_test_shows_that_the_host_does_more_than_space_messages() -> N
     assert not busy.judge(other.advertise(), now=NOW)
     other.refuse_test(began=NOW + 0.3, others=0)
     assert busy.judge(other.advertise(), now=NOW + 0.3)
+
+
+def test_the_growth_slows_down_although_it_takes_several_pauses_to_undo_it() -> None:
+    rate = learn(taken=20)
+    for _ in range(100):
+        rate.accept(began=14.0, now=14.0, sender="")
+    for second in (14.2, 14.4, 14.6):
+        rate.refuse(began=second - 0.1, now=second - 0.1, sender="", long=False)
+        rate.accept(began=second, now=second, sender="")
+    before = rate.rate
+    rate.grow(now=14.6 + 2 * DOUBLING_MIN_S)
+    assert rate.rate == pytest.approx(2 * before)
 
 
 def test_the_mean_with_other_relays_does_not_undo_a_decrease_that_they_have_not_heard_of() -> None:
