@@ -296,7 +296,8 @@ class LearnedRate:
         self.settled = max(1 / LONG_PAUSE_S, self._taken / span_s)
         rate_before_growth = self.rate / 2**self._doublings
         far_below = self.settled < FAR_BELOW * rate_before_growth
-        if self.rate == math.inf or self._is_provisional or (far_below and self._was_far_below):
+        is_unknown = self.rate == math.inf or self._is_provisional
+        if is_unknown or (far_below and self._was_far_below):
             self._is_provisional = self._measured_at < self._disturbed_until
             self.rate = self.settled + 0.5 / span_s  # a count of whole messages is short by a half on average
             if self._is_provisional:
