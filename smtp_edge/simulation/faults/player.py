@@ -99,6 +99,8 @@ class FaultPlayer:
         self._disk_users: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._drained = {name for name, relay in relays.items() if relay.draining}
         """The relays that the test itself has drained."""
+        self._emptied: set[str] = set()
+        """The relays that have lost their disks and got no backup."""
 
     async def play(self, faults: Sequence[Fault], until: float) -> None:
         """Inject `faults` at their times, and return when all have ended and the time `until` has come.
@@ -141,6 +143,7 @@ class FaultPlayer:
                 break
             if self._now() >= flush_at:
                 flush_at = self._now() + FLUSH_S
+                await self._forget_lost_workers()
                 await self._retry_if_due_late()
             await asyncio.sleep(CHECK_S)
         audit.check_end(await self._list_healthy(), endpoint)
@@ -170,6 +173,14 @@ class FaultPlayer:
             relay.settings.queue.lifetime_s + relay.settings.queue.retry_max_s for relay in self._relays.values()
         )
         return 2 * longest_s + self._audit.clock_steps_s < PATIENCE_S
+
+    async def _forget_lost_workers(self) -> None:
+        """Run `node forget`, as `health` advises, for each removed worker whose lost disk keeps it from returning."""
+        alive = [relay for relay in self._relays.values() if relay.alive]
+        for name in sorted(self._emptied):
+            relay = self._relays[name]
+            if alive and relay.worker.retiring and not relay.running:
+                await self._operator.forget(relay, alive[0])
 
     async def _retry_if_due_late(self) -> None:
         """Flush a relay's queue if long retry pauses or a changed clock could make deferred mail look stuck."""
@@ -356,6 +367,8 @@ class FaultPlayer:
     async def _replace_disk(self, fault: Fault, relay: SimulatedRelay, backup: Backup | None) -> None:
         """Cut the power of a relay, and start it later with `backup`, or with an empty disk if that is None."""
         excuses = self._audit.excuses
+        if backup is None:
+            self._emptied.add(relay.name)
         async with self._down(relay, FaultKind.POWER_CUT):
             async with self._disk_users[relay.name]:
                 self._injector.destroy(relay.name, backup)

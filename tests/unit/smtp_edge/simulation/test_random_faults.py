@@ -42,6 +42,7 @@ RARE_FAULTS = {
     "the replies to two transfers of one message are lost": (2156, 4),
     "a keeper that has asked for a takeover drops its copies before the owner asks it": (20693, 6),
     "a keeper starts and meets the owner before the node that has taken over": (88035, 6),
+    "the only witness of a restored relay is a removed worker that has lost its disk": (88348, 4),
 }
 """Cases that few seeds have, each with such a seed and the number of its faults."""
 REPEATED_SEEDS = ["1", "2", "3"] if FULL else ["5", "6"]
