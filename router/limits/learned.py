@@ -62,7 +62,7 @@ DOUBLING_SPANS = 4
 """The first such time is this many times that of the measurement, which is about the period of the host's limit."""
 TESTED_DOUBLINGS = 0.03
 """A pause after this much growth confirms the limit. An earlier one suggests that the host's refusals are erratic."""
-DOUBLINGS_MAX = 2.0
+DOUBLINGS_MAX = 6.0
 """A learned rate is dropped when it has doubled this often without a pause."""
 HEARD_S = 1.0
 """The other relays hear of a lowered rate within this time. Until then, the mean with theirs must not raise it."""

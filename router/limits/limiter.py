@@ -244,9 +244,9 @@ class Limiter:
         """Return how many messages this limiter is known to hold back."""
         return self._waiting if now - self._waiting_at < WAITING_S else 0
 
-    def judge_scope(self, others: Iterable[LimitUse], now: float) -> None:
-        """Judge whom the host's rate applies to, from this relay's counts and those of the `others`."""
-        if self.scope is not None and self.scope.judge(others, now) and not self.rate.is_shared:
+    def judge_scope(self, machines: Iterable[Sequence[LimitUse]], now: float) -> None:
+        """Judge whom the host's rate applies to, from this relay's counts and the others'. See `RateScope.judge`."""
+        if self.scope is not None and self.scope.judge(machines, now) and not self.rate.is_shared:
             self.rate.measure_again(now + DRAIN_S)
 
     def on_timer(self, now: float, connections_max: int) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from gossip.linkstate import LimitUse
 
@@ -63,10 +63,11 @@ class RateScope:
         """Return the counts for the other relays, or nothing if the host has not refused this one."""
         return [LimitUse(self.key, refused_after=self._fewest, accepted_most=self._most)] if self._fewest else []
 
-    def judge(self, others: Iterable[LimitUse], now: float) -> bool:
+    def judge(self, machines: Iterable[Sequence[LimitUse]], now: float) -> bool:
         """Compare the counts of all relays, and return True if that has just shown the limit to be the account's.
 
-        Call this about once a second. The finding outlasts the counts of the `others`, which get no more mail then.
+        `machines` has the reports of the other relays for each machine, beginning with this one. Call this about once
+        a second. The finding outlasts the counts of the others, which get no more mail then.
         """
         counts = self._count_since(now)
         del self._accepted_at[: len(self._accepted_at) - counts[-1]]
@@ -78,14 +79,30 @@ class RateScope:
             self.is_account = False
         if self.is_account or not self._fewest:
             return False
-        complete = [use for use in others if len(use.refused_after) == len(use.accepted_most) == SPANS]
-        uses = [*self.advertise(), *complete]
-        self.is_account = all(
-            PERIODS_MAX * min(use.refused_after[span] for use in uses) < max(use.accepted_most[span] for use in uses)
-            for span in range(SPANS)
-        )
+        addresses = [[use for use in workers if _is_complete(use)] for workers in machines]
+        addresses[0] += self.advertise()
+        self.is_account = all(_rules_out_period(addresses, span) for span in range(SPANS))
         return self.is_account
 
     def _count_since(self, end: float) -> tuple[int, ...]:
         """Count the messages that were accepted in each span before `end`, or later."""
         return tuple(len(self._accepted_at) - bisect_left(self._accepted_at, end - span_s) for span_s in SPANS_S)
+
+
+def _is_complete(use: LimitUse) -> bool:
+    return len(use.refused_after) == len(use.accepted_most) == SPANS
+
+
+def _rules_out_period(addresses: Sequence[Sequence[LimitUse]], span: int) -> bool:
+    """Return True if an address was refused after far fewer messages in a span than a relay was allowed to send.
+
+    The workers of a machine share its address. When one was refused, the others may have sent as many as ever.
+    """
+    fewest = math.inf
+    most = 0
+    for workers in addresses:
+        together = sum(use.accepted_most[span] for use in workers)
+        for use in workers:
+            fewest = min(fewest, use.refused_after[span] + together - use.accepted_most[span])
+            most = max(most, use.accepted_most[span])
+    return PERIODS_MAX * fewest < most

@@ -421,7 +421,7 @@ class ClusterLimits:
         if limiter.rate.active and limiter.count_waiting(now):
             limiter.rate.merge_reports(self._reports.list_uses(hop.id, now), now, is_of_account=limiter.is_of_account)
         if limiter.scope is not None:
-            limiter.judge_scope(self._reports.list_uses(limiter.scope.key, now), now)
+            limiter.judge_scope(self._reports.group_uses_by_machine(limiter.scope.key, now), now)
         if not (limiter.paces or limiter.quotas or limiter.remembers(now)):
             link.limiter = None
             del self.limiters[hop]

@@ -72,6 +72,15 @@ class LimitReports:
         """Return the other relays' recent reports on the limit `key`."""
         return [use for use in self.list_users("", key, now).values() if use is not None]
 
+    def group_uses_by_machine(self, key: str, now: float) -> list[list[LimitUse]]:
+        """Return the reports of `list_uses` for each machine. The first is this relay's, whose list may be empty."""
+        machines: dict[str, str] = {node.node_id: node.info.machine or node.node_id for node in self.snapshot.nodes}
+        groups: dict[str | None, list[LimitUse]] = {machines.get(self.node_id): []}
+        for node_id, use in self.list_users("", key, now).items():
+            if use is not None:
+                groups.setdefault(machines[node_id], []).append(use)
+        return list(groups.values())
+
     def list_holders(self, hop_id: str, key: str, now: float) -> dict[str, LimitUse | None]:
         """Return all relays that may use a hop, even if they are absent or on standby, in the form of `list_users`."""
         holders = ((node_id, report) for node_id, report in self._reports.items() if report.may_use(hop_id, key))

@@ -72,21 +72,28 @@ def refused_after(count: int, within_s: float, others: int = 0, idle_s: float = 
 def test_only_a_refusal_that_no_period_explains_shows_the_limit_of_an_account(
     busy: RateScope, other: RateScope, is_account: bool
 ) -> None:
-    assert busy.judge(other.advertise(), now=NOW) == is_account
+    assert busy.judge([[], other.advertise()], now=NOW) == is_account
 
 
 def test_the_finding_outlasts_the_report_of_the_other_relay_but_not_ten_minutes() -> None:
     scope = refused_after(count=20, within_s=1)
-    assert [scope.judge([NOTHING_SENT], now=NOW) for _ in range(2)] == [True, False]
-    scope.judge(others=[], now=NOW + 599)
+    assert [scope.judge([[], [NOTHING_SENT]], now=NOW) for _ in range(2)] == [True, False]
+    scope.judge(machines=[[]], now=NOW + 599)
     assert scope.is_account
-    scope.judge(others=[], now=NOW + 601)
+    scope.judge(machines=[[]], now=NOW + 601)
     assert (scope.is_account, scope.advertise()) == (False, [])
+
+
+def test_the_refusal_of_a_worker_shows_nothing_if_another_at_its_address_has_sent_much() -> None:
+    busy = refused_after(count=20, within_s=1)
+    assert not busy.judge([[NOTHING_SENT]], now=NOW)
+    assert not busy.judge([[], [NOTHING_SENT, *busy.advertise()]], now=NOW)
+    assert busy.judge([[], [NOTHING_SENT, NOTHING_SENT]], now=NOW)
 
 
 def test_a_report_with_other_spans_is_ignored() -> None:
     report = LimitUse("key", refused_after=(0,), accepted_most=(9,))
-    assert not refused_after(count=20, within_s=1).judge([report], now=NOW)
+    assert not refused_after(count=20, within_s=1).judge([[], [report]], now=NOW)
 
 
 def test_an_address_that_is_locked_out_shows_nothing_about_the_account() -> None:
@@ -94,7 +101,7 @@ def test_an_address_that_is_locked_out_shows_nothing_about_the_account() -> None
     limiter.scope = RateScope("key", [NOW] * 20)
     for second in range(80):
         limiter.end(Ending.RATE, began=NOW + second, now=NOW + second)
-        limiter.judge_scope(others=[], now=NOW + second)
+        limiter.judge_scope(machines=[[]], now=NOW + second)
     assert not limiter.is_of_account
 
 
@@ -130,9 +137,9 @@ def test_a_rate_stays_above_the_measured_one_while_the_other_relays_finish_their
 def test_a_refused_test_shows_that_the_host_does_more_than_space_messages() -> None:
     busy = refused_after(count=20, within_s=1)
     other = refused_after(count=2, within_s=0.2)
-    assert not busy.judge(other.advertise(), now=NOW)
+    assert not busy.judge([[], other.advertise()], now=NOW)
     other.refuse_test(began=NOW + 0.3, others=0)
-    assert busy.judge(other.advertise(), now=NOW + 0.3)
+    assert busy.judge([[], other.advertise()], now=NOW + 0.3)
 
 
 def test_the_growth_slows_down_although_it_takes_several_pauses_to_undo_it() -> None:
