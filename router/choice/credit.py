@@ -14,6 +14,7 @@ from typing import NamedTuple
 from router.choice import inflight_limit
 from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
+from router.choice.traffic import RATE_TAU_S
 from router.decision import PEER, Credit, Hop, RouteQuery, Source
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import Topology
@@ -83,15 +84,18 @@ class Credits:
         return traffic.read_credit(link.hop.name, query.urgent).count_left(now)
 
     def _would_only_swap(self, link: MeasuredLink, class_id: str, now: float) -> bool:
-        """Return True if a peer has a backlog of its own, and this relay's exits deliver over half as much as it does.
+        """Return True if a peer has a backlog of its own, and this relay is more than half as quick.
 
-        Two such relays would only exchange their mail.
+        Two such relays would only exchange their mail. Transfers count on both sides or on neither, because otherwise
+        the exchange itself would make each relay seem quicker to the other.
         """
         there = self._backlogs.there(link.hop.name, class_id)
         leaving_mps = (there.exit_mmps + there.onward_mmps) / 1000
         if there.waiting_count <= BUSY_S * (leaving_mps + 1):
             return False
-        return 2 * self._backlogs.read_traffic(class_id).delivered.read(now) > leaving_mps
+        here = self._backlogs.read_traffic(class_id)
+        exits_keep_up = _keeps_up(here.delivered.read(now), there.exit_mmps / 1000)
+        return exits_keep_up and _keeps_up(here.leaving_mps(now), leaving_mps)
 
     def begin(self, link: MeasuredLink, class_id: str, source: Source, count: int, now: float) -> None:
         """Record that attempts begin on a link for `count` messages from one source."""
@@ -151,6 +155,11 @@ class Credits:
         while self._pause_ends and self._pause_ends[0] <= now:
             heapq.heappop(self._pause_ends)
         return len(self._pause_ends) < count_before
+
+
+def _keeps_up(own_mps: float, peer_mps: float) -> bool:
+    """Return True if mail moves here at over half a peer's rate. A low measured rate is uncertain by one message."""
+    return own_mps > 0 and 2 * (own_mps + 1 / RATE_TAU_S) > peer_mps
 
 
 def _round_down(free: float, mps: float) -> Allowance:

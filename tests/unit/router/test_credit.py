@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from gossip.linkstate import ClassLoad, Load, Snapshot
+from router.choice.traffic import Rate
 from router.decision import AttemptOutcome, CandidateVerdict, Credit, OutcomeKind, RouteQuery, Source
 from tests.unit.router.example_meshes import (
     CLASS,
@@ -76,11 +77,26 @@ def test_the_credit_of_an_earlier_release_follows_from_its_capacity_and_backlog(
     assert len(send_all(engine, now=0)) == sent
 
 
-@pytest.mark.parametrize(("its_mmps", "is_used"), [(10_000, False), (30_000, True)])
-def test_a_relay_with_a_backlog_gets_mail_only_from_one_that_delivers_far_less(its_mmps: int, is_used: bool) -> None:
-    backlog = ClassLoad(CLASS, backlog_count=900, oldest_s=0, exit_mmps=its_mmps, waiting_count=890)
+@pytest.mark.parametrize(
+    ("delivered_mps", "forwarded_mps", "its_exit_mmps", "its_onward_mmps", "is_used"),
+    [
+        pytest.param(10, 0, 10_000, 0, False, id="equal exits"),
+        pytest.param(10, 0, 30_000, 0, True, id="it has a quicker exit"),
+        pytest.param(10, 20, 30_000, 0, True, id="its quicker exit is in use"),
+        pytest.param(10, 0, 0, 30_000, True, id="it leads to a quicker exit"),
+        pytest.param(10, 20, 10_000, 20_000, False, id="both only pass mail around"),
+        pytest.param(0.3, 0, 1_000, 0, False, id="both send single messages"),
+        pytest.param(0, 1, 1_000, 0, True, id="no exit works here"),
+    ],
+)
+def test_a_relay_with_a_backlog_gets_mail_only_from_one_that_is_far_slower(
+    delivered_mps: float, forwarded_mps: float, its_exit_mmps: int, its_onward_mmps: int, is_used: bool
+) -> None:
+    backlog = ClassLoad(CLASS, 900, oldest_s=0, exit_mmps=its_exit_mmps, onward_mmps=its_onward_mmps, waiting_count=890)
     engine = build_sender(hosts=("a",), load=Load(classes=(backlog,)))
-    deliver(engine, "a", latency_s=0.1, until=5)
+    traffic = engine.backlogs.track_traffic(CLASS)
+    traffic.delivered = Rate(delivered_mps, updated_at=5)
+    traffic.forwarded = Rate(forwarded_mps, updated_at=5)
     engine.set_backlog(CLASS, count=900)
     assert (peer(2) in send_all(engine, now=5)) is is_used
 
