@@ -610,11 +610,11 @@ def hosts_move_away(mesh: Mesh) -> Span:
 
 
 def spread_tiers(mesh: Mesh) -> Span:
-    """A burst comes to a relay whose peers each have a slow cheap host and an expensive one."""
+    """A burst comes to a relay whose peers each have a slow cheap host and a quick expensive one."""
     mesh.relay("a")
     for name in "bc":
         mesh.host(f"cheap_{name}", 1, cost=1)
-        mesh.host(f"dear_{name}", 3, cost=10)
+        mesh.host(f"dear_{name}", 20, cost=10)
         mesh.relay(name, [f"cheap_{name}", f"dear_{name}"])
     burst(mesh, "a", 120)
     return Span(0, 1)
