@@ -62,6 +62,8 @@ DOUBLING_MAX_S = 330.0
 """The longest such time. With a higher value the host refuses less often, and a raised limit is noticed later."""
 DOUBLING_SPANS = 4
 """The first such time is this many times that of the measurement, which is about the period of the host's limit."""
+DOUBLING_FIRST_MAX_S = 165.0
+"""It is at most this long. The end of a long pause is noticed late, so the measured rate may be a fifth too low."""
 TESTED_DOUBLINGS = 0.03
 """A pause after this much growth confirms the limit. An earlier one suggests that the host's refusals are erratic."""
 DOUBLINGS_MAX = 6.0
@@ -305,7 +307,7 @@ class LearnedRate:
             self.rate = self.settled + 0.5 / span_s  # a count of whole messages is short by a half on average
             if self._is_provisional:
                 self.rate *= HEADROOM
-            self._doubling_s = min(DOUBLING_SPANS * span_s, DOUBLING_MAX_S)
+            self._doubling_s = min(DOUBLING_SPANS * span_s, DOUBLING_FIRST_MAX_S)
             far_below = False
         self._was_far_below = far_below
 

@@ -154,6 +154,16 @@ def test_the_growth_slows_down_although_it_takes_several_pauses_to_undo_it() -> 
     assert rate.rate == pytest.approx(2 * before)
 
 
+def test_the_rough_measurement_of_a_limit_per_minute_is_corrected_within_two_minutes() -> None:
+    rate = LearnedRate()
+    for second in (70, 140):  # the end of each pause is noticed ten seconds late
+        rate.refuse(began=second - 1, now=second - 1, sender="", long=False)
+        for _ in range(600):
+            rate.accept(began=second, now=second, sender="")
+    rate.grow(now=260.0)
+    assert 10 < rate.rate < 12
+
+
 def test_the_mean_with_other_relays_does_not_undo_a_decrease_that_they_have_not_heard_of() -> None:
     rate = learn(taken=20)
     lowered = rate.rate
