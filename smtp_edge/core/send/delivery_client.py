@@ -5,8 +5,9 @@ relay. If the message is accepted there, the attempt needs no asyncio task. Ever
 Attempts and probes at other exits, such as a provider's HTTP API, are passed on to the hook `exits`.
 
 A connection returns to the pool only if no reply is outstanding. A pooled connection is silently replaced by a new one
-if it fails before the server has answered anything, or gets 421 before the final dot. Every other failure is an
-`AttemptResult`. Its negative replies are read once, when the transaction or the attempt to connect ends.
+if it fails before the server has answered anything, or gets a 421 before the final dot that is not about the rate. Every
+other failure is an `AttemptResult`. Its negative replies are read once, when the transaction or the attempt to connect
+ends.
 
     if                                                       then the same attempt continues with
     no session can be opened with an address                 the next address or MX host (addresses.py)
@@ -622,7 +623,10 @@ def _goes_on(result: AttemptResult) -> bool:
 
 
 def _ends_session(result: AttemptResult) -> bool:
-    """Return True if the remote closed the session with 421 before it had the message."""
+    """Return True if the remote closed the session with 421 before it had the message, and a new one may help."""
+    reading = result.reading
+    if reading is not None and reading.about is About.RATE and not reading.per_session:
+        return False
     return result.reply is not None and result.reply.code == 421 and not result.after_dot
 
 

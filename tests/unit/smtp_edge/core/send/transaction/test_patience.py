@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from router.decision import OutcomeKind
+from router.reading import About
 from smtp_edge.core.send.connection.connector import ServerAddress
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from tests.unit.smtp_edge.core.send.clients import build_client, build_connector
@@ -31,8 +32,9 @@ async def client_of(**seconds: float) -> AsyncIterator[DeliveryClient]:
 class LimitsMessages(Script):
     """Ends a session at a command of its second message."""
 
-    def __init__(self, step: str) -> None:
+    def __init__(self, step: str, text: str = "too many messages in this session") -> None:
         super().__init__()
+        self.text = text
         self.step, self.begun = step, 0
 
     def __getattribute__(self, name: str) -> object:
@@ -41,7 +43,7 @@ class LimitsMessages(Script):
             self.begun += 1
         if name != super().__getattribute__("step") or self.begun != 2:
             return usual
-        too_many = "421 4.7.0 too many messages in this session"
+        too_many = f"421 4.7.0 {self.text}"
         return (lambda line: too_many) if name == "rcpt" else too_many
 
 
@@ -51,6 +53,15 @@ async def test_a_421_on_a_used_connection_is_followed_by_a_new_one(step: str) ->
         results = [await send_and_wait(client, target(server), job()) for _ in range(3)]
         assert [result.kind for result in results] == [OutcomeKind.ACCEPTED] * 3
         assert (server.seen.connections, len(server.seen.accepted)) == (2, 3)
+
+
+@pytest.mark.parametrize("step", ["mail", "rcpt", "data"])
+async def test_a_421_about_the_rate_is_reported_instead_of_being_followed_by_a_new_connection(step: str) -> None:
+    async with client_of() as client, smtp_server(LimitsMessages(step, "too many messages, slow down")) as server:
+        await send_and_wait(client, target(server), job())
+        result = await send_and_wait(client, target(server), job())
+        assert server.seen.connections == 1
+        assert result.reading.about is About.RATE
 
 
 async def test_a_421_on_a_new_connection_is_a_fault_of_the_host() -> None:
