@@ -5,9 +5,9 @@ relay. If the message is accepted there, the attempt needs no asyncio task. Ever
 Attempts and probes at other exits, such as a provider's HTTP API, are passed on to the hook `exits`.
 
 A connection returns to the pool only if no reply is outstanding. A pooled connection is silently replaced by a new one
-if it fails before the server has answered anything, or gets a 421 before the final dot that is not about the rate. Every
-other failure is an `AttemptResult`. Its negative replies are read once, when the transaction or the attempt to connect
-ends.
+if it fails before the server has answered anything, or gets a 421 before the final dot that is not about the rate.
+Every other failure is an `AttemptResult`. Its negative replies are read once, when the transaction or the attempt to
+connect ends.
 
     if                                                       then the same attempt continues with
     no session can be opened with an address                 the next address or MX host (addresses.py)
