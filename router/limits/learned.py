@@ -32,13 +32,12 @@ LONG_PAUSE_S = 90.0
 """A host that refuses mail for longer has no rate to be learned: its quota is used up, or it is out of order."""
 CROWDED_S = 8.0
 """While other relays have all connections of a host, a pause counts as at most this long, so tests are 2 s apart."""
-DECREASE = 0.97
+DECREASE = 0.985
 """Each pause multiplies a learned rate by this factor. With a higher value, more refusals are needed to slow down.
 
-The mean since the last pause would be too low, because the relay has been below the limit for most of that time.
+The step is small, because many refusals only mean that several relays have sent at once. The mean since the last pause
+would be too low, because the relay has been below the limit for most of that time.
 """
-FEW_RELAYS = 3
-"""More relays than this slow down by less, because many of their refusals only mean that they have sent at once."""
 RESTART_MPS = 6.0
 """After a pause, a relay that has no rate yet begins at this one. Messages that begin together are refused together."""
 RESTART_DOUBLING_S = 0.25
@@ -291,8 +290,7 @@ class LearnedRate:
             self._grown_from = self.rate / 2**self._doublings
         elif self.rate < self._grown_from:  # otherwise the last growth has not been undone yet
             self._doubling_s /= 2
-        weight = min(1.0, math.sqrt(FEW_RELAYS / self._relays))
-        self.rate = max(1 / LONG_PAUSE_S, DECREASE**weight * self.rate)
+        self.rate = max(1 / LONG_PAUSE_S, DECREASE * self.rate)
         shortest_s = max(DOUBLING_MIN_S, DOUBLING_MESSAGES_MIN * self._relays / self.rate)
         self._doubling_s = min(max(shortest_s, self._doubling_s), DOUBLING_MAX_S)
 

@@ -5,6 +5,7 @@
 Each row has a simulated host with strict rolling limits, and one or three relays with more mail than it takes. The
 limits are either set in the relays' configuration or have to be learned. `--only` selects the rows whose names have all
 the words. `--hour` instead runs an hour of overload at an unknown limit, with each of these numbers of relays.
+That takes about two minutes for each relay.
 
 Whole simulated relays need many minutes for a virtual day. So the rows with a daily quota run the relays' routing
 engines without their queues, unless `--whole` is given.

@@ -174,16 +174,6 @@ def test_the_mean_with_other_relays_does_not_undo_a_decrease_that_they_have_not_
     assert rate.rate == (lowered + 12) / 2
 
 
-@pytest.mark.parametrize(("relays", "factor"), [(1, 0.97), (3, 0.97), (12, 0.985)])
-def test_one_of_many_relays_slows_down_by_less(relays: int, factor: float) -> None:
-    rate = learn(taken=20)
-    rate.merge_reports([LimitUse("host")] * (relays - 1), now=5.0)
-    before = rate.rate
-    rate.refuse(began=5.1, now=5.1, sender="", long=False)
-    rate.accept(began=5.2, now=5.2, sender="")
-    assert rate.rate / before == pytest.approx(factor, abs=0.001)
-
-
 @pytest.mark.parametrize(("is_of_account", "factor"), [(True, 3), (False, 1)])
 def test_a_relay_takes_over_the_parts_of_an_accounts_rate_that_others_no_longer_use(
     is_of_account: bool, factor: int
