@@ -86,8 +86,8 @@ class Credits:
     def _would_only_swap(self, link: MeasuredLink, class_id: str, now: float) -> bool:
         """Return True if a peer has a backlog of its own, and this relay is more than half as quick.
 
-        Two such relays would only exchange their mail. Transfers count on both sides or on neither, because otherwise
-        the exchange itself would make each relay seem quicker to the other.
+        Two such relays would only exchange their mail. Their deliveries are compared, and then their deliveries plus
+        transfers. If only the peer's transfers counted, the exchange itself would make each seem quicker to the other.
         """
         there = self._backlogs.there(link.hop.name, class_id)
         leaving_mps = (there.exit_mmps + there.onward_mmps) / 1000
@@ -158,7 +158,10 @@ class Credits:
 
 
 def _keeps_up(own_mps: float, peer_mps: float) -> bool:
-    """Return True if mail moves here at over half a peer's rate. A low measured rate is uncertain by one message."""
+    """Return True if mail moves here at over half a peer's rate.
+
+    This relay counts one message more than it has measured, because a low rate swings by that much between messages.
+    """
     return own_mps > 0 and 2 * (own_mps + 1 / RATE_TAU_S) > peer_mps
 
 

@@ -62,7 +62,10 @@ DOUBLING_MAX_S = 330.0
 DOUBLING_SPANS = 4
 """The first such time is this many times that of the measurement, which is about the period of the host's limit."""
 DOUBLING_FIRST_MAX_S = 165.0
-"""It is at most this long. The end of a long pause is noticed late, so the measured rate may be a fifth too low."""
+"""The longest time in which a newly measured rate doubles.
+
+The end of a long pause is noticed late, so such a rate may be a fifth too low.
+"""
 TESTED_DOUBLINGS = 0.03
 """A pause after this much growth confirms the limit. An earlier one suggests that the host's refusals are erratic."""
 DOUBLINGS_MAX = 6.0

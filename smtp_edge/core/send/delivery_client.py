@@ -327,7 +327,7 @@ class DeliveryClient:
             if pooled.silence or self._is_turned_away(target, pooled):
                 return pooled
             unable = pooled.unable and target.hop.kind is HopKind.MX
-            if not (self._leave_address(target, pooled) or _ends_session(pooled) or unable):
+            if not (self._leave_address(target, pooled) or _needs_new_session(pooled) or unable):
                 return pooled
         elif pooled is not None and not isinstance(pooled, StaleConnection):
             raise pooled
@@ -433,7 +433,7 @@ class DeliveryClient:
         connection.pooled = wish is not RequestedTls.RELAX  # it was not checked against the domain's own policy
         outcome = await self._transact(connection, target, job)
         if isinstance(outcome, AttemptResult):
-            return None if _ends_session(outcome) and not self._is_turned_away(target, outcome) else outcome
+            return None if _needs_new_session(outcome) and not self._is_turned_away(target, outcome) else outcome
         if isinstance(outcome, StaleConnection):
             return None
         raise outcome
@@ -622,7 +622,7 @@ def _goes_on(result: AttemptResult) -> bool:
     return result.kind in (OutcomeKind.ACCEPTED, OutcomeKind.MESSAGE_REFUSED)
 
 
-def _ends_session(result: AttemptResult) -> bool:
+def _needs_new_session(result: AttemptResult) -> bool:
     """Return True if the remote closed the session with 421 before it had the message, and a new one may help."""
     reading = result.reading
     if reading is not None and reading.about is About.RATE and not reading.per_session:
