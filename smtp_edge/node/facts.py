@@ -28,8 +28,8 @@ from smtp_edge.control.failing_sinks import find_failing_sinks
 from smtp_edge.control.judge import AWAY, EXIT_FAULTS
 from smtp_edge.control.refusal_watch import advise, find_problems
 from smtp_edge.core.queue.entry import ClassBacklog
+from smtp_edge.node.left_mail import list_members
 from smtp_edge.node.parts import Parts
-from smtp_edge.node.takeovers import find_by_queue
 
 WAITING_MAX = 100
 """Of the classes with waiting mail, only this many with the oldest mail and as many with the newest are examined."""
@@ -65,7 +65,7 @@ def read_facts(node: Parts) -> Facts:
     copies = node.copies.status()
     pressure = node.overload.pressure
     records = {record.node_id: record for record in node.gossip.snapshot().nodes}
-    members = _settle(node.gossip.members(), records)
+    members = _settle(list_members(node), records)
     backlogs = {item.class_id: item for item in totals.classes if item.count}
     links = node.engine.measured_links()
     troubled, sound = _divide_hosts(node, links)
@@ -350,8 +350,7 @@ def _count_lost(links: Sequence[MeasuredLink], earlier_at: float) -> int:
 
 def _read_member(node: Parts, member: MemberStatus, record: NodeRecord | None) -> Member:
     """Return the facts about one member, from its status in gossip and, if that is still stored, its record."""
-    heirs = find_by_queue(node.find_heirs(), member.name) if member.state in AWAY else None
-    waiting = 0 if heirs else sum(item.count for item in member.waiting if item.class_id != EVENTS_CLASS)
+    waiting = sum(item.count for item in member.waiting if item.class_id != EVENTS_CLASS)
     facts = Member(member.name, member.state, waiting, bool(member.duplicate_reporters), member.since_s)
     if record is None:
         return replace(facts, machine=member.machine)

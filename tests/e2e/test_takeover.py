@@ -86,6 +86,7 @@ def check_killed(server: PostgreSQL, cluster: Cluster) -> None:
     submit(first, range(40, 60))
     wait_no_way(admin_calls(cluster), [first.name], 2)  # the first messages may go to the others
     listed = json.loads(smtpmesh(first, "queue", "--json").stdout)["deliveries"]
+    wait_until(lambda: json.loads(smtpmesh(second, "nodes", "--json").stdout)["nodes"][0]["waiting"], 30, "gossip")
     cluster.kill(first.name)
     wait_until(lambda: count_at(server, "relay-b", "relay-c") == 20, 30, "the others take over")
     # Each relay reads the takeovers, its own too, with the next renewal of its lease.
@@ -101,3 +102,4 @@ def check_killed(server: PostgreSQL, cluster: Cluster) -> None:
     cluster.restart("smart host K")
     wait_until(lambda: len(count_arrived(cluster)) == 53, 60, "all mail arrives")
     assert set(count_arrived(cluster).values()) == {1}, "none was under way"
+    assert json.loads(smtpmesh(second, "node", "forget", "relay-a", "--json").stdout)["waiting"] == []

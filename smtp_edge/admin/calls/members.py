@@ -11,6 +11,7 @@ from gossip.status import MemberStatus
 from router.decision import Hop
 from smtp_edge.admin.calls.handler import changes, reads
 from smtp_edge.admin.responses import convert
+from smtp_edge.node.left_mail import list_members
 from smtp_edge.node.node import Node
 from smtp_edge.sinks.engine.bindings import digest_of
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -23,7 +24,7 @@ async def list_nodes(node: Node, request: pb.ListNodesRequest) -> pb.ListNodesRe
     """List the members of the cluster."""
     snapshot = node.gossip.snapshot()
     peers = node.gossip.peers()
-    members = {member.node_id: member for member in node.gossip.members()}
+    members = {member.node_id: member for member in list_members(node)}
     names = node_names(node)
     at = node.context.clock()
     queue = None if request.brief else convert.convert_backlogs((await node.store.summary()).classes, at)
@@ -86,7 +87,7 @@ async def get_gossip_stats(node: Node, _request: pb.GetGossipStatsRequest) -> pb
 @changes
 async def forget_node(node: Node, request: pb.ForgetNodeRequest, by: str) -> pb.ForgetNodeResponse:
     """Remove a node that will not come back from the lists of all nodes: all of its workers, or none if one runs."""
-    members = node.gossip.members()
+    members = list_members(node)
     workers = _find_workers(members, request.name)
     gone = [select_forgettable(members, name) for name in workers or [request.name]]
     for member in gone:

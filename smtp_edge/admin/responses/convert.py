@@ -190,16 +190,15 @@ def convert_taken_over(node: str, heirs: Mapping[str, Mapping[str, int]]) -> Ite
 
 
 def show_heirs(node: pb.Node, heirs: Mapping[str, Mapping[str, int]]) -> None:
-    """If other relays have taken over the mail of `node`, list them in it and clear its outdated queue figures.
+    """If the queue of `node` was taken over, list the relays that got mail, and clear its outdated backlogs.
 
     `heirs` maps the name of each dead relay to the numbers of messages that other relays took. The entry of the local
     node is never changed.
     """
     taken_by = find_by_queue(heirs, node.name)
-    if taken_by and not node.self:
-        node.ClearField("waiting")
+    if taken_by is not None and not node.self:
         node.ClearField("backlogs")
-        node.heirs.extend(pb.Takeover(node_name=name, messages=count) for name, count in taken_by.items())
+        node.heirs.extend(pb.Takeover(node_name=name, messages=count) for name, count in taken_by.items() if count)
 
 
 def convert_waiting(member: MemberStatus, at: datetime) -> list[pb.ClassBacklog]:

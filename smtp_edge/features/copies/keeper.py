@@ -201,7 +201,7 @@ class Keeper:
         self._past = OwnPast(folder)
         self._damaged = set(find_kept(folder, DAMAGED_SUFFIX))
         self.taken: dict[str, dict[str, int]] = {}
-        """For the name of each dead relay, which relays have taken over how many of its messages."""
+        """For the name of each dead relay, which relays have taken over how many of its messages, which may be 0."""
         self.changes_count = 0
         """How often copies or records of takeovers have changed, so that an earlier backup of them is out of date."""
         self._dead: set[NodeId] = set()
@@ -409,9 +409,10 @@ class Keeper:
         before the answer is given. Raises RefusedError.
         """
         owner = NodeId(question.owner)
-        if question.taken:
+        if question.taken or question.empty:
             self._called.set()
             self._note_heir(owner, self._cluster.name_of(asking), question.taken)
+        if question.taken:
             self._heir.note_heir(owner, asking)
         answer = self._heir.describe_queue(asking, question)
         answer.away = owner != self._cluster.node_id and is_dead(self._cluster.standing(), owner)
@@ -683,16 +684,24 @@ class Keeper:
                 if _now() - began >= LOOK_S:  # a short takeover does not wait for the witnesses
                     await self._inform_witnesses(shelf)
         await shelf.run(kept.retire)
+        was_current = shelf.current and not state.held
         shelf.current = False
         # Event copies.taken_over: This node has taken over the mail of which it kept copies.
         log.warning("copies.taken_over", owner=state.owner_name, count=count, took_s=round(_now() - began, 3))
         if count:
-            total = await shelf.run(kept.count_taken)
-            self._note_heir(state.owner, self._name, total)
             self._heir.note_takeover(state, count)
             self._heir.note_heir(state.owner, self._cluster.node_id)
-            news = pb.Question(owner=state.owner, queue=kept.queue, taken=total)
-            await asyncio.gather(*(ask(self._cluster, node, news) for node in self._cluster.standing().heard_at))
+        if count or was_current:
+            await self._announce_takeover(shelf)
+
+    async def _announce_takeover(self, shelf: _Shelf) -> None:
+        """Tell all relays how much mail was taken over, so that they no longer report it as waiting at its owner."""
+        kept = shelf.kept
+        total = await shelf.run(kept.count_taken)
+        self._note_heir(kept.state.owner, self._name, total)
+        # Without `waits`, the witnesses would take the news of an empty queue for a request to take it over.
+        news = pb.Question(owner=kept.state.owner, queue=kept.queue, taken=total, empty=not total, waits=not total)
+        await asyncio.gather(*(ask(self._cluster, node, news) for node in self._cluster.standing().heard_at))
 
     async def _inform_witnesses(self, shelf: _Shelf) -> None:
         """Have the other relays record what this relay has taken over, in case it is gone when the owner returns.

@@ -79,6 +79,8 @@ class PostgresLease:
         self._thread = threading.Thread(target=self._run, name="queue-lease", daemon=True)
         self.heirs: Mapping[str, Mapping[str, int]] = {}
         """For each dead relay, how many of its messages each other relay has taken over."""
+        self.counters: Mapping[str, int] = {}
+        """The heartbeat counter of each relay, as it was last read."""
 
     def start(self) -> None:
         self._thread.start()
@@ -157,7 +159,8 @@ class PostgresLease:
             if heir is not None:
                 heirs[name][heir] = messages
         self.heirs = dict(heirs)
-        still = self._heartbeats.look({name: counter for name, counter, _, _ in rows}, asked_at, now)
+        self.counters = {name: counter for name, counter, _, _ in rows}
+        still = self._heartbeats.look(self.counters, asked_at, now)
         for name, until in list(self._suspects.items()):
             if now >= until:
                 del self._suspects[name]

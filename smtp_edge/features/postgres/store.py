@@ -54,7 +54,14 @@ from smtp_edge.features.postgres.lease import PostgresLease
 from smtp_edge.features.postgres.servers import Servers
 from smtp_edge.features.postgres.session import Remainder, Sessions
 from smtp_edge.features.postgres.stamps import Stamps
-from smtp_edge.features.postgres.takeover import TakeOver, find_owner, find_received, find_request, hold_stopped
+from smtp_edge.features.postgres.takeover import (
+    TakeOver,
+    count_at_death,
+    find_owner,
+    find_received,
+    find_request,
+    hold_stopped,
+)
 from smtp_edge.features.postgres.watch import DatabaseWatch
 from smtp_edge.features.postgres.writer import PostgresWriter
 
@@ -119,6 +126,8 @@ class PostgresStore(DatabaseStore, FileOwner):
         """The running takeovers, by the name of the dead relay."""
         self._left_before: set[str] = set()
         """The dead relays of whose mail the last takeover has left some because of its policy."""
+        self._deaths: dict[str, tuple[int, int]] = {}
+        """For each relay that has died, its last heartbeat counter and the number of messages that it had then."""
         self._reader: PostgresConnection | None = None
 
     # -- opening and closing -------------------------------------------------------------------------------------------
@@ -276,7 +285,17 @@ class PostgresStore(DatabaseStore, FileOwner):
         self._lease.suspect(relay)
 
     def heirs(self) -> Mapping[str, Mapping[str, int]]:
-        return self._lease.heirs
+        return {relay: {} for relay in self._count_at_deaths()} | dict(self._lease.heirs)
+
+    def find_emptied(self) -> Mapping[str, bool]:
+        """Compare what was taken over with what each dead relay had. Until that is counted, any takeover is enough."""
+        counts = self._count_at_deaths()
+        return {relay: sum(taken.values()) >= counts.get(relay, 0) for relay, taken in self.heirs().items()}
+
+    def _count_at_deaths(self) -> dict[str, int]:
+        """Return the number of messages that each relay had when it died, unless it has come back since."""
+        counters = self._lease.counters
+        return {relay: count for relay, (counter, count) in self._deaths.items() if counters.get(relay) == counter}
 
     async def find_elsewhere(self, name: str) -> str:
         return await self._ask(lambda connection: find_owner(connection, name))
@@ -340,6 +359,8 @@ class PostgresStore(DatabaseStore, FileOwner):
                     if count == count_before:
                         break
                     count_before = count
+            if death := await self._ask(lambda connection: count_at_death(connection, relay)):
+                self._deaths[relay] = death
         except StoreError as error:
             # Event queue.takeover_failed: A dead node's mail in the shared database could not be taken over.
             log.error("queue.takeover_failed", relay=relay, reason=str(error))

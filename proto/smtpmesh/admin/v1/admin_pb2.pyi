@@ -1594,7 +1594,7 @@ class Node(_message.Message):
 
     @_builtins.property
     def heirs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Takeover]:
-        """it stopped, and these nodes have taken over its mail; then `waiting` is empty"""
+        """it stopped, and these nodes have taken over its mail; `waiting` is empty unless some is left"""
 
     @_builtins.property
     def standby(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -332,6 +332,7 @@ class Question(_message.Message):
     WAITS_FIELD_NUMBER: _builtins.int
     OPENING_FIELD_NUMBER: _builtins.int
     WANTS_MEMOS_FIELD_NUMBER: _builtins.int
+    EMPTY_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     """node id"""
     queue: _builtins.str
@@ -347,6 +348,8 @@ class Question(_message.Message):
     """to a witness: the asking relay will take nothing over, whatever the answer"""
     wants_memos: _builtins.bool
     """from the owner: it has just started, and asks for the summaries of its queue"""
+    empty: _builtins.bool
+    """the asking relay's copies were up to date, and had no mail to take over; no question then"""
     @_builtins.property
     def mark(self) -> Global___Mark:
         """of the asking relay's copies"""
@@ -373,10 +376,11 @@ class Question(_message.Message):
         waits: _builtins.bool = ...,
         opening: Global___Opening | None = ...,
         wants_memos: _builtins.bool = ...,
+        empty: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark", "opening", b"opening"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "mark", b"mark", "opening", b"opening", "outdated", b"outdated", "owner", b"owner", "queue", b"queue", "record", b"record", "taken", b"taken", "unreported", b"unreported", "waits", b"waits", "wants_memos", b"wants_memos"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "empty", b"empty", "mark", b"mark", "opening", b"opening", "outdated", b"outdated", "owner", b"owner", "queue", b"queue", "record", b"record", "taken", b"taken", "unreported", b"unreported", "waits", b"waits", "wants_memos", b"wants_memos"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

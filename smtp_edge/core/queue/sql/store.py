@@ -466,6 +466,10 @@ class DatabaseStore:
         """Return how many messages of each dead relay each other relay has taken over in a shared database."""
         return {}
 
+    def find_emptied(self) -> Mapping[str, bool]:
+        """Return for each dead relay of a shared database whether no mail is left in its queue."""
+        return {}
+
     async def find_elsewhere(self, name: str) -> str:
         """Return the relay that has a message in the shared database, or an empty string.
 

@@ -124,7 +124,19 @@ async def test_a_relay_leaves_mail_whose_policy_excludes_it_and_says_so(start: S
     await dead.close()
     await until(lambda: "mx1" in heir.on_ownership.failures)
     assert heir.entries_count == 2
+    assert heir.find_emptied() == {"mx1": False}
     assert (await (await start("mx1")).summary()).classes[0].count == 3
+
+
+@pytest.mark.peer("initdb")
+async def test_a_dead_relay_that_had_sent_all_its_mail_counts_as_empty_until_it_returns(start: Start) -> None:
+    dead, heir = await start("mx1"), await start("mx2")
+    await dead.settle([build_end(claim) for claim in (await dead.put(build_new())).claims])
+    await dead.close()
+    heir.suspect("mx1")
+    await until(lambda: heir.find_emptied() == {"mx1": True})
+    await start("mx1")
+    await until(lambda: heir.find_emptied() == {})
 
 
 @pytest.mark.peer("initdb")
@@ -162,6 +174,7 @@ async def test_mail_of_a_stopped_relay_is_shared_by_the_others(
     store, claim = claims[0]
     assert await history_of(store, claim) == "from mx1, which may have sent it"
     await until(lambda: others[0].heirs() == {"mx1": {"mx2": others[0].entries_count, "mx3": others[1].entries_count}})
+    assert others[0].find_emptied() == {"mx1": True}
     for name, store in zip(("mx2", "mx3"), others, strict=True):
         assert await store.summary() == count_rows(server, store, name).summary()
 

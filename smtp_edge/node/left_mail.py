@@ -1,0 +1,46 @@
+"""Finds out how much mail is left on the nodes that are gone.
+
+Gossip has only what a node advertised last. Since then, the node may have sent that mail, and other nodes may have
+taken over all of it or a part.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from gossip.linkstate import WaitingMail
+from gossip.status import MemberState, MemberStatus
+from router.policy import RoutePolicy
+from smtp_edge.core.queue.classify import choose_policy
+from smtp_edge.node.parts import Parts
+from smtp_edge.node.takeovers import find_by_queue
+
+
+def list_members(node: Parts) -> list[MemberStatus]:
+    """Return the members of the cluster, without the waiting mail that is known to have left their queues."""
+    find_left = _find_in_database if node.settings.queue.store else _find_uncopied
+    return [
+        member if member.state is MemberState.SELF else replace(member, waiting=find_left(node, member))
+        for member in node.gossip.members()
+    ]
+
+
+def _find_in_database(node: Parts, member: MemberStatus) -> tuple[WaitingMail, ...]:
+    """Return the advertised mail of a member, unless it is dead and its queue in the shared database is empty."""
+    return () if find_by_queue(node.store.find_emptied(), member.name) else member.waiting
+
+
+def _find_uncopied(node: Parts, member: MemberStatus) -> tuple[WaitingMail, ...]:
+    """Return the advertised mail of a member that no keeper of second copies has taken over or seen to end."""
+    heirs = node.find_heirs().get(member.name)
+    if heirs is None or not member.waiting:
+        return member.waiting
+    if member.state is MemberState.LEFT and not any(heirs.values()):  # it counted this mail as it stopped
+        return member.waiting
+    tags = {record.info.name: record.info.tags for record in node.gossip.snapshot().nodes}
+
+    def had_copy(policy: RoutePolicy) -> bool:
+        # The tags of a keeper that has been removed are unknown. Owners choose keepers that their routes allow.
+        return any(policy.refuse_relay(tags.get(heir, policy.require_tags)) is None for heir in heirs)
+
+    return tuple(mail for mail in member.waiting if not had_copy(choose_policy(node.table.find_class(mail.class_id))))

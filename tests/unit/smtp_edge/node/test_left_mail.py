@@ -1,0 +1,96 @@
+"""The other nodes report the mail that is left on an absent node, and no mail that it has sent or that was taken."""
+
+from __future__ import annotations
+
+import pytest
+
+from smtp_edge.simulation import Mesh
+from smtp_edge.testing.faults import HostReply
+
+pytestmark = pytest.mark.slow
+
+CONFIG = """
+[node]
+name = "{name}"
+tags = {tags}
+[queue]
+copies = 2
+cut_through = false
+retry_first_s = 1
+retry_max_s = 1
+[[smart_host]]
+name = "out"
+host = "out.example"
+tls = "none"
+tags = ["eu"]
+[[route]]
+name = "bound"
+domains = ["bound.example"]
+via = ["out"]
+{rule}
+[[route]]
+name = "free"
+domains = ["*"]
+via = ["out"]
+"""
+
+
+def fill(mesh, folder, *, free, bound, rule="transit = false", tagged="a"):
+    """Start three nodes, and have mail of both routes wait at `a` until the others know of it."""
+    for name in "abc":
+        path = folder / f"{name}.toml"
+        path.write_text(CONFIG.format(name=name, tags=["eu"] if name in tagged else [], rule=rule))
+        mesh.node(path)
+    mesh.answer("out", HostReply(450))
+    mesh.run(10)
+    for domain, count in (("free.example", free), ("bound.example", bound)):
+        if count:
+            mesh.load("a", 10, domain=domain, since=mesh.now, until=mesh.now + count / 10 + 0.05, even=True)
+    mesh.run(35)
+    assert count_advertised(mesh) == free + bound
+
+
+def count_advertised(mesh):
+    (member,) = (member for member in mesh.relays["b"].node.gossip.members() if member.name == "a")
+    return sum(item.count for item in member.waiting)
+
+
+def read_reports(mesh):
+    return [finding.text for name in "bc" for finding in mesh.health(name) if finding.subject == "a"]
+
+
+@pytest.mark.parametrize(
+    ("free", "rule", "tagged", "suffix"),
+    [
+        (3, "", "a", ""),
+        (3, 'require_tags = ["eu"]', "ab", ""),
+        (3, 'require_tags = ["eu"]', "a", " (2 deliveries waited there)"),
+        (3, "transit = false", "a", " (2 deliveries waited there)"),
+        (0, "transit = false", "a", " (2 deliveries waited there)"),
+    ],
+)
+def test_only_mail_that_had_no_copy_is_reported_after_a_takeover(tmp_path, free, rule, tagged, suffix):
+    with Mesh(sample_s=0) as mesh:
+        fill(mesh, tmp_path, free=free, bound=2, rule=rule, tagged=tagged)
+        mesh.kill("a")
+        assert read_reports(mesh.run(30)) == [f"unreachable: a{suffix}"] * 2
+
+
+def test_a_stopped_node_is_missed_for_the_mail_that_had_no_copy(tmp_path):
+    with Mesh(sample_s=0) as mesh:
+        fill(mesh, tmp_path, free=3, bound=2)
+        mesh.stop("a")
+        assert read_reports(mesh.run(120)) == ["stopped: a (2 deliveries waited there)"] * 2
+
+
+def test_mail_that_a_node_has_sent_since_its_last_advertisement_is_not_reported(tmp_path, monkeypatch):
+    with Mesh(sample_s=0) as mesh:
+        fill(mesh, tmp_path, free=3, bound=0)
+        node = mesh.relays["a"].node
+        stale = tuple(node._find_waiting())
+        monkeypatch.setattr(node.gossip, "_find_waiting", lambda: stale)
+        mesh.answer("out")
+        mesh.run(60)
+        assert (node.store.entries_count, count_advertised(mesh)) == (0, 3)
+        mesh.kill("a")
+        assert read_reports(mesh.run(30)) == ["unreachable: a"] * 2
