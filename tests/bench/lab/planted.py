@@ -179,6 +179,10 @@ FAILING_TESTS = {
     "refused_mail_is_counted": (
         f"{_UNIT}/features/senders/test_refusals.py::test_a_count_is_given_back_if_the_store_certainly_refuses"
     ),
+    "restore_ignores_hold_option": (
+        f"{_UNIT}/control/test_restored_queue.py"
+        "::test_without_anybody_to_ask_an_order_holds_all_and_is_remembered_until_it_is_released"
+    ),
     "one_page_is_restored": (
         f"{_UNIT}/control/test_restored_queue.py::test_mail_that_ended_since_the_backup_is_not_sent_again"
     ),

@@ -11,7 +11,6 @@ FOUND_BY = {
     "takeover_drops_tls_rule": (19, "rule"),
     "removed_worker_is_not_started": (9, "stuck"),
     "restore_ignores_memos": (94533, "doubled"),
-    "restore_ignores_hold_option": (89, "doubled"),
     "release_ends_all_holds": (41, "limit"),
     "stop_misses_waiting_mail": (90509, "rule"),
     "stop_lifts_limit": (29, "limit"),
