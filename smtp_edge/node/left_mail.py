@@ -17,7 +17,7 @@ from smtp_edge.node.takeovers import find_by_queue
 
 
 def list_members(node: Parts) -> list[MemberStatus]:
-    """Return the members of the cluster, without the waiting mail that is known to have left their queues."""
+    """Return the members of the cluster, each with the mail that is left in its queue as far as this node knows."""
     find_left = _find_in_database if node.settings.queue.store else _find_uncopied
     return [
         member if member.state is MemberState.SELF else replace(member, waiting=find_left(node, member))
@@ -26,8 +26,9 @@ def list_members(node: Parts) -> list[MemberStatus]:
 
 
 def _find_in_database(node: Parts, member: MemberStatus) -> tuple[WaitingMail, ...]:
-    """Return the advertised mail of a member, unless it is dead and its queue in the shared database is empty."""
-    return () if find_by_queue(node.store.find_emptied(), member.name) else member.waiting
+    """Return the mail of a dead member as the shared database has it, and that of other members as advertised."""
+    left = find_by_queue(node.store.find_left_mail(), member.name)
+    return member.waiting if left is None else left
 
 
 def _find_uncopied(node: Parts, member: MemberStatus) -> tuple[WaitingMail, ...]:
@@ -39,8 +40,15 @@ def _find_uncopied(node: Parts, member: MemberStatus) -> tuple[WaitingMail, ...]
         return member.waiting
     tags = {record.info.name: record.info.tags for record in node.gossip.snapshot().nodes}
 
-    def had_copy(policy: RoutePolicy) -> bool:
+    def allows_heir(policy: RoutePolicy) -> bool:
         # The tags of a keeper that has been removed are unknown. Owners choose keepers that their routes allow.
         return any(policy.refuse_relay(tags.get(heir, policy.require_tags)) is None for heir in heirs)
 
-    return tuple(mail for mail in member.waiting if not had_copy(choose_policy(node.table.find_class(mail.class_id))))
+    def had_copy(mail: WaitingMail) -> bool:
+        if mail.class_id:
+            return allows_heir(choose_policy(node.table.find_class(mail.class_id)))
+        # This entry is a sum, such as that of the held mail, and can contain mail of any route.
+        is_all_taken = sum(heirs.values()) >= sum(item.count for item in member.waiting)
+        return is_all_taken or all(allows_heir(rule.policy) for rule in node.table.rules)
+
+    return tuple(mail for mail in member.waiting if not had_copy(mail))

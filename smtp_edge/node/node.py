@@ -847,7 +847,7 @@ class Node:
         for item in totals.classes:
             if item.count and item.oldest_at is not None:
                 yield WaitingMail(item.class_id, item.count, int(item.oldest_at.timestamp()))
-        if totals.held and self.closed_because == "stopping" and not self.settings.queue.store:
+        if totals.held and self.closed_because == "stopping":
             yield WaitingMail("", totals.held, int(self.world.clock().timestamp()))
 
     def _add_calls(self, server: grpc.aio.Server) -> None:

@@ -801,6 +801,8 @@ class Keeper:
                 if taken := await shelf.run(partial(shelf.kept.read_taken, by_others=False)):
                     self._note_heir(shelf.kept.state.owner, self._name, len(taken))
                     shelf.unrecorded = taken
+                elif witnessed := await shelf.run(shelf.kept.read_taken):
+                    self._note_heir(shelf.kept.state.owner, shelf.kept.state.heir_name, len(witnessed))
             shelf = self._shelves[queue]
             if queue in self._unmarked:
                 is_taking = shelf.kept.state.phase is KeeperState.TAKING

@@ -21,6 +21,7 @@ import psycopg
 import structlog
 from msgspec.structs import replace
 
+from gossip.linkstate import WaitingMail
 from smtp_edge.base.runtime.watched_files import FileOwner
 from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind, StoreInUse
 from smtp_edge.base.storage.spool import create_directories, remove_orphans, translate_os_error
@@ -48,20 +49,14 @@ from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.envelope import MailData
 from smtp_edge.features.postgres.connection import Parameters, PostgresConnection, build_parameters, is_away, translate
+from smtp_edge.features.postgres.dead_queue import DeadQueue, count_dead_queue
 from smtp_edge.features.postgres.facts import PostgresFacts
 from smtp_edge.features.postgres.files import CHUNK_BYTES, Fetcher, Stager
 from smtp_edge.features.postgres.lease import PostgresLease
 from smtp_edge.features.postgres.servers import Servers
 from smtp_edge.features.postgres.session import Remainder, Sessions
 from smtp_edge.features.postgres.stamps import Stamps
-from smtp_edge.features.postgres.takeover import (
-    TakeOver,
-    count_at_death,
-    find_owner,
-    find_received,
-    find_request,
-    hold_stopped,
-)
+from smtp_edge.features.postgres.takeover import TakeOver, find_owner, find_received, find_request, hold_stopped
 from smtp_edge.features.postgres.watch import DatabaseWatch
 from smtp_edge.features.postgres.writer import PostgresWriter
 
@@ -126,8 +121,8 @@ class PostgresStore(DatabaseStore, FileOwner):
         """The running takeovers, by the name of the dead relay."""
         self._left_before: set[str] = set()
         """The dead relays of whose mail the last takeover has left some because of its policy."""
-        self._deaths: dict[str, tuple[int, int]] = {}
-        """For each relay that has died, its last heartbeat counter and the number of messages that it had then."""
+        self._dead_queues: dict[str, DeadQueue] = {}
+        """The queues of the relays that have died, as they were counted after the last attempt to take them over."""
         self._reader: PostgresConnection | None = None
 
     # -- opening and closing -------------------------------------------------------------------------------------------
@@ -285,17 +280,20 @@ class PostgresStore(DatabaseStore, FileOwner):
         self._lease.suspect(relay)
 
     def heirs(self) -> Mapping[str, Mapping[str, int]]:
-        return {relay: {} for relay in self._count_at_deaths()} | dict(self._lease.heirs)
+        return {relay: {} for relay in self._find_dead_queues()} | dict(self._lease.heirs)
 
-    def find_emptied(self) -> Mapping[str, bool]:
-        """Compare what was taken over with what each dead relay had. Until that is counted, any takeover is enough."""
-        counts = self._count_at_deaths()
-        return {relay: sum(taken.values()) >= counts.get(relay, 0) for relay, taken in self.heirs().items()}
+    def find_left_mail(self) -> Mapping[str, tuple[WaitingMail, ...]]:
+        """Return the mail that is left of each dead relay. Until that is counted, a takeover counts as complete."""
+        queues = self._find_dead_queues()
+        return {
+            relay: queues[relay].find_left(sum(taken.values())) if relay in queues else ()
+            for relay, taken in self.heirs().items()
+        }
 
-    def _count_at_deaths(self) -> dict[str, int]:
-        """Return the number of messages that each relay had when it died, unless it has come back since."""
+    def _find_dead_queues(self) -> dict[str, DeadQueue]:
+        """Return the counted queues whose relays have not come back."""
         counters = self._lease.counters
-        return {relay: count for relay, (counter, count) in self._deaths.items() if counters.get(relay) == counter}
+        return {relay: queue for relay, queue in self._dead_queues.items() if counters.get(relay) == queue.heartbeat}
 
     async def find_elsewhere(self, name: str) -> str:
         return await self._ask(lambda connection: find_owner(connection, name))
@@ -359,8 +357,8 @@ class PostgresStore(DatabaseStore, FileOwner):
                     if count == count_before:
                         break
                     count_before = count
-            if death := await self._ask(lambda connection: count_at_death(connection, relay)):
-                self._deaths[relay] = death
+            if queue := await self._ask(lambda connection: count_dead_queue(connection, relay)):
+                self._dead_queues[relay] = queue
         except StoreError as error:
             # Event queue.takeover_failed: A dead node's mail in the shared database could not be taken over.
             log.error("queue.takeover_failed", relay=relay, reason=str(error))

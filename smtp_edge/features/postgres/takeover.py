@@ -219,21 +219,6 @@ def _find_transferred(cursor: Cursor, doubts: Mapping[str, Key], relays: Sequenc
     return transferred
 
 
-def count_at_death(connection: Connection, relay: str) -> tuple[int, int] | None:
-    """Return the last heartbeat counter of a dead relay, and how many undelivered messages it had; None if it runs.
-
-    The number includes the messages that have been taken over, so it stays the same while other relays take more.
-    """
-    schema = quote(relay)
-    row = connection.execute(
-        f"SELECT r.counter, (SELECT count(*) FROM {schema}.entry WHERE finished_at IS NULL)"
-        " + (SELECT coalesce(sum(t.messages), 0) FROM _smtpmesh.takeover t WHERE t.name = r.name)"
-        f" FROM _smtpmesh.relay r, {schema}.writer WHERE r.name = ? AND ended_by != ''",
-        (relay,),
-    ).fetchone()
-    return None if row is None else (row[0], int(row[1]))
-
-
 def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[str, str]:
     """Return those of the given transfers that any relay of this database has received, with their queue ids there.
 

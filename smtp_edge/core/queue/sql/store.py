@@ -23,6 +23,7 @@ from typing import TypeVar
 
 import structlog
 
+from gossip.linkstate import WaitingMail
 from router.waiting import WaitReason
 from smtp_edge.base.smtp.subject import find_subject
 from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFault, StoreFaultKind, StoreFull
@@ -466,8 +467,8 @@ class DatabaseStore:
         """Return how many messages of each dead relay each other relay has taken over in a shared database."""
         return {}
 
-    def find_emptied(self) -> Mapping[str, bool]:
-        """Return for each dead relay of a shared database whether no mail is left in its queue."""
+    def find_left_mail(self) -> Mapping[str, tuple[WaitingMail, ...]]:
+        """Return for each dead relay of a shared database the mail that nobody has taken over."""
         return {}
 
     async def find_elsewhere(self, name: str) -> str:

@@ -76,11 +76,27 @@ def test_only_mail_that_had_no_copy_is_reported_after_a_takeover(tmp_path, free,
         assert read_reports(mesh.run(30)) == [f"unreachable: a{suffix}"] * 2
 
 
-def test_a_stopped_node_is_missed_for_the_mail_that_had_no_copy(tmp_path):
+@pytest.mark.parametrize(("bound", "is_held", "count"), [(2, False, 2), (2, True, 5), (0, True, 0)])
+def test_a_stopped_node_is_missed_if_it_has_mail_without_a_copy(tmp_path, bound, is_held, count):
+    """A node advertises its held mail as one sum, so all of it is reported if some is left."""
     with Mesh(sample_s=0) as mesh:
-        fill(mesh, tmp_path, free=3, bound=2)
-        mesh.stop("a")
-        assert read_reports(mesh.run(120)) == ["stopped: a (2 deliveries waited there)"] * 2
+        fill(mesh, tmp_path, free=3, bound=bound)
+        if is_held:
+            mesh.hold("a")
+        mesh.run(2).stop("a")
+        expected = [f"stopped: a ({count} deliveries waited there)"] if count else []
+        assert read_reports(mesh.run(120)) == expected * 2
+
+
+def test_the_keeper_and_a_witness_still_know_of_a_takeover_after_their_restarts(tmp_path):
+    with Mesh(sample_s=0) as mesh:
+        fill(mesh, tmp_path, free=3, bound=0)
+        mesh.kill("a")
+        mesh.answer("out")
+        for name in "bc":
+            mesh.run(20).kill(name)
+            mesh.run(1).restart(name)
+        assert read_reports(mesh.run(30)) == ["unreachable: a"] * 2
 
 
 def test_mail_that_a_node_has_sent_since_its_last_advertisement_is_not_reported(tmp_path, monkeypatch):

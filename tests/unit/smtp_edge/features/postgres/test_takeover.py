@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
+from gossip.linkstate import WaitingMail
 from router.policy import PolicyRefusal, RoutePolicy
 from router.priority import Priority
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.core.queue.entry import Claim, HistoryNote
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, plan_state
 from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.sql import read as sql_read
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
@@ -23,6 +24,7 @@ from smtp_edge.core.queue.sql.requests import build_token
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import Totals
 from smtp_edge.core.queue.sql.wait_rows import decode_policy
+from smtp_edge.core.queue.wait import NO_WAIT
 from smtp_edge.features.postgres.heartbeats import DEAD_S, GAP_S, Heartbeats
 from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new
@@ -124,8 +126,19 @@ async def test_a_relay_leaves_mail_whose_policy_excludes_it_and_says_so(start: S
     await dead.close()
     await until(lambda: "mx1" in heir.on_ownership.failures)
     assert heir.entries_count == 2
-    assert heir.find_emptied() == {"mx1": False}
+    assert [mail.count for mail in heir.find_left_mail()["mx1"]] == [3]
     assert (await (await start("mx1")).summary()).classes[0].count == 3
+
+
+@pytest.mark.peer("initdb")
+async def test_a_draining_relay_counts_the_held_mail_of_a_dead_one(start: Start) -> None:
+    dead, other = await start("mx1"), await start("mx2")
+    other.on_ownership.wants_mail = lambda: False
+    sent, held = (await dead.put(build_new("a", "b"))).claims
+    await dead.settle([build_end(sent), plan_state(held, DeliveryState.HELD, HistoryNote(AT, "held"), NO_WAIT)])
+    await dead.close()
+    other.suspect("mx1")
+    await until(lambda: other.find_left_mail() == {"mx1": (WaitingMail("b", 1, int(AT.timestamp())),)})
 
 
 @pytest.mark.peer("initdb")
@@ -134,9 +147,9 @@ async def test_a_dead_relay_that_had_sent_all_its_mail_counts_as_empty_until_it_
     await dead.settle([build_end(claim) for claim in (await dead.put(build_new())).claims])
     await dead.close()
     heir.suspect("mx1")
-    await until(lambda: heir.find_emptied() == {"mx1": True})
+    await until(lambda: heir.find_left_mail() == {"mx1": ()})
     await start("mx1")
-    await until(lambda: heir.find_emptied() == {})
+    await until(lambda: heir.find_left_mail() == {})
 
 
 @pytest.mark.peer("initdb")
@@ -174,7 +187,7 @@ async def test_mail_of_a_stopped_relay_is_shared_by_the_others(
     store, claim = claims[0]
     assert await history_of(store, claim) == "from mx1, which may have sent it"
     await until(lambda: others[0].heirs() == {"mx1": {"mx2": others[0].entries_count, "mx3": others[1].entries_count}})
-    assert others[0].find_emptied() == {"mx1": True}
+    assert others[0].find_left_mail() == {"mx1": ()}
     for name, store in zip(("mx2", "mx3"), others, strict=True):
         assert await store.summary() == count_rows(server, store, name).summary()
 
