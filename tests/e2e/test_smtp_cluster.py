@@ -72,6 +72,11 @@ async def test_a_wait_lets_other_tasks_run_and_returns_a_message_once_for_each_r
 
 @pytest.mark.smtp_cluster(settings='canary = { to = "c@a.test", from = "c@b.test", interval_s = 1, timeout_s = 2 }')
 def test_canaries_find_a_provider_that_swallows_mail(smtp_cluster):
+    def is_proven():
+        """A host that has never delivered a canary is not set aside."""
+        return any(re.search(r"canary\.arrived +host=main ", node.log) for node in smtp_cluster.nodes.values())
+
+    wait_until(is_proven, 60, "a canary arrives through main")
     smtp_cluster.provider("main").swallow()
     wait_until(lambda: smtp_cluster.routes()["default"]["second"].verdict == "chosen", 90, "main is set aside")
     assert smtp_cluster.mail == []
