@@ -32,11 +32,12 @@ def _find_in_database(node: Parts, member: MemberStatus) -> tuple[WaitingMail, .
 
 
 def _find_uncopied(node: Parts, member: MemberStatus) -> tuple[WaitingMail, ...]:
-    """Return the advertised mail of a member that no keeper of second copies has taken over or seen to end."""
+    """Return the advertised mail of a member that is still there after a takeover of its second copies, if any."""
     heirs = node.find_heirs().get(member.name)
     if heirs is None or not member.waiting:
         return member.waiting
-    if member.state is MemberState.LEFT and not any(heirs.values()):  # it counted this mail as it stopped
+    # A node that stops cleanly advertises an exact count. If its keeper found nothing, that mail had no copy.
+    if member.state is MemberState.LEFT and not any(heirs.values()):
         return member.waiting
     tags = {record.info.name: record.info.tags for record in node.gossip.snapshot().nodes}
 

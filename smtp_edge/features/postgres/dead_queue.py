@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from gossip.linkstate import WaitingMail
 from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.rows import CLAIMED, DEFERRED, HELD, QUEUED
+from smtp_edge.core.queue.sql.wait_rows import OPEN_STATES
 from smtp_edge.features.postgres.tables import quote
 
 
@@ -41,7 +41,7 @@ def count_dead_queue(connection: Connection, relay: str) -> DeadQueue | None:
     classes = connection.execute(
         "SELECT d.class_id, count(*), min(d.received_at) / 1000000"
         f" FROM {schema}.entry e JOIN {schema}.delivery d USING (queue_id)"
-        " WHERE e.finished_at IS NULL AND d.state IN (?, ?, ?, ?) GROUP BY 1 ORDER BY 1",
-        (QUEUED, CLAIMED, DEFERRED, HELD),
+        " WHERE e.finished_at IS NULL AND d.state = ANY(?) GROUP BY 1 ORDER BY 1",
+        (list(OPEN_STATES),),
     ).fetchall()
     return DeadQueue(heartbeat, messages_count, tuple(WaitingMail(*columns) for columns in classes))

@@ -99,7 +99,10 @@ def test_the_keeper_and_a_witness_still_know_of_a_takeover_after_their_restarts(
         assert read_reports(mesh.run(30)) == ["unreachable: a"] * 2
 
 
-def test_mail_that_a_node_has_sent_since_its_last_advertisement_is_not_reported(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("end", "report"), [(Mesh.kill, "unreachable: a"), (Mesh.stop, "stopped: a (3 deliveries waited there)")]
+)
+def test_empty_copies_overrule_the_last_advertisement_except_after_a_clean_stop(tmp_path, monkeypatch, end, report):
     with Mesh(sample_s=0) as mesh:
         fill(mesh, tmp_path, free=3, bound=0)
         node = mesh.relays["a"].node
@@ -108,5 +111,5 @@ def test_mail_that_a_node_has_sent_since_its_last_advertisement_is_not_reported(
         mesh.answer("out")
         mesh.run(60)
         assert (node.store.entries_count, count_advertised(mesh)) == (0, 3)
-        mesh.kill("a")
-        assert read_reports(mesh.run(30)) == ["unreachable: a"] * 2
+        end(mesh, "a")
+        assert read_reports(mesh.run(30 if end is Mesh.kill else 120)) == [report] * 2
