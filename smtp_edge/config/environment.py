@@ -92,6 +92,20 @@ def list_required_variables(text: str) -> list[str]:
     return sorted({match["name"] for match in matches if not match["escape"] and match["default"] is None})
 
 
+def find_unset_variables(raw: dict[str, Any], environment: Mapping[str, str]) -> dict[str, str]:
+    """Return each key of a parsed configuration whose value needs a variable that is not set, with that variable."""
+    unset = {}
+
+    def note(text: str, key: str) -> str:
+        for name in list_required_variables(text):
+            if not (environment.get(name) or environment.get(f"{name}_FILE")):
+                unset[key] = name
+        return text
+
+    _expand(raw, "", note)
+    return unset
+
+
 def _expand(value: Any, key: str, expand_text: Callable[[str, str], str]) -> Any:
     """Return `value` with `expand_text` applied to all its texts, except the words of a `command`.
 

@@ -11,6 +11,7 @@ by defaults for them, and their findings about a section with an invalid value a
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
 from pathlib import Path
 from socket import getfqdn
 from typing import Any
@@ -54,16 +55,28 @@ def load_sources(sources: Sources, *, files: bool = True) -> tuple[Settings, lis
         raise sources.refuse(unset)
     if sources.shared_path is not None:
         resolve_files(raw, sources.folder)
+    settings, problems = salvage_settings(raw, sources, files=files)
+    if problems or settings is None:
+        raise sources.refuse(problems)
+    return add_event_route(settings), [*find_warnings(settings), *warnings]
+
+
+def salvage_settings(
+    raw: dict[str, Any], sources: Sources, *, files: bool, unknown: Collection[str] = ()
+) -> tuple[Settings | None, list[Problem]]:
+    """Return the settings of expanded sections, with defaults in place of invalid values, and all their errors.
+
+    The values of the `unknown` keys may be invalid without hiding errors in other sections.
+    """
     settings, problems = salvage_section(Settings, raw, STAND_INS)
     if settings is not None:
         settings = replace(settings, smart_host=tuple(map(apply_preset, settings.smart_host)), sources=sources)
         settings = complete_addresses(_resolve_paths(settings, sources.folder))
-        wrong = {name for problem in problems for name in _name_sections(problem.key)}
+        wrong = {name for problem in problems if problem.key not in unknown for name in _name_sections(problem.key)}
+        wrong |= {_name_sections(problem.key)[0] for problem in problems}
         across_keys = find_problems(settings, files=files)
         problems += [problem for problem in across_keys if not _is_consequence(problem, wrong)]
-    if problems or settings is None:
-        raise sources.refuse(problems)
-    return add_event_route(settings), [*find_warnings(settings), *warnings]
+    return settings, problems
 
 
 def find_hostname(settings: Settings) -> str:

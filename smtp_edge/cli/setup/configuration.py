@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from smtp_edge.cli.shared.common import (
     write_container_config,
 )
 from smtp_edge.config.text_files import TextFileError, decode_text
+from smtp_edge.config.values.problem import Problem
 
 
 @click.command("check-config")
@@ -31,7 +33,15 @@ def check_config(config: Path, as_json: bool) -> None:
 
     All mistakes are reported at once, each with advice on how to fix it. The exit code is 78 if there is a mistake.
     Run as root, the command also checks that the node's user can read the files.
+
+    A cluster.toml can be checked alone, such as in a repository without keys and secrets. The command then lists what
+    it could not check.
     """
+    from smtp_edge.setup.lone_file import is_lone_file
+
+    if is_lone_file(config):
+        _check_lone_file(config, as_json=as_json)
+        return
     given = config
     config = write_container_config(config, trial=True)
     is_trial = config != given  # the trial of a container's variables has a key of its own, whose id means nothing
@@ -63,6 +73,25 @@ def check_config(config: Path, as_json: bool) -> None:
     click.echo("The SMTPMESH_ variables have no mistakes." if is_trial else described)
 
 
+def _check_lone_file(config: Path, *, as_json: bool) -> None:
+    """Check a cluster.toml without a node, and print the result. Exit with 78 on a mistake."""
+    from smtp_edge.setup.lone_file import check_lone_file
+
+    result = check_lone_file(config)
+    if as_json:
+        click.echo(
+            to_json_object(_describe(config, result.problems, result.warnings) | {"unchecked": result.unchecked})
+        )
+        raise SystemExit(EXIT_BAD_CONFIGURATION if result.problems else 0)
+    if result.problems:
+        fail("\n".join(problem.describe(config) for problem in result.problems), EXIT_BAD_CONFIGURATION)
+    for warning in result.warnings:
+        click.echo(f"smtpmesh: {config}: warning: {warning}", err=True)
+    click.echo(f"{config}: no mistakes. Only a node can check the following, and what depends on it:")
+    for text in result.unchecked:
+        click.echo(f"  {text}")
+
+
 def _examine(config: Path) -> dict[str, Any]:
     """Check a configuration, and return the object that `check-config --json` prints."""
     from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
@@ -87,6 +116,11 @@ def _examine(config: Path) -> dict[str, Any]:
                 cluster = identity.cluster
     except ConfigurationError as error:
         problems = error.problems
+    return _describe(config, problems, warnings) | {"cluster": cluster, "nodes": nodes}
+
+
+def _describe(config: Path, problems: Sequence[Problem], warnings: Sequence[str]) -> dict[str, Any]:
+    """Return the object that `check-config --json` prints, without any node."""
     return {
         "config": str(config),
         "problems": [
@@ -99,8 +133,8 @@ def _examine(config: Path) -> dict[str, Any]:
             for problem in problems
         ],
         "warnings": [str(warning) for warning in warnings],
-        "cluster": cluster,
-        "nodes": nodes,
+        "cluster": "",
+        "nodes": [],
     }
 
 

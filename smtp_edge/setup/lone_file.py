@@ -1,0 +1,123 @@
+"""Checks a cluster.toml without a node, as it lies in a team's repository.
+
+Whatever only the servers have, such as secrets, variables and plug-ins, is no mistake here. It is listed as unchecked.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from smtp_edge.config.checks.configuration import find_warnings
+from smtp_edge.config.environment import expand_environment, find_unset_variables
+from smtp_edge.config.load import ConfigurationError, Problem, read_toml, salvage_settings
+from smtp_edge.config.named_files import list_named_files
+from smtp_edge.config.repository_files import resolve_in_repository
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.shared_file import OWN_SECTIONS, SHARED_FILE, Sources
+from smtp_edge.config.values.arguments import parse_arguments
+from smtp_edge.config.values.problem import find_meant
+from smtp_edge.setup.preflight import find_problems_outside
+from smtp_edge.sinks.engine.bindings import BUILT_IN, find_class
+from smtp_edge.sinks.engine.loose_settings import repair_settings
+
+ANY_NODE = {"node": {"name": "any", "hostname": "any.example.org"}}
+"""The content that stands in for a node.toml."""
+OF_EACH_NODE = "its node.toml, its keys and certificates, and its access to files and servers"
+PLACE_KEYS = ("command", "database", "folder", "root")
+"""The settings of built-in sinks that name a program or a place to write."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoneCheck:
+    """The result of checking a cluster.toml alone."""
+
+    problems: list[Problem]
+    warnings: list[str] = field(default_factory=list)
+    unchecked: list[str] = field(default_factory=list)
+
+
+def is_lone_file(path: Path) -> bool:
+    """Return True if a file is meant to be shared by nodes, and is not the configuration of one."""
+    try:
+        sections = read_toml(path).keys()
+    except ConfigurationError:
+        return False
+    if path.name == SHARED_FILE:
+        return "node" not in sections
+    return path.name != "node.toml" and sections.isdisjoint(OWN_SECTIONS)
+
+
+def check_lone_file(path: Path) -> LoneCheck:
+    """Check a shared file, and those of its tables and other files that are on this machine."""
+    try:
+        sources = Sources(path.with_name("node.toml"), ANY_NODE, path, read_toml(path))
+        sources.check()
+    except ConfigurationError as error:
+        return LoneCheck(list(error.problems))
+    raw = sources.merge()
+    unset = find_unset_variables(raw, os.environ)
+    problems = expand_environment(raw, os.environ)
+    resolve_in_repository(raw, sources.folder)
+    unknown = [key for key in unset if not key.endswith(".name")]  # other sections refer to a name
+    settings, invalid = salvage_settings(raw, sources, files=False, unknown=unknown)
+    problems = _drop_unset([*problems, *invalid], unset)
+    gaps = {key: f"${{{name}}} is not set here" for key, name in unset.items()}
+    warnings: list[str] = []
+    if settings is not None and not problems:
+        gaps = dict(_list_gaps(raw, sources.folder)) | gaps
+        skipped = {"cluster", *(key.partition(".")[0] for key in gaps)}
+        if not invalid:  # the defaults in place of unset variables would cause false warnings
+            warnings += find_warnings(settings)
+        problems += find_problems_outside(settings, skipped, warnings)
+        problems += _drop_unset(list(_check_skipped_sinks(settings, skipped)), unset)
+    unchecked = [OF_EACH_NODE, *(f"{key}: {reason}" for key, reason in gaps.items())]
+    return LoneCheck(list(Sources(path).refuse(problems).problems), warnings, unchecked)
+
+
+def _drop_unset(problems: list[Problem], unset: Mapping[str, str]) -> list[Problem]:
+    """Return the problems without those of a value that needs an unset variable, or of a list with such a value."""
+    lists = {key.rpartition("[")[0] for key in unset if key.endswith("]")}
+    return [problem for problem in problems if problem.key not in {*unset, *lists}]
+
+
+def _list_gaps(raw: Mapping[str, Any], folder: Path) -> Iterator[tuple[str, str]]:
+    """Yield each key that names something which only the servers have, with the reason."""
+    for kind, value in raw.items():
+        for number, section in enumerate(value if isinstance(value, list) else [value]):
+            place = f"{kind}[{number}]" if isinstance(value, list) else kind
+            yield from ((f"{place}.{key}", reason) for key, reason in _list_section_gaps(kind, section, folder))
+
+
+def _list_section_gaps(kind: str, section: dict[str, Any], folder: Path) -> Iterator[tuple[str, str]]:
+    for file in list_named_files({kind: section}, folder):
+        key = file.key.partition(".")[2]
+        if file.secret:  # a repository may have it encrypted
+            yield key, f"{file.name or file.path} is a secret"
+        elif not os.access(file.path, os.R_OK):
+            yield key, f"{file.name or file.path} is not here"
+    if _is_plug_in(kind, section.get("use", "")):
+        yield "use", f"{section['use']} is a plug-in"
+    elif kind == "sink":
+        given = section.get("with", {})
+        yield from ((f"with.{key}", "it names something on the servers") for key in PLACE_KEYS if key in given)
+
+
+def _is_plug_in(kind: str, use: str) -> bool:
+    """Return True if `use` names code that is not part of smtpmesh, and is no slip for a built-in sink."""
+    if kind == "sink":
+        return use not in BUILT_IN and not find_meant(use, BUILT_IN)
+    return ":" in use
+
+
+def _check_skipped_sinks(settings: Settings, skipped: set[str]) -> Iterator[Problem]:
+    """Check the names and types of the settings of the built-in sinks that cannot be created here."""
+    for number, sink in enumerate(settings.sink):
+        if f"sink[{number}]" in skipped and sink.use in BUILT_IN:
+            factory = find_class(sink.use)
+            repaired, _ = repair_settings(factory, sink.with_, parse_arguments(factory, sink.with_)[1])
+            for problem in parse_arguments(factory, repaired)[1]:
+                yield Problem(f"sink[{number}].with.{problem.key}", problem.text)
