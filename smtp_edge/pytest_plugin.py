@@ -31,8 +31,10 @@ if TYPE_CHECKING:
 
 SIBLING_PACKAGES = ("gossip", "router")
 """Packages that smtpmesh installs beside `smtp_edge`, under names that a project may use for its own modules."""
-DEFAULT_FILE = Path(__file__).parent / "testing" / "fixture" / "default.toml"
-CLUSTER = pytest.StashKey["SmtpCluster"]()
+PYTEST_MIN = 7
+"""The oldest pytest that can run the fixtures. An older one must still load this module, for its other tests."""
+CLUSTER = "_smtpmesh_cluster"
+"""The attribute of a test's item that holds its cluster. An old pytest has no stash."""
 NAMES = ("smtpmesh", __name__)
 """The names under which pytest may load this module: that of the entry point, and that of `-p` or `pytest_plugins`."""
 
@@ -50,9 +52,15 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "smtp_cluster(path, nodes=2, sinks=[], settings=''): configures that fixture")
 
 
+def _require_pytest() -> None:
+    if int(pytest.__version__.partition(".")[0]) < PYTEST_MIN:
+        pytest.fail(f"smtpmesh's fixtures need pytest {PYTEST_MIN} or newer, not {pytest.__version__}", pytrace=False)
+
+
 @pytest.fixture(scope="session")
 def _smtp_cluster_launcher() -> Iterator[Launcher]:
     """Provide the process that starts the clusters of all tests, so that only the first one waits for imports."""
+    _require_pytest()
     if sys.platform != "linux":
         pytest.fail(f"the fixture smtp_cluster needs Linux, and this system is {sys.platform}", pytrace=False)
     from smtp_edge.testing.fixture.launcher import Launcher
@@ -64,7 +72,8 @@ def _smtp_cluster_launcher() -> Iterator[Launcher]:
 @pytest.fixture
 def smtp_cluster(request: pytest.FixtureRequest, _smtp_cluster_launcher: Launcher) -> Iterator[SmtpCluster]:
     """Provide new nodes and stand-in providers on loopback. `smtpmesh docs testing-failover` describes them."""
-    from smtp_edge.testing import ClusterError, LeftOutWarning, SmtpCluster
+    from smtp_edge.testing import ClusterError, FailoverWarning, SmtpCluster
+    from smtp_edge.testing.errors import RoutingLeftOutWarning
 
     marker = request.node.get_closest_marker("smtp_cluster", pytest.mark.smtp_cluster.mark)
     try:
@@ -74,13 +83,12 @@ def smtp_cluster(request: pytest.FixtureRequest, _smtp_cluster_launcher: Launche
     wanted = _build_request(*arguments.args, **arguments.kwargs)
     try:
         cluster = SmtpCluster(_smtp_cluster_launcher, wanted)
-        if cluster.left_out:
-            text = f"the test runs without these parts of the file: {'; '.join(cluster.left_out)}"
-            warnings.warn_explicit(text, LeftOutWarning, str(wanted.path), 0)
-        request.node.stash[CLUSTER] = cluster
+        if cluster.doubts:
+            warnings.warn_explicit("\n".join(cluster.doubts), RoutingLeftOutWarning, str(wanted.path), 0)
+        setattr(request.node, CLUSTER, cluster)
         yield cluster
         cluster.check_waits()
-    except ClusterError as error:
+    except (ClusterError, FailoverWarning) as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None
     finally:
         with contextlib.suppress(ClusterError):
@@ -89,22 +97,23 @@ def smtp_cluster(request: pytest.FixtureRequest, _smtp_cluster_launcher: Launche
 
 def _build_request(
     root: Path,
-    path: str | Path = DEFAULT_FILE,
+    path: str | Path = "",
     *,
     nodes: int | Mapping[str, Sequence[str]] = 2,
     sinks: Sequence[str] = (),
     settings: str = "",
 ) -> Request:
     """Build the request for a cluster from the arguments of its marker."""
-    from smtp_edge.testing.fixture.values import Request
+    from smtp_edge.testing.fixture.values import DEFAULT_FILE, Request
 
-    import_paths = list(map(os.path.abspath, sys.path)) if sinks else []
-    return Request(root / path, nodes, sinks, settings, dict(os.environ), import_paths)
+    import_paths = list(map(os.path.abspath, sys.path))
+    return Request(root / (path or DEFAULT_FILE), nodes, sinks, settings, dict(os.environ), import_paths)
 
 
 @pytest.fixture
 def mesh(request: pytest.FixtureRequest) -> Iterator[Mesh]:
     """Provide a simulated mesh, empty or read from a file, and close it after the test."""
+    _require_pytest()
     if sys.platform == "win32":
         pytest.fail("the fixture mesh needs Linux or another Unix, and this system is Windows", pytrace=False)
     hiding = [f"{name!r}, which {file} hides" for name in SIBLING_PACKAGES if (file := find_hiding_file(name))]
@@ -136,6 +145,19 @@ def find_hiding_file(package: str) -> Path | None:
     return None if file is None or Path(file).resolve() == expected else Path(file)
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Warn if a test has passed without meeting its faults. pytest does not get here after a failure."""
+    if not hasattr(item, CLUSTER):
+        return
+    from smtp_edge.testing import FailoverWarning
+
+    try:
+        getattr(item, CLUSTER).check_faults()
+    except FailoverWarning as error:  # the project has made the warning an error
+        raise pytest.fail.Exception(f"FailoverWarning: {error}", pytrace=False) from None
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
     """Show what the cluster or the mesh did when a test of it fails."""
@@ -143,8 +165,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     report = outcome.get_result()
     if call.when != "call" or report.passed:
         return
-    if report.failed and CLUSTER in item.stash:
-        report.sections += _describe_cluster(item.stash[CLUSTER])
+    if report.failed and hasattr(item, CLUSTER):
+        report.sections += _describe_cluster(getattr(item, CLUSTER))
     simulated = getattr(item, "funcargs", {}).get("mesh")
     if simulated is None or not type(simulated).__module__.startswith("smtp_edge.simulation"):
         return
@@ -161,5 +183,7 @@ def _describe_cluster(cluster: SmtpCluster) -> Iterator[tuple[str, str]]:
 
     with contextlib.suppress(ClusterError):
         yield "smtp_cluster: timeline", cluster.timeline()
+        if cluster.left_out:
+            yield "smtp_cluster: left out", "\n".join(cluster.left_out)
         for name, node in cluster.nodes.items():
             yield f"smtp_cluster: log of {name}", node.log

@@ -10,6 +10,7 @@ gc.disable()
 import_structlog()
 import_module("smtp_edge.daemon.process")
 import_module("smtp_edge.daemon.supervisor")
+import_module("smtp_edge.testing.fixture.world")
 import_module("smtp_edge.testing.forks")
 with contextlib.suppress(ImportError):  # uvloop is optional
     import_module("uvloop")

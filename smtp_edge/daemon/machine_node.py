@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -41,8 +42,8 @@ log = structlog.get_logger()
 class MachineNode:
     """The node of this process. Call `start` once, and `stop` once if it has started."""
 
-    def __init__(self, settings: Settings, config_path: Path, worker: Worker) -> None:
-        self.node = Node(settings, World(config_path=config_path), worker)
+    def __init__(self, settings: Settings, config_path: Path, worker: Worker, world: World | None = None) -> None:
+        self.node = Node(settings, replace(world or World(), config_path=config_path), worker)
         self._admin = AdminServer(self.node)
         self._pickup = _build_pickup(self.node)
         self._next_start = NextStart(settings.sources, self.node.reloader.try_files)

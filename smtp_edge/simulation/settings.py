@@ -21,7 +21,7 @@ from smtp_edge.simulation.ledger import Endpoint
 from smtp_edge.simulation.route_sinks import ROUTING_EVENTS, OnAnswer, simulate_sink
 from smtp_edge.sinks.api import EVENTS
 from smtp_edge.sinks.engine.chain import SinkError
-from smtp_edge.testing.errors import LeftOutWarning
+from smtp_edge.testing.errors import LeftOutWarning, RoutingLeftOutWarning
 
 QUEUE = QueueSettings(connect_timeout_s=1.0)
 """The default of `Mesh(queue=)`. A real node waits 10 s for a connection, and so for longer at a silent host."""
@@ -50,10 +50,11 @@ def adapt_file(settings: Settings, endpoint: Endpoint, on_answer: OnAnswer) -> t
     return adapt(settings, endpoint, route_sinks), left_out
 
 
-def warn_left_out(name: str, parts: Sequence[str]) -> None:
-    """Give one warning that names the parts of a file that are not simulated, if there are any."""
-    if parts:
-        warnings.warn(f"the simulation of {name} leaves out {'; '.join(parts)}", LeftOutWarning, stacklevel=3)
+def warn_left_out(name: str, parts: Sequence[str], doubts: Sequence[str] = ()) -> None:
+    """Give one warning that names the parts of a file that are not simulated, and the `doubts` about its routing."""
+    lines = [f"the simulation of {name} leaves out {'; '.join(parts)}"] if parts else []
+    if lines or doubts:
+        warnings.warn("\n".join([*lines, *doubts]), RoutingLeftOutWarning if doubts else LeftOutWarning, stacklevel=3)
 
 
 def adapt(settings: Settings, endpoint: Endpoint, route_sinks: Sequence[SinkSettings]) -> Settings:

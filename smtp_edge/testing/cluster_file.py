@@ -15,8 +15,8 @@ from typing import Any, get_args
 
 from smtp_edge.config.environment import escape_values, expand_environment
 from smtp_edge.config.load import ConfigurationError, Problem, load_sources
-from smtp_edge.config.named_files import resolve_files
 from smtp_edge.config.presets import apply_preset
+from smtp_edge.config.repository_files import resolve_in_repository
 from smtp_edge.config.routes import has_credentials
 from smtp_edge.config.settings import Settings, SinkSettings, SmartHostSettings, sink_names
 from smtp_edge.config.shared_file import Sources, read_sources
@@ -24,6 +24,7 @@ from smtp_edge.config.toml_file import parse_toml
 from smtp_edge.config.values.section import SectionError, list_keys, parse_section
 from smtp_edge.testing.allowed import KEPT, REPLACED, SINK_FILES, SINKS
 from smtp_edge.testing.local_tables import find_obstacle
+from smtp_edge.testing.sink_roles import may_route
 
 LOOPBACK = "127.0.0.1"
 CERTIFICATE_FILE = "tls.pem"
@@ -33,6 +34,8 @@ ANY_PASSWORD = {"name": "any-password", "use": "smtp_edge.testing.fixture.logins
 """The `[[auth]]` section of all listeners that offer a login."""
 NODES_MAX = 50
 VERIFYING_TLS = ("starttls", "implicit", "dane")
+TABLE_ADVICE = "put a text copy of its table beside the file, or give it another table in `settings`"
+SINK_ADVICE = "name it in `sinks` to let it run"
 
 Table = dict[str, Any]
 Nodes = int | Mapping[str, Sequence[str]]
@@ -50,6 +53,10 @@ class ClusterFile:
     """The section `[node]` of each node, by name."""
     left_out: list[str]
     """A description of each part of the file that the test runs without."""
+    doubts: list[str]
+    """A sentence with a remedy for each omission because of which mail may take another way than it really does."""
+    apis: dict[str, SmartHostSettings]
+    """The smart hosts that really are HTTP APIs, by name."""
 
     def load(self, node: str) -> Settings:
         """Return the settings of one node. Raises ConfigurationError."""
@@ -61,12 +68,19 @@ class ClusterFile:
 
 
 def read_cluster_file(
-    path: Path, nodes: Nodes, own_folder: Path, *, sinks: Collection[str] = (), settings: str = ""
+    path: Path,
+    nodes: Nodes,
+    own_folder: Path,
+    *,
+    sinks: Collection[str] = (),
+    settings: str = "",
+    import_paths: Sequence[str] = (),
 ) -> ClusterFile:
     """Read a cluster.toml, or a node.toml as a model for all nodes. Raises ConfigurationError.
 
     The result names secrets in `own_folder`, which the caller creates. `sinks` are the names or `use` values of further
-    sinks to keep. `settings` is TOML text that overrides the file as a node.toml would.
+    sinks to keep. `settings` is TOML text that overrides the file as a node.toml would. `import_paths` are the folders
+    with the source of the team's own sinks.
     """
     sources = read_sources(path, remedy="")
     try:
@@ -74,14 +88,14 @@ def read_cluster_file(
     except ValueError as error:
         raise sources.refuse([Problem("", f"the test's `settings` are not valid TOML: {error}")]) from None
     written = Sources(own=own, shared=sources.merge()).merge()
-    reader = _Reader(sources.folder, own_folder, [sinks] if isinstance(sinks, str) else sinks)
+    reader = _Reader(sources.folder, own_folder, [sinks] if isinstance(sinks, str) else sinks, import_paths)
     try:
         shared = escape_values(reader.read(written))
         _check_new_hosts(written, sources.merge())
         node_sections = _list_nodes(nodes, shared.pop("node"))
     except SectionError as error:
         raise sources.refuse(error.problems) from None
-    return ClusterFile(sources, shared, node_sections, list(dict.fromkeys(reader.left_out)))
+    return ClusterFile(sources, shared, node_sections, list(dict.fromkeys(reader.left_out)), reader.doubts, reader.apis)
 
 
 @dataclass(slots=True)
@@ -91,7 +105,11 @@ class _Reader:
     file_folder: Path
     own_folder: Path
     named_sinks: Collection[str]
+    import_paths: Sequence[str]
     left_out: list[str] = field(default_factory=list)
+    doubts: list[str] = field(default_factory=list)
+    apis: dict[str, SmartHostSettings] = field(default_factory=dict)
+    routes_read_headers: bool = False
 
     def read(self, written: Table) -> Table:
         """Return the sections for the test, with their variables expanded and their paths absolute."""
@@ -99,8 +117,9 @@ class _Reader:
         kept = {kind: self._filter(kind, value) for kind, value in written.items() if self._keeps_section(kind)}
         if unset := expand_environment(kept, os.environ):
             raise SectionError(unset)
-        resolve_files(kept, self.file_folder)
+        resolve_in_repository(kept, self.file_folder)
         parsed = parse_section(Settings, kept)
+        self.routes_read_headers = any(route.headers for route in parsed.route)
         kept["sink"] = self._select_sinks(kept["sink"], written["sink"], parsed.sink)
         stores = {sink["name"] for sink in kept["sink"]}
         hosts = zip(kept["smart_host"], written["smart_host"], parsed.smart_host, strict=True)
@@ -167,16 +186,22 @@ class _Reader:
         use = written["use"]
         given = written.get("with", {})
         if use not in SINKS:
-            self.left_out.append(f"[[sink]] {name}")
+            self._leave_out_sink(use, name, SINK_ADVICE)
             return False
         if others := sorted(given.keys() - SINKS[use]):
-            self.left_out.append(f"[[sink]] {name} (it sets {', '.join(others)})")
+            self._leave_out_sink(use, f"{name} (it sets {', '.join(others)})", SINK_ADVICE)
             return False
-        if not self._is_local("sink", sink, f"[[sink]] {name}"):
+        if obstacle := find_obstacle("sink", sink):
+            self._leave_out_sink(use, f"{name} ({obstacle})", TABLE_ADVICE)
             return False
         if given.get(SINK_FILES.get(use)):
             sink["with"][SINK_FILES[use]] = str(self.own_folder / use)
         return True
+
+    def _leave_out_sink(self, use: str, description: str, advice: str) -> None:
+        self.left_out.append(f"[[sink]] {description}")
+        if may_route(use, self.import_paths, routes_read_headers=self.routes_read_headers):
+            self.doubts.append(f"[[sink]] {description} is left out, but may route mail: {advice}")
 
     def _is_local(self, kind: str, section: Table, description: str) -> bool:
         """Return True if a section has only tables and files that a test can use. Otherwise note it as left out."""
@@ -205,8 +230,15 @@ class _Reader:
     def _stand_in(self, kept: Table, written: Table, parsed: SmartHostSettings) -> Table:
         """Return a smart host on loopback with the limits, the TLS level and the need for a login of the real one."""
         host = apply_preset(parsed)
+        if host.is_api:
+            self.apis[host.name] = host
+        if written.get("elsewhere"):
+            self.doubts.append(
+                f"[[smart_host]] {host.name} is `elsewhere`, but here every node reaches it: "
+                "if a real node does, put that node's keys for it into `settings`, with `elsewhere = false`"
+            )
         section = {key: getattr(host, key) for key in host.given & KEPT["smart_host"]} | kept
-        for key in ("provider", "protocol", "sink"):
+        for key in ("provider", "protocol", "sink", "other_recipients"):
             section.pop(key, None)
         section["host"] = LOOPBACK
         section["limits"] = list(map(str, host.limits))

@@ -34,6 +34,7 @@ from typing import AnyStr
 from aiosmtpd.smtp import MISSING, SMTP, AuthResult, Envelope, Session
 
 from smtp_edge.base.runtime.tls_context import add_certificate
+from smtp_edge.testing.fault_mark import FaultMark
 from smtp_edge.testing.faults import OPENING_STAGES, Faults, HangRule, ReplyChooser, matches
 from smtp_edge.testing.records import build_record
 from smtp_edge.testing.service_rate import ServiceRate
@@ -89,7 +90,18 @@ class StandIn:
     def draw_hang(self, stage: str, sender: str, recipients: Sequence[str]) -> HangRule | None:
         """Return the hang that a session meets at this stage, or None."""
         hangs = (hang for hang in self.faults.hangs if hang.at == stage and hang.selects(sender, recipients))
-        return next((hang for hang in hangs if random.random() < hang.share), None)
+        drawn = next((hang for hang in hangs if random.random() < hang.share), None)
+        if drawn:
+            self._record_met(stage, recipients)
+        return drawn
+
+    def _record_met(self, stage: str, recipients: Sequence[str]) -> None:
+        """Record that a fault has affected a message, unless the session may be that of a probe or a canary."""
+        if not self.options.faults_file or stage in OPENING_STAGES:
+            return
+        may_be_canary = bool(self.options.canary) if stage == "mail" else matches(recipients[0], self.options.canary)
+        if not may_be_canary:
+            FaultMark(self.options.faults_file).record_met()
 
     async def sit_out(self, hang: HangRule) -> None:
         """Wait for the delay of a hang. If it has none, wait until the hangs end."""
@@ -102,6 +114,7 @@ class StandIn:
         """Return the negative reply that the faults call for at this stage, or an empty string."""
         for recipient in recipients:
             if reply := self._chooser.choose(self.faults.replies, stage, sender, recipient, time.monotonic()):
+                self._record_met(stage, recipients)
                 return reply.wire.decode().removesuffix("\r\n")
         return ""
 
@@ -147,6 +160,8 @@ class StandIn:
             if not is_swallowed:
                 asyncio.get_running_loop().run_in_executor(None, self._forward, sender, recipients, data)
             return
+        if is_swallowed or self.faults.reply_delay_s:
+            self._record_met("dot", recipients)
         record = build_record(sender, recipients, client, data, time.time())
         if is_swallowed:
             record["swallowed"] = True

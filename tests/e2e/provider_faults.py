@@ -1,6 +1,9 @@
 """Faults of the provider `main` that `Mesh` and the fixture `smtp_cluster` both have, and a client for the fixture."""
 
+import contextlib
+import os
 import smtplib
+from pathlib import Path
 
 from smtp_edge.testing import HostReply
 
@@ -22,3 +25,12 @@ FAULTS = {
 def send(address, *recipients, subject="hello"):
     with smtplib.SMTP(*address, local_hostname="client.test", timeout=30) as client:
         client.sendmail("shop@example.org", recipients or ["ann@example.org"], f"Subject: {subject}\r\n\r\ntext\r\n")
+
+
+def list_processes_in(folder):
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if os.readlink(process / "cwd").startswith(str(folder)):
+                found.append(process.name)
+    return found

@@ -1,10 +1,10 @@
 """The fixture `smtp_cluster`, as the tests of an application use it."""
 
 import asyncio
-import contextlib
 import json
 import os
 import re
+import smtplib
 import subprocess
 import sys
 from pathlib import Path
@@ -13,7 +13,7 @@ import aiosmtplib
 import pytest
 
 from smtp_edge.testing import ClusterError
-from tests.e2e.provider_faults import FAULTS, send
+from tests.e2e.provider_faults import FAULTS, list_processes_in, send
 from tests.e2e.scene import wait_until
 
 EVERYTHING = Path(__file__).parents[1] / "unit" / "smtp_edge" / "testing" / "everything.toml"
@@ -28,6 +28,44 @@ def test_each_test_begins_afresh_and_its_fault_moves_the_mail(smtp_cluster, faul
     getattr(smtp_cluster.provider("main"), method)(*arguments)
     send(smtp_cluster.address)
     assert smtp_cluster.wait_for(timeout_s=90).provider == provider
+
+
+@pytest.mark.smtp_cluster(nodes=1, settings='smart_host = [{ name = "second", cost = 0 }]')
+def test_among_equal_providers_the_next_message_meets_a_new_fault(smtp_cluster):
+    for name in ("main", "main", "main", "second", "second", "second"):
+        smtp_cluster.provider(name).delay_replies(0.01)
+        assert smtp_cluster.unmet_faults == [name]
+        send(smtp_cluster.address)
+        assert smtp_cluster.wait_for().provider == name
+        assert smtp_cluster.unmet_faults == []
+        smtp_cluster.provider(name).recover()
+
+
+@pytest.mark.smtp_cluster(nodes=1, settings='smart_host = [{ name = "second", protocol = "graph" }]')
+def test_an_api_gets_only_the_mail_that_it_can_take_and_the_wait_says_why(smtp_cluster):
+    smtp_cluster.provider("main").kill()
+    with smtplib.SMTP(*smtp_cluster.address, "client.test") as client:
+        for recipient in ("bob@example.org", "ann@example.org"):
+            client.sendmail("shop@example.org", recipient, "To: ann@example.org\r\n\r\ntext")
+    assert smtp_cluster.wait_for().recipients == ["ann@example.org"]
+
+    wait_until(lambda: "everybody in To and Cc" in explain(smtp_cluster), 60, "the timeout names the rule")
+
+
+def explain(smtp_cluster):
+    with pytest.raises(TimeoutError) as caught:
+        smtp_cluster.wait_for(timeout_s=0)
+    return " ".join(str(caught.value).split())
+
+
+ONLY_MAIN = 'sink = [{ use = "transport", with = { tables = "static:smtp:[a]", hosts = { "[a]" = "main" } } }]'
+
+
+@pytest.mark.smtp_cluster(nodes=1, settings=ONLY_MAIN)
+def test_a_wait_says_that_a_table_keeps_mail_from_failing_over(smtp_cluster):
+    smtp_cluster.provider("main").kill()
+    send(smtp_cluster.address)
+    wait_until(lambda: "only the hops that a transport table" in explain(smtp_cluster), 60, "the timeout names it")
 
 
 def test_waiting_mail_survives_a_kill_of_its_node_but_not_the_loss_of_its_disk(smtp_cluster):
@@ -79,16 +117,9 @@ def test_canaries_find_a_provider_that_swallows_mail(smtp_cluster):
     wait_until(is_proven, 60, "a canary arrives through main")
     smtp_cluster.provider("main").swallow()
     wait_until(lambda: smtp_cluster.routes()["default"]["second"].verdict == "chosen", 90, "main is set aside")
-    assert smtp_cluster.mail == []
-
-
-def list_processes_in(folder):
-    found = []
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            if os.readlink(process / "cwd").startswith(str(folder)):
-                found.append(process.name)
-    return found
+    assert (smtp_cluster.mail, smtp_cluster.unmet_faults) == ([], ["main"])
+    send(smtp_cluster.address)
+    assert smtp_cluster.wait_for().provider == "second"
 
 
 def test_no_process_or_file_outlives_a_pytest_that_is_killed(tmp_path):

@@ -63,6 +63,8 @@ class DeliveryContext:
     """The names of the sinks (plug-ins) that would expand the delivery's mailing list or alias into recipients."""
     routers: tuple[str, ...] = ()
     """The names of the sinks that may choose the next hop in place of the router."""
+    has_named_hops: bool = False
+    """Whether the delivery may use only the hops that somebody has named for it."""
 
     @property
     def expander(self) -> str:
@@ -95,6 +97,8 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
         reason.route.CopyFrom(convert.convert_row(row))
         reason.routed_by.extend(context.routers)
         reason.needs.extend(describe_need(candidate) for candidate in context.decision.candidates)
+        if context.has_named_hops:
+            reason.next += "; it may use only the hops that a transport table, a sink or `queue move` has named"
         is_in_backlog = delivery.state is DeliveryState.QUEUED or (
             context.position and context.position.stage == "waiting"
         )

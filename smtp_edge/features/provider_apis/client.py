@@ -12,7 +12,7 @@ import importlib
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import TypeVar
@@ -62,6 +62,16 @@ OTHER_RECIPIENTS = Reply(
 )
 
 
+@dataclass(frozen=True, slots=True)
+class RequestPlan:
+    """A message with the recipients of each of its requests."""
+
+    message: Message
+    batches: Sequence[list[str]]
+    visible: frozenset[str] | None
+    """The argument for `Message.address_to`."""
+
+
 class ApiClient(Transport):
     """Makes the attempts and probes of all exits that are reached by an HTTP API.
 
@@ -99,7 +109,7 @@ class ApiClient(Transport):
 
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """Try to deliver a message. Raises MailDataLost."""
-        if obstacle := _find_obstacle(job):
+        if obstacle := find_obstacle(job):
             return results.build_unable(obstacle, len(job.envelope.recipients))
         if APIS[target.settings.protocol].account and time.monotonic() >= self._account_due_at.get(target.hop, 0.0):
             checked = await self.probe(target, job)
@@ -109,38 +119,17 @@ class ApiClient(Transport):
         return replace(result, remote=f"{target.host}:{target.port}", tls="" if target.tls == "none" else "verified")
 
     async def _send_message(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
-        """Apply the header rule, and send a message in as many requests as its recipients need."""
-        host = target.settings
-        addresses = [recipient.address for recipient in job.envelope.recipients]
-        count = len(addresses)
-        size = target.recipients_max or len(addresses)
-        batches = deque(addresses[start : start + size] for start in range(0, count, size))
-        message = await _compute(job, partial(Message.split, await read_content(job)))
-        visible = None
-        if APIS[host.protocol].recipients_from_header:
-            if not await _compute(job, message.is_well_formed):
-                return results.build_unable(ODD_HEADER, count)
-            visible = await _compute(job, message.find_visible)
-            if visible is not None and not all(visible.issubset(map(str.lower, batch)) for batch in batches):
-                visible = None
-            may_hide = host.other_recipients == "hide" and job.no_able_exit
-            if visible is None and not may_hide:
-                return results.build_unable(OTHER_RECIPIENTS, count)
-        return await self._send_batches(target, job, message, batches, visible)
-
-    async def _send_batches(
-        self,
-        target: DeliveryTarget,
-        job: DeliveryJob,
-        message: Message,
-        batches: deque[list[str]],
-        visible: frozenset[str] | None,
-    ) -> AttemptResult:
         """Make a request for each batch of recipients, until one fails for a reason other than its recipients.
 
-        If a single recipient may have spoilt a batch, each is tried alone. `visible` is as for `Message.address_to`.
+        If a single recipient may have spoilt a batch, each is tried alone.
         """
         count = len(job.envelope.recipients)
+        plan = await plan_requests(target, job)
+        if isinstance(plan, Reply):
+            return results.build_unable(plan, count)
+        message = plan.message
+        visible = plan.visible
+        batches = deque(plan.batches)
         from_header = APIS[target.settings.protocol].recipients_from_header
         done: list[AttemptResult] = []
         while batches:
@@ -227,7 +216,25 @@ class ApiClient(Transport):
             raise TokenFault(str(error)) from error
 
 
-def _find_obstacle(job: DeliveryJob) -> Reply | None:
+async def plan_requests(target: DeliveryTarget, job: DeliveryJob) -> RequestPlan | Reply:
+    """Divide a message's recipients among requests, or return why the header rule forbids it. Raises MailDataLost."""
+    host = target.settings
+    addresses = [recipient.address for recipient in job.envelope.recipients]
+    size = target.recipients_max or len(addresses)
+    batches = [addresses[start : start + size] for start in range(0, len(addresses), size)]
+    message = await _compute(job, partial(Message.split, await read_content(job)))
+    if not APIS[host.protocol].recipients_from_header:
+        return RequestPlan(message, batches, None)
+    if not await _compute(job, message.is_well_formed):
+        return ODD_HEADER
+    visible = await _compute(job, message.find_visible)
+    if visible is not None and all(visible.issubset(map(str.lower, batch)) for batch in batches):
+        return RequestPlan(message, batches, visible)
+    may_hide = host.other_recipients == "hide" and job.no_able_exit
+    return RequestPlan(message, batches, None) if may_hide else OTHER_RECIPIENTS
+
+
+def find_obstacle(job: DeliveryJob) -> Reply | None:
     """Return the reason why no API can carry a message with this envelope, or None."""
     envelope = job.envelope
     addresses = [recipient.address for recipient in envelope.recipients]

@@ -37,7 +37,7 @@ RECOVERY_EXPONENTS = (-1.7, 0.2)
 
 
 class FaultKind(enum.StrEnum):
-    """The kinds of random faults. docs/testing-failover.md describes each."""
+    """The kinds of random faults. tests/bench/fault_trials/custody.md describes each."""
 
     KILL = "kill"
     POWER_CUT = "power_cut"

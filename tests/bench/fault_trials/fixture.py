@@ -21,11 +21,10 @@ import warnings
 from itertools import product
 from pathlib import Path
 
-from smtp_edge.pytest_plugin import DEFAULT_FILE
 from smtp_edge.simulation import read_mesh
 from smtp_edge.testing import LeftOutWarning, SmtpCluster
 from smtp_edge.testing.fixture.launcher import Launcher
-from smtp_edge.testing.fixture.values import Request
+from smtp_edge.testing.fixture.values import DEFAULT_FILE, Request
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.figures import spread

@@ -15,12 +15,12 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.config.toml_text import build_toml, format_value
 from smtp_edge.config.values.section import list_keys
 from smtp_edge.config.values.table_names import TYPES
-from smtp_edge.pytest_plugin import DEFAULT_FILE
 from smtp_edge.simulation import Mesh, read_mesh
 from smtp_edge.sinks.engine.bindings import BUILT_IN
 from smtp_edge.testing import LeftOutWarning
 from smtp_edge.testing.allowed import KEPT, REPLACED, TABLE_TYPES
 from smtp_edge.testing.cluster_file import list_section_keys, read_cluster_file
+from smtp_edge.testing.fixture.values import DEFAULT_FILE
 
 EVERYTHING = Path(__file__).with_name("everything.toml")
 
@@ -48,7 +48,6 @@ def test_somebody_has_decided_about_every_key():
         "outbound.tls_ciphers",
         "queue.store",
         "queue.store_password_file",
-        "smart_host.other_recipients",
     }
 
 
@@ -89,6 +88,39 @@ def test_a_table_beside_the_file_is_used_and_a_missing_one_is_named(tmp_path):
     assert read(path=path).left_out == [f"[[sink]] aliases ({tmp_path}/virtual cannot be read)"]
     (tmp_path / "virtual").touch()
     assert read(path=path).load("mx1").sink[0].with_ == {"tables": f"hash:{tmp_path}/virtual"}
+
+
+@pytest.mark.parametrize("copies", [["partners"], ["maps/partners", "partners"]])
+def test_a_table_with_the_path_of_the_servers_is_found_beside_the_file(tmp_path, copies):
+    path = tmp_path / "cluster.toml"
+    path.write_text(DEFAULT_FILE.read_text())
+    (tmp_path / "maps").mkdir()
+    for name in copies:
+        (tmp_path / name).touch()
+    settings = 'sink = [{ use = "transport", with = { tables = ["hash:/absent/maps/partners"] } }]'
+    assert read(settings, path).load("mx1").sink[0].with_ == {"tables": [f"hash:{tmp_path}/{copies[0]}"]}
+    (doubt,) = read(settings.replace('"]', '", "hash:/other/maps/partners"]'), path).doubts
+    assert "/absent/maps/partners cannot be read" in doubt
+
+
+@pytest.mark.parametrize(
+    ("settings", "count"),
+    [
+        ('events = { url = "https://a.example" }', 0),
+        ('sink = [{ use = "milter" }, { use = "own:Counter" }]', 0),
+        ('sink = [{ use = "milter" }]\nroute = [{ headers = ["X-Bulk: yes"] }]', 1),
+        ('sink = [{ use = "own:Router" }, { use = "own:Derived" }, { use = "absent:Sink" }]', 3),
+        ('sink = [{ use = "aliases", with = { tables = "ldap:a.cf" } }]', 1),
+        ('smart_host = [{ name = "second", elsewhere = true }]', 1),
+    ],
+)
+def test_only_an_omission_that_may_route_mail_raises_a_doubt(tmp_path, settings, count):
+    (tmp_path / "own.py").write_text(
+        "class Counter(Sink):\n  async def outcome(self): ...\n"
+        "class Router(Sink):\n  async def route(self): ...\n"
+        "class Derived(Router): ...\n"
+    )
+    assert len(read(settings, import_paths=[str(tmp_path)]).doubts) == count
 
 
 def test_a_sink_that_the_test_names_keeps_its_settings_and_its_exit():
