@@ -3,6 +3,7 @@
 
     python3 deploy/run.py demo [--keep] [--json]    three nodes and three smart hosts with real mail; some die or hang
     python3 deploy/run.py demo --scene replication  a database table that is replicated by mail
+    python3 deploy/run.py sandbox [ARGS]            a cluster that you can break yourself, until Ctrl-C
     python3 deploy/run.py test                      lint, types, import contracts and the quick tests
     python3 deploy/run.py test --changed [COMMIT]   the same, but only the tests of the folders that differ from main
     python3 deploy/run.py test --slow               all other tests; installs the programs that they need
@@ -161,6 +162,7 @@ def main(arguments):
         return fail(f"smtpmesh needs Python {wanted} or newer, this is {sys.version.split()[0]}")
     verbs = {
         "demo": demo,
+        "sandbox": sandbox,
         "test": test,
         "lint": lint,
         "protos": protos,
@@ -181,6 +183,12 @@ def demo(arguments):
     """Run `smtpmesh demo`."""
     prepare([RUN_LOCK])
     return call([PYTHON, "-m", "smtp_edge.cli", "demo", *arguments])
+
+
+def sandbox(arguments):
+    """Run `smtpmesh sandbox` in place of this process, so that it gets all signals."""
+    prepare([RUN_LOCK])
+    os.execv(PYTHON, [PYTHON, "-P", "-m", "smtp_edge.cli", "sandbox", *arguments])
 
 
 def test(arguments):

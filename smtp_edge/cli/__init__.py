@@ -69,6 +69,7 @@ COMMANDS = {
     "Learn and try": {
         "docs": "setup.docs.docs",
         "demo": "operate.run.demo",
+        "sandbox": "develop.sandbox.sandbox",
         "reply": "develop.reply.reply",
         "simulate": "develop.simulate.simulate",
         "sinks": "develop.sinks.sinks_group",

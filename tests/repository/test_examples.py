@@ -140,6 +140,12 @@ def check_yaml(text: str, folder: Path) -> None:
         render(folder / "values.yaml")
 
 
+def check_javascript(text: str, _: Path) -> None:
+    """Check only the calls of the sandbox, since the tests do not install Node."""
+    for words in re.findall(r"\bsandbox\((.*?)\)", text):
+        check_call(cli, ["sandbox", *json.loads(f"[{words}]"), "--json"])
+
+
 def check_nginx(text: str, _: Path) -> None:
     """Check only the form of the lines, since the tests do not install nginx."""
     assert re.fullmatch(r"location \S+ \{\n(?: +\w+ [^;{}\n]+;\n)+\}\s*", text)
@@ -149,6 +155,7 @@ CHECKS: dict[str, Callable[[str, Path], object]] = {
     "": check_file,
     "console": check_console,
     "ini": lambda text, _: configparser.ConfigParser().read_string(text),
+    "js": check_javascript,
     "json": lambda text, _: json.loads(text),
     "nginx": check_nginx,
     "python": lambda text, _: ast.parse(text),

@@ -32,11 +32,10 @@ from playwright.sync_api import expect, sync_playwright
 from smtp_edge.base.monitoring.histogram import Histogram
 from smtp_edge.core.queue.logbook import Kind, Logbook, Sight, Topic
 from smtp_edge.core.queue.sql.finding import tallies
-from smtp_edge.pytest_plugin import DEFAULT_FILE
 from smtp_edge.testing.faults import Faults, HangRule, HostReply
 from smtp_edge.testing.fixture.configured import ConfiguredCluster
 from smtp_edge.testing.fixture.name_server import start_name_server
-from smtp_edge.testing.fixture.values import Request
+from smtp_edge.testing.fixture.values import DEFAULT_FILE, Request
 from smtp_edge.testing.process import SOURCE_ROOT
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1.admin_pb2_grpc import AdminStub

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import runpy
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,6 +15,7 @@ pytest_plugins = ["pytester"]
 TESTING = Path(smtp_edge.__file__).parents[1] / "docs" / "testing-failover.md"
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", TESTING.read_text("utf-8"), re.DOTALL | re.MULTILINE)
 (CLUSTER_FILE,) = re.findall(r"^```toml\n(.*?)^```", TESTING.read_text("utf-8"), re.DOTALL | re.MULTILINE)
+(INI,) = re.findall(r"^```ini\n(.*?)^```", TESTING.read_text("utf-8"), re.DOTALL | re.MULTILINE)
 WITHOUT_FAILOVER = """
 from router.policy import RoutePolicy
 from smtp_edge.config import routes
@@ -34,9 +36,9 @@ OTHER_NAME = "smtp_edge.simulation.pytest_plugin"
 
 def run_examples(pytester, cluster_file):
     (pytester.mkdir("mail") / "cluster.toml").write_text(cluster_file)
-    pytester.makeini("[pytest]\nasyncio_default_fixture_loop_scope = function\nfilterwarnings = error")
+    pytester.makeini(INI)
     pytester.makepyfile(**{f"test_example_{number}": example for number, example in enumerate(EXAMPLES)})
-    return pytester.runpytest_subprocess("-p", PLUGIN, "--strict-markers")
+    return pytester.runpytest_subprocess("-p", PLUGIN, "--strict-markers", "-Werror")
 
 
 @pytest.mark.slow
@@ -52,6 +54,47 @@ def test_every_example_fails_without_failover(pytester):
     errors = re.findall(r"(?m)^test_example_\d.py:\d+: (\w+)$", result.stdout.str())
     assert errors == ["TimeoutError"] * 2 + ["AssertionError"] * 4
     result.stdout.fnmatch_lines(["*smtp_cluster: timeline*", "* s  main hangs at rcpt", "*log of mx1*", "*node.ready*"])
+
+
+UNPROVEN = """
+import smtplib, pytest
+
+@pytest.mark.smtp_cluster(nodes=1)
+def test_only_the_backup_dies(smtp_cluster):
+    smtp_cluster.provider("second").kill()
+    with smtplib.SMTP(*smtp_cluster.address, "client.test") as client:
+        client.sendmail("shop@example.org", "ann@example.org", "")
+    smtp_cluster.wait_for()
+
+@pytest.mark.filterwarnings("default")
+@pytest.mark.smtp_cluster(nodes=1)
+def test_without_the_set_up(smtp_cluster):
+    smtp_cluster.provider("main").hang()
+
+@pytest.mark.smtp_cluster(nodes=1, settings='sink = [{ use = "transport", with = { tables = "ldap:a.cf" } }]')
+def test_without_its_table(smtp_cluster):
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_with_the_set_up_of_the_manual_a_test_fails_if_it_proves_nothing(pytester):
+    pytester.makeini(INI)
+    pytester.makepyfile(UNPROVEN)
+    result = pytester.runpytest_subprocess("-p", PLUGIN)
+    result.assert_outcomes(passed=1, warnings=1, failed=1, errors=1)
+    result.stdout.fnmatch_lines(["*transport (its ldap table*may route mail*", "*affected by the fault of second,*"])
+
+
+def test_an_old_pytest_runs_the_tests_that_need_no_fixture(pytester, monkeypatch):
+    monkeypatch.setattr(pytest, "__version__", "6.2.5")
+    monkeypatch.delattr(pytest, "StashKey")
+    runpy.run_path(str(Path(smtp_edge.__file__).with_name("pytest_plugin.py")))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    pytester.makepyfile("def test_other(): pass\ndef test_mail(smtp_cluster): pass")
+    result = pytester.runpytest_inprocess("-p", PLUGIN, *QUIET)
+    result.assert_outcomes(passed=1, errors=1)
+    result.stdout.fnmatch_lines(["*need pytest 7 or newer, not 6.2.5"])
 
 
 @pytest.mark.parametrize(("fixture", "system"), [("smtp_cluster", "darwin"), ("mesh", "win32")])

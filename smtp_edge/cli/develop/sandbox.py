@@ -1,0 +1,280 @@
+"""The `sandbox` command, whose subcommands have the names of the calls of the fixture `smtp_cluster`."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+import click
+
+from smtp_edge.cli.shared.common import EXISTING_FILE, EXIT_NOT_DONE, EXIT_UNREACHABLE, JSON, Duration, combine, fail
+from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.testing.fixture.values import DEFAULT_FILE, Request
+from smtp_edge.tools.sandbox.calls import format_mail
+from smtp_edge.tools.sandbox.control import FIRST_NAME, NoSandbox, call_sandbox
+
+
+def _check_name(_context: click.Context, _option: click.Parameter, name: str) -> str:
+    if not re.fullmatch(r"[\w.-]{0,40}", name, re.ASCII):
+        raise click.BadParameter("a name has at most 40 letters, digits, dots and hyphens")
+    return name
+
+
+NAME = click.option(
+    "--name",
+    default="",
+    envvar="SMTPMESH_SANDBOX",
+    callback=_check_name,
+    help="The name of the sandbox, if you run several. [env SMTPMESH_SANDBOX]",
+)
+CALL = combine(NAME, JSON)
+PROVIDER = click.argument("target", metavar="PROVIDER")
+NODE = click.argument("target", metavar="NODE")
+SERVER = click.argument("target", metavar="PROVIDER|NODE")
+SHARE = click.option("--share", default=1.0, show_default=True, help="The part of the mail that is affected.")
+SENDER = click.option("--sender", default="*", metavar="PATTERN", help="Only mail from this address; * is any text.")
+SELECTION = combine(
+    click.option("--at", default="rcpt", show_default=True, metavar="STAGE", help="Such as greeting, mail or dot."),
+    SENDER,
+    click.option("--recipient", default="*", metavar="PATTERN", help="Only mail to this address."),
+)
+PASSES_OPTIONS = {"ignore_unknown_options": True}
+
+
+class StartsByDefault(click.Group):
+    """A group that runs `start` if its arguments are empty, or begin with a file or an option."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not args or (re.search(r"^-|[./]", args[0]) and args[0] not in ctx.help_option_names):
+            args = ["start", *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group(cls=StartsByDefault, invoke_without_command=True, subcommand_metavar="[CLUSTER.TOML | COMMAND [ARGS]...]")
+def sandbox() -> None:
+    """Run a local cluster that you can break yourself.
+
+    Without a command, this is `smtpmesh sandbox start`. Give the other commands in a second terminal, or from tests in
+    any language. The providers are stand-ins, so no mail leaves the machine.
+    """
+    if sys.platform != "linux":
+        fail("the sandbox needs Linux; `smtpmesh docs testing-failover` shows it in a container", EXIT_NOT_DONE)
+
+
+@sandbox.command()
+@click.argument("path", metavar="[CLUSTER.TOML]", type=EXISTING_FILE, required=False)
+@click.option("--nodes", type=click.IntRange(1), default=2, show_default=True, help="The number of nodes.")
+@click.option("--listen", metavar="IP:PORT", help="Where to accept mail. [default: 127.0.0.1:2525, else a free port]")
+@click.option("--console-port", type=click.IntRange(0, 65535), default=0, help="The console's port; 0 is any free one.")
+@click.option("--settings", default="", metavar="TOML", help="Settings that override the file.")
+@click.option("--sinks", multiple=True, metavar="NAME", help="Also run this sink, which can then reach real servers.")
+@CALL
+def start(
+    path: Path | None, nodes: int, listen: str | None, settings: str, sinks: Sequence[str], **options: Any
+) -> None:
+    """Run a sandbox until Ctrl-C, and print each message.
+
+    Without a file, the providers are `main` and the costlier `second`. Sandboxes without a name are numbered, and the
+    other commands mean number 1 by default. With --json, each line is an object, and the first is that of `info`.
+    """
+    from smtp_edge.tools.sandbox.server import Options, run_sandbox
+
+    address = None if listen is None else Endpoint.find(listen)
+    if listen is not None and (address is None or address.address is None):
+        raise click.BadParameter(f"{listen!r} is not like 127.0.0.1:2525 or 0.0.0.0:2525", param_hint="'--listen'")
+    import_paths = [os.path.abspath(folder) for folder in (*sys.path, os.curdir)]
+    request = Request((path or DEFAULT_FILE).absolute(), nodes, sinks, settings, dict(os.environ), import_paths)
+    run_sandbox(request, Options(listen=address, program=_name_program(), echo=click.echo, **options))
+
+
+def _name_program() -> str:
+    """Return the words that run smtpmesh in another terminal."""
+    script = Path(sys.executable).with_name("smtpmesh")
+    if shutil.which("smtpmesh") and "VIRTUAL_ENV" not in os.environ:
+        return "smtpmesh"
+    return shlex.join([str(script)] if script.exists() else [sys.executable, "-m", "smtp_edge.cli"])
+
+
+# -- faults ------------------------------------------------------------------------------------------------------------
+
+
+@sandbox.command()
+@SERVER
+@CALL
+def kill(**arguments: Any) -> None:
+    """Kill a provider or a node, as `kill -9` does."""
+    _play("kill", **arguments)
+
+
+@sandbox.command()
+@SERVER
+@CALL
+def restart(**arguments: Any) -> None:
+    """Start a provider or a node again."""
+    _play("restart", **arguments)
+
+
+@sandbox.command()
+@NODE
+@CALL
+def stop(**arguments: Any) -> None:
+    """Stop a node in an orderly way."""
+    _play("stop", **arguments)
+
+
+@sandbox.command()
+@NODE
+@CALL
+def destroy(**arguments: Any) -> None:
+    """Kill a node, and delete its queue."""
+    _play("destroy", **arguments)
+
+
+@sandbox.command()
+@PROVIDER
+@SELECTION
+@SHARE
+@click.option("--delay", "delay_s", type=Duration(), help="Answer each session after this time. [default: at recover]")
+@click.option("--keeps/--no-keeps", default=True, help="Whether it has the message while it hangs at the dot.")
+@CALL
+def hang(**arguments: Any) -> None:
+    """Make a provider fall silent."""
+    _play("hang", **arguments)
+
+
+@sandbox.command()
+@PROVIDER
+@click.argument("reply")
+@SELECTION
+@CALL
+def answer(**arguments: Any) -> None:
+    """Make a provider refuse, as with "451 Try later"."""
+    _play("answer", **arguments)
+
+
+@sandbox.command("delay-replies")
+@PROVIDER
+@click.argument("delay_s", metavar="DURATION", type=Duration())
+@CALL
+def delay_replies(**arguments: Any) -> None:
+    """Make a provider take this long for each message."""
+    _play("delay_replies", **arguments)
+
+
+@sandbox.command()
+@PROVIDER
+@SHARE
+@CALL
+def swallow(**arguments: Any) -> None:
+    """Make a provider answer 250 and deliver nothing."""
+    _play("swallow", **arguments)
+
+
+@sandbox.command()
+@PROVIDER
+@CALL
+def recover(**arguments: Any) -> None:
+    """End all faults of a provider."""
+    _play("recover", **arguments)
+
+
+def _play(fault: str, **arguments: Any) -> None:
+    given = {key: value for key, value in arguments.items() if value is not None}
+    click.echo(f"done: {_call(fault, **given)['done']}")
+
+
+# -- questions ---------------------------------------------------------------------------------------------------------
+
+
+@sandbox.command("wait-for")
+@click.option("--to", default="*", metavar="PATTERN", help="Only mail to this address.")
+@SENDER
+@click.option("--subject", default="*", metavar="PATTERN", help="Only mail with this subject.")
+@click.option("--provider", default="*", metavar="PATTERN", help="Only mail at this provider.")
+@click.option("--timeout", "timeout_s", type=Duration(), default="30s", show_default=True, help="How long to wait.")
+@CALL
+def wait_for(**arguments: Any) -> None:
+    """Wait for the next message that fits, and print it.
+
+    A message is printed only once for each recipient. If none comes, the command says why mail waits, and exits with 1.
+    """
+    arrived = _call("wait_for", **arguments)
+    click.echo(format_mail(arrived))
+    for provider in arrived["unmet_faults"]:
+        click.echo(f"smtpmesh: warning: no mail was affected by the fault of {provider}", err=True)
+
+
+@sandbox.command()
+@CALL
+def mail(**arguments: Any) -> None:
+    """List all messages that the providers have taken."""
+    click.echo("\n".join(map(format_mail, _call("mail", **arguments)["mail"])) or "No provider has taken any mail.")
+
+
+@sandbox.command()
+@CALL
+def info(**arguments: Any) -> None:
+    """Show the addresses, and each node's file for --config."""
+    found = _call("info", **arguments)
+    click.echo(f"SMTP: {Endpoint(found['host'], found['port'])}\nconsole: {found['console']}")
+    for node in found["nodes"]:
+        click.echo(f"{node['name']}: {node['config']}" + ("" if node["is_running"] else " (not running)"))
+
+
+def _call(method: str, *, name: str, as_json: bool = False, **arguments: object) -> dict[str, Any]:
+    """Return a sandbox's answer. Exit if the call has failed, or after printing the answer `as_json`."""
+    try:
+        result = call_sandbox(name or FIRST_NAME, method, **arguments)
+    except NoSandbox as error:
+        fail(str(error), EXIT_UNREACHABLE)
+    if as_json:
+        click.echo(json.dumps(result, indent=2))
+    if "error" in result:
+        fail(result["error"], EXIT_NOT_DONE)
+    if as_json:
+        sys.exit(0)
+    return result
+
+
+# -- the usual commands ------------------------------------------------------------------------------------------------
+
+
+@sandbox.command(context_settings=PASSES_OPTIONS)
+@click.argument("words", metavar="ADDRESS...", nargs=-1, required=True)
+@NAME
+def send(words: Sequence[str], name: str) -> None:
+    """Send a test message, as `smtpmesh send --wait` does."""
+    _run_at_node(name, ["send", "--wait", *_call("info", name=name)["send_options"], *words])
+
+
+@sandbox.command(context_settings=PASSES_OPTIONS)
+@click.argument("words", nargs=-1)
+@NAME
+def routes(words: Sequence[str], name: str) -> None:
+    """Show the routing table, as `smtpmesh routes` does."""
+    _run_at_node(name, ["routes", *words])
+
+
+@sandbox.command(context_settings=PASSES_OPTIONS)
+@click.argument("words", nargs=-1, required=True)
+@NAME
+def run(words: Sequence[str], name: str) -> None:
+    """Run any other command, such as `health` or `queue list`."""
+    _run_at_node(name, words)
+
+
+def _run_at_node(name: str, words: Sequence[str]) -> NoReturn:
+    """Become `smtpmesh WORDS` for the first running node, without the variables that may name a real one."""
+    running = [node for node in _call("info", name=name)["nodes"] if node["is_running"]]
+    if not running:
+        fail("no node is running; `smtpmesh sandbox restart NODE` starts one", EXIT_UNREACHABLE)
+    environment = {key: value for key, value in os.environ.items() if not key.startswith("SMTPMESH_")}
+    environment["SMTPMESH_CONFIG"] = running[0]["config"]
+    os.execve(sys.executable, [sys.executable, "-P", "-m", "smtp_edge.cli", *words], environment)
