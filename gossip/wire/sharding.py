@@ -27,6 +27,8 @@ from gossip.linkstate import (
 from gossip.wire.codec import SHARD_MAX
 from gossip.wire.payloads import (
     CLASSES_MAX,
+    EVIDENCE_BYTES,
+    EVIDENCE_MAX,
     FULL_MAX,
     LIMITS_MAX,
     TEXT_MAX,
@@ -158,6 +160,9 @@ def _fit_load(load: Load) -> tuple[Load, list[str]]:
     limits = _fit_limits(load.limits, left_bytes)
     if len(limits) < len(load.limits):
         complaints.append("load: not all limits are advertised, so the nodes divide some of them equally")
+    if load.evidence:  # it gets only the room that routing does not need
+        left_bytes = max(0, left_bytes - sum(map(limit_use_bytes, limits)))
+        load = dataclasses.replace(load, evidence=load.evidence[: min(EVIDENCE_MAX, left_bytes // EVIDENCE_BYTES)])
     waiting = fit_waiting(load.waiting)
     return dataclasses.replace(load, classes=tuple(classes), waiting=waiting, limits=limits, full=full), complaints
 

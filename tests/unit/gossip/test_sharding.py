@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.linkstate import ClassLoad, Kind, Links, LinkState, Load, NodeInfo, WaitingMail
+from gossip.linkstate import ClassLoad, HostEvidence, Kind, Links, LinkState, Load, NodeInfo, WaitingMail
 from gossip.transport.grpc_log import KEYS_MAX, Repeats
 from gossip.wire.codec import BODY_BYTES_MAX
 from gossip.wire.payloads import CLASSES_MAX, TEXT_MAX
@@ -118,3 +118,9 @@ def test_a_change_of_one_link_changes_one_small_shard() -> None:
     before, _ = shard_links([link("host:a"), *peers])
     after, _ = shard_links([link("host:a", capacity_mmps=1), *peers[:-1], link(peers[-1].hop, capacity_mmps=1)])
     assert [len(new.links) for old, new in zip(before, after, strict=True) if old != new] == [1, 4]
+
+
+def test_evidence_is_bounded_and_arrives_as_it_was_sent() -> None:
+    evidence = tuple(HostEvidence(2**64 - number, 2**41, 2**42, is_outdated=True) for number in range(1, 2000))
+    fitted, _ = fit(Load(evidence=evidence))
+    assert record_of(NODE, Kind.LOAD, fitted).payload == fitted == Load(evidence=evidence[:128])

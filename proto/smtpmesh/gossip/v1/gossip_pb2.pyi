@@ -761,6 +761,7 @@ class NodePayload(_message.Message):
     PEER_RIGHTS_FIELD_NUMBER: _builtins.int
     HAS_ORDERS_FIELD_NUMBER: _builtins.int
     COUNTS_MACHINES_FIELD_NUMBER: _builtins.int
+    SHARES_EVIDENCE_FIELD_NUMBER: _builtins.int
     certificate: _builtins.bytes
     """DER; its key verifies all records of this origin"""
     name: _builtins.str
@@ -789,6 +790,8 @@ class NodePayload(_message.Message):
     """its journal of orders is not empty"""
     counts_machines: _builtins.bool
     """in a vote on a takeover it counts machines; earlier releases count workers"""
+    shares_evidence: _builtins.bool
+    """it answers the failures in LoadPayload.evidence with its successes"""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -834,10 +837,11 @@ class NodePayload(_message.Message):
         peer_rights: _builtins.str = ...,
         has_orders: _builtins.bool = ...,
         counts_machines: _builtins.bool = ...,
+        shares_evidence: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "certificate", b"certificate", "counts_machines", b"counts_machines", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "draining", b"draining", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_sources", b"mx_sources", "name", b"name", "no_transit", b"no_transit", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "certificate", b"certificate", "counts_machines", b"counts_machines", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "draining", b"draining", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_sources", b"mx_sources", "name", b"name", "no_transit", b"no_transit", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "shares_evidence", b"shares_evidence", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1171,6 +1175,7 @@ class LoadPayload(_message.Message):
     BEAT_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
     CANARIES_FIELD_NUMBER: _builtins.int
+    EVIDENCE_FIELD_NUMBER: _builtins.int
     accept_capacity_mmps: _builtins.int
     headroom_permille: _builtins.int
     beat: _builtins.int
@@ -1189,6 +1194,10 @@ class LoadPayload(_message.Message):
     def full(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """hop ids of the links that limit the mail which they carry"""
 
+    @_builtins.property
+    def evidence(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostEvidencePayload]:
+        """for people; empty while no member has trouble with a smart host"""
+
     def __init__(
         self,
         *,
@@ -1200,14 +1209,48 @@ class LoadPayload(_message.Message):
         beat: _builtins.int = ...,
         full: _abc.Iterable[_builtins.str] | None = ...,
         canaries: _builtins.str = ...,
+        evidence: _abc.Iterable[Global___HostEvidencePayload] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_capacity_mmps", b"accept_capacity_mmps", "beat", b"beat", "canaries", b"canaries", "classes", b"classes", "full", b"full", "headroom_permille", b"headroom_permille", "limits", b"limits", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_capacity_mmps", b"accept_capacity_mmps", "beat", b"beat", "canaries", b"canaries", "classes", b"classes", "evidence", b"evidence", "full", b"full", "headroom_permille", b"headroom_permille", "limits", b"limits", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LoadPayload: _TypeAlias = LoadPayload  # noqa: Y015
+
+@_typing.final
+class HostEvidencePayload(_message.Message):
+    """The origin's last failure and success with one kind of mail at one smart host."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    FAILED_AT_MS_FIELD_NUMBER: _builtins.int
+    WORKED_AT_MS_FIELD_NUMBER: _builtins.int
+    IS_OUTDATED_FIELD_NUMBER: _builtins.int
+    key: _builtins.int
+    """a hash of the host and the kind, as router/explain/evidence.py defines it"""
+    failed_at_ms: _builtins.int
+    """since 1970; 0: none"""
+    worked_at_ms: _builtins.int
+    is_outdated: _builtins.bool
+    """the origin no longer shows the failure, although its links may still report it"""
+    def __init__(
+        self,
+        *,
+        key: _builtins.int = ...,
+        failed_at_ms: _builtins.int = ...,
+        worked_at_ms: _builtins.int = ...,
+        is_outdated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed_at_ms", b"failed_at_ms", "is_outdated", b"is_outdated", "key", b"key", "worked_at_ms", b"worked_at_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostEvidencePayload: _TypeAlias = HostEvidencePayload  # noqa: Y015
 
 @_typing.final
 class LimitUsePayload(_message.Message):
