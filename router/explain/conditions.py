@@ -2,17 +2,22 @@
 
 `router.choice.gate` answers for one message at one moment. The state here, which the routing table, the graph, the
 metrics and the findings show, is steadier: a hop keeps it while a message tests it, or takes it as the last exit.
+A failure is shown only while `router.explain.evidence` says that it holds.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from router.choice.class_views import ClassViews
 from router.decision import MX, HopState
+from router.explain.evidence import Evidence, Proof, Scope, Standing, Trouble, group_class
 from router.links.measured_link import MeasuredLink
-from router.refusals.runs import Run
+from router.reading import ABOUT_THE_EXIT, About
+from router.refusals.runs import ExitRecord, Refusal, Run, is_firm
 from router.refusals.suspensions import Suspensions
 
 DEFERRALS_SHOWN_S = 7200.0
@@ -32,6 +37,8 @@ class Condition(NamedTuple):
     """Why the hop takes no mail. If it does take mail, this is its last reply to mail that it has deferred, if any."""
     suspension: Run | None = None
     """The run of refusals for which the hop is suspended, if that is the cause."""
+    is_own: bool = False
+    """True if other nodes can use the hop, so that the fault is one of this node's link or login."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,46 +47,136 @@ class Conditions:
 
     views: ClassViews
     suspensions: Suspensions
+    evidence: Evidence = field(default_factory=Evidence)
 
     def judge(self, link: MeasuredLink, now: float, class_id: str = "") -> Condition:
         """Return the condition of a next hop for the mail of a class, or for all mail if `class_id` is empty.
 
         Of several causes, the one that an operator must deal with first is returned.
         """
-        own = judge_link(link, now)
+        own = self.judge_link(link, now)
         if not link.is_exit or link.breaker.fault or own.state is HopState.DRAINING:
             return own
         if link.hop in self.views.set_aside:
             return Condition(HopState.SET_ASIDE, SET_ASIDE_REASON)
-        run = self.suspensions.find(link.hop, class_id) if class_id else self._find_any_suspension(link, now)
-        if run is not None:
-            return Condition(HopState.REFUSING, str(run.cause), run)
+        for name, run in self._list_suspensions(link, now, class_id):
+            proof = Proof(link.hop, Scope.CLASS, group_class(name))
+            own = self._weigh(Condition(HopState.REFUSING, str(run.cause), run), proof, run.seen_at, own)
+            if own.suspension is not None:
+                return own
         if own.state is not HopState.REFUSING and link.limiter is not None and link.limiter.is_out_of_quota:
             return Condition(HopState.OUT_OF_QUOTA, link.limiter.explain(now))
         return own
 
-    def _find_any_suspension(self, link: MeasuredLink, now: float) -> Run | None:
-        """Return a suspension of an exit for any class, unless it is outdated."""
+    def judge_alone(self, link: MeasuredLink, now: float, class_id: str = "") -> Condition:
+        """Judge as the router does, for which a failure holds until this node's own mail succeeds."""
+        return Conditions(self.views, self.suspensions).judge(link, now, class_id)
+
+    def judge_link(self, link: MeasuredLink, now: float) -> Condition:
+        """Return the part of a condition that the link itself knows. A hop stays down until a retry has succeeded."""
+        breaker = link.breaker
+        if breaker.state is HopState.DRAINING:
+            return Condition(HopState.DRAINING, breaker.reason)
+        if link.is_on_standby:
+            return Condition(HopState.DOWN if breaker.fault else HopState.STANDBY, breaker.fault or breaker.reason)
+        deferrals = link.deferrals
+        is_deferring = deferrals is not None and now - deferrals.at < DEFERRALS_SHOWN_S
+        condition = Condition(breaker.state, deferrals.reply if deferrals and is_deferring else "")
+        for trouble in _list_link_troubles(link, now):
+            if trouble.state is not HopState.HANGING or _hangs(link, now):
+                fault = Condition(trouble.state, trouble.reason)
+                condition = self._weigh(fault, trouble.proof, trouble.failed_at, condition)
+        return condition
+
+    def list_troubles(self, hosts: Sequence[MeasuredLink], now: float) -> Iterator[Trouble]:
+        """Yield all that the router holds against these smart hosts, except for the verdicts of canaries."""
+        links = {link.hop: link for link in hosts}
+        for link in hosts:
+            if not link.is_on_standby:
+                yield from _list_link_troubles(link, now)
+        for hop, class_id, record in self.suspensions.records():
+            if hop in links:
+                yield from _list_refusals(links[hop], class_id, record, now)
+
+    def _weigh(self, fault: Condition, proof: Proof, failed_at: float, otherwise: Condition) -> Condition:
+        """Return a fault if it still holds. If nothing has tested it, a hop that is `otherwise` up is unknown."""
+        standing = self.evidence.get_standing(proof, fault.state, failed_at)
+        if standing.holds:
+            return fault._replace(is_own=standing is Standing.OWN)
+        if standing is Standing.UNTESTED and otherwise.state is HopState.UP:
+            return Condition(HopState.UNKNOWN, f"no mail has tested it since it failed: {fault.reason}")
+        return otherwise
+
+    def _list_suspensions(self, link: MeasuredLink, now: float, class_id: str) -> Iterator[tuple[str, Run]]:
+        """Yield the suspension of an exit for a class, or those for any class that are not outdated."""
         class_ids = (link.hop.id,) if link.hop.kind is MX else self.suspensions.class_ids  # a domain is its own class
-        runs = (self.suspensions.find(link.hop, class_id) for class_id in class_ids)
-        return next((run for run in runs if run is not None and not is_outdated(run, link, now)), None)
+        for name in (class_id,) if class_id else class_ids:
+            run = self.suspensions.find(link.hop, name)
+            if run is not None and (class_id or not is_outdated(run, link, now)):
+                yield name, run
 
 
-def judge_link(link: MeasuredLink, now: float) -> Condition:
-    """Return the part of a condition that the link itself knows. A hop stays down until a retry has succeeded."""
-    breaker = link.breaker
-    if breaker.state is HopState.DRAINING:
-        return Condition(HopState.DRAINING, breaker.reason)
-    if breaker.fault:
-        return Condition(HopState.DOWN if link.is_on_standby else breaker.failed_as, breaker.fault)
-    if link.is_on_standby:
-        return Condition(HopState.STANDBY, breaker.reason)
-    if _hangs(link, now):
-        return Condition(HopState.HANGING, f"mail hangs at {link.hangs.step}")
+def _list_link_troubles(link: MeasuredLink, now: float) -> Iterator[Trouble]:
+    """Yield the troubles that a link itself knows, the gravest last."""
+    if link.breaker.fault:
+        yield _describe_sessions(link)
+        return
     deferrals = link.deferrals
-    if deferrals is None or now - deferrals.at >= DEFERRALS_SHOWN_S:
-        return Condition(breaker.state)
-    return Condition(HopState.REFUSING if deferrals.are_of_all_mail else breaker.state, deferrals.reply)
+    if deferrals is not None and deferrals.are_of_all_mail and now - deferrals.at < DEFERRALS_SHOWN_S:
+        yield Trouble(Proof(link.hop, Scope.MAIL), HopState.REFUSING, deferrals.reply, deferrals.at)
+    if link.hangs.is_ejected or link.hangs.silent_since < math.inf:
+        yield _describe_hang(link, now)
+
+
+def _describe_sessions(link: MeasuredLink) -> Trouble:
+    """Describe a hop whose sessions fail. Most probes do not log in, so only mail contradicts a refused session."""
+    breaker = link.breaker
+    proof = Proof(link.hop, Scope.SESSION if breaker.failed_as is HopState.DOWN else Scope.MAIL)
+    return Trouble(proof, breaker.failed_as, breaker.fault, breaker.failed_at, is_probed=True)
+
+
+def _describe_hang(link: MeasuredLink, now: float) -> Trouble:
+    """Describe a hop that leaves mail unanswered. A session that stays silent is no new failure, as it may be dead."""
+    hangs = link.hangs
+    is_unanswered = hangs.silent_since < math.inf
+    is_long = bool(hangs.unanswered) and now - hangs.silent_since >= SILENCE_SHOWN_S
+    return Trouble(
+        Proof(link.hop, Scope.MAIL),
+        HopState.HANGING,
+        f"mail hangs at {hangs.step}",
+        failed_at=max(hangs.counted_at, hangs.silent_since) if is_unanswered else hangs.counted_at,
+        since=hangs.silent_since,
+        is_outage=is_long or _hangs(link, now),
+        is_first_hand=is_unanswered or hangs.is_witness(now),
+    )
+
+
+def _list_refusals(link: MeasuredLink, class_id: str, record: ExitRecord, now: float) -> Iterator[Trouble]:
+    """Yield the runs of refusals of one class. A single refusal is an outage if it clearly blames the exit."""
+    run = record.all
+    if refusal := run.cause or next(reversed(run.refused.values()), None):
+        blames_exit = refusal.reading.about in ABOUT_THE_EXIT
+        is_clear = blames_exit and is_firm(refusal.reading) and link.accepted_at < run.seen_at
+        is_suspended = run.cause is not None and not is_outdated(run, link, now)
+        if blames_exit or run.cause or run.is_long:
+            trouble = _describe_run(Proof(link.hop, Scope.CLASS, class_id), run, refusal)
+            yield replace(trouble, is_outage=is_clear or is_suspended)
+    for scope, runs in ((Scope.SENDER, record.senders), (Scope.DOMAIN, record.domains)):
+        for name, own in runs.items():
+            if own.cause is not None:
+                yield _describe_run(Proof(link.hop, scope, class_id, name), own, own.cause)
+
+
+def _describe_run(proof: Proof, run: Run, last: Refusal) -> Trouble:
+    return Trouble(
+        proof,
+        HopState.REFUSING,
+        str(last),
+        run.seen_at,
+        is_outage=False,
+        is_first_hand=bool(run.refused),
+        blames_address=last.reading.about is About.ADDRESS,
+    )
 
 
 def _hangs(link: MeasuredLink, now: float) -> bool:

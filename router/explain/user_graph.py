@@ -79,7 +79,7 @@ class UserGraphs:
             link = self._adjacency.get(arc.hop)
             is_open_relay = arc.hop.id in relays and arc.hop.name not in excluded
             if link is not None and (link.is_exit or is_open_relay):
-                state = self._conditions.judge(link, now, class_id).state
+                state = self._conditions.judge_alone(link, now, class_id).state
                 edges[source, arc.hop.id] = _describe_measured(link, arc, state, now)
         set_aside = {hop.id for hop in self._views.set_aside}
         edges = {(tail, head): edge for (tail, head), edge in edges.items() if head not in set_aside}
@@ -109,7 +109,7 @@ class UserGraphs:
     def _describe_exit(self, hop: Hop, class_id: str, now: float) -> dict[str, Any]:
         """Return the attributes of an exit. Its state is `unknown` unless this node has a link to it."""
         link = self._adjacency.get(hop)
-        state = self._conditions.judge(link, now, class_id).state if link is not None else HopState.UNKNOWN
+        state = self._conditions.judge_alone(link, now, class_id).state if link is not None else HopState.UNKNOWN
         return {"name": hop.name, "kind": hop.kind.value, "state": state.value}
 
     def _list_smart_hosts(self) -> list[str]:

@@ -88,6 +88,8 @@ class Breaker:
     """The wait until a link that is out of use is retried."""
     failed_since: float = 0.0
     """When the link went out of use. Failed retries do not change this time."""
+    failed_at: float = 0.0
+    """When the link went out of use, or when the last retry began that has failed. It is only shown."""
     failed_as: HopState = HopState.DOWN
     """The state in which the link was last out of use: DOWN or REFUSING."""
     fault: str = ""
@@ -283,6 +285,7 @@ class Breaker:
         The pause counts from the start of the previous retry, because that may itself have taken long.
         """
         since = self.trial_at if self.on_first_trial else now
+        self.failed_at = since
         if self.state is not HopState.HALF_OPEN:
             self.failed_since = now
             self.outages = self.outages + 1 if now < self.stable_at else 1

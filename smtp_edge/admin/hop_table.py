@@ -48,12 +48,17 @@ def format_cells(hop: pb.NextHop) -> dict[str, str]:
         "capacity": f"{hop.capacity_mps:.1f}/s{mark(hop.capacity_proven)}",
         "latency": latency(hop.latency_s if hop.HasField("latency_s") else None),
         "in use": f"{hop.inflight}/{hop.window}",
-        "available": percent(hop.availability) + mark(is_measured(hop)),
-        "reliable": percent(hop.reliability) + mark(is_measured(hop)),
+        "connects": format_ratio(hop, hop.availability),
+        "reliable": format_ratio(hop, hop.reliability),
         "backlog": "-" if hop.backlog_source == "exit" else str(hop.backlog_there),
         "room": f"{hop.gain:.0f}",
         "reason": reword_routing(hop.reason),
     }
+
+
+def format_ratio(link: pb.NextHop | pb.Link, ratio: float) -> str:
+    """Format a link's availability or reliability, or return a dash while that is mostly assumed."""
+    return percent(ratio) if is_measured(link) else "-"
 
 
 def mark(is_proven: bool) -> str:
@@ -61,14 +66,10 @@ def mark(is_proven: bool) -> str:
     return "" if is_proven else "?"
 
 
-def list_legend(hops: Sequence[pb.NextHop], *, has_ratios: bool = False) -> list[str]:
-    """Return the lines that explain the verdicts and marks in the rows of these hops.
-
-    `has_ratios` is true if the table has the columns `available` and `reliable`.
-    """
+def list_legend(hops: Sequence[pb.NextHop]) -> list[str]:
+    """Return the lines that explain the verdicts and marks in the rows of these hops."""
     shown = {hop.verdict for hop in hops}
     lines = [f"{verdict}: {meaning}" for verdict, meaning in VERDICTS.items() if verdict in shown]
-    has_assumed_ratio = has_ratios and not all(map(is_measured, hops))
-    if has_assumed_ratio or not all(hop.capacity_proven for hop in hops):
+    if not all(hop.capacity_proven for hop in hops):
         lines.append(ASSUMED)
     return lines

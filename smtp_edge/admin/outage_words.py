@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import enum
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from smtp_edge.base.monitoring.amounts import bound, count_of
+from smtp_edge.base.monitoring.amounts import bound, count_deliveries, count_of
 from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S, find_bucket
 
 if TYPE_CHECKING:
@@ -17,6 +18,55 @@ UNTESTED_MIN_S = 15
 """A shorter doubt about the end of an outage is not mentioned."""
 LATE_BUCKET = DELAY_BOUNDS_S.index(3.0) + 1
 """Mail that is delivered after an outage is mentioned if its delay is in this bucket or a later one."""
+HURT_BUCKET = DELAY_BOUNDS_S.index(10.0) + 1
+"""From this bucket on, a delay counts as harm. With an earlier one, the ordinary replies of slow providers would."""
+
+
+class Harm(enum.IntEnum):
+    """What happened to the mail of an outage's routes."""
+
+    NONE = 0
+    DELAYED = 1
+    STOPPED = 2
+
+
+def rate_harm(outage: pb.Outage) -> Harm:
+    if outage.waiting_max:
+        return Harm.STOPPED
+    return Harm.DELAYED if _count_late(outage) else Harm.NONE
+
+
+def sort_by_harm(outages: Iterable[pb.Outage]) -> list[pb.Outage]:
+    """Return the outages that hurt mail, the worst first, and then the others in their given order.
+
+    Of several that have stopped the same mail, the one that began last has taken its last way out.
+    """
+    listed = list(outages)
+    stops = [outage for outage in listed if outage.stopped_unix_s]
+
+    def rank(outage: pb.Outage) -> tuple[float, ...]:
+        if not outage.stopped_unix_s:
+            return rate_harm(outage), _count_late(outage)
+        since_s, until_s = outage.stopped_unix_s
+        together = (it for it in stops if it.stopped_unix_s[0] <= until_s and since_s <= it.stopped_unix_s[1])
+        return Harm.STOPPED, max(it.waiting_max for it in together), outage.since_unix_s
+
+    return sorted(listed, key=rank, reverse=True)
+
+
+def describe_harm(outage: pb.Outage) -> str:
+    """Say in a few words what happened to mail. The outage must have its counts."""
+    if outage.waiting_max:
+        return f"mail stopped: {count_deliveries(outage.waiting_max)} had no way out"
+    if late := _count_late(outage):
+        return f"mail was late: {count_of(late, 'recipient')} waited over {bound(DELAY_BOUNDS_S[HURT_BUCKET - 1])}"
+    if not outage.subject:
+        return "no records of mail"
+    return "mail kept flowing" if outage.meanwhile else "no mail seen meanwhile"
+
+
+def _count_late(outage: pb.Outage) -> int:
+    return sum(sum(item.delay_counts[HURT_BUCKET:]) for item in (*outage.meanwhile, *outage.afterwards))
 
 
 def summarise(outage: pb.Outage) -> str:
@@ -31,7 +81,9 @@ def describe_course(outage: pb.Outage) -> str:
 
 
 def name_subject(outage: pb.Outage) -> str:
-    """Return `provider NAME`, `node NAME`, or `cluster`."""
+    """Return `provider NAME`, `node NAME`, `the link from NODE to NAME`, or `cluster`."""
+    if outage.kind == "link":
+        return f"the link from {', '.join(outage.seen_by)} to {outage.subject.removeprefix('host:')}"
     return outage.subject.replace("host:", "provider ", 1).replace("node:", "node ", 1) or "cluster"
 
 
@@ -41,8 +93,11 @@ def describe_states(outage: pb.Outage) -> str:
 
 
 def describe_length(outage: pb.Outage) -> str:
-    length = format_length(outage.out_s)
-    if outage.began_earlier or not (outage.ended or outage.ongoing):
+    """Return the time that failures prove, which is also what the availability counts."""
+    proven_s = outage.out_s - outage.untested_s
+    length = format_length(proven_s) if proven_s >= 1 else "a moment"
+    is_end_unknown = outage.untested_s > UNTESTED_MIN_S or not (outage.ended or outage.ongoing)
+    if outage.began_earlier or is_end_unknown:
         length = f"at least {length}"
     return f"{length} in all, {outage.times} times" if outage.times > 1 else length
 
@@ -52,9 +107,13 @@ def describe_reason(outage: pb.Outage) -> str:
         return "none of the nodes that have answered was keeping records"
     reasons = [fault.reason for fault in outage.faults if fault.reason]
     if outage.untested_s > UNTESTED_MIN_S:
-        reasons.append(
-            f"no mail tried it in the last {format_length(outage.untested_s)}, so it may have recovered earlier"
-        )
+        untested = format_length(outage.untested_s)
+        if outage.ongoing:
+            reasons.append(f"its last failure was {untested} ago, so it may have recovered")
+        else:
+            reasons.append(f"it recovered at some time in the {untested} after its last failure")
+    elif not (outage.ended or outage.ongoing):
+        reasons.append("no node has seen it end")
     return "; ".join(reasons)
 
 

@@ -21,6 +21,8 @@ class Exit:
     reason: str = ""
     """Why it takes no mail, unless only other relays know that. If it is up, why mail may have to wait for it."""
     advice: str = ""
+    is_own: bool = False
+    """True if other nodes can use the exit, so that the fault is one of this node's link or login."""
 
 
 @dataclass(frozen=True, slots=True)

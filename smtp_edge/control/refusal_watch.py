@@ -1,19 +1,23 @@
 """Restores the runs of refusals from the queue when the node starts, and describes them for its findings.
 
 An exit that is suspended for everybody is a fact of its route. This module describes the rest: suspensions for senders
-and domains, runs that suspend nothing, and the `[[reply]]` entry that would explain a run of unknown replies.
+and domains, runs that suspend nothing, refusals that no mail has tested since, and the `[[reply]]` entry that would
+explain a run of unknown replies.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping
 
 import structlog
 
-from router.decision import Hop
+from router.decision import Hop, HopState
+from router.explain.conditions import Conditions
+from router.explain.evidence import Evidence, Proof, Scope, Standing
 from router.reading import About
-from router.refusals.runs import ExitRecord, Run
-from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
+from router.refusals.runs import Run
+from smtp_edge.base.monitoring.amounts import duration
+from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.base.replies.reader import suggest_entry
 from smtp_edge.base.storage.errors import StoreError
@@ -28,8 +32,6 @@ PAGE_COUNT = 500
 """The number of deliveries that are read at once."""
 PAGES_MAX = 4
 """At the start, this many pages of the oldest waiting deliveries are read. Others count when they are retried."""
-SHOWN_S = 7200.0
-"""A run is no longer reported this long after its last refusal, because no mail is being retried then."""
 NAMES_SHOWN_MAX = 3
 
 
@@ -68,29 +70,51 @@ async def _restore(context: Context) -> None:
                 context.observer.restore_refusal(Hop.parse(hop_id), delivery.class_id, refusal)
 
 
-def find_problems(records: Iterable[tuple[Hop, str, ExitRecord]], now: float) -> Iterator[Finding]:
-    """Yield a warning for each run of refusals that an operator should look at."""
-    for hop, _, record in records:
+def find_problems(conditions: Conditions, now: float) -> Iterator[Finding]:
+    """Yield a warning for each run of refusals that an operator should look at, and a note for each untested one."""
+    evidence = conditions.evidence
+    yield from _describe_untested(evidence, now)
+    for hop, class_id, record in conditions.suspensions.records():
         run = record.all
         if run.cause is not None:
             continue
-        yield from _describe_domains(hop, record, now)
-        held = [(name, own) for name, own in record.senders.items() if own.firm and now - own.seen_at < SHOWN_S]
+        yield from _describe_domains(hop, _select_holding(evidence, Proof(hop, Scope.DOMAIN, class_id), record.domains))
+        senders = _select_holding(evidence, Proof(hop, Scope.SENDER, class_id), record.senders)
+        held = [(name, own) for name, own in senders.items() if own.firm]
         if held:
             names = ", ".join(name or "<>" for name, _ in held[-NAMES_SHOWN_MAX:])
             more = f" and {len(held) - NAMES_SHOWN_MAX} more" if len(held) > NAMES_SHOWN_MAX else ""
             _, own = held[-1]
             text = f"{hop.name} refuses mail from {names}{more}: {own.cause}"
             yield Finding(Cause.SENDER_REFUSED, hop.name, WARNING, tidy_line(text), advise(own))
-        elif run.is_long and run.refused and now - run.seen_at < SHOWN_S:
+        elif run.is_long and run.refused and _holds(evidence, Proof(hop, Scope.CLASS, class_id), run):
             last = next(reversed(run.refused.values()))
             text = f"{hop.name} has refused several messages in a row, which wait until it accepts one: {last}"
             yield Finding(Cause.RUN_OF_REFUSALS, hop.name, WARNING, tidy_line(text), advise(run))
 
 
-def _describe_domains(hop: Hop, record: ExitRecord, now: float) -> Iterator[Finding]:
-    """Yield a warning if an exit is suspended for some domains."""
-    runs = {name: run for name, run in record.domains.items() if run.cause and now - run.seen_at < SHOWN_S}
+def _holds(evidence: Evidence, proof: Proof, run: Run) -> bool:
+    return evidence.get_standing(proof, HopState.REFUSING, run.seen_at).holds
+
+
+def _select_holding(evidence: Evidence, proof: Proof, runs: Mapping[str, Run]) -> dict[str, Run]:
+    """Return those runs of senders or domains that suspend the exit, and still hold."""
+    return {name: run for name, run in runs.items() if run.cause and _holds(evidence, proof._replace(name=name), run)}
+
+
+def _describe_untested(evidence: Evidence, now: float) -> Iterator[Finding]:
+    """Yield a note for each host that refused all mail when it was last tried, because it may still do so."""
+    for episode in evidence.episodes.values():
+        trouble = episode.trouble
+        has_refused = trouble.state is HopState.REFUSING and trouble.is_outage and trouble.is_first_hand
+        if has_refused and episode.standing is Standing.UNTESTED and not episode.is_awaited:
+            name = trouble.proof.hop.name
+            text = f"{name} refused mail {duration(now - trouble.failed_at)} ago, and is untested since"
+            yield Finding(Cause.EXIT_UNTESTED, name, NOTE, tidy_line(f"{text}: {trouble.reason}"))
+
+
+def _describe_domains(hop: Hop, runs: Mapping[str, Run]) -> Iterator[Finding]:
+    """Yield a warning if an exit is suspended for some domains, whose runs these are."""
     if runs:
         names = list(runs)
         more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""

@@ -30,6 +30,11 @@ class Findings:
         self._known: dict[str, Finding] = {}
         self._pause_s = CHECK_S
 
+    @property
+    def latest(self) -> list[Finding]:
+        """The findings of the last check, which may be some seconds old."""
+        return list(self._known.values())
+
     async def run(self) -> None:
         """Check the node from time to time, so that findings are logged even if nobody asks. Runs until cancelled."""
         while True:

@@ -144,7 +144,8 @@ def _list_states(states: HopStates | None) -> dict[str, str]:
 
 def _explain(old: str, condition: Condition, of_link: str) -> str:
     """Return the reason for a change from the state `old`."""
-    if not condition.state.takes_mail:
+    is_untested = condition.state is HopState.UNKNOWN and condition.reason
+    if is_untested or not condition.state.takes_mail:
         return condition.reason
     if old in (HopState.REFUSING, HopState.HANGING, HopState.SET_ASIDE, HopState.OUT_OF_QUOTA):
         return "it takes mail again"

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 
 from gossip.linkstate import NodeId, NodeInfo, Snapshot
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
 from router.decision import PEER, Hop, HopKind, HopState
-from router.explain.conditions import Condition
-from router.links.measured_link import MeasuredLink
+from router.explain.evidence import Episode, Standing
 from router.policy import MX_VIA, split_class_id
+from router.refusals.suspensions import DIRECT_CLASSES
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.logbook import Kind, Sight, Topic
-from smtp_edge.node.hop_watch import ALL_DOMAINS, OVERALL, HopStates, HopWatch
+from smtp_edge.node.evidence_exchange import EvidenceExchange
+from smtp_edge.node.hop_watch import OVERALL, HopWatch
 from smtp_edge.node.parts import Parts
 
 LOOK_S = 3.0
@@ -29,8 +32,10 @@ HOPS_AT_ONCE = 200
 """So many hops are judged before mail gets its turn again."""
 SETTLE_S = 15.0
 """The time that members need to connect after a start. With less, a restart would be recorded as failures of others."""
-KINDS = {HopState.DRAINING: Kind.DRAIN, HopState.OUT_OF_QUOTA: Kind.QUOTA}
-"""The states of a smart host that take no mail, and are no failure."""
+KINDS = {HopState.DRAINING: Kind.DRAIN, HopState.OUT_OF_QUOTA: Kind.QUOTA, HopState.SET_ASIDE: Kind.FAILURE}
+"""The states of a smart host that take no mail, whatever this node's attempts have shown."""
+UNTESTED_MIN_S = 0.01
+"""The least age of a failure that is not repeated all the time. The logbook takes 0 for one that is."""
 UNWATCHED = frozenset({HopState.UNKNOWN, HopState.STANDBY, HopState.DRAINING})
 """The states in which this node does not know whether a smart host works."""
 AWAY = frozenset({MemberState.UNREACHABLE, MemberState.LEFT, MemberState.REVOKED})
@@ -41,7 +46,11 @@ ROUTINE_EVENTS = frozenset({EventKind.CHANGED, EventKind.IN_SYNC})
 class Lookout:
     """Keeps the events about next hops and the logbook of one node up to date."""
 
-    def __init__(self, node: Parts, hops: HopWatch) -> None:
+    def __init__(
+        self, node: Parts, hops: HopWatch, evidence: EvidenceExchange, findings: Callable[[], Sequence[Finding]]
+    ) -> None:
+        self._evidence = evidence
+        self._findings = findings
         self._node = node
         self._hops = hops
         self._news = asyncio.Event()
@@ -53,6 +62,8 @@ class Lookout:
         """The members that were seen running since this node has started."""
         self._cut_since: dict[NodeId, float] = {}
         """Since when the link to each running member has taken no mail."""
+        self._recorded: dict[Hop, list[Episode]] = {}
+        """The failures of each smart host that the last look has recorded."""
         self.snapshot = Snapshot("")
 
     def wake(self) -> None:
@@ -68,6 +79,8 @@ class Lookout:
         """Look at the cluster until cancelled."""
         while True:
             hops = self._hops.list_hops()
+            hosts = (self._node.engine.link(hop) for hop in hops if hop.kind is HopKind.SMART_HOST)
+            self._evidence.exchange(list(filter(None, hosts)), self.snapshot)
             for start in range(0, len(hops), HOPS_AT_ONCE):
                 if start:
                     await asyncio.sleep(0)
@@ -90,37 +103,78 @@ class Lookout:
         if now >= self._members_until:
             self._members = self._node.gossip.members()
             self._members_until = now + SETTLE_S
-        logbook.record(dict([*self._see_hosts(now), *self._see_members(now)]), now_s)
+        episodes = defaultdict(list)
+        lapsed = set()
+        for episode in self._node.engine.conditions.evidence.episodes.values():
+            hop = episode.trouble.proof.hop
+            if episode.trouble.is_outage and episode.trouble.is_first_hand and episode.standing.holds:
+                episodes[hop].append(episode)
+            elif episode.standing is Standing.UNTESTED and self._has_lapsed(episode):
+                lapsed.add(Topic(hop.id, Kind.FAILURE))
+        self._recorded = episodes
+        seen = dict([*self._see_hosts(now), *self._see_members(now)])
+        logbook.record(self._add_waiting(seen), now_s, lapsed)
+
+    def _has_lapsed(self, untested: Episode) -> bool:
+        """Return True if an episode still held at the last look."""
+        return untested in self._recorded.get(untested.trouble.proof.hop, ())
+
+    def _add_waiting(self, seen: dict[Topic, Sight]) -> dict[Topic, Sight]:
+        """Add to each fault the mail that has no way out because of it, as the findings say."""
+        waiting = {finding.subject: finding.waiting for finding in self._findings() if finding.routes}
+        for topic, sight in seen.items():
+            if topic.kind != Kind.WATCHED:
+                seen[topic] = sight._replace(waiting=waiting.get(topic.subject.partition(":")[2], 0))
+        return seen
 
     def _see_hosts(self, now: float) -> Iterator[tuple[Topic, Sight]]:
+        """Yield what this node knows of each smart host. A fault that it has only heard of is left to its witnesses."""
+        unheard = self._list_unheard() if self._recorded else ()
         for hop, states in self._hops.states.items():
             if hop.kind is not HopKind.SMART_HOST or hop.name == EVENTS_CLASS:
                 continue
-            state = states.get(OVERALL).state
+            condition = states.get(OVERALL)
+            state = condition.state
+            if state in KINDS:
+                reason = f"ordered {condition.reason}" if state is HopState.DRAINING else condition.reason
+                yield Topic(hop.id, KINDS[state]), Sight(state.value, reason, self._list_routes(hop), unheard=())
+            elif hop in self._recorded:
+                yield Topic(hop.id, Kind.FAILURE), self._describe_failure(hop, now)._replace(unheard=unheard)
+            elif not state.takes_mail:
+                continue
             if state not in UNWATCHED:
                 yield Topic(hop.id, Kind.WATCHED), Sight()
-            if not state.takes_mail:
-                yield Topic(hop.id, KINDS.get(state, Kind.FAILURE)), self._describe_host(hop, states, now)
 
-    def _describe_host(self, hop: Hop, states: HopStates, now: float) -> Sight:
-        """Describe the fault of a smart host. Its routes have the names under which `tally` counts their mail."""
-        condition = states.get(OVERALL)
+    def _describe_failure(self, hop: Hop, now: float) -> Sight:
+        """Describe the latest failure of a smart host. One that is down is probed all the time."""
+        episodes = self._recorded[hop]
+        latest = max(episodes, key=lambda episode: episode.trouble.failed_at)
+        trouble = latest.trouble
+        classes = {episode.trouble.proof.class_id for episode in episodes}
+        routes = {MX_VIA if name == DIRECT_CLASSES else split_class_id(name)[0] for name in classes}
+        return Sight(
+            trouble.state.value,
+            trouble.reason,
+            routes=tuple(sorted(routes)) if all(classes) else self._list_routes(hop),
+            age_s=now - latest.held_since,
+            untested_s=0.0 if trouble.state is HopState.DOWN else max(UNTESTED_MIN_S, now - trouble.failed_at),
+            own_s=now - latest.since if latest.standing is Standing.OWN else 0.0,
+        )
+
+    def _list_routes(self, hop: Hop) -> tuple[str, ...]:
+        """Return the routes of a smart host, with the names under which `tally` counts their mail."""
         link = self._node.engine.link(hop)
-        if states.usual.state.takes_mail:
-            routes = {MX_VIA if name == ALL_DOMAINS else split_class_id(name)[0] for name in states.exceptions if name}
-        elif link is None or link.is_named:  # a table or a sink may send it the mail of any route
-            routes = set()
-        else:
-            routes = self._list_routes(hop)
-        age_s = 0.0
-        proven_at = now if condition.suspension is None else condition.suspension.seen_at
-        if link is not None and condition.state is HopState.HANGING:
-            age_s = max(0.0, now - link.hangs.silent_since)
-            proven_at = link.hangs.counted_at if link.hangs.is_ejected else now
-        return Sight(condition.state.value, _explain(condition, link), tuple(sorted(routes)), age_s, now - proven_at)
+        if link is None or link.is_named:  # a table or a sink may send it the mail of any route
+            return ()
+        rules = (rule for rule in self._node.table.rules if hop.name in rule.via)
+        return tuple(sorted({MX_VIA if rule.direct else rule.name for rule in rules}))
 
-    def _list_routes(self, hop: Hop) -> set[str]:
-        return {MX_VIA if rule.direct else rule.name for rule in self._node.table.rules if hop.name in rule.via}
+    def _list_unheard(self) -> tuple[str, ...]:
+        """Return the members that may be using a smart host without this node's knowledge."""
+        sharing = {record.node_id for record in self.snapshot.nodes if record.info.shares_evidence}
+        sharing -= {member.node_id for member in self._members if member.state is MemberState.UNREACHABLE}
+        others = (member for member in self._members if member.state is not MemberState.SELF)
+        return tuple(member.name for member in others if member.node_id not in sharing)
 
     def _see_members(self, now: float) -> Iterator[tuple[Topic, Sight]]:
         """Yield what is known of each member. The workers of a machine are one subject."""
@@ -166,11 +220,3 @@ class Lookout:
         if now - since < SETTLE_S:
             return None
         return Kind.FAILURE, Sight(states.usual.state.value, states.usual.reason, age_s=now - since)
-
-
-def _explain(condition: Condition, link: MeasuredLink | None) -> str:
-    """Return why a smart host takes no mail, or nothing if only the worker that retries the host knows the cause."""
-    if condition.state is HopState.DRAINING:
-        return f"ordered {condition.reason}"
-    is_hearsay = condition.state is HopState.DOWN and link is not None and link.is_on_standby
-    return "" if is_hearsay else condition.reason

@@ -36,7 +36,7 @@ def test_an_outage_that_two_nodes_saw_is_one_entry_after_their_restarts(smtp_clu
         node.restart()
     wait_until(lambda: list_outages(smtp_cluster).nodes == ["mx1", "mx2"], 60, "the nodes meet")
     report = smtp_cluster.node().run("report").stdout
-    (entry,) = [part for part in report.split("\n\n") if part.startswith("provider main was down for")]
+    (entry,) = [part for part in report.split("\n\n") if "what  provider main was down for" in part]
     assert "seen by mx1, mx2" in entry
     assert "second took" in entry
     smtp_cluster.node("mx2").kill()

@@ -259,7 +259,7 @@ def test_the_keyboard_selects_a_link_of_the_graph_and_no_labels_overlap(page: Pa
     label = show(page, "overview").get_by_role("button", name="mx2 to mx3")
     press(page, label)
     panel = page.get_by_role("region", name="Selected link")
-    expect(panel).to_contain_text(re.compile(r"mx2 → mx3.*Availability\d+%.*Reliability\d+%.*Length\d.*news\d+ s"))
+    expect(panel).to_contain_text(re.compile(r"mx2 → mx3.*Connects(\d+%|unmeasured).*Reliability.*Length\d.*news\d+ s"))
     for width in (360, 1280):
         page.set_viewport_size({"width": width, "height": 720})
         assert list_overlaps(page) == []
@@ -339,6 +339,9 @@ def test_an_outage_shows_its_cause_first_and_draws_the_failed_links(folder: Path
         expect(tab.locator("main h2").first).to_have_text("Provider down: s")
         expect(show(tab, "queue")).to_contain_text("Provider down: s. Mail of the route default has no way out.")
         expect(show(tab, "outages")).to_contain_text(re.compile("Provider s has been down.*seen by relay-a, relay-b"))
+        expect(tab.locator(".outage summary").first).to_contain_text("Mail stopped")
+        tab.get_by_role("region", name="Timeline").locator("rect.stopped").click()
+        expect(tab.get_by_text("seen by relay-a, relay-b")).to_be_visible()
         expect(show(tab, "charts").locator(".shade")).to_have_text("outage")
         demo.kill("relay B")
         expect(show(tab, "overview").get_by_role("status")).to_contain_text("relay-b is missing: no answer from")

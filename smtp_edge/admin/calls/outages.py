@@ -114,6 +114,11 @@ def convert_logbook(pages: Iterable[Summary], last_look_s: float) -> pb.ListSigh
             ended=spell.has_ended,
             routes=spell.routes,
             untested_s=spell.untested_s,
+            own_since_unix_s=spell.own_since_s,
+            is_compared=spell.unheard is not None,
+            unheard=spell.unheard,
+            stopped_unix_s=spell.stopped_s,
+            waiting_max=spell.waiting_max,
         )
     return response
 

@@ -5,12 +5,16 @@ That takes two rounds of calls, because the node that takes over the mail need n
     plan_sightings, merge_sightings    what took no mail, and when
     plan_counts, add_counts            where the mail of those periods went
 
+A provider is out from the first failure at any node to the last one, except for the failures of a node's own link.
+The time from the last failure to the first success is unknown.
+
 `gather_outages` makes the calls for commands and the console. The other functions do no I/O.
 """
 
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise, zip_longest
@@ -43,6 +47,10 @@ SAME_FAULT_S = 3
 """Nodes may notice the same short fault this far apart."""
 WATCHED_SHARE_MIN = 0.9
 """A node that has watched this part of an outage without seeing it is named as unaffected."""
+PROBED_S = 90
+"""Even an idle node notices within this time that a provider is down."""
+LINK = "link"
+"""The kind of an entry for one node's failure at a provider that other nodes could use."""
 UNOBSERVED = "unobserved"
 """The kind of an entry for a period in which no node that has answered was running."""
 HOST = "host:"
@@ -57,6 +65,15 @@ class _Seen(NamedTuple):
     until_s: float
     node: str
     sighting: pb.Sighting
+    proven_s: float
+    """When the fault last showed."""
+    has_ended: bool
+
+    def cut(self, since_s: float, until_s: float) -> _Seen:
+        """Return the part within a period that the sighting touches."""
+        since_s = max(since_s, self.since_s)
+        until_s = max(since_s, min(until_s, self.until_s))
+        return self._replace(since_s=since_s, until_s=until_s, proven_s=max(since_s, min(until_s, self.proven_s)))
 
 
 def gather_outages(
@@ -107,7 +124,7 @@ def merge_sightings(logbooks: Logbooks, since_s: float, until_s: float) -> pb.Li
     return pb.ListOutagesResponse(
         outages=sorted(outages[:OUTAGES_MAX], key=lambda outage: -outage.since_unix_s),
         omitted=len(outages[OUTAGES_MAX:]),
-        providers=compute_availability(logbooks, since_s, until_s),
+        providers=_divide_period(subjects, since_s, until_s),
         nodes=[name for name, _ in list_named_values(logbooks)],
         missing=describe_missing(logbooks),
         delay_bounds_s=DELAY_BOUNDS_S,
@@ -115,16 +132,59 @@ def merge_sightings(logbooks: Logbooks, since_s: float, until_s: float) -> pb.Li
 
 
 def compute_availability(logbooks: Logbooks, since_s: float, until_s: float) -> Iterator[pb.Availability]:
-    """Divide a period for each provider. A provider is available while any node that watches it can use it."""
+    """Divide a period for each provider into the times in which it was available, out and unknown."""
+    return _divide_period(_sort_sightings(logbooks), since_s, until_s)
+
+
+def list_observed(logbooks: Logbooks, since_s: float, until_s: float) -> dict[str, list[tuple[float, float]]]:
+    """Return the parts of a period in which the state of each subject was known."""
+    observed: dict[str, list[tuple[float, float]]] = defaultdict(list)
     for subject, kinds in sorted(_sort_sightings(logbooks).items()):
+        if all(seen.until_s < since_s for sightings in kinds.values() for seen in sightings):
+            continue
+        parts = observed[subject]
+        for piece in _list_pieces(kinds, since_s, until_s):
+            if piece.known_share:
+                continues = parts and piece.since_s - parts[-1][1] <= SAME_FAULT_S
+                parts.append((parts.pop()[0] if continues else piece.since_s, piece.since_s + piece.length_s))
+    return observed
+
+
+class _Piece(NamedTuple):
+    """A period, with the shares of it in which a subject's state was known, and in which it was out."""
+
+    since_s: float
+    length_s: float
+    known_share: float
+    out_share: float
+
+
+def _list_pieces(kinds: Mapping[str, list[_Seen]], since_s: float, until_s: float) -> Iterator[_Piece]:
+    """Divide a period for one subject. A quota is an outage only if it is used up at all nodes."""
+    failures = kinds[Kind.FAILURE]
+    proven = [seen for stretch in _split_runs(failures, SAME_FAULT_S) for seen in _select_proof(stretch)]
+    doubtful = (seen for seen in failures if seen.proven_s < seen.until_s)
+    untested = [seen._replace(since_s=seen.proven_s, sighting=pb.Sighting()) for seen in doubtful]
+    layers = [kinds[Kind.WATCHED], kinds[LINK], kinds[Kind.QUOTA], proven, untested]
+    at_s = since_s
+    for length_s, (watching, cut_off, used_up, failing, doubting) in _sweep(layers, since_s, until_s):
+        able = watching.keys() - cut_off.keys()
+        quota_share = min((used_up.get(node, 0.0) for node in able), default=0.0)
+        out_share = min(1.0, max([quota_share, *failing.values()]))
+        watched_share = 0.0 if doubting else max(map(watching.__getitem__, able), default=0.0)
+        yield _Piece(at_s, length_s, min(1.0, max(out_share, watched_share)), out_share)
+        at_s += length_s
+
+
+def _divide_period(
+    subjects: Mapping[str, Mapping[str, list[_Seen]]], since_s: float, until_s: float
+) -> Iterator[pb.Availability]:
+    for subject, kinds in sorted(subjects.items()):
         if not subject.startswith(HOST):
             continue
-        watched_s = 0.0
-        out_s = 0.0
-        faults = kinds[Kind.FAILURE] + kinds[Kind.QUOTA]
-        for length_s, (watching, failing) in _sweep([kinds[Kind.WATCHED], faults], since_s, until_s):
-            watched_s += length_s * min(1.0, max(watching.values(), default=0.0))
-            out_s += length_s * min((failing.get(node, 0.0) for node in watching), default=0.0)
+        pieces = list(_list_pieces(kinds, since_s, until_s))
+        watched_s = sum(piece.length_s * piece.known_share for piece in pieces)
+        out_s = sum(piece.length_s * piece.out_share for piece in pieces)
         yield pb.Availability(
             provider=subject.removeprefix(HOST),
             available_s=round(max(0.0, watched_s - out_s), 1),
@@ -163,12 +223,92 @@ def add_deliveries(items: Iterable[pb.Delivered]) -> list[pb.Delivered]:
 
 
 def _sort_sightings(logbooks: Logbooks) -> dict[str, defaultdict[str, list[_Seen]]]:
-    """Return the sightings by subject and kind."""
+    """Return the sightings by subject and kind. The failures of single links have the kind `LINK`."""
     subjects: dict[str, defaultdict[str, list[_Seen]]] = defaultdict(lambda: defaultdict(list))
     for node, logbook in list_named_values(logbooks):
         for item in logbook.sightings:
-            subjects[item.subject][item.kind].append(_Seen(item.since_unix_s, item.until_unix_s, node, item))
+            since_s = item.since_unix_s
+            until_s = item.until_unix_s
+            proven_s = max(since_s, until_s - item.untested_s)
+            subjects[item.subject][item.kind].append(_Seen(since_s, until_s, node, item, proven_s, item.ended))
+    for subject, kinds in subjects.items():
+        if subject.startswith(HOST) and kinds[Kind.FAILURE]:
+            _separate_links(kinds)
     return subjects
+
+
+def _separate_links(kinds: defaultdict[str, list[_Seen]]) -> None:
+    """Move those failures of a provider that were one node's own to the kind `LINK`."""
+    shared = []
+    own = []
+    watched = _Coverage(kinds[Kind.WATCHED])
+    failing = _Coverage(kinds[Kind.FAILURE])
+    for seen in kinds[Kind.FAILURE]:
+        if own_since_s := seen.sighting.own_since_unix_s:
+            own.append(seen._replace(since_s=min(seen.since_s, own_since_s)))
+        elif _is_contradicted(seen, failing, watched):
+            own.append(seen)
+        else:
+            shared.append(seen)
+    # A node learns only after some failures that they are its own.
+    links = _Coverage(own)
+    shared = [seen for seen in shared if not links.measure_s(seen.node, seen.since_s, seen.until_s)]
+    kinds[Kind.FAILURE] = list(_end_at_successes(shared))
+    stretches = _split_runs(kinds[Kind.FAILURE], SAME_FAULT_S)
+    outages = [(stretch[0].since_s, max(seen.proven_s for seen in stretch)) for stretch in stretches]
+    kinds[LINK] = [_trim_link(seen, outages) for seen in own]
+
+
+class _Coverage:
+    """The periods that some sightings cover at each node. A week may have thousands, so they are searched by halves."""
+
+    def __init__(self, sightings: Iterable[_Seen]) -> None:
+        self.periods: dict[str, list[tuple[float, float]]] = defaultdict(list)
+        for seen in sorted(sightings, key=attrgetter("since_s")):
+            own = self.periods[seen.node]
+            end_s = own[-1][1] if own else 0.0
+            own.append((max(end_s, seen.since_s), max(end_s, seen.until_s)))
+
+    def measure_s(self, node: str, since_s: float, until_s: float) -> float:
+        """Return how much of a period is covered at a node."""
+        own = self.periods.get(node, [])
+        touching = own[bisect_left(own, since_s, key=itemgetter(1)) : bisect_left(own, until_s, key=itemgetter(0))]
+        return sum(min(end_s, until_s) - max(start_s, since_s) for start_s, end_s in touching)
+
+
+def _is_contradicted(seen: _Seen, failing: _Coverage, watched: _Coverage) -> bool:
+    """Return True if a node that could not report its successes has watched the provider without meeting a failure.
+
+    That node may have been cut off, or either one ran an earlier release.
+    """
+    nodes = seen.sighting.unheard if seen.sighting.is_compared else watched.periods
+    period = seen.since_s, seen.proven_s
+    least_s = min(PROBED_S, WATCHED_SHARE_MIN * (seen.proven_s - seen.since_s))
+    return any(watched.measure_s(node, *period) - failing.measure_s(node, *period) > least_s for node in nodes)
+
+
+def _end_at_successes(failures: Sequence[_Seen]) -> Iterator[_Seen]:
+    """End each untested failure as soon as any node has seen the end of one with the same states and routes."""
+    ended = sorted((seen for seen in failures if seen.has_ended), key=attrgetter("until_s"))
+    ends_s = [seen.until_s for seen in ended]
+    for seen in failures:
+        later = ended[bisect_left(ends_s, seen.proven_s) : bisect_left(ends_s, seen.until_s)]
+        first = next((other for other in later if _is_alike(other.sighting, seen.sighting)), None)
+        yield seen if first is None else seen._replace(until_s=first.until_s, has_ended=True)
+
+
+def _is_alike(one: pb.Sighting, other: pb.Sighting) -> bool:
+    return one.routes == other.routes and {it.state for it in one.faults} == {it.state for it in other.faults}
+
+
+def _trim_link(link: _Seen, outages: Iterable[tuple[float, float]]) -> _Seen:
+    """Return the failure of a link without an outage of the provider at its beginning or its end."""
+    for since_s, until_s in outages:
+        if since_s - SAME_FAULT_S <= link.since_s < until_s < link.proven_s:
+            link = link.cut(until_s, math.inf)
+        elif link.since_s < since_s < link.proven_s <= until_s + SAME_FAULT_S:
+            link = link._replace(proven_s=since_s)
+    return link
 
 
 def _list_outages(subjects: Mapping[str, Mapping[str, list[_Seen]]]) -> Iterator[pb.Outage]:
@@ -176,8 +316,12 @@ def _list_outages(subjects: Mapping[str, Mapping[str, list[_Seen]]]) -> Iterator
     for kinds in subjects.values():
         watched = kinds.get(Kind.WATCHED, [])
         all_watched += watched
+        groups = defaultdict(list)
         for kind in sorted(kinds.keys() - {Kind.WATCHED}):
-            yield from (_build_outage(run, watched) for run in _split_runs(kinds[kind], FLAP_S))
+            for seen in kinds[kind]:
+                groups[kind, seen.node if kind == LINK else ""].append(seen)
+        for (kind, _), group in groups.items():
+            yield from (_build_outage(kind, run, watched) for run in _split_runs(group, FLAP_S))
     runs = _split_runs(all_watched, BLIND_S)
     for number, run in enumerate(runs[1:]):
         since_s = max(seen.until_s for seen in runs[number])
@@ -199,22 +343,29 @@ def _split_runs(sightings: Iterable[_Seen], gap_s: float) -> list[list[_Seen]]:
     return runs
 
 
-def _build_outage(run: Sequence[_Seen], watched: Sequence[_Seen]) -> pb.Outage:
-    """Combine the sightings of one outage, which are ordered by their start."""
-    last = max(run, key=attrgetter("until_s")).sighting
-    outage = pb.Outage(
-        subject=last.subject, kind=last.kind, since_unix_s=run[0].since_s, until_unix_s=last.until_unix_s
-    )
+def _build_outage(kind: str, run: Sequence[_Seen], watched: Sequence[_Seen]) -> pb.Outage:
+    """Combine the sightings of one outage, which are ordered by their start.
+
+    An outage whose end no node has seen, and which no longer holds, lasts until its last failure.
+    """
+    last = max(run, key=attrgetter("until_s"))
+    outage = pb.Outage(subject=last.sighting.subject, kind=kind, since_unix_s=run[0].since_s)
+    outage.ongoing = any(seen.sighting.ongoing and not seen.has_ended for seen in run)
+    outage.ended = last.has_ended and not outage.ongoing
+    proven_s = max(seen.proven_s for seen in run)
+    outage.until_unix_s = last.until_s if outage.ended or outage.ongoing else proven_s
+    outage.untested_s = round(outage.until_unix_s - proven_s, 1)
     by_node = defaultdict(list)
     for seen in run:
         by_node[seen.node].append(seen.sighting)
     stretches = _split_runs(run, SAME_FAULT_S)
     blind_s = list(_measure_blind_gaps(stretches, watched))
-    outage.out_s = round(sum(map(_measure_stretch_s, stretches)) + sum(blind_s), 1)
-    outage.untested_s = _measure_untested_s(run)
+    failing_s = sum(_measure_covered_s(_select_proof(stretch), 0, math.inf) for stretch in stretches)
+    outage.out_s = round(failing_s + sum(blind_s) + outage.untested_s, 1)
     outage.times = max(len(stretches) - len(blind_s), *map(_count_times, by_node.values()))
-    outage.ongoing = any(own[-1].ongoing for own in by_node.values())
-    outage.ended = last.ended and not outage.ongoing
+    if stopped_s := [at_s for seen in run for at_s in seen.sighting.stopped_unix_s]:
+        outage.stopped_unix_s.extend((min(stopped_s), max(stopped_s)))
+    outage.waiting_max = sum(max(item.waiting_max for item in own) for own in by_node.values())
     outage.seen_by.extend(sorted(by_node))
     outage.unaffected.extend(_list_unaffected(outage, watched))
     outage.faults.extend(_list_faults(run))
@@ -224,17 +375,23 @@ def _build_outage(run: Sequence[_Seen], watched: Sequence[_Seen]) -> pb.Outage:
     return outage
 
 
-def _measure_stretch_s(stretch: Sequence[_Seen]) -> float:
-    """Return the time for which overlapping sightings prove a fault.
+def _select_proof(stretch: Sequence[_Seen]) -> list[_Seen]:
+    """Return those of some overlapping sightings that prove the longest fault, up to the last failure at any node.
 
     The times of a sighting's interruptions are unknown, so adding it to another node's could count a fault twice.
     """
+    proven_s = max(seen.proven_s for seen in stretch)
+    unbroken = []
+    by_node = defaultdict(list)
     own_s: dict[str, float] = defaultdict(float)
-    for seen in stretch:
+    for whole in stretch:
+        seen = whole.cut(0, proven_s) if whole.until_s > proven_s else whole
+        by_node[seen.node].append(seen)
         own_s[seen.node] += seen.until_s - seen.since_s - seen.sighting.paused_s
-    unbroken = [seen for seen in stretch if not seen.sighting.paused_s]
-    length_s = max(seen.until_s for seen in stretch) - stretch[0].since_s
-    return min(length_s, max(_measure_covered_s(unbroken, 0, math.inf), *own_s.values()))
+        if not seen.sighting.paused_s:
+            unbroken.append(seen)
+    best = max(own_s, key=own_s.__getitem__)
+    return unbroken if _measure_covered_s(unbroken, 0, math.inf) >= own_s[best] else by_node[best]
 
 
 def _measure_blind_gaps(stretches: Iterable[Sequence[_Seen]], watched: Sequence[_Seen]) -> Iterator[float]:
@@ -244,7 +401,8 @@ def _measure_blind_gaps(stretches: Iterable[Sequence[_Seen]], watched: Sequence[
     """
     for before, after in pairwise(stretches):
         last = max(before, key=attrgetter("until_s"))
-        if not last.sighting.ended and _measure_covered_s(watched, last.until_s, after[0].since_s) <= BLIND_S:
+        is_open = not last.has_ended and last.until_s - last.proven_s < PROBED_S
+        if is_open and _measure_covered_s(watched, last.until_s, after[0].since_s) <= BLIND_S:
             yield after[0].since_s - last.until_s
 
 
@@ -252,12 +410,6 @@ def _measure_covered_s(sightings: Sequence[_Seen], since_s: float, until_s: floa
     """Return how much of a period the sightings of any node cover."""
     pieces = _sweep([sightings], since_s, until_s)
     return sum(length_s * min(1.0, max(shares.values(), default=0.0)) for length_s, (shares,) in pieces)
-
-
-def _measure_untested_s(run: Sequence[_Seen]) -> float:
-    """Return the time from the last proof of the fault at any node to the end of an outage."""
-    proven_s = max(seen.until_s - seen.sighting.untested_s for seen in run)
-    return round(max(seen.until_s for seen in run) - max(proven_s, run[0].since_s), 1)
 
 
 def _count_times(own: Sequence[pb.Sighting]) -> int:
@@ -299,9 +451,9 @@ def _sweep(
     shares: list[dict[str, float]] = [{} for _ in layers]
     steps = []
     for of_layer, layer in zip(shares, layers, strict=True):
-        for start_s, end_s, node, sighting in layer:
+        for start_s, end_s, node, sighting, _, _ in layer:
             if max(start_s, since_s) < min(end_s, until_s):
-                share = 1 - sighting.paused_s / (end_s - start_s)
+                share = max(0.0, 1 - sighting.paused_s / (end_s - start_s))
                 steps.append((max(start_s, since_s), of_layer, node, share))
                 steps.append((min(end_s, until_s), of_layer, node, -share))
     before_s = since_s

@@ -115,6 +115,7 @@ def _describe_period(
 def _show_report(merged: pb.GetReportResponse, outages: pb.ListOutagesResponse) -> Iterator[str]:
     """Yield the paragraphs of a report. Periods and lists without mail are left out."""
     total = merged.total
+    yield from _show_harm(outages)
     yield pairs(
         [
             ("accepted", f"{count_of(total.accepted, 'message')}, {size(total.accepted_bytes)}"),
@@ -143,32 +144,45 @@ def _show_report(merged: pb.GetReportResponse, outages: pb.ListOutagesResponse) 
             yield table(heading, [(item.count, show(item.name)) for item in items])
 
 
+def _show_harm(merged: pb.ListOutagesResponse) -> Iterator[str]:
+    """Yield a paragraph that names the outage which has hurt mail most, if any has."""
+    for worst in outage_words.sort_by_harm(merged.outages)[:1]:
+        if outage_words.rate_harm(worst):
+            since = show_time(datetime.fromtimestamp(worst.since_unix_s, UTC))
+            yield wrap(f"{_show_harm_of(worst)}.\nFrom {since}, {outage_words.summarise(worst)}.")
+
+
+def _show_harm_of(outage: pb.Outage) -> str:
+    return outage_words.describe_harm(outage).capitalize()
+
+
 def _show_outages(merged: pb.ListOutagesResponse) -> Iterator[str]:
-    """Yield a paragraph for each outage, the earliest first, and the availability of the providers."""
+    """Yield a paragraph for each outage, by harm and then by time, and the availability of the providers."""
     lines = [f"Outages: {len(merged.outages) + merged.omitted or 'none recorded'}"]
     if merged.omitted:
         lines.append(f"The shortest {merged.omitted} are not listed; choose a shorter period.")
     lines += [f"What {name} saw and delivered is missing: {why}" for name, why in sorted(merged.missing.items())]
     yield wrap("\n".join(lines))
-    yield from map(_show_outage, reversed(merged.outages))
+    yield from map(_show_outage, outage_words.sort_by_harm(reversed(merged.outages)))
     length = outage_words.format_length
     rows = [
         (item.provider, outage_words.describe_availability(item), length(item.unavailable_s), length(item.unknown_s))
         for item in merged.providers
     ]
     if rows:
-        yield table(("provider", "available", "unavailable", "not observed"), rows)
+        yield table(("provider", "available", "unavailable", "unknown"), rows)
 
 
 def _show_outage(outage: pb.Outage) -> str:
     since = show_time(datetime.fromtimestamp(outage.since_unix_s, UTC))
     until = "now" if outage.ongoing else show_time(datetime.fromtimestamp(outage.until_unix_s, UTC))
     rows = [
+        ("  what", outage_words.summarise(outage)),
         ("  when", ", ".join(filter(None, (f"{since} to {until}", outage_words.describe_witnesses(outage))))),
         ("  why", outage_words.describe_reason(outage) or "-"),
         *(("  mail", phrase) for phrase in outage_words.describe_mail(outage)),
     ]
-    return f"{wrap(outage_words.summarise(outage))}\n{pairs(rows, 8)}"
+    return f"{_show_harm_of(outage)}\n{pairs(rows, 8)}"
 
 
 def _describe_feedback(total: pb.Volumes) -> Iterator[tuple[str, str]]:

@@ -8,7 +8,7 @@ from functools import partial
 import click
 
 from smtp_edge.admin import messages as pb
-from smtp_edge.admin.hop_table import ASSUMED, format_cells, list_legend, mark
+from smtp_edge.admin.hop_table import ASSUMED, format_cells, format_ratio, list_legend, mark
 from smtp_edge.admin.wording import (
     describe_backlog,
     describe_overflow,
@@ -20,7 +20,7 @@ from smtp_edge.admin.wording import (
 )
 from smtp_edge.cli.shared.all_nodes import CALL_ONE, Caller
 from smtp_edge.cli.shared.common import Duration
-from smtp_edge.cli.shared.tables import duration, latency, percent, table, wrap
+from smtp_edge.cli.shared.tables import duration, latency, table, wrap
 from smtp_edge.cli.watch.what_if import Rate, Slow, show_what_if
 
 DOMAINS_SHOWN = 10
@@ -164,7 +164,7 @@ def show_routes(answer: pb.GetRoutesResponse, *, wide: bool = False) -> str:
         parts.append(f"\nother domains: {rest}; `smtpmesh routes --all` shows them")
     if not answer.routes:
         parts.append("\nno class yet: a domain that is delivered directly appears while it has mail")
-    parts += _footnote([hop for route in answer.routes for hop in route.next_hops], wide=wide)
+    parts += _footnote([hop for route in answer.routes for hop in route.next_hops])
     return "\n".join(parts)
 
 
@@ -219,8 +219,8 @@ def show_links(answer: pb.ListLinksResponse) -> str:
             link.hop_label,
             link.hop.partition(":")[0],
             link.state,
-            percent(link.availability) + mark(is_measured(link)),
-            percent(link.reliability) + mark(is_measured(link)),
+            format_ratio(link, link.availability),
+            format_ratio(link, link.reliability),
             f"{link.capacity_mps:.1f}/s{mark(is_measured(link))}",
             latency(link.latency_s if link.latency_s else None),
             link.samples,
@@ -228,7 +228,7 @@ def show_links(answer: pb.ListLinksResponse) -> str:
         )
         for link in answer.links
     ]
-    head = ("from", "to", "kind", "state", "available", "reliable", "capacity", "latency", "samples", "classes")
+    head = ("from", "to", "kind", "state", "connects", "reliable", "capacity", "latency", "samples", "classes")
     assumed = [ASSUMED] if not all(map(is_measured, answer.links)) else []
     remarks = [_describe_link(link) for link in answer.links]
     return "\n".join([table(head, rows, remarks=remarks), "", *assumed, f"database {answer.database_root}"])
@@ -243,13 +243,13 @@ def _describe_link(link: pb.Link) -> str:
 def _hop_table(route: pb.RouteEntry, *, wide: bool = False) -> str:
     """Format the table of a class's next hops. It has a column for tiers only if the class has several."""
     tier = ("tier",) if len(route.tiers) > 1 else ()
-    more = ("available", "reliable", "backlog", "room") if wide else ()
+    more = ("connects", "reliable", "backlog", "room") if wide else ()
     head = ("next hop", "kind", *tier, "verdict", "state", "share", "capacity", "latency", "in use", *more, "reason")
     rows = [[cells[heading] for heading in head] for cells in map(format_cells, route.next_hops)]
     return table(head, rows, fit=not wide)
 
 
-def _footnote(hops: Sequence[pb.NextHop], *, wide: bool = False) -> list[str]:
+def _footnote(hops: Sequence[pb.NextHop]) -> list[str]:
     """Return the lines that explain the verdicts and marks in the rows of these hops."""
-    lines = list_legend(hops, has_ratios=wide)
+    lines = list_legend(hops)
     return ["", *lines] if lines else []

@@ -1,7 +1,7 @@
 """Records which providers and nodes this node has watched, when they took no mail, and where mail went at the time.
 
 The logbook has a page for each quarter of an hour, which is stored and pruned with the counts of `tally`. A fault that
-returns within `FLAP_S` continues its spell, so a host that flaps takes no more room than one that is down. Time that no
+returns within `RESUME_S` continues its spell, so the room that a flapping host takes has a bound. Time that no
 page covers was not observed. `admin.client.outages` merges the logbooks of all nodes. This module does no I/O, and its
 times are seconds since 1970.
 """
@@ -22,6 +22,8 @@ from smtp_edge.core.queue.tally import QUARTER_S, UNSAVED_MAX
 
 FLAP_S = 300
 """Faults of one kind with at most this time between them are one outage. A higher value joins unrelated ones."""
+RESUME_S = 60
+"""A fault that returns within this time continues its spell, which keeps only the sum of its interruptions."""
 BLIND_S = 20
 """If two looks are further apart, the process was frozen or the clock has jumped, and the time was not observed."""
 SLICE_S = 15
@@ -64,6 +66,12 @@ class Sight(NamedTuple):
     """How long the fault has existed, if it is noticed only after a while."""
     untested_s: float = 0.0
     """How long ago a message last met the fault, if only mail can show it."""
+    own_s: float = 0.0
+    """How long the fault has existed, if other nodes have shown that it is this node's own."""
+    unheard: tuple[str, ...] | None = None
+    """The members that cannot tell this node of their successes. None stands for all."""
+    waiting: int = 0
+    """How many deliveries have no way out because of the fault."""
 
 
 class Spell(msgspec.Struct, omit_defaults=True):
@@ -83,6 +91,21 @@ class Spell(msgspec.Struct, omit_defaults=True):
     routes: tuple[str, ...] = ()
     untested_s: float = 0.0
     """As in `Sight`, at `until_s`."""
+    own_since_s: float = 0.0
+    """Since when the fault was this node's own, which can be before the spell; 0 if it was not."""
+    unheard: tuple[str, ...] | None = None
+    """As in `Sight`, at any time. It is None on the pages of earlier releases."""
+    stopped_s: tuple[float, ...] = ()
+    """The first and the last moment at which mail waited without a way out, if any did."""
+    waiting_max: int = 0
+
+    def add_stop(self, moments_s: tuple[float, ...]) -> None:
+        if known_s := self.stopped_s + moments_s:
+            self.stopped_s = min(known_s), max(known_s)
+
+    def add_unheard(self, names: tuple[str, ...] | None) -> None:
+        if names is not None:
+            self.unheard = tuple(sorted({*names, *(self.unheard or ())}))
 
     def add_reason(self, state: str, reason: str) -> None:
         """Record a state, and its reason unless one is known. Copies of the spell do not change."""
@@ -150,15 +173,18 @@ class Logbook:
         """Return True if the time until now was not observed."""
         return not -1 < now_s - self.last_look_s <= BLIND_S
 
-    def record(self, seen: Mapping[Topic, Sight], now_s: float) -> None:
-        """Record a look at the cluster. What the last look has found is taken to have lasted until now."""
+    def record(self, seen: Mapping[Topic, Sight], now_s: float, lapsed: Collection[Topic] = ()) -> None:
+        """Record a look at the cluster. What the last look has found is taken to have lasted until now.
+
+        The faults in `lapsed` are no longer seen, although nothing has shown their end.
+        """
         now_s = round(now_s, 2)
         if self.was_blind(now_s):
             self.seen = {}
             self._turn_page(now_s)
         page = self.pages[self._number]
         now_s = max(now_s, page.until_s)
-        self._extend(page, seen, now_s)
+        self._extend(page, {*seen, *lapsed}, now_s)
         has_changed = any(topic.kind != Kind.WATCHED for topic in seen.keys() ^ self.seen.keys())
         if now_s >= page.start_s + QUARTER_S:
             page = self._turn_page(now_s)
@@ -188,8 +214,8 @@ class Logbook:
         self.pages[self._number] = Page(now_s, now_s, slices=[Slice(now_s, now_s, {})])
         return self.pages[self._number]
 
-    def _extend(self, page: Page, seen: Mapping[Topic, Sight], now_s: float) -> None:
-        """Bring a page up to now, and end the spells whose topics are no longer `seen`."""
+    def _extend(self, page: Page, unended: Collection[Topic], now_s: float) -> None:
+        """Bring a page up to now, and end the spells whose topics are not among the `unended`."""
         page.until_s = now_s
         page.slices[-1].until_s = now_s
         for topic in self.seen:
@@ -197,7 +223,7 @@ class Logbook:
             if spell.untested_s:
                 spell.untested_s += now_s - spell.until_s
             spell.until_s = now_s
-            if topic not in seen:
+            if topic not in unended:
                 spell.has_ended = True
                 spell.recoveries += 1
         for (route, provider), histogram in self._delays.items():
@@ -212,18 +238,30 @@ class Logbook:
         """Begin, resume or continue the spell of a topic at the end of a page."""
         spell = self._spells.get(topic)
         since_s = page.until_s if topic in self.seen else round(page.until_s - min(sight.age_s, FLAP_S), 2)
-        if spell is None or since_s - spell.until_s > FLAP_S:
+        if spell is None or not (topic in self.seen or _may_resume(spell, since_s)):
             spell = Spell(topic.subject, topic.kind, since_s, page.until_s, routes=sight.routes)
             self._spells[topic] = spell
             page.spells.append(spell)
         elif spell.has_ended:
-            spell.paused_s = round(spell.paused_s + max(0.0, since_s - spell.until_s), 2)
+            proven_s = max(spell.since_s, spell.until_s - spell.untested_s)
+            spell.paused_s = round(spell.paused_s + max(0.0, since_s - proven_s), 2)
             spell.until_s = page.until_s
             spell.has_ended = False
         spell.untested_s = round(sight.untested_s, 2)
+        if sight.waiting:
+            spell.waiting_max = max(spell.waiting_max, sight.waiting)
+            spell.add_stop((page.until_s,))
+        spell.add_unheard(sight.unheard)
+        if sight.own_s and not spell.own_since_s:
+            spell.own_since_s = round(page.until_s - sight.own_s, 2)
         if sight.state:
             spell.add_reason(sight.state, sight.reason)
             spell.routes = tuple(sorted({*spell.routes, *sight.routes})) if spell.routes and sight.routes else ()
+
+
+def _may_resume(spell: Spell, since_s: float) -> bool:
+    """Return True if a new fault continues a spell. After a fault of the link, it may be one of the provider."""
+    return spell.has_ended and not spell.own_since_s and since_s - spell.until_s <= RESUME_S
 
 
 def find_quarter(at_s: float) -> int:
@@ -248,6 +286,10 @@ def join_spells(pages: Iterable[Summary]) -> list[Spell]:
             joined.untested_s = spell.untested_s
             joined.has_ended = spell.has_ended
             joined.recoveries += spell.recoveries
+            joined.own_since_s = joined.own_since_s or spell.own_since_s
+            joined.add_stop(spell.stopped_s)
+            joined.waiting_max = max(joined.waiting_max, spell.waiting_max)
+            joined.add_unheard(spell.unheard)
             for state, reason in spell.reasons.items():
                 joined.add_reason(state, reason)
         if not (joined.has_ended or joined.paused_s):

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from smtp_edge.admin import outage_words
-from smtp_edge.admin.client.outages import DAY_S, HOST, Logbooks, compute_availability
+from smtp_edge.admin.client.outages import DAY_S, HOST, LINK, Logbooks, compute_availability, list_observed
 from smtp_edge.core.queue.logbook import Kind
 from smtp_edge.tools.web.nodes import Json
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -14,13 +14,23 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 WEEK_S = 7 * DAY_S
 UNKNOWN_MIN_S = 15
 """Less unobserved time is not mentioned, because some has always passed since the nodes' last look."""
-TONES: Mapping[str, str] = {Kind.FAILURE: "bad", Kind.QUOTA: "warn", Kind.DRAIN: "info", Kind.STOP: "info"}
+TONES: Mapping[str, str] = {
+    Kind.FAILURE: "bad",
+    LINK: "warn",
+    Kind.QUOTA: "warn",
+    Kind.DRAIN: "info",
+    Kind.STOP: "info",
+}
 
 
 def convert_outages(merged: pb.ListOutagesResponse, *, with_mail: bool = False) -> Json:
-    """Return the `outages` in words, how many are `omitted`, and the `missing` nodes."""
+    """Return the `outages` in words, how many are `omitted`, and the `missing` nodes.
+
+    `with_mail` adds what they did to mail, and puts those first that hurt it.
+    """
+    outages = outage_words.sort_by_harm(merged.outages) if with_mail else merged.outages
     return {
-        "outages": [_convert_outage(outage, with_mail=with_mail) for outage in merged.outages],
+        "outages": [_convert_outage(outage) | (_convert_mail(outage) if with_mail else {}) for outage in outages],
         "omitted": merged.omitted,
         "missing": [{"name": name, "reason": reason} for name, reason in sorted(merged.missing.items())],
     }
@@ -38,6 +48,15 @@ def convert_availability(logbooks: Logbooks, now_s: float) -> list[Json]:
     return [{"name": name} | spans for name, spans in providers.items()]
 
 
+def convert_timeline(logbooks: Logbooks, since_s: float, until_s: float) -> Json:
+    """Return the `bars` of the providers and nodes, each with the periods in which its state was known."""
+    bars = [
+        {"name": subject.partition(":")[2], "is_provider": subject.startswith(HOST), "observed": parts}
+        for subject, parts in list_observed(logbooks, since_s, until_s).items()
+    ]
+    return {"bars": bars, "until": until_s}
+
+
 def _describe_gaps(item: pb.Availability) -> str:
     parts = [f"out for {outage_words.format_length(item.unavailable_s)}"] if item.unavailable_s else []
     if item.unknown_s > UNKNOWN_MIN_S:
@@ -45,10 +64,13 @@ def _describe_gaps(item: pb.Availability) -> str:
     return ", ".join(parts)
 
 
-def _convert_outage(outage: pb.Outage, *, with_mail: bool) -> Json:
+def _convert_outage(outage: pb.Outage) -> Json:
     return {
         "at": outage.since_unix_s,
         "until": outage.until_unix_s,
+        "proven_until": outage.until_unix_s - outage.untested_s,
+        "link_from": ", ".join(outage.seen_by) if outage.kind == LINK else "",
+        "summary": outage_words.summarise(outage),
         "ongoing": outage.ongoing,
         "times": outage.times,
         "name": outage.subject.partition(":")[2],
@@ -57,5 +79,14 @@ def _convert_outage(outage: pb.Outage, *, with_mail: bool) -> Json:
         "kind": TONES.get(outage.kind, "dim"),
         "reason": outage_words.describe_reason(outage),
         "witnesses": outage_words.describe_witnesses(outage),
-        "mail": list(outage_words.describe_mail(outage)) if with_mail else [],
+        "mail": [],
+    }
+
+
+def _convert_mail(outage: pb.Outage) -> Json:
+    return {
+        "harm": outage_words.rate_harm(outage).name.lower(),
+        "effect": outage_words.describe_harm(outage),
+        "stopped": list(outage.stopped_unix_s),
+        "mail": list(outage_words.describe_mail(outage)),
     }

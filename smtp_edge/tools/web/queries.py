@@ -38,7 +38,7 @@ from smtp_edge.admin.wording import (
 from smtp_edge.core.queue.query import split_words
 from smtp_edge.tools.web.charts import build_charts
 from smtp_edge.tools.web.graph import ALL_DOMAINS
-from smtp_edge.tools.web.history import WEEK_S, convert_availability, convert_outages
+from smtp_edge.tools.web.history import WEEK_S, convert_availability, convert_outages, convert_timeline
 from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Answers, Json, RequestError, check_answers, convert_message, parse_missing
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -238,7 +238,8 @@ async def read_outages(live: LivePage, query: Query) -> Json:
     _, gaps = await asyncio.gather(
         asyncio.to_thread(gather_counts, live.nodes.cluster, merged), _find_gaps(live, logbooks, since_s, now_s)
     )
-    return convert_outages(merged, with_mail=True) | gaps | {"availability": convert_availability(logbooks, now_s)}
+    history = convert_outages(merged, with_mail=True) | convert_timeline(logbooks, since_s, now_s)
+    return history | gaps | {"availability": convert_availability(logbooks, now_s)}
 
 
 async def read_graph(live: LivePage, query: Query) -> Json:

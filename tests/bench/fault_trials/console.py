@@ -2,7 +2,7 @@
 
     python3 deploy/run.py bench console [night] [stream] [graph] [access] [week] [--pictures FOLDER] [--keep]
 
-night    a provider dies, another hangs, a node is killed, and all nodes restart: the stored lengths, and the mail
+night    providers die and hang until mail stops, a node is killed, and all restart: the stored times, and the mail
 stream   clients that follow only the events during random faults, beside GetRoutes
 graph    pictures with 3 and 12 nodes, light, dark and narrow, in which no labels may overlap
 access   axe-core on each view, while a provider answers with HTML; it is installed with npm below .venv
@@ -13,6 +13,7 @@ The exit code is 1 if a row misses its bar.
 
 import argparse
 import contextlib
+import functools
 import itertools
 import random
 import smtplib
@@ -29,6 +30,8 @@ from pathlib import Path
 import grpc
 from playwright.sync_api import expect, sync_playwright
 
+from smtp_edge.admin.client.outages import LINK
+from smtp_edge.admin.outage_words import describe_harm, sort_by_harm
 from smtp_edge.base.monitoring.histogram import Histogram
 from smtp_edge.core.queue.logbook import Kind, Logbook, Sight, Topic
 from smtp_edge.core.queue.sql.finding import tallies
@@ -136,21 +139,28 @@ class Trial(contextlib.ExitStack):
 
 
 def play_night(cluster):
-    """Play three faults and restart all nodes. Return the length of each fault."""
+    """Play four faults, of which the third stops all mail, and restart all nodes. Return the period of each fault."""
     time.sleep(20)
     died_at = cluster.kill("provider main")
     time.sleep(60)
+    hung_at = time.time()
     cluster.set_faults("provider second", HANGING)
-    time.sleep(80)
+    time.sleep(30)
+    stopped_at = cluster.kill("provider backup")
+    time.sleep(25)
+    cluster.restart("provider backup")
+    truth = {"host:backup": (stopped_at, time.time())}
+    time.sleep(25)
     cluster.set_faults("provider second", Faults())
+    truth["host:second"] = hung_at, time.time()
     time.sleep(100)
     cluster.restart("provider main")
-    truth = {"host:main": time.time() - died_at, "host:second": 80}
+    truth["host:main"] = died_at, time.time()
     time.sleep(30)
     killed_at = cluster.kill("mx3")
     time.sleep(45)
     cluster.restart("mx3")
-    truth["node:mx3"] = time.time() - killed_at
+    truth["node:mx3"] = killed_at, time.time()
     for name in cluster.relays:
         time.sleep(10)
         cluster.stop_node(name)
@@ -165,21 +175,31 @@ def check_night(options):
         truth = play_night(trial.cluster)
         (options.pictures / "night-report.txt").write_text(trial.cluster.run_command("mx2", ["report"]).stdout)
         outages = trial.call("mx3").ListOutages(pb.ListOutagesRequest()).outages
-        failures = [outage for outage in outages if outage.kind == Kind.FAILURE]
+        failures = [outage for outage in outages if outage.kind in (Kind.FAILURE, LINK)]
         yield sorted(outage.subject for outage in failures) == sorted(truth), f"{len(failures)} failures are listed"
+        worst = sort_by_harm(outages)[0]
+        yield worst.subject == "host:backup", f"the first entry is {worst.subject}: {describe_harm(worst)}"
         arrived = trial.cluster.read_new_mail()
         for outage in failures:
-            length_s = truth.get(outage.subject, 0)
+            since_s, until_s = truth.get(outage.subject, (0, 0))
+            has_start = abs(outage.since_unix_s - since_s) <= 15
+            has_end = -15 <= outage.until_unix_s - until_s <= outage.untested_s + 15
             stored = f"stored {outage.out_s:.0f} s, of which {outage.untested_s:.0f} s as untested"
-            yield abs(outage.out_s - length_s) <= 15, f"{outage.subject}: played {length_s:.0f} s, {stored}"
+            yield has_start and has_end, f"{outage.subject}: played {until_s - since_s:.0f} s, {stored}"
             told = Counter({item.provider: item.recipients for item in outage.meanwhile})
             real = Counter(mail.provider for mail in arrived if outage.since_unix_s <= mail.at < outage.until_unix_s)
             error = (told - real).total() + (real - told).total()
             yield error <= 0.1 * real.total(), f"{outage.subject}: mail told {dict(told)}, arrived {dict(real)}"
         trial.open_console()
         for view in ("outages", "providers", "provider?name=main&range=hour", "charts?range=hour", "overview"):
-            trial.show(view)
-            trial.photograph(f"night-{view.partition('?')[0]}")
+            for look in LOOKS:
+                trial.show(view, look)
+                trial.photograph(f"night-{view.partition('?')[0]}-{look}")
+                if view == "outages":
+                    trial.page.screenshot(path=options.pictures / f"night-first-screen-{look}.png")
+                    trial.page.locator(".outage summary").first.click()
+                    serious = list_serious(trial.page)
+                    yield not serious, f"{view}, {look}: serious findings of axe-core {serious}"
 
 
 def follow(admin):
@@ -249,9 +269,21 @@ def check_graph(options):
                 yield not overlaps, f"{count} nodes, {look}: {len(overlaps)} overlaps {' '.join(overlaps)}"
 
 
-def check_access(options):
+@functools.cache
+def fetch_axe():
     folder = SOURCE_ROOT / ".venv" / "peers" / "axe"
     subprocess.run(["npm", "install", "--silent", "--no-audit", "--prefix", folder, "axe-core@4.10"], check=True)
+    return (folder / "node_modules" / "axe-core" / "axe.min.js").read_text()
+
+
+def list_serious(page):
+    """Return the serious findings of axe-core on a page."""
+    page.evaluate(fetch_axe())
+    found = page.evaluate("axe.run()")["violations"]
+    return [(it["id"], it["nodes"][0]["html"]) for it in found if it["impact"] in ("serious", "critical")]
+
+
+def check_access(options):
     with Trial(options) as trial:
         trial.cut("mx3", "second")
         trial.start(6)
@@ -263,9 +295,10 @@ def check_access(options):
             trial.show(view, look)
             if view == "overview":
                 page.get_by_role("button", name="mx1 to main").click()
-            page.evaluate((folder / "node_modules" / "axe-core" / "axe.min.js").read_text())
-            found = page.evaluate("axe.run()")["violations"]
-            serious = [(it["id"], it["nodes"][0]["html"]) for it in found if it["impact"] in ("serious", "critical")]
+            if view in ("overview", "outages"):
+                page.locator("main summary").first.click()
+                trial.photograph(f"access-{view}-{look}")
+            serious = list_serious(page)
             is_met = not serious and not page.locator("u, main img").count()
             texts = page.locator("main").inner_text().count(MARKUP)
             yield is_met, f"{view}, {look}: serious findings {serious}; the HTML is shown as text {texts} times"
@@ -312,7 +345,7 @@ def check_week(options):
             trial.photograph(f"week-{view.partition('?')[0]}")
             yield open_s <= 1 and is_named, f"{view}: open after {open_s:.2f} s; names mx3 as missing: {is_named}"
         report = cluster.run_command("mx1", ["report", "--since=7d"])
-        lines = [line for line in report.stdout.splitlines() if line.startswith(("provider main", "What mx3"))]
+        lines = [line for line in report.stdout.splitlines() if line.startswith(("  what  provider main", "What mx3"))]
         yield len(lines) == 2 and not report.returncode, f"report: {lines}"
 
 

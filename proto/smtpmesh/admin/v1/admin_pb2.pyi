@@ -3722,7 +3722,9 @@ Global___ListOutagesResponse: _TypeAlias = ListOutagesResponse  # noqa: Y015
 
 @_typing.final
 class Outage(_message.Message):
-    """A period in which a provider or a node took no mail from some nodes. Faults within 5 minutes are one outage."""
+    """A period in which a provider or a node took no mail. Faults within 5 minutes are one outage. The kind link is a
+    failure between the node in `seen_by` and a provider that other nodes could use.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3742,10 +3744,12 @@ class Outage(_message.Message):
     MEANWHILE_FIELD_NUMBER: _builtins.int
     AFTERWARDS_FIELD_NUMBER: _builtins.int
     UNTESTED_S_FIELD_NUMBER: _builtins.int
+    STOPPED_UNIX_S_FIELD_NUMBER: _builtins.int
+    WAITING_MAX_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
     """host:NAME or node:NAME; empty for the kind unobserved"""
     kind: _builtins.str
-    """failure, quota, drain, stop (a clean shutdown), unobserved (none of `nodes` kept records)"""
+    """failure, link, quota, drain, stop (a clean shutdown), unobserved (none of `nodes` kept records)"""
     since_unix_s: _builtins.float
     until_unix_s: _builtins.float
     """when it ended, or was last seen"""
@@ -3760,6 +3764,8 @@ class Outage(_message.Message):
     """it began more than a day before the period, and is cut off there"""
     untested_s: _builtins.float
     """no mail tried the provider for this long before the end, so it may have recovered earlier"""
+    waiting_max: _builtins.int
+    """the sum of the most deliveries that waited so at each node"""
     @_builtins.property
     def faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fault]:
         """in the order in which they first appeared"""
@@ -3782,6 +3788,10 @@ class Outage(_message.Message):
     def afterwards(self) -> _containers.RepeatedCompositeFieldContainer[Global___Delivered]:
         """the mail of the next 2 minutes that may have waited since before its end"""
 
+    @_builtins.property
+    def stopped_unix_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """the first and last moment at which mail had no way out because of it, if any"""
+
     def __init__(
         self,
         *,
@@ -3801,10 +3811,12 @@ class Outage(_message.Message):
         meanwhile: _abc.Iterable[Global___Delivered] | None = ...,
         afterwards: _abc.Iterable[Global___Delivered] | None = ...,
         untested_s: _builtins.float = ...,
+        stopped_unix_s: _abc.Iterable[_builtins.float] | None = ...,
+        waiting_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["afterwards", b"afterwards", "began_earlier", b"began_earlier", "ended", b"ended", "faults", b"faults", "kind", b"kind", "meanwhile", b"meanwhile", "ongoing", b"ongoing", "out_s", b"out_s", "routes", b"routes", "seen_by", b"seen_by", "since_unix_s", b"since_unix_s", "subject", b"subject", "times", b"times", "unaffected", b"unaffected", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["afterwards", b"afterwards", "began_earlier", b"began_earlier", "ended", b"ended", "faults", b"faults", "kind", b"kind", "meanwhile", b"meanwhile", "ongoing", b"ongoing", "out_s", b"out_s", "routes", b"routes", "seen_by", b"seen_by", "since_unix_s", b"since_unix_s", "stopped_unix_s", b"stopped_unix_s", "subject", b"subject", "times", b"times", "unaffected", b"unaffected", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s", "waiting_max", b"waiting_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3877,9 +3889,9 @@ class Availability(_message.Message):
     available_s: _builtins.float
     """some node could use it"""
     unavailable_s: _builtins.float
-    """it had failed or was out of quota for every node that watched it"""
+    """no node could use it, because it had failed or was out of quota"""
     unknown_s: _builtins.float
-    """no node watched it: none ran, or it was drained or not tried yet"""
+    """no node watched it: none ran, it was drained, or nothing had tested it since a failure"""
     def __init__(
         self,
         *,
@@ -3955,6 +3967,11 @@ class Sighting(_message.Message):
     ENDED_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
     UNTESTED_S_FIELD_NUMBER: _builtins.int
+    OWN_SINCE_UNIX_S_FIELD_NUMBER: _builtins.int
+    IS_COMPARED_FIELD_NUMBER: _builtins.int
+    UNHEARD_FIELD_NUMBER: _builtins.int
+    STOPPED_UNIX_S_FIELD_NUMBER: _builtins.int
+    WAITING_MAX_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
     kind: _builtins.str
     """watched, or as in Outage"""
@@ -3967,10 +3984,21 @@ class Sighting(_message.Message):
     ongoing: _builtins.bool
     ended: _builtins.bool
     untested_s: _builtins.float
+    own_since_unix_s: _builtins.float
+    """from then on other nodes could use the provider; 0: none has said so"""
+    is_compared: _builtins.bool
+    """the other nodes were asked for their successes; earlier releases do not ask"""
+    waiting_max: _builtins.int
     @_builtins.property
     def faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fault]: ...
     @_builtins.property
     def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def unheard(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the nodes that could not answer that"""
+
+    @_builtins.property
+    def stopped_unix_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]: ...
     def __init__(
         self,
         *,
@@ -3985,10 +4013,15 @@ class Sighting(_message.Message):
         ended: _builtins.bool = ...,
         routes: _abc.Iterable[_builtins.str] | None = ...,
         untested_s: _builtins.float = ...,
+        own_since_unix_s: _builtins.float = ...,
+        is_compared: _builtins.bool = ...,
+        unheard: _abc.Iterable[_builtins.str] | None = ...,
+        stopped_unix_s: _abc.Iterable[_builtins.float] | None = ...,
+        waiting_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "faults", b"faults", "kind", b"kind", "ongoing", b"ongoing", "paused_s", b"paused_s", "recoveries", b"recoveries", "routes", b"routes", "since_unix_s", b"since_unix_s", "subject", b"subject", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "faults", b"faults", "is_compared", b"is_compared", "kind", b"kind", "ongoing", b"ongoing", "own_since_unix_s", b"own_since_unix_s", "paused_s", b"paused_s", "recoveries", b"recoveries", "routes", b"routes", "since_unix_s", b"since_unix_s", "stopped_unix_s", b"stopped_unix_s", "subject", b"subject", "unheard", b"unheard", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s", "waiting_max", b"waiting_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,4 +1,4 @@
-// Shows the findings of the cluster, the worst first. Each begins with its cause, and its effects follow.
+// Shows the findings of the cluster, the worst first. Each is one line with its cause and effects, which unfolds.
 
 import { h } from "./dom.js";
 import { count, duration, names, secondsUntil, sentence } from "./format.js";
@@ -6,7 +6,7 @@ import { badge, detail, link, moment, notice, prose } from "./widgets.js";
 
 export const LEVEL_TONES = { critical: "bad", warning: "warn", unknown: "dim", note: "info" };
 const GROUPS_MAX = 4; // further findings are folded, so that dead domains do not push the map off the screen
-const FAILOVERS = ["exit-down", "exit-refusing"]; // these are warnings only while their routes have another way out
+const FAILOVERS = ["exit-down", "exit-refusing", "link-down"]; // these are warnings only while their routes have another way out
 
 export const listProblems = ({ findings }) => findings.filter(finding => finding.level !== "note");
 
@@ -45,9 +45,10 @@ function showGroup(group) {
       badge(level, "info"), h("span", prose(text)), [...links.values()]);
   }
   const since = group.map(finding => finding.since).filter(Boolean).sort()[0];
-  return h("div.notice.finding", { key, class: LEVEL_TONES[level] },
-    h("header", h("h2", nameCause(group)), badge(level, LEVEL_TONES[level])),
-    h("b", describeEffects(group[0])),
+  return h("details.notice.finding", { key, class: LEVEL_TONES[level] },
+    h("summary", h("h2", nameCause(group)),
+      h("span.gist", h("b", describeEffects(group[0])), " ", group[0].reason.replaceAll("`", "")),
+      badge(level, LEVEL_TONES[level])),
     group.map(finding => h("div", prose(finding.reason))),
     [...new Set(group.flatMap(finding => finding.advice))].map(hint => h("div", prose(hint))),
     detail([
@@ -55,7 +56,7 @@ function showGroup(group) {
       nodes.some(node => node !== subject) && `Seen by ${names(nodes)}.`,
     ]),
     links.size > 0 && h("div.links", [...links.values()]),
-    help && h("details", h("summary", "What to do"), h("p", prose(help))));
+    help && h("p", h("b", "What to do: "), prose(help)));
 }
 
 function describeEffects({ cause, level, routes, waiting }) {

@@ -45,7 +45,7 @@ function showContent(relays, graph, memory) {
       h("graph-wires", { "aria-hidden": "true", plot: listWires(links, selected, memory) }),
       h("div.members",
         h("div.member.headings", { "aria-hidden": "true" },
-          h("span.own", "Nodes"), h("span.exits", "Links: availability · reliability"), h("span.peers", "Links to other nodes")),
+          h("span.own", "Nodes"), h("span.exits", "Links: connects · reliability"), h("span.peers", "Links to other nodes")),
         relays.map(relay => showMember(relay, byNode.get(relay.name) ?? [], memory))),
       h("div.tiers", graph.tiers.map((tier, index) => showTier(tier, index, links)))),
     h("div.panel", selected && showPanel(selected, graph, memory)),
@@ -100,7 +100,7 @@ function showMember({ name, status, waiting, clients_mps: mps }, links, memory) 
 }
 
 function showLabel(link, memory) {
-  const scores = `${score(link.availability)} · ${score(link.reliability)}${link.is_measured ? "" : "?"}`;
+  const scores = link.is_measured ? `${score(link.availability)} · ${score(link.reliability)}` : "unmeasured";
   const words = link.fault || (link.is_stale ? "no news" : link.state === "standby" && "standby");
   const rate = link.mps > 0 ? `${number(link.mps)}/s` : "";
   return button(
@@ -122,7 +122,7 @@ function showTier({ cost, providers }, index, links) {
 }
 
 function showPanel(link, graph, memory) {
-  const ratio = (value, meaning) => [score(value), detail(link.is_measured ? meaning : "mostly assumed")];
+  const ratio = (value, meaning) => (link.is_measured ? [score(value), detail(meaning)] : "unmeasured");
   const cost = link.cost ? `plus cost ${link.cost}` : "1 is the best";
   const source = link.by_gossip ? "heard by gossip" : `from ${link.from} itself`;
   return h("section", { "aria-label": "Selected link" },
@@ -130,7 +130,7 @@ function showPanel(link, graph, memory) {
       badge(link.fault || link.state, link.is_stale ? "dim" : link.tone || undefined),
       h("span.dim", sentence(link.reason)), button("Close", () => clearSelection(memory))),
     facts([
-      ["Availability", ratio(link.availability, "of the time it answers")],
+      ["Connects", ratio(link.availability, "of the last minutes")],
       ["Reliability", ratio(link.reliability, "of attempts succeed")],
       ["Latency", link.latency_s ? latency(link.latency_s) : "unknown"],
       ["Length", link.length ? [link.length.toFixed(2), detail(link.fault ? "once it works again" : cost)] : "unknown"],
@@ -143,7 +143,7 @@ function showLegend(isDense, hiddenCount, memory) {
   const key = (text, look) => h("span.key", { class: look }, text);
   return h("div.legend",
     key("carries mail", "flow"), key("would get the next mail", "next"), key("idle", "idle"),
-    key("takes no mail", "failed bad"), h("span", "? assumed, for lack of mail"),
+    key("takes no mail", "failed bad"),
     isDense && button(memory.showsAll ? "Hide idle links" : `Show ${count(hiddenCount, "idle link")}`,
       () => toggle(memory, "showsAll", true)));
 }

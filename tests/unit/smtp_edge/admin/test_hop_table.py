@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 
 from router.decision import CandidateVerdict
-from smtp_edge.admin.hop_table import ASSUMED, format_cells, list_legend
+from smtp_edge.admin.hop_table import format_cells, list_legend
 from smtpmesh.admin.v1.admin_pb2 import NextHop
 
 PAGE = (Path(__file__).parents[4] / "docs" / "routing.md").read_text("utf-8")
 
 
-@pytest.mark.parametrize(("samples", "shown", "legend"), [(1, "93.3%?", [ASSUMED]), (10, "93.3%", [])])
-def test_a_reliability_is_a_guess_until_ten_attempts(samples: int, shown: str, legend: list[str]) -> None:
+@pytest.mark.parametrize(("samples", "shown"), [(1, "-"), (10, "93.3%")])
+def test_a_reliability_has_no_figure_until_ten_attempts(samples: int, shown: str) -> None:
     hop = NextHop(reliability=0.933, latency_s=0.01, capacity_proven=True, samples=samples)
     assert format_cells(hop)["reliable"] == shown
-    assert list_legend([hop], has_ratios=True) == legend
+    assert list_legend([hop]) == []
 
 
 def test_the_manual_explains_every_column_and_verdict() -> None:

@@ -2,6 +2,7 @@
 
 import math
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,7 +13,7 @@ from smtp_edge.admin.calls.table import Calls
 from smtp_edge.admin.client.answers import CallError, Failure, NodeAnswer
 from smtp_edge.admin.client.outages import merge_sightings
 from smtp_edge.base.monitoring.histogram import Histogram
-from smtp_edge.core.queue.logbook import Kind, Logbook, Sight, Topic, count_mail
+from smtp_edge.core.queue.logbook import Kind, Logbook, Sight, Summary, Topic, count_mail
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.admin.views import FakeView, make_identity
 
@@ -42,7 +43,7 @@ def merge(*nodes):
     ("nodes", "courses", "times_s"),
     [
         (["....."], [], (40, 0, 0)),
-        ([".xxx..", "..xx..", "..xxx."], ["was down for 40 s"], (30, 20, 0)),
+        ([".xxx..", "..xx..", "..xxx."], ["was down for 40 s"], (10, 40, 0)),
         ([".xx..", "....."], ["was down for 20 s"], (40, 0, 0)),
         (["..xxx"], ["has been down for 20 s"], (20, 20, 0)),
         (["." + "x" * 360 + "."], ["was down for 1 h 0 min"], (10, 3600, 0)),
@@ -53,7 +54,7 @@ def merge(*nodes):
         ([".xx    xx."], ["was not observed for 50 s", "was down for 1 min 20 s"], (10, 30, 50)),
         ([".xx    ....x."], ["was not observed for 50 s", "was down for 20 s in all, 2 times"], (50, 20, 50)),
         ([".xx    xx.", ".xxx...xx."], ["was down for 50 s in all, 2 times"], (40, 50, 0)),
-        ([".x....", "....x."], ["was down for 20 s in all, 2 times"], (50, 0, 0)),
+        ([".x....", "....x."], ["was down for 10 s", "was down for 10 s"], (50, 0, 0)),
     ],
     ids=[
         "none",
@@ -114,9 +115,46 @@ def test_a_host_that_flaps_takes_bounded_room():
     assert len(page.slices) <= 150
 
 
+def test_the_pages_of_an_earlier_release_tell_a_broken_link_from_an_outage_within_it():
+    merged = merge("." + "x" * 24 + ".", "." * 15 + "xx" + "." * 9)
+    assert list(map(outage_words.summarise, merged.outages)) == [
+        "provider main was down for 20 s",
+        "the link from mx1 to main was down for 4 min 0 s",
+    ]
+    assert merged.providers[0].unavailable_s == 20
+
+
+def test_a_stored_hang_counts_only_until_its_last_failure():
+    spells = [
+        {"subject": "host:main", "kind": "watched", "since_s": 0, "until_s": 1000},
+        {"subject": "host:main", "kind": "failure", "since_s": 100, "until_s": 614, "untested_s": 484}
+        | {"has_ended": True, "recoveries": 1, "reasons": {"hanging": ""}},
+    ]
+    page = msgspec.convert({"since_s": 0, "until_s": 1000, "spells": spells}, Summary)
+    merged = merge_sightings([NodeAnswer("mx1", convert_logbook([page], 1000))], 0, 1000)
+    assert outage_words.describe_course(merged.outages[0]) == "was hanging for at least 30 s"
+    assert [(it.available_s, it.unavailable_s, it.unknown_s) for it in merged.providers] == [(486, 30, 484)]
+
+
+def test_the_outages_that_hurt_mail_come_first():
+    outages = [
+        pb.Outage(subject="host:a", meanwhile=[{"delay_counts": [9]}]),
+        pb.Outage(subject="host:b"),
+        pb.Outage(subject="host:c", afterwards=[{"delay_counts": [0, 0, 0, 0, 7, 2]}]),
+        pb.Outage(subject="host:d", stopped_unix_s=[10, 20], waiting_max=3),
+    ]
+    assert list(map(outage_words.describe_harm, outage_words.sort_by_harm(outages))) == [
+        "mail stopped: 3 deliveries had no way out",
+        "mail was late: 2 recipients waited over 10 s",
+        "mail kept flowing",
+        "no mail seen meanwhile",
+    ]
+
+
 def test_witnesses_and_missing_nodes_are_named():
-    (outage,) = merge(".xx.", "....", ".xx.").outages
-    assert outage_words.describe_witnesses(outage) == "seen by mx1, mx3, but not by mx2"
+    (outage,) = merge(".xx.", "....", "....").outages
+    assert outage_words.summarise(outage) == "the link from mx1 to main was down for 20 s"
+    assert outage_words.describe_witnesses(outage) == "seen by mx1, but not by mx2, mx3"
     old = NodeAnswer("mx4", failure=Failure.CLOSED, reason="it runs an older release")
     assert merge_sightings([old], 0, 1).missing == {"mx4": "it runs an older release"}
 

@@ -36,7 +36,7 @@ def test_status_says_who_the_node_is_and_what_it_did(served: Served) -> None:
 def test_routes_shows_every_term_of_every_next_hop(served: Served) -> None:
     text = show(served, "routes", "default", "--wide")
     head = next(line for line in text.splitlines() if line.startswith("next hop"))
-    for column in ("share", "state", "available", "reliable", "capacity", "latency", "backlog", "reason"):
+    for column in ("share", "state", "connects", "reliable", "capacity", "latency", "backlog", "reason"):
         assert column in head
     assert "routing table of relay-a, database 0123456789abcdef" in text
     assert "class default: 0 waiting\n" in text

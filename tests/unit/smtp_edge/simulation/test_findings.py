@@ -82,7 +82,7 @@ def test_a_host_that_another_relay_still_reaches_is_a_warning(mesh: Mesh) -> Non
     declare(mesh)
     mesh.block("a", "out")
     send(mesh.run(1), "a", 3)
-    assert read(mesh.run(40)) == [("exit-down:out", "warning", 0)]
+    assert read(mesh.run(40)) == [("link-down:out", "warning", 0)]
 
 
 def test_two_opposing_pins_are_named(mesh: Mesh) -> None:

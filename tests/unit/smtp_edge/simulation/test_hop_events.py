@@ -5,15 +5,13 @@ import random
 import pytest
 
 from router.decision import HopState
-from smtp_edge.admin.calls.table import Calls
 from smtp_edge.admin.client.answers import CallError
 from smtp_edge.admin.responses.convert import convert_event
-from smtp_edge.simulation import HostReply
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.bench.lab.mirror import Mirror, read_states
 from tests.long_form import FULL
+from tests.unit.smtp_edge.simulation.outage_records import PAUSED, ask
 
-PAUSED = HostReply("554 5.7.1 Sending paused for this account", at="dot")
 FAULTS = {
     "down": ("failure", lambda mesh: mesh.kill("main")),
     "refusing": ("failure", lambda mesh: mesh.answer("main", PAUSED)),
@@ -22,10 +20,6 @@ FAULTS = {
     "draining": ("drain", lambda mesh: mesh.drain("main")),
     "out-of-quota": ("quota", lambda mesh: mesh.load("a", 10, until=mesh.now + 8)),
 }
-
-
-def ask(mesh, method, request, relay="a"):
-    return mesh._runner.run(mesh.relays[relay].call(lambda node: Calls(node).answer(method, request)))
 
 
 def listen(mesh, take, **fields):

@@ -45,8 +45,8 @@ export function showCharts({ name, total, periods }, data, caption) {
   const showSlow = ([first, last]) =>
     link(`Slow: ${period(starts[first], (last - first + 1) * step)}`, "search", slowMail(first, last));
 
-  const outages = (data.outages ?? []).filter(it => (it.is_provider ? it.name === name : !it.name));
-  const shades = outages.map(it => ({ since: it.at, until: it.until, colour: `--${it.kind}` }));
+  const outages = (data.outages ?? []).filter(it => (it.is_provider ? it.name === name && !it.link_from : !it.name));
+  const shades = outages.map(it => ({ since: it.at, until: it.proven_until, colour: `--${it.kind}` }));
   const shadeLegend = [...new Set(outages.map(it => it.kind))].map(kind => [SHADES[kind], `shade ${kind}`]);
   const during = n => outages.filter(it => it.at < starts[n] + step && it.until > starts[n]).map(it => it.text);
 

@@ -51,12 +51,12 @@ function showCanary(canary) {
 }
 
 function showLinks({ route, links }) {
-  const ratio = key => it => [score(it[key]), detail(!it.is_measured && "assumed")];
-  return card("Links from the nodes", route && `for the route ${route}`, table(links, it => it.from, [
+  const ratio = key => it => (it.is_measured ? score(it[key]) : h("span.dim", "unmeasured"));
+  return card("Links from the nodes", route && `in the last minutes, for the route ${route}`, table(links, it => it.from, [
     ["Node", it => it.from, "name"],
     ["State", it => (it.is_stale ? badge("no news") : badge(it.fault || it.state, it.tone || undefined))],
     ["Reason", it => it.reason, "text"],
-    ["Availability", ratio("availability"), "number"],
+    ["Connects", ratio("availability"), "number"],
     ["Reliability", ratio("reliability"), "number"],
     ["Latency", it => it.latency_s > 0 && latency(it.latency_s), "number"],
   ], "No route uses this provider."));

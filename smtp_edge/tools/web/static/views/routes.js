@@ -37,7 +37,7 @@ const showName = ({ hop, label }) => (hop.startsWith("host:") ? link(label, "pro
 
 function showReliability(hop) {
   if (!hop.is_measured) return h("span.dim", "unmeasured");
-  return [percent(hop.reliability), detail(`${percent(hop.availability)} available`)];
+  return [percent(hop.reliability), detail(`connects ${percent(hop.availability)}`)];
 }
 
 function showRoute(node, route) {

@@ -1,0 +1,202 @@
+"""Weighs a node's failures at smart hosts against their age, and against what the other nodes have seen since.
+
+The router holds a failure against a host until its own mail succeeds there, which at an idle node or a spare host may
+be never. Operators are shown the *standing* of the failure instead:
+
+    since this node's last failure                                 the trouble is
+    another node has succeeded with the same kind of mail          OVER
+    that node had also succeeded between this node's failures      OWN: a fault of this node's link or login
+    no node has failed for `FRESH_S`, and no mail waits            UNTESTED
+    none of these                                                  CURRENT
+
+A trouble that probes test is never OVER or UNTESTED, because a probe will show its end. Each node advertises the keys
+of its troubles, and the others reply with their last success. Routing reads none of this.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from router.decision import Hop, HopState
+from router.policy import DIRECT_PREFIX
+from router.refusals.suspensions import DIRECT_CLASSES
+
+FRESH_S = 300.0
+"""A failure that only mail can repeat counts for this long. With less, the finding comes and goes under light mail."""
+CONFIRM_S = 5.0
+"""A probe must fail this long after another node's success to blame the link. With less, that node may fail next."""
+SKEW_S = 0.5
+"""Another node's success must be this much later than a failure to end it, because the clocks differ a little."""
+
+
+class Scope(enum.StrEnum):
+    """The kinds of success. The values are part of the keys in gossip."""
+
+    SESSION = "session"
+    MAIL = "mail"
+    CLASS = "class"
+    SENDER = "sender"
+    DOMAIN = "domain"
+
+
+class Proof(NamedTuple):
+    """The success that contradicts a failure, such as an accepted message of one sender in one class."""
+
+    hop: Hop
+    scope: Scope
+    class_id: str = ""
+    name: str = ""
+    """The sender or the recipients' domain."""
+
+    @property
+    def key(self) -> int:
+        """A hash of 64 bits, which stands for the proof in gossip."""
+        text = "\0".join((self.hop.id, self.scope, self.class_id, self.name))
+        return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest())
+
+
+def group_class(class_id: str) -> str:
+    """Return the id that a class has in a proof. The classes of direct delivery share one."""
+    return DIRECT_CLASSES if class_id.startswith(DIRECT_PREFIX) else class_id
+
+
+class Standing(enum.Enum):
+    """What a failure still says about a host."""
+
+    CURRENT = enum.auto()
+    OWN = enum.auto()
+    OVER = enum.auto()
+    UNTESTED = enum.auto()
+
+    @property
+    def holds(self) -> bool:
+        """Whether this node's next message is expected to fail."""
+        return self in (Standing.CURRENT, Standing.OWN)
+
+
+@dataclass(frozen=True, slots=True)
+class Trouble:
+    """Something that the router holds against a smart host. All times in this module are monotonic seconds."""
+
+    proof: Proof
+    state: HopState
+    reason: str
+    failed_at: float
+    """When it last showed here, or was adopted from other nodes."""
+    since: float = math.inf
+    """When it began, if that is known."""
+    is_outage: bool = True
+    """False if it concerns only some senders or domains, or may still be chance."""
+    is_first_hand: bool = True
+    is_probed: bool = False
+    blames_address: bool = False
+    """True if the host has objected to this node's address, about which the success of others says nothing."""
+
+
+class Word(NamedTuple):
+    """What another node says about one proof."""
+
+    failed_at: float
+    worked_at: float
+
+
+@dataclass(slots=True)
+class Episode:
+    """A trouble whose failures are at most `FRESH_S` apart, with its standing."""
+
+    trouble: Trouble
+    since: float
+    held_since: float
+    """Since when this node has seen an outage without interruption."""
+    standing: Standing = Standing.CURRENT
+    is_awaited: bool = False
+    """Whether mail here waits for the end of the trouble."""
+    first_successes: dict[str, float] = field(default_factory=dict)
+    """The first success during the episode of each other node that has not failed since, by node id."""
+
+    def renew(self, trouble: Trouble) -> None:
+        """Replace the trouble by its latest state. A new failure makes it hold again."""
+        if trouble.failed_at > self.trouble.failed_at and not self.standing.holds:
+            if trouble.failed_at - self.trouble.failed_at > FRESH_S:
+                self.since = trouble.failed_at
+            self.held_since = trouble.failed_at
+            self.standing = Standing.CURRENT
+        elif not (self.trouble.is_outage and self.trouble.is_first_hand):
+            self.held_since = max(self.held_since, min(trouble.since, trouble.failed_at))
+        self.trouble = trouble
+
+    def weigh(self, words: Mapping[str, Word], now: float) -> None:
+        """Update the standing from the words of the other nodes, which are given by node id."""
+        successes = self._follow_successes(words)
+        trouble = self.trouble
+        if trouble.is_probed:
+            is_own = any(at + CONFIRM_S < trouble.failed_at for at in self.first_successes.values())
+            self.standing = Standing.OWN if is_own else Standing.CURRENT
+            return
+        if self.standing is Standing.OVER:
+            return
+        later = [node for node, at in successes.items() if at > trouble.failed_at + SKEW_S]
+        is_own = bool(successes) and self._is_own(later)
+        newest_at = max([trouble.failed_at, *(word.failed_at for word in words.values())])
+        is_fresh = now - newest_at <= FRESH_S or self.is_awaited
+        if later and not is_own:
+            self.standing = Standing.OVER
+        elif not is_fresh or self._is_stale_hearsay(words, now):
+            self.standing = Standing.UNTESTED
+        elif self.standing.holds:
+            self.standing = Standing.OWN if is_own else Standing.CURRENT
+
+    def _follow_successes(self, words: Mapping[str, Word]) -> dict[str, float]:
+        """Update `first_successes`, and return the last success of each of those nodes."""
+        before = self.first_successes
+        self.first_successes = {}
+        for node, word in words.items():
+            after = max(self.since, word.failed_at)
+            if word.worked_at > after:
+                first_at = before.get(node, -math.inf)
+                self.first_successes[node] = first_at if first_at > after else word.worked_at
+        return {node: words[node].worked_at for node in self.first_successes}
+
+    def _is_own(self, later: Iterable[str]) -> bool:
+        """Return True if only this node has the trouble. The nodes in `later` have succeeded since its last failure."""
+        if not self.trouble.is_first_hand:
+            return False
+        is_surrounded = any(self.first_successes[node] < self.trouble.failed_at - SKEW_S for node in later)
+        return is_surrounded or self.trouble.blames_address or self.standing is Standing.OWN
+
+    def _is_stale_hearsay(self, words: Mapping[str, Word], now: float) -> bool:
+        """Return True if the trouble was adopted from nodes whose own failures are old, as after a restart."""
+        if self.trouble.is_first_hand or self.is_awaited:
+            return False
+        failures = [word.failed_at for word in words.values() if word.failed_at > -math.inf]
+        return now - max(failures, default=now) > FRESH_S
+
+
+class Evidence:
+    """The episodes of one node's troubles."""
+
+    def __init__(self) -> None:
+        self.episodes: dict[tuple[Proof, HopState], Episode] = {}
+
+    def follow(self, troubles: Iterable[Trouble]) -> None:
+        """Begin or renew the episodes of these troubles, and forget all others."""
+        before = self.episodes
+        self.episodes = {}
+        for trouble in troubles:
+            since = min(trouble.since, trouble.failed_at)
+            episode = before.get((trouble.proof, trouble.state)) or Episode(trouble, since, since)
+            episode.renew(trouble)
+            self.episodes[trouble.proof, trouble.state] = episode
+
+    def get_standing(self, proof: Proof, state: HopState, failed_at: float) -> Standing:
+        """Return the standing of a trouble. It always holds while mail waits for it, or if it has just shown again."""
+        episode = self.episodes.get((proof, state))
+        if episode is None:
+            return Standing.CURRENT
+        must_hold = episode.is_awaited or failed_at > episode.trouble.failed_at
+        return Standing.CURRENT if must_hold and not episode.standing.holds else episode.standing
