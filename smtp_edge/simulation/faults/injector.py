@@ -94,9 +94,17 @@ class FaultInjector:
         world.network.unblock(one, other)
         world.retransmit()
         self._clock.arm()
-        if not world.network.blocked(one, other) and not world.network.blocked(other, one):
+        self.reopen(here, there)
+        self.reopen(there, here)
+
+    def reopen(self, here: str, there: str) -> None:
+        """Let mail pass again from one relay to another one, unless a cut or a firewall is still between them."""
+        network = self._clock.world.network
+        one = self._relays[here].node_id
+        other = self._relays[there].node_id
+        is_cut = network.blocked(one, other) or network.blocked(other, one)
+        if not is_cut and other not in self._relays[here].firewalled:
             self.unblock(here, there)
-            self.unblock(there, here)
 
     def silence(self, name: str) -> None:
         """Switch off a relay or host, so that packets to it are dropped."""

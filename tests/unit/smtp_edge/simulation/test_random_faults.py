@@ -13,9 +13,10 @@ from smtp_edge.core.queue.sql import insert
 from smtp_edge.features.copies.states import Verdict
 from smtp_edge.features.copies.votes import Electorate
 from smtp_edge.simulation import HostReply, InvariantError, Mesh, MeshError
-from smtp_edge.simulation.faults.excuses import Excuse
+from smtp_edge.simulation.faults.excuses import Ending, Excuse
 from smtp_edge.simulation.faults.schedule import FaultKind
 from smtp_edge.simulation.search import Experiment, describe_failure
+from smtp_edge.simulation.smtp.message import Parcel
 from tests.bench.lab.planted_seeds import FOUND_BY
 from tests.bench.lab.random_mesh import COMMAND, DENSE, DENSE_THEMES, TIERS_FROM, UNHEALED_FROM, plan_experiment
 from tests.long_form import FULL
@@ -50,6 +51,7 @@ RARE_FAULTS = {
     "a keeper loses its disk, and a witness is a removed worker": (1000833, 5),
     "an heir has no way to send mail that has arrived without an event": (88319, 3),
     "two small machines are restored while a large one runs": (110093, 3),
+    "a firewall is lifted during a cut": (2310031, 4),
 }
 """Cases that few seeds have, each with such a seed and the number of its faults."""
 REPEATED_SEEDS = ["1", "2", "3"] if FULL else ["5", "6"]
@@ -124,6 +126,23 @@ def test_a_kill_excuses_no_mail_that_has_left_in_time() -> None:
         mesh.relay("c", exits=["quick"])
         mesh.kill("a", at=4)
         assert mesh.play_faults(1, 6, only=[]).excused.may_repeat == 0
+
+
+@pytest.mark.parametrize(("is_taken", "excuses"), [(True, [Excuse.PEER_REPLY]), (False, [])])
+def test_the_wait_for_a_peer_begins_with_its_first_lost_reply(is_taken: bool, excuses: list[Excuse]) -> None:
+    parcel = Parcel("a-1", "ann@example.org")
+    with build_pair(queue=QueueSettings(in_doubt_hold_s=2)) as mesh:
+        audit = mesh.run(1)._audit
+        sender, peer = mesh.relays.values()
+        audit.excuses.record_silence("id", peer, [parcel])
+        mesh.run(1.5)
+        if is_taken:
+            audit.excuses.record_doubt(Ending(sender, "id", mesh.now), peer, [parcel], is_lossy=True)
+        audit.look()
+        assert not audit.excuses.repeats[parcel]
+        mesh.run(1)
+        audit.look()
+        assert list(audit.excuses.repeats[parcel].values()) == excuses
 
 
 def test_a_keeper_without_transit_may_hold_mail_that_it_has_once_passed_on() -> None:
