@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from smtp_edge.simulation import HostReply
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.simulation import HostReply, Mesh
 
 pytestmark = pytest.mark.slow
 
@@ -169,3 +170,16 @@ def test_the_backup_takes_mail_while_the_users_take_turns_at_the_last_of_a_quota
     mesh.run(20)
     assert not mesh.queued
     assert 40 - len(NAMES) <= len(mesh.ledger.by_host["ses"]) <= 40
+
+
+def test_a_worker_that_must_defer_all_mail_for_lack_of_a_keeper_is_no_user_for_others():
+    with Mesh(queue=QueueSettings(copies=2, copies_missing="defer", free_bytes_min=0)) as mesh:
+        mesh.host("ses", connections_max=1)
+        mesh.relay("a", exits=["ses"], workers=2)
+        mesh.relay("b")
+        workers = ["a-1", "a-2"]
+        assert len(list_users(mesh.run(5), workers)) == 1
+        mesh.stop("b")
+        assert mesh.run_until(lambda: list_users(mesh, workers) == workers, 20)
+        mesh.restart("b")
+        assert mesh.run_until(lambda: len(list_users(mesh, workers)) == 1, 30)
