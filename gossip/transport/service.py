@@ -157,6 +157,7 @@ class GossipService(Gossip):
         self._repeats = Repeats()
         self._seeds = Seeds(settings, identity.node_id, list(settings.join), random.Random())
         state = load_state(state_path)
+        self._unmet_seeds = {seed for seed in settings.join if not state.epoch or seed in state.unmet_seeds}
         epoch = max(state.epoch + 1, int(time.time()))
         self._machine = Machine(
             node_id=identity.node_id,
@@ -200,7 +201,7 @@ class GossipService(Gossip):
         if port == 0:
             raise GossipError(f"cannot listen on {self._settings.listen}: is the port {port_wanted} in use?")
         await self._server.start()
-        save_state(self._state_path, encode_state(self._machine, self._memos))
+        save_state(self._state_path, self._encode_state())
         self._bound = f"{host}:{port}"
         return self._bound
 
@@ -213,7 +214,7 @@ class GossipService(Gossip):
             await self._server.stop(0)
         if self._saving is not None:
             await self._saving
-        save_state(self._state_path, encode_state(self._machine, self._memos))
+        save_state(self._state_path, self._encode_state())
 
     def certificate_ends(self) -> tuple[CertificateEnd, ...]:
         database = self._machine.database
@@ -242,6 +243,10 @@ class GossipService(Gossip):
     @property
     def joining(self) -> bool:
         return not self._machine.synced and bool(self._seeds.addresses or self._view.known_peers())
+
+    def list_unmet_seeds(self) -> list[str]:
+        self._unmet_seeds -= {self._bound, *self._seeds.answered}  # a member may advertise another address
+        return super().list_unmet_seeds()
 
     async def find_member(self, address: str) -> NodeId:
         return self._member_of(await fetch_certificate(self._identity, address)).node_id
@@ -296,8 +301,11 @@ class GossipService(Gossip):
             return
         self._save_at = now + SAVE_S
         self._warn_of_ends()
-        content = encode_state(self._machine, self._memos)
+        content = self._encode_state()
         self._saving = asyncio.get_running_loop().run_in_executor(None, save_state, self._state_path, content)
+
+    def _encode_state(self) -> bytes:
+        return encode_state(self._machine, self._memos, self.list_unmet_seeds())
 
     def _dial_absent(self) -> None:
         """Dial a random member whose records have expired, so that the sides of a long partition meet again."""

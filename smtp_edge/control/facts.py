@@ -122,6 +122,8 @@ class Facts:
     pins: Mapping[str, str] = field(default_factory=dict)
     """The name of the hop to which each pinned class is pinned."""
     members: Sequence[Member] = ()
+    unmet_seeds: Sequence[str] = ()
+    """The addresses in `gossip.join` at which the node has never known a member."""
     is_operated_alone: bool = False
     """True if the node answers no commands of other nodes, so that it may differ from them on purpose."""
 

@@ -88,6 +88,8 @@ class SimulatedNode:
     timer_at: float = float("inf")
     streams: dict[NodeId, Stream] = field(default_factory=dict)
     links: tuple[LinkState, ...] = ()
+    unmet_seeds: set[str] = field(default_factory=set)
+    """The part of the state file that `Gossip.list_unmet_seeds` describes."""
     bytes_sent: int = 0
     frames_sent: int = 0
     incarnation: int = 0

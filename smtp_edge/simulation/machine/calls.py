@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol, cast
 import grpc
 
 from gossip.linkstate import LinkState, NodeId
+from smtp_edge.config.workers import Worker
 from smtp_edge.simulation.gossip.network import RTO_MAX_S, RTO_S, Network
 from smtp_edge.simulation.machine.disk import Disk
 from smtp_edge.simulation.machine.process import Process
@@ -36,6 +37,7 @@ class Machine(Protocol):
     node_id: NodeId
     name: str
     address: str
+    worker: Worker
     disk: Disk
     silent: bool
     firewalled: set[NodeId]

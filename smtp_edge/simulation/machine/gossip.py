@@ -41,13 +41,21 @@ class MachineGossip(SimulatedGossip):
         if not self._closed:
             self._clock.catch_up()
             if not self._node.alive:
-                self._clock.world.restart(self._here.node_id, keeps_state=self._state_path.exists(), advertises=False)
+                self._restart()
             self._clock.arm()
             # The gossip simulation has the state. The file shows that the disk has it too.
             replace_file(self._state_path, b"", mode=0o600)
             self._here.listener = Listener()
             self._add_calls(self._here.listener)
         return self._here.address
+
+    def _restart(self) -> None:
+        """Start the gossip of a node that was down. With a new disk, it has all other machines as its seeds."""
+        keeps_state = self._state_path.exists()
+        self._clock.world.restart(self._here.node_id, keeps_state=keeps_state, advertises=False)
+        if not keeps_state:
+            self._node.unmet_seeds = {address for address, other in self._others.items() if other.worker.number == 1}
+        self._unmet_seeds = self._node.unmet_seeds
 
     async def run_timer(self) -> None:
         await asyncio.Event().wait()  # the gossip simulation has the timers of all nodes

@@ -19,6 +19,7 @@ from gossip.transport import peer_streams
 from gossip.transport.client import open_stream
 from gossip.transport.server_certificates import ServerCertificates
 from gossip.transport.service import GossipError
+from smtp_edge.testing.ports import find_port
 from tests.unit.gossip.loopback_nodes import Node, running, three, until
 
 
@@ -141,6 +142,25 @@ async def test_a_restarted_node_remembers_whom_to_dial_without_a_seed(tmp_path: 
         second.service = second.build()
         await second.start()
         await until(lambda: second.members_up() == 1)
+
+
+@pytest.mark.slow
+async def test_a_seed_is_unmet_until_it_has_answered_once(tmp_path: Path, authority: Authority) -> None:
+    first = Node(tmp_path, authority, "n1")
+    by_name = (await first.start()).replace("127.0.0.1", "localhost")
+    silent = f"127.0.0.1:{find_port(set())}"
+    second = Node(tmp_path, authority, "n2", join=(by_name, silent))
+    await second.start()
+    async with running(first, second):
+        await until(lambda: second.service.list_unmet_seeds() == [silent])
+    assert second.build().list_unmet_seeds() == [silent]
+    second.settings = GossipSettings(listen="127.0.0.1:0", join=(by_name,))
+    assert second.build().list_unmet_seeds() == []
+
+
+async def test_a_state_file_of_an_earlier_release_has_no_unmet_seeds(tmp_path: Path, authority: Authority) -> None:
+    (tmp_path / "n1.state").write_text('{"epoch": 1, "records": []}')
+    assert Node(tmp_path, authority, "n1", join=(f"127.0.0.1:{find_port(set())}",)).service.list_unmet_seeds() == []
 
 
 async def test_a_state_file_that_cannot_be_read_is_a_warning(tmp_path: Path, authority: Authority) -> None:

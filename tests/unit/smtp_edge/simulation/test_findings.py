@@ -219,6 +219,18 @@ def test_a_dead_relay_stays_a_finding_when_a_frozen_one_returns_that_has_not_not
     assert [keys for keys, _ in groupby(seen)] == [["cut-off:b"], ["node-unreachable:a"]]
 
 
+def test_a_dead_relay_stays_a_finding_when_all_that_knew_it_have_lost_their_disks(mesh: Mesh) -> None:
+    declare(mesh)
+    mesh.kill("b", at=1)
+    mesh.destroy("a", at=2)
+    mesh.restart("a", at=3)
+    mesh.restart("a", at=10)
+    assert mesh.run(20).health("a") == []
+    assert [it.key for it in mesh.run(25).health("a")] == ["node-unreachable:10.0.0.2:7925"]
+    mesh.restart("b")
+    assert read(mesh.run(10)) == []
+
+
 def test_a_blocked_link_to_the_only_relay_with_an_exit_is_named_before_mail_needs_it(mesh: Mesh) -> None:
     declare(mesh, with_exit="a", without="b")
     mesh.block("b", "a", at=1)
