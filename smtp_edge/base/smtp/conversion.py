@@ -68,6 +68,8 @@ class Capabilities:
     utf8_header: bool = False
     line_bytes_max: int = LINE_BYTES_MAX
     """The longest line that the server accepts, without its CRLF; 0 for no limit."""
+    recipients_as_text: bool = False
+    """Whether an address in To, Cc or Bcc may become mere text if it has no form in ASCII."""
 
     def take(self, data: bytes | View) -> bool:
         """Return True if these body lines can be sent unchanged."""
@@ -286,7 +288,9 @@ class _Converter:
         if has_allowed_characters and server.take_lines(field) and _is_text(field):
             return field
         name = _FIELD_NAME.match(field)
-        return encode_field(name[1].decode(), field[name.end() :]) if name else _force_seven_bit(field)
+        if name is None:
+            return _force_seven_bit(field)
+        return encode_field(name[1].decode(), field[name.end() :], recipients_as_text=server.recipients_as_text)
 
     def _to_plain(self, text: View) -> Iterator[bytes]:
         """Yield text that readers ignore, such as a preamble, in a form that the server accepts."""

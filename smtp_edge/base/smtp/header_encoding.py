@@ -3,6 +3,7 @@
     text beyond ASCII in       becomes
     a name or a comment        encoded words (RFC 2047)
     a domain                   A-labels (RFC 5890)
+    a recipient's local part   if allowed, the name of an empty group (RFC 6857)
     a MIME parameter           an extended parameter (RFC 2231)
     an id, a URL or a trace    percent escapes, because encoded words are not allowed there (RFC 2047 section 5)
     any other field            encoded words
@@ -18,7 +19,7 @@ import base64
 import codecs
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby
+from itertools import chain, groupby
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -79,12 +80,15 @@ class _Word(NamedTuple):
     text: str
 
 
-def encode_field(name: str, value: bytes) -> bytes:
-    """Return the whole field in ASCII, folded and ending in CRLF. Raises CannotConvert."""
+def encode_field(name: str, value: bytes, *, recipients_as_text: bool = False) -> bytes:
+    """Return the whole field in ASCII, folded and ending in CRLF. Raises CannotConvert.
+
+    With `recipients_as_text`, a recipient whose address has no form in ASCII is only shown, and gets no replies.
+    """
     text = value.replace(b"\r\n", b"").strip().decode("utf-8", "surrogateescape")
     kind = name.lower().removeprefix("resent-")
     if kind in _ADDRESS_FIELDS:
-        text = "".join(_encode_addresses(text))
+        text = "".join(_encode_addresses(text, may_be_text=recipients_as_text and kind in ("to", "cc", "bcc")))
     elif kind in _PARAMETER_FIELDS:
         text = _encode_structured(_encode_parameters(text))
     elif kind in _STRUCTURED_FIELDS:
@@ -134,16 +138,26 @@ def _split_tokens(text: str) -> Iterator[str]:
         start = end
 
 
-def _encode_addresses(text: str) -> Iterator[str]:
+def _encode_addresses(text: str, *, may_be_text: bool) -> Iterator[str]:
     """Yield the encoded entries of an address list, each with the separator that follows it."""
     entry: list[str] = []
-    for token in _split_tokens(text):
-        if token in (",", ";", ":"):
-            yield "".join(_encode_entry(entry, names_group=token == ":")).strip() + (token + " ")
-            entry = []
-        else:
+    is_in_group = False
+    for token in chain(_split_tokens(text), [""]):
+        if token not in (",", ";", ":", ""):
             entry.append(token)
-    yield "".join(_encode_entry(entry, names_group=False)).strip()
+            continue
+        try:
+            yield "".join(_encode_entry(entry, names_group=token == ":")).strip()
+        except CannotConvert:
+            if not may_be_text:
+                raise
+            words = " ".join(encode_words("".join(entry).strip()))
+            yield f"({words})" if is_in_group else f"{words} :;"  # groups cannot be nested
+        if token:
+            yield f"{token} "
+        if token != ",":
+            is_in_group = token == ":"
+        entry = []
 
 
 def _encode_entry(tokens: Sequence[str], *, names_group: bool) -> Iterator[str]:

@@ -31,7 +31,7 @@ from smtp_edge.core.send.connection.access_tokens import AccessTokens, TokenFaul
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.readings import build_context
 from smtp_edge.core.send.transaction.mail_data import read_content
-from smtp_edge.core.send.transaction.parameters import NO_BINARY, NO_REQUIRETLS, NO_UTF8
+from smtp_edge.core.send.transaction.parameters import NO_BINARY, NO_REQUIRETLS, NO_UTF8, find_unfit
 from smtp_edge.envelope import BodyType
 from smtp_edge.features.provider_apis import results
 from smtp_edge.features.provider_apis.aws_keys import AwsKeys
@@ -110,7 +110,8 @@ class ApiClient(Transport):
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """Try to deliver a message. Raises MailDataLost."""
         if obstacle := find_obstacle(job):
-            return results.build_unable(obstacle, len(job.envelope.recipients))
+            refused = results.build_unable(obstacle, len(job.envelope.recipients))
+            return replace(refused, unfit=find_unfit(job, is_plain_address))
         if APIS[target.settings.protocol].account and time.monotonic() >= self._account_due_at.get(target.hop, 0.0):
             checked = await self.probe(target, job)
             if checked.silence:

@@ -51,7 +51,8 @@ def convert_job(job: DeliveryJob, refusal: Reply) -> DeliveryJob | None:
     stuffed = read_whole(job.data, CONVERTED_BYTES_MAX)
     if stuffed is None:
         raise CannotConvert("the message is too large to be converted")
-    conversion = convert_stuffed(stuffed, ANY_TEXT if refusal == NO_UTF8 else SEVEN_BIT)
+    server = ANY_TEXT if refusal == NO_UTF8 else SEVEN_BIT
+    conversion = convert_stuffed(stuffed, replace(server, recipients_as_text=True))
     envelope = _convert_envelope(job.envelope, ascii_only=conversion.content.isascii())
     if conversion.content == stuffed and envelope == job.envelope:
         return None

@@ -18,8 +18,10 @@ does, the message is converted (`downgrade`).
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 from smtp_edge.base.smtp.dot_stuffing import DotCount
+from smtp_edge.base.smtp.header_encoding import CannotConvert, convert_address
 from smtp_edge.base.smtp.peer_extension import build_parameters
 from smtp_edge.base.storage.spool import read_blocking
 from smtp_edge.core.send.attempt import DeliveryJob
@@ -51,6 +53,18 @@ def find_obstacle(connection: SmtpConnection, job: DeliveryJob) -> Reply | None:
         if "requiretls" not in extensions:
             return NO_REQUIRETLS
     return None
+
+
+def find_unfit(job: DeliveryJob, takes: Callable[[str], bool] = str.isascii) -> frozenset[int]:
+    """Return the indexes of the recipients whose addresses have no form in ASCII that the next hop `takes`."""
+
+    def fits(recipient: Recipient) -> bool:
+        try:
+            return takes(convert_address(recipient.address))
+        except CannotConvert:
+            return False
+
+    return frozenset(index for index, recipient in enumerate(job.envelope.recipients) if not fits(recipient))
 
 
 def needs_scan(connection: SmtpConnection, job: DeliveryJob) -> bool:

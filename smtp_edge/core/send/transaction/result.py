@@ -24,6 +24,7 @@ from smtp_edge.core.send.connection.connector import SmtpConnection
 from smtp_edge.core.send.connection.reply_stream import Withheld
 from smtp_edge.core.send.readings import find_widest
 from smtp_edge.core.send.silence import Departure
+from smtp_edge.core.send.transaction.parameters import NO_UTF8, find_unfit
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
 
@@ -92,6 +93,7 @@ def build_unable(connection: SmtpConnection, job: DeliveryJob, refusal: Reply) -
         tls=connection.tls,
         own_reply=True,
         unable=True,
+        unfit=find_unfit(job) if refusal is NO_UTF8 else frozenset(),
     )
 
 

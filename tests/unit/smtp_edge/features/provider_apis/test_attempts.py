@@ -236,6 +236,12 @@ async def test_a_message_that_the_api_cannot_carry_is_not_sent(
     assert (result.unable, len(result.replies), provider.calls) == (True, len(to), [])
 
 
+async def test_the_recipients_that_an_api_cannot_take_are_named(tmp_path: Path, provider: Provider) -> None:
+    to = [ANN, '"a,b"@example.net', "café@example.net", "a@bücher.example"]
+    async with open_exit(tmp_path, provider.configure("ses", tmp_path)) as api:
+        assert (await api.send(MAIL, *to, envelope={"smtputf8": True})).unfit == {1, 2}
+
+
 async def test_an_international_domain_is_converted_as_a_last_resort(tmp_path: Path, provider: Provider) -> None:
     async with open_exit(tmp_path, provider.configure("ses", tmp_path)) as api:
         assert (await api.send(MAIL, "a@bücher.example", envelope={"smtputf8": True})).unable

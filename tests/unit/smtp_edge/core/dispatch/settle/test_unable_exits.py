@@ -6,7 +6,7 @@ import pytest
 
 from router.decision import OutcomeKind
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
-from smtp_edge.core.send.transaction.parameters import NO_UTF8
+from smtp_edge.core.send.transaction.parameters import NO_UTF8, find_unfit
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.smtp.client import ModelledClient
 
@@ -16,10 +16,13 @@ def plain_hosts_take_only_bounces(monkeypatch: pytest.MonkeyPatch) -> None:
     attempt = ModelledClient.attempt
 
     async def refuse(client: ModelledClient, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
-        if not (target.hop.name.startswith("plain") and job.envelope.sender):
+        unfit = find_unfit(job)
+        if not (job.envelope.sender if target.hop.name.startswith("plain") else target.hop.name == "ascii" and unfit):
             return await attempt(client, target, job)
         replies = (NO_UTF8,) * len(job.envelope.recipients)
-        return AttemptResult(OutcomeKind.MESSAGE_REFUSED, replies, NO_UTF8, str(NO_UTF8), own_reply=True, unable=True)
+        return AttemptResult(
+            OutcomeKind.MESSAGE_REFUSED, replies, NO_UTF8, str(NO_UTF8), own_reply=True, unable=True, unfit=unfit
+        )
 
     monkeypatch.setattr(ModelledClient, "attempt", refuse)
 
@@ -86,3 +89,34 @@ def test_mail_that_no_exit_can_take_bounces(exits: dict[str, list[str]], limit_s
         mesh.run(1)
         assert mesh.run_until(lambda: mesh.queued == 0, limit_s)
         assert mesh.bounced == len(mesh.ledger.accepted) > 0
+
+
+MIXED = ["ann@example.org", "café@example.org", "bob@example.org"]
+
+
+@pytest.mark.parametrize("entry", ["a", "b"])
+def test_a_recipient_that_no_exit_can_take_bounces_alone(entry: str) -> None:
+    with Mesh(seed=1, sample_s=0) as mesh:
+        mesh.host("ascii")
+        mesh.relay("a", exits=["ascii"])
+        mesh.relay("b")
+        mesh.send(entry, MIXED)
+        assert list_reached(mesh.run(5)) == ["ann@example.org", "bob@example.org"]
+        assert (mesh.taken("a", "ascii"), mesh.queued) == (2, 0), "the message and one bounce"
+
+
+def test_a_recipient_waits_alone_for_the_exit_that_can_take_it() -> None:
+    with Mesh(seed=1, sample_s=0) as mesh:
+        mesh.host("ascii")
+        mesh.host("able")
+        mesh.relay("a", exits=["ascii", "able"])
+        mesh.kill("able")
+        mesh.send("a", MIXED)
+        assert list_reached(mesh.run(5)) == ["ann@example.org", "bob@example.org"]
+        mesh.restart("able")
+        assert mesh.run_until(lambda: mesh.queued == 0, 60)
+        assert list_reached(mesh) == sorted(MIXED)
+
+
+def list_reached(mesh: Mesh) -> list[str]:
+    return sorted(parcel.recipient for parcel, count in mesh._audit._arrivals.items() for _ in range(count))

@@ -88,3 +88,30 @@ async def test_domains_of_the_envelope_become_a_labels() -> None:
         result = await send_and_wait(client, target(server), job)
         assert result.reason.endswith("; jürgen@example.org has no form in ASCII")
     await client.close()
+
+
+async def test_only_recipients_without_a_form_in_ascii_are_unfit() -> None:
+    client = build_patient_client()
+    job = build_job(b"Subject: x\r\n\r\nx\r\n", smtputf8=True)
+    addresses = ("ann@example.org", "café@example.org", "bob@straße.example", "cat@\u2603.example")
+    job = replace(job, envelope=replace(job.envelope, recipients=tuple(map(Recipient, addresses))))
+    async with smtp_server(Script(keywords=())) as server:
+        result = await send_and_wait(client, target(server), job)
+    await client.close()
+    assert (result.unable, result.unfit) == (True, {1, 3})
+
+
+@pytest.mark.parametrize(
+    ("field", "sent"),
+    [
+        ("To: é@b.test, ann@b.test", [b"To: =?utf-8?b?w6lAYi50ZXN0?= :;, ann@b.test"]),
+        ("Cc: all: ann@b.test, é@b.test;", [b"Cc: all: ann@b.test, (=?utf-8?b?w6lAYi50ZXN0?=);"]),
+        ("From: é@b.test", []),
+    ],
+)
+async def test_another_recipient_without_a_form_in_ascii_is_shown_as_text(field: str, sent: list[bytes]) -> None:
+    client = build_patient_client()
+    async with smtp_server(Script(keywords=())) as server:
+        await send_and_wait(client, target(server), build_job(f"{field}\r\n\r\nx\r\n".encode(), smtputf8=True))
+    await client.close()
+    assert [body.partition(b"\r\n")[0] for body in server.seen.bodies] == sent
