@@ -28,11 +28,15 @@ class Provider:
     limits: tuple[str, ...] = ()
     regions: Mapping[str, str] = field(default_factory=dict)
     """The host name for each region, if the provider has only a few."""
+    replaces: tuple[str, ...] = ()
+    """The header fields that the provider overwrites, of those that the `dkim` sink would sign."""
+    takes_one_signature: bool = False
+    """True if the provider refuses a message with two DKIM signatures."""
 
 
 PROVIDERS = {
     "azure": Provider("smtp.azurecomm.net", {"recipients_max": 50}),
-    "brevo": Provider("smtp-relay.brevo.com"),
+    "brevo": Provider("smtp-relay.brevo.com", replaces=("Message-ID",)),
     "gmail": Provider("smtp.gmail.com", {"recipients_max": 100}, ("2000/day", "10000 recipients/day")),
     "gmail-relay": Provider("smtp-relay.gmail.com", {"recipients_max": 100}),
     "m365": Provider(
@@ -43,10 +47,17 @@ PROVIDERS = {
         {"size_bytes_max": 25 * MEGABYTE},
         regions={"us": "smtp.mailgun.org", "eu": "smtp.eu.mailgun.org"},
     ),
-    "postmark": Provider("smtp.postmarkapp.com", {"recipients_max": 50, "size_bytes_max": 10 * MEGABYTE}),
-    "resend": Provider("smtp.resend.com", {"user": "resend"}),
+    "postmark": Provider(
+        "smtp.postmarkapp.com", {"recipients_max": 50, "size_bytes_max": 10 * MEGABYTE}, replaces=("Message-ID",)
+    ),
+    "resend": Provider("smtp.resend.com", {"user": "resend"}, replaces=("Date", "Message-ID")),
     "sendgrid": Provider("smtp.sendgrid.net", {"user": "apikey"}),
-    "ses": Provider("email-smtp.{region}.amazonaws.com", {"recipients_max": 50, "size_bytes_max": 40 * MEGABYTE}),
+    "ses": Provider(
+        "email-smtp.{region}.amazonaws.com",
+        {"recipients_max": 50, "size_bytes_max": 40 * MEGABYTE},
+        replaces=("Date", "Message-ID"),
+        takes_one_signature=True,
+    ),
 }
 
 

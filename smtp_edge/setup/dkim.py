@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import base64
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import combinations, product
 from pathlib import Path
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -19,10 +20,12 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_public_key,
 )
 
+from smtp_edge.config.providers import Provider
 from smtp_edge.config.routes import lets_clients_relay
-from smtp_edge.config.settings import Settings, SinkSettings
+from smtp_edge.config.settings import Settings, SinkSettings, sink_names
+from smtp_edge.config.signing import complete_sinks, find_provider
 from smtp_edge.config.toml_text import format_value
-from smtp_edge.features.applications.dkim import covers, parse_domains, parse_selector
+from smtp_edge.features.applications.dkim import covers, parse_domains, parse_selector, parse_unsigned
 from smtp_edge.setup.operator_files import write_file
 from smtp_edge.sinks.engine.rules import parse_rule
 
@@ -74,6 +77,44 @@ def warn_unsigned(settings: Settings) -> Iterator[str]:
                     f"mail of {domain} from the listener {listener.name} is not signed with DKIM, because the sink's "
                     'rule leaves it out; replace the rule by mail = "own" in `with`, which never signs for a stranger'
                 )
+
+
+def warn_of_providers(settings: Settings) -> Iterator[str]:
+    """Yield a warning for each smart host whose provider would break or refuse the signatures of the sinks."""
+    sinks = complete_sinks(settings)
+    signers = {name: sink for name, sink in zip(sink_names(sinks), sinks, strict=True) if sink.use == "dkim"}
+    for host in settings.smart_host:
+        if provider := find_provider(host):
+            yield from (f"smart host {host.name} {text}" for text in _describe_conflicts(provider, signers))
+
+
+def _describe_conflicts(provider: Provider, signers: Mapping[str, SinkSettings]) -> Iterator[str]:
+    """Yield what a provider does to the signatures of the `dkim` sections, which are given by name."""
+    for name, sink in signers.items():
+        unsigned = parse_unsigned(sink.with_["unsigned"])
+        if fields := " and ".join(field for field in provider.replaces if field.lower() not in unsigned):
+            yield f"replaces {fields}, which breaks the signatures of the sink {name}; add {fields} to its `unsigned`"
+    if not provider.takes_one_signature:
+        return
+    for one, other in combinations(signers, 2):
+        if domain := _find_signed_twice(signers[one], signers[other]):
+            yield (
+                f"refuses mail with two DKIM signatures, and the sinks {one} and {other} both sign the mail of "
+                f"{domain}; sign it with one key"
+            )
+
+
+def _find_signed_twice(one: SinkSettings, other: SinkSettings) -> str:
+    """Return a domain whose mail gets the signatures of two sections, or "". Different rules count as exclusive."""
+    kinds = {sink.with_.get("mail", "submitted") for sink in (one, other)}
+    rules = {one.rule, other.rule} - {""}
+    if kinds == {"submitted", "originated"} or len(rules) > 1:
+        return ""
+    for first, second in product(list_signed(one), list_signed(other)):
+        parent, domain = sorted((first.domain, second.domain), key=len)
+        if covers(parent, domain) and first.record_name != second.record_name:
+            return domain
+    return ""
 
 
 def make_key(path: Path, config: Path) -> None:

@@ -94,6 +94,7 @@ def try_sink(
     """
     from dataclasses import replace
 
+    from smtp_edge.config.signing import complete_sinks
     from smtp_edge.envelope import Recipient
     from smtp_edge.sinks.api import EVENTS
     from smtp_edge.sinks.engine.chain import SinkError, SinkFailure
@@ -107,7 +108,7 @@ def try_sink(
     first = settings.listener[0].name if settings and settings.listener else CLIENT.listener
     who = replace(CLIENT, address=client, listener=listener or first)
     try:
-        bindings = _load_named_bindings(name, given, settings.sink if settings else ())
+        bindings = _load_named_bindings(name, given, complete_sinks(settings) if settings else ())
         if not _handles_messages(bindings):
             events = ", ".join(event for event in EVENTS if bindings[0].handles(event))
             click.echo(f"not called before messages are queued; {name} handles: {events}")
