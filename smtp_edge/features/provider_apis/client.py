@@ -110,8 +110,7 @@ class ApiClient(Transport):
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """Try to deliver a message. Raises MailDataLost."""
         if obstacle := find_obstacle(job):
-            refused = results.build_unable(obstacle, len(job.envelope.recipients))
-            return replace(refused, unfit=find_unfit(job, is_plain_address))
+            return refuse_job(job, obstacle)
         if APIS[target.settings.protocol].account and time.monotonic() >= self._account_due_at.get(target.hop, 0.0):
             checked = await self.probe(target, job)
             if checked.silence:
@@ -233,6 +232,12 @@ async def plan_requests(target: DeliveryTarget, job: DeliveryJob) -> RequestPlan
         return RequestPlan(message, batches, visible)
     may_hide = host.other_recipients == "hide" and job.no_able_exit
     return RequestPlan(message, batches, None) if may_hide else OTHER_RECIPIENTS
+
+
+def refuse_job(job: DeliveryJob, obstacle: Reply) -> AttemptResult:
+    """Return the result for a message that is kept from an API, with the recipients that no API can take."""
+    refused = results.build_unable(obstacle, len(job.envelope.recipients))
+    return replace(refused, unfit=find_unfit(job, is_plain_address))
 
 
 def find_obstacle(job: DeliveryJob) -> Reply | None:
