@@ -125,6 +125,16 @@ def test_the_failover_test_passes(desk: Path) -> None:
     assert done.stderr == ""
 
 
+@pytest.mark.slow
+def test_the_demo_tells_of_a_detour_on_one_screen(desk: Path) -> None:
+    story = succeed(list_commands(FIRST)[0], desk)
+    assert len(story.splitlines()) <= 50
+    assert max(map(len, story.splitlines())) <= 100
+    assert re.search(r"main took \d+.*through node [BC]", story.split("\n\n")[2]), story
+    assert story.count("next hop  ") == 1
+    assert "No mail was lost: the cluster accepted 100 messages" in story
+
+
 @pytest.mark.alone
 def test_the_demo_loses_nothing_and_shares_by_capacity(desk: Path) -> None:
     done = run(f"{list_commands(FIRST)[0]} --json", desk, timeout_s=240)

@@ -108,13 +108,13 @@ def run_worker(config: Path, number: int, count: int | None, supervisor: int | N
 @click.option("--directory", type=FOLDER, help="Folder for the cluster's files. [default: a temporary folder]")
 @click.option(
     "--scene",
-    type=click.Choice(["mail", "replication"]),
-    default="mail",
-    show_default=True,
-    help="mail: smart hosts fail; replication: a database table is copied by mail from one node to another.",
+    type=click.Choice(["tour", "mail", "replication"]),
+    help="tour: four faults, briefly told; mail: heavy load, a provider that swallows mail, and all figures; "
+    "replication: a database table is copied by mail. [default: tour, or mail with --json]",
 )
-def demo(as_json: bool, keep: bool, directory: Path | None, scene: str) -> None:
+def demo(as_json: bool, keep: bool, directory: Path | None, scene: str | None) -> None:
     """Run a small local cluster and make parts of it fail."""
     from smtp_edge.tools.demo.run import run_demo
 
+    scene = scene or ("mail" if as_json else "tour")  # only that scene measures all fields of the JSON
     sys.exit(run_demo(json_output=as_json, keep=keep, directory=directory, scene=scene))

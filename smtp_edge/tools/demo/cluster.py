@@ -39,6 +39,7 @@ class HostPlan:
     """How much the smart host's reply times vary, as the standard deviation of their logarithm."""
     per_second_max: int = 0
     """The smart host answers 454 to messages beyond this many in one second; 0 means no limit."""
+    cost: int = 0
 
     @property
     def name(self) -> str:
@@ -113,7 +114,8 @@ class Cluster(LocalCluster):
                 **relay.ports,
             )
         ]
-        parts += [SMART_HOST.format(name=name, port=port) for name, port in sorted(exits.items())]
+        costs = {plan.letter.lower(): f"cost = {plan.cost}\n" for plan in self.plans.values() if plan.cost}
+        parts += [SMART_HOST.format(name=name, port=port) + costs.get(name, "") for name, port in sorted(exits.items())]
         return "\n".join([*parts, self._settings])
 
     # -- running -------------------------------------------------------------------------------------------------------

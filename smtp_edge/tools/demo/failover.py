@@ -1,4 +1,4 @@
-"""The demo's default scene: it sends real mail through a cluster, breaks parts of it, and accounts for every message.
+"""The demo's scene `mail`: it sends real mail through a cluster, breaks parts of it, and accounts for every message.
 
      0 s   three nodes and three smart hosts of 20, 40 and 80 msg/s, as separate processes on loopback
     12 s   kill -9 of the fastest smart host under full load; it comes back 8 s later
@@ -28,7 +28,7 @@ from smtp_edge.testing.log_reader import LogReader
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import Ledger, build_ledger, to_json, to_text
 from smtp_edge.tools.demo.relay_watch import DownWatch, find_doubts, measure_reroute, read_attempts
-from smtp_edge.tools.demo.screen import DemoSnapshot, Screen, describe_routes
+from smtp_edge.tools.demo.screen import DemoSnapshot, Screen, describe_routes, name_program
 from smtp_edge.tools.demo.submit import Submitter
 
 HOSTS = tuple(
@@ -331,7 +331,7 @@ def _print_next(cluster: Cluster, screen: Screen, keep: bool) -> None:
     """Print commands that the operator can try on the cluster."""
     relay = cluster.relays["node A"]
     host, port = relay.smtp
-    command = _command()
+    command = name_program()
     screen.say(
         "the cluster stays up until Ctrl-C; try:" if keep else "with --keep the cluster stays up, and you can try:"
     )
@@ -342,12 +342,3 @@ def _print_next(cluster: Cluster, screen: Screen, keep: bool) -> None:
     screen.say(f"  python3 -c \"import smtplib; smtplib.SMTP('{host}', {port}).sendmail({mail})\"")
     if keep:
         screen.say(f"what arrives is written to {cluster.directory}/smart-host-*.ledger")
-
-
-def _command() -> str:
-    """Return the shell command that runs smtpmesh from the current folder."""
-    python = Path(sys.executable)
-    with contextlib.suppress(ValueError):
-        python = python.relative_to(Path.cwd())
-    script = python.with_name("smtpmesh")
-    return str(script) if script.exists() else f"{python} -m smtp_edge.cli"

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 from smtp_edge.testing.errors import ClusterError
-from smtp_edge.tools.demo import failover, replication
+from smtp_edge.tools.demo import failover, replication, tour
 from smtp_edge.tools.demo.screen import choose_screen
 
 EXIT_BALANCED = 0
@@ -25,7 +25,7 @@ def run_demo(*, json_output: bool, keep: bool, directory: Path | None, scene: st
 
     With `keep`, the cluster stays up until Ctrl-C. SIGTERM acts like Ctrl-C, so that the child processes are stopped.
     """
-    play = replication.play if scene == "replication" else failover.play
+    play = {"tour": tour.play, "mail": failover.play, "replication": replication.play}[scene]
     folder = directory or Path(tempfile.mkdtemp(prefix="smtpmesh-demo-"))
     screen = choose_screen(json_output)
     balanced = False

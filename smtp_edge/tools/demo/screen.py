@@ -5,9 +5,11 @@ The narration (`say`) is the same in both. The table has a row for each node and
 
 from __future__ import annotations
 
+import contextlib
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
 from router.decision import HopState
@@ -111,16 +113,21 @@ def describe_moment(moment: DemoSnapshot) -> str:
 
 def describe_routes(relay: str, view: pb.RouteEntry) -> list[str]:
     """Format a node's routing table as lines of text, with its legend."""
-    rows = [COLUMNS, *map(_list_cells, view.next_hops)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    table = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    table = format_routes(view, COLUMNS)
     title = f"routing table of {relay} (smtpmesh routes): {view.backlog} waiting"
     return [f"    {line}" for line in (title, *table, *list_legend(view.next_hops), OWN_LINKS)]
 
 
-def _list_cells(hop: pb.NextHop) -> tuple[str, ...]:
+def format_routes(view: pb.RouteEntry, columns: Sequence[str]) -> list[str]:
+    """Format some columns of a routing table as lines of text."""
+    rows = [columns, *(_list_cells(hop, columns) for hop in view.next_hops)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+
+
+def _list_cells(hop: pb.NextHop, columns: Sequence[str] = COLUMNS) -> tuple[str, ...]:
     cells = format_cells(hop)
-    return tuple(cells[heading] for heading in COLUMNS)
+    return tuple(cells[heading] for heading in columns)
 
 
 def build_table(moment: DemoSnapshot) -> Table:
@@ -145,3 +152,12 @@ def _choose_style(state: HopState) -> str:
     if not state.takes_mail:
         return "red"
     return "yellow" if state in (HopState.SUSPECT, HopState.HALF_OPEN) else ""
+
+
+def name_program() -> str:
+    """Return the shell command that runs smtpmesh from the current folder."""
+    python = Path(sys.executable)
+    with contextlib.suppress(ValueError):
+        python = python.relative_to(Path.cwd())
+    script = python.with_name("smtpmesh")
+    return str(script) if script.exists() else f"{python} -m smtp_edge.cli"
