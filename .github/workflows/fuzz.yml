@@ -25,7 +25,6 @@ jobs:
           - config_fuzz
           - conversion_fuzz
           - device_fuzz
-          - dns_fuzz
           - feedback_fuzz
           - gossip_fuzz
           - http_fuzz

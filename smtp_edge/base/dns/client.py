@@ -22,7 +22,7 @@ import secrets
 import time
 from collections import OrderedDict, deque
 from collections.abc import Sequence
-from contextlib import closing, suppress
+from contextlib import aclosing, suppress
 from typing import NamedTuple
 
 import dns.exception
@@ -30,8 +30,7 @@ import dns.name
 from dns.rdatatype import RdataType
 
 from smtp_edge.base.dns.answer import DOUBTFUL, BadName, DnsAnswer, LookupFailed
-from smtp_edge.base.dns.exchange import Exchange
-from smtp_edge.base.dns.message import Question
+from smtp_edge.base.dns.exchange import Exchange, Question
 from smtp_edge.base.dns.reading import Reading, read_answer
 from smtp_edge.base.dns.resolv_conf import NameServers, read_resolv_conf
 from smtp_edge.base.monitoring.error_text import describe_error
@@ -159,7 +158,7 @@ class DnsClient:
             return await self._ask_in_turn(exchanges.copy(), turn_s)
         finally:
             for exchange in exchanges:
-                exchange.close()
+                await exchange.aclose()
 
     async def _ask_in_turn(self, exchanges: list[Exchange], turn_s: float) -> _Usable:
         """Return the first usable response. Silent servers are asked again until the caller's time limit ends."""
@@ -210,7 +209,7 @@ class DnsClient:
 
     async def _ask_for_root(self, server: Endpoint, timeout_s: float) -> Reading:
         """Ask one server once for the root servers."""
-        with closing(self._begin_exchange(server, ROOT_SERVERS, asyncio.Event())) as exchange:
+        async with aclosing(self._begin_exchange(server, ROOT_SERVERS, asyncio.Event())) as exchange:
             return await _ask(exchange, timeout_s)
 
     async def _knows_the_root(self, server: Endpoint, timeout_s: float) -> bool:
@@ -250,7 +249,7 @@ def parse_name(text: str) -> dns.name.Name:
 
 async def _ask(exchange: Exchange, timeout_s: float) -> Reading:
     """Ask one server once. Raises ServerOut if its response is unusable, and whatever `Exchange.ask` raises."""
-    return read_answer(await exchange.ask(timeout_s), exchange.question, exchange.server.host)
+    return read_answer(await exchange.ask(timeout_s), exchange.server.host)
 
 
 def _text(name: dns.name.Name) -> str:

@@ -1,11 +1,11 @@
-"""A query is what dnspython would send, and only its own response is taken."""
+"""A query takes only its own response, and is repeated by TCP or without EDNS if necessary."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import aclosing
 
 import dns.exception
 import dns.flags
@@ -15,16 +15,13 @@ import dns.rcode
 import dns.rrset
 import pytest
 from dns.rdatatype import RdataType
-from hypothesis import given
-from hypothesis import strategies as st
 
-from smtp_edge.base.dns.exchange import Exchange, read_response
-from smtp_edge.base.dns.message import Question, Response, build_query
+from smtp_edge.base.dns.exchange import Exchange, Question
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.testing.ports import find_port
 
 QUESTION = Question(dns.name.from_text("good.test"), RdataType.A)
-NAMES = st.lists(st.binary(min_size=1, max_size=40), max_size=5).map(lambda labels: dns.name.Name([*labels, b""]))
+QUERY = dns.message.make_query(*QUESTION, id=7).to_wire()
 
 
 def respond(query: bytes, address: str = "192.0.2.1") -> dns.message.Message:
@@ -33,8 +30,8 @@ def respond(query: bytes, address: str = "192.0.2.1") -> dns.message.Message:
     return response
 
 
-def read_address(response: Response) -> str:
-    return response.answer[0].data.to_text()
+def read_address(response: dns.message.Message) -> str:
+    return response.answer[0][0].to_text()
 
 
 @pytest.fixture
@@ -45,8 +42,8 @@ def server() -> Iterator[socket.socket]:
         yield bound
 
 
-async def ask(server: Endpoint, question: Question, timeout_s: float) -> Response:
-    with closing(Exchange(server, question, asyncio.Event())) as exchange:
+async def ask(server: Endpoint, question: Question, timeout_s: float) -> dns.message.Message:
+    async with aclosing(Exchange(server, question, asyncio.Event())) as exchange:
         return await exchange.ask(timeout_s)
 
 
@@ -54,44 +51,34 @@ async def receive(server: socket.socket) -> tuple[bytes, tuple[str, int]]:
     return await asyncio.get_running_loop().sock_recvfrom(server, 512)
 
 
-@given(NAMES, st.sampled_from(RdataType), st.booleans(), st.integers(0, 65535))
-def test_a_query_is_the_one_that_dnspython_builds(name: dns.name.Name, kind: RdataType, dnssec: bool, key: int) -> None:
-    expected = dns.message.make_query(name, kind, id=key)
-    if dnssec:
-        expected.use_edns(0, dns.flags.DO, 1232)
-        expected.flags |= dns.flags.AD
-    assert build_query(Question(name, kind), key, wants_dnssec=dnssec) == expected.to_wire()
-
-
 @pytest.mark.parametrize(
     ("datagram", "is_taken"),
     [
-        pytest.param(respond(build_query(QUESTION, 7)).to_wire(), True, id="the response"),
-        pytest.param(respond(build_query(QUESTION, 7).replace(b"good", b"GOOD")).to_wire(), True, id="capitals"),
+        pytest.param(respond(QUERY).to_wire(), True, id="the response"),
+        pytest.param(respond(QUERY.replace(b"good", b"GOOD")).to_wire(), True, id="capitals"),
         pytest.param(b"\0\7\x81\x85" + bytes(8), True, id="REFUSED without a question"),
-        pytest.param(b"\0\7\x83\x80" + bytes(8), True, id="truncated without a question"),
-        pytest.param(respond(build_query(QUESTION, 7)).to_wire() + bytes(3), True, id="trailing bytes"),
+        pytest.param(b"\0\x08\x83\x80" + bytes(8), False, id="truncated, with another id"),
+        pytest.param(respond(QUERY).to_wire() + bytes(3), True, id="trailing bytes"),
         pytest.param(b"\0\7\x81\x83" + bytes(8), False, id="NXDOMAIN without a question"),
-        pytest.param(respond(build_query(QUESTION, 8)).to_wire(), False, id="another id"),
-        pytest.param(respond(build_query(QUESTION, 7).replace(b"good", b"evil")).to_wire(), False, id="another name"),
-        pytest.param(respond(build_query(QUESTION._replace(kind=RdataType.MX), 7)).to_wire(), False, id="another type"),
-        pytest.param(respond(build_query(QUESTION, 7)[:-1] + b"\3").to_wire(), False, id="another class"),
-        pytest.param(b"\0\7\xa1" + respond(build_query(QUESTION, 7)).to_wire()[3:], False, id="another opcode"),
-        pytest.param(build_query(QUESTION, 7), False, id="the query itself"),
-        pytest.param(respond(build_query(QUESTION, 7)).to_wire()[:-1], False, id="damaged"),
+        pytest.param(respond(b"\0\x08" + QUERY[2:]).to_wire(), False, id="another id"),
+        pytest.param(respond(QUERY.replace(b"good", b"evil")).to_wire(), False, id="another name"),
+        pytest.param(respond(QUERY[:-3] + b"\x0f\0\1").to_wire(), False, id="another type"),
+        pytest.param(respond(QUERY[:-1] + b"\3").to_wire(), False, id="another class"),
+        pytest.param(b"\0\7\xa1" + respond(QUERY).to_wire()[3:], False, id="another opcode"),
+        pytest.param(QUERY, False, id="the query itself"),
+        pytest.param(respond(QUERY).to_wire()[:-1], False, id="damaged"),
     ],
 )
-def test_only_the_response_to_the_query_is_taken(datagram: bytes, is_taken: bool) -> None:
-    assert (read_response(QUESTION, 7, datagram) is not None) == is_taken
-
-
-@given(st.integers(0, 42), st.binary(max_size=8))
-def test_no_damage_to_a_response_raises(place: int, damage: bytes) -> None:
-    whole = respond(build_query(QUESTION, 7)).to_wire()
-    datagram = whole[:place] + damage + whole[place + len(damage) :]
-    response = read_response(QUESTION, 7, datagram)
-    assert response is None or int.from_bytes(datagram[:2]) == 7
-    assert response is None or response.questions in ((), (QUESTION,))
+async def test_only_the_response_to_the_query_is_taken(
+    server: socket.socket, monkeypatch: pytest.MonkeyPatch, datagram: bytes, is_taken: bool
+) -> None:
+    monkeypatch.setattr("dns.entropy.random_16", lambda: 7)
+    asking = asyncio.create_task(ask(Endpoint(*server.getsockname()), QUESTION, 60))
+    query, client = await receive(server)
+    later = respond(query, "192.0.2.99").to_wire()
+    server.sendto(datagram, client)
+    server.sendto(later, client)
+    assert (await asking).wire == (datagram if is_taken else later)
 
 
 async def test_junk_and_other_senders_do_not_end_the_wait(server: socket.socket) -> None:
@@ -117,7 +104,11 @@ async def test_queries_differ_in_their_ids_and_ports(server: socket.socket) -> N
     assert min(len(ids), len(ports)) > 5
 
 
-@pytest.mark.parametrize("cut", [lambda whole: whole, lambda whole: whole[:-3]], ids=["whole", "within a record"])
+@pytest.mark.parametrize(
+    "cut",
+    [lambda whole: whole, lambda whole: whole[:-3], lambda whole: whole[:4] + bytes(8)],
+    ids=["whole", "within a record", "without a question"],
+)
 async def test_a_truncated_response_is_asked_for_by_tcp(server: socket.socket, cut: Callable[[bytes], bytes]) -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         query = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
@@ -135,7 +126,9 @@ async def test_a_truncated_response_is_asked_for_by_tcp(server: socket.socket, c
 
 @pytest.mark.parametrize("code", [dns.rcode.NOERROR, dns.rcode.FORMERR])
 async def test_formerr_gets_one_retry_without_edns(server: socket.socket, code: dns.rcode.Rcode) -> None:
-    with closing(Exchange(Endpoint(*server.getsockname()), QUESTION, asyncio.Event(), wants_dnssec=True)) as exchange:
+    async with aclosing(
+        Exchange(Endpoint(*server.getsockname()), QUESTION, asyncio.Event(), wants_dnssec=True)
+    ) as exchange:
         asking = asyncio.create_task(exchange.ask(60))
         first, client = await receive(server)
         bare_formerr = first[:2] + b"\x81\x01" + bytes(8)
@@ -145,7 +138,7 @@ async def test_formerr_gets_one_retry_without_edns(server: socket.socket, code: 
         response.set_rcode(code)
         server.sendto(bare_formerr, client)
         server.sendto(response.to_wire(), client)
-        assert (await asking).code == code
+        assert (await asking).rcode() == code
     queries = map(dns.message.from_wire, (first, second))
     assert [(query.edns, dns.flags.to_text(query.flags)) for query in queries] == [(0, "RD AD"), (-1, "RD AD")]
 

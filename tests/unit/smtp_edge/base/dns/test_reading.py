@@ -1,42 +1,34 @@
-"""A response is read as dnspython's own message objects read it."""
+"""What a response says about its question, and which responses are unusable."""
 
 from __future__ import annotations
 
+import dns.flags
+import dns.message
+import dns.rcode
+import dns.rrset
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from smtp_edge.base.dns.answer import MxRecord
-from tests.unit.smtp_edge.base.dns.oracle import SOA, build, compare
+from smtp_edge.base.dns.reading import Reading, read_answer
+from smtp_edge.base.runtime.outside_server import ServerOut
 
-NAMES = st.sampled_from(["a.test.", "A.Test.", "b.test.", "c.b.test.", "test.", "."])
-DATA = st.one_of(
-    NAMES.map("IN CNAME {}".format),
-    NAMES.map("IN MX 10 {}".format),
-    st.sampled_from(["IN A 192.0.2.1", "IN A 192.0.2.2", 'IN TXT "a" "b"', 'CH TXT "c"', "IN NS ns.test."]),
-    st.just("IN SOA ns.test. host.test. 1 2 3 4 50"),
-)
-RECORDS = st.lists(st.builds("{} {} {}".format, NAMES, st.sampled_from([0, 30, 600, 2**31]), DATA), max_size=5)
+SOA = "test. 600 IN SOA ns.test. host.test. 1 2 3 4 50"
 
 
-RESPONSES = st.builds(
-    build,
-    RECORDS,
-    RECORDS,
-    kind=st.sampled_from(["MX", "A", "TXT", "CNAME"]),
-    code=st.sampled_from(["NOERROR", "NOERROR", "NXDOMAIN", "SERVFAIL", "BADVERS"]),
-    flags=st.sampled_from(["QR RA", "QR RA AD", "QR AA", "QR"]),
-)
+def build(answer=(), authority=(), *, kind="MX", code="NOERROR", flags="QR RA") -> bytes:
+    """Return a response to a question about a.test, with the records in this order."""
+    response = dns.message.make_response(dns.message.make_query("a.test.", kind, use_edns=0, id=7))
+    response.flags = dns.flags.from_text(flags)
+    response.set_rcode(dns.rcode.from_text(code))
+    for section, lines in ((response.answer, answer), (response.authority, authority)):
+        for line in lines:
+            owner, ttl, record_class, record_kind, data = line.split(maxsplit=4)
+            section.append(dns.rrset.from_text(owner, int(ttl), record_class, record_kind, data))
+    return response.to_wire()
 
 
-@given(RESPONSES)
-def test_a_response_is_read_as_dnspython_reads_it(wire: bytes) -> None:
-    compare(wire)
-
-
-@given(RESPONSES, st.integers(0, 150), st.binary(max_size=3))
-def test_so_is_a_damaged_one(wire: bytes, place: int, damage: bytes) -> None:
-    compare(wire[:place] + damage + wire[place + len(damage) :])
+def read(wire: bytes) -> Reading:
+    return read_answer(dns.message.from_wire(wire), "192.0.2.53")
 
 
 def test_only_the_records_at_the_end_of_the_aliases_count_and_each_counts_once() -> None:
@@ -46,12 +38,12 @@ def test_only_the_records_at_the_end_of_the_aliases_count_and_each_counts_once()
         "A.Test. 30 IN CNAME b.test.",
         "b.test. 600 IN MX 10 mx.test.",
     ]
-    reading = compare(build(answer))
+    reading = read(build(answer))
     assert (str(reading.canonical), reading.records, reading.ttl_s) == ("b.test.", (MxRecord(10, "mx.test."),), 30)
 
 
 def test_a_record_of_another_class_is_no_answer() -> None:
-    reading = compare(build(['a.test. 60 CH TXT "other"', 'a.test. 60 IN TXT "wanted"'], kind="TXT"))
+    reading = read(build(['a.test. 60 CH TXT "other"', 'a.test. 60 IN TXT "wanted"'], kind="TXT"))
     assert reading.records == ("wanted",)
 
 
@@ -66,7 +58,7 @@ def test_a_record_of_another_class_is_no_answer() -> None:
     ],
 )
 def test_how_long_an_answer_holds(wire: bytes, ttl_s: int) -> None:
-    assert compare(wire).ttl_s == ttl_s
+    assert read(wire).ttl_s == ttl_s
 
 
 @pytest.mark.parametrize(
@@ -78,4 +70,5 @@ def test_how_long_an_answer_holds(wire: bytes, ttl_s: int) -> None:
     ],
 )
 def test_an_unusable_response_is_no_denial(wire: bytes) -> None:
-    assert compare(wire) is None
+    with pytest.raises(ServerOut):
+        read(wire)
