@@ -20,8 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 import structlog
-from grpc_health.v1 import health_pb2, health_pb2_grpc
-from grpc_health.v1._async import HealthServicer
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from gossip.transport.client import SILENCE_OPTIONS
@@ -72,7 +71,7 @@ class AdminServer:
         self._metrics: MetricsServer | None = None
         self._forwarder = Forwarder(node)
         self._peer_roles = PeerRoles(node)
-        self._health = HealthServicer()
+        self._health = health.aio.HealthServicer()  # type: ignore[attr-defined]  # the stubs lack `aio`
         self._updates: set[asyncio.Task[None]] = set()
 
     def add_calls(self, server: grpc.aio.Server) -> None:

@@ -17,7 +17,7 @@ from typing import Any, cast
 
 import structlog
 from aiohttp import HttpVersion11, web
-from aiohttp.http import HttpProcessingError, RawRequestMessage
+from aiohttp.http import HttpProcessingError
 
 from smtp_edge.config.sections.feedback import FEEDBACK_PATH
 from smtp_edge.config.sections.listeners import ListenerSettings
@@ -163,9 +163,10 @@ class HttpSession(web.RequestHandler):
         if self._is_unparsable:
             return
         super().data_received(data)
-        if self._messages:
-            last, _ = self._messages[-1]
-            self._is_unparsable = not isinstance(last, RawRequestMessage)
+        # Only a private queue shows the error at once. Without that queue, parsing ends when the error is answered.
+        match getattr(self, "_messages", ()):
+            case [*_, (last, _)]:
+                self._is_unparsable = isinstance(getattr(last, "exc", None), Exception)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """End the session, unless a request is still being handled."""

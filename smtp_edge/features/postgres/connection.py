@@ -133,9 +133,21 @@ def build_parameters(url: str, password_file: Path | None, schema: str, *, passw
     return settings
 
 
+def list_attempts(parameters: Parameters) -> list[Parameters]:
+    """Return the parameters for each address of each host. Raises psycopg.Error.
+
+    psycopg does not document its function for that. Without it, there is no safe way to choose among several servers.
+    """
+    if not hasattr(conninfo, "conninfo_attempts"):
+        raise psycopg.NotSupportedError(
+            f"psycopg {psycopg.__version__} lacks conninfo_attempts; install the version in requirements-extras.lock"
+        )
+    return list(conninfo.conninfo_attempts(parameters))
+
+
 def connect(url: str, password_file: Path | None, schema: str) -> PostgresConnection:
     """Connect to the first writable server, to read the tables in `schema`. Raises psycopg.Error or OSError."""
-    *others, last = conninfo.conninfo_attempts(build_parameters(url, password_file, schema))
+    *others, last = list_attempts(build_parameters(url, password_file, schema))
     for parameters in others:
         with contextlib.suppress(psycopg.OperationalError):
             return _connect_writable(parameters, schema)

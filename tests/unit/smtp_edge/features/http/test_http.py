@@ -486,3 +486,22 @@ async def test_a_body_of_tiny_chunks_is_parsed_in_turns(tmp_path: Path, monkeypa
     assert status == 202
     assert door.acceptor.bodies()[0].count(b"word\r\n") == 5000
     assert max(turns_bytes) <= 32 * 1024
+
+
+async def test_nothing_is_parsed_after_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This fails if a release of aiohttp changes the private queue in which the session looks for errors."""
+    parse = web.RequestHandler.data_received
+    parsed = []
+
+    def parse_before_more_arrives(handler: web.RequestHandler, data: bytes) -> None:
+        if not parsed:
+            asyncio.get_running_loop().call_soon(handler.data_received, b"more")
+        parsed.append(data)
+        parse(handler, data)
+
+    monkeypatch.setattr(web.RequestHandler, "data_received", parse_before_more_arrives)
+    async with open_http(tmp_path) as door:
+        client = await door.dial()
+        client.write(b"\0\r\n\r\n")
+        status, _ = await read_response(client)
+    assert (status, parsed) == (400, [b"\0\r\n\r\n"])

@@ -131,3 +131,18 @@ async def test_mail_moves_to_the_database_and_back(server: PostgreSQL, tmp_path:
     ]
     for store in (local, remote, again):
         await store.close()
+
+
+def test_each_host_gets_an_attempt_or_the_error_names_psycopg(monkeypatch: pytest.MonkeyPatch) -> None:
+    import psycopg
+
+    from smtp_edge.features.postgres.connection import list_attempts
+
+    parameters = {"host": "127.0.0.1,127.0.0.2", "port": "1,2"}
+    assert [(it["hostaddr"], it["port"]) for it in list_attempts(parameters)] == [
+        ("127.0.0.1", "1"),
+        ("127.0.0.2", "2"),
+    ]
+    monkeypatch.delattr("psycopg.conninfo.conninfo_attempts")
+    with pytest.raises(psycopg.Error, match="lacks conninfo_attempts; install"):
+        list_attempts(parameters)
