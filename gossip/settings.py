@@ -84,7 +84,7 @@ class GossipSettings:
     """A gossip session is closed this long after both ends have ceased to regard each other as neighbours."""
     redial_first_s: float = 0.25
     redial_max_s: float = 5.0
-    """The longest pause between dials, during the first `redial_late_after_s` after a neighbour was lost."""
+    """The time from one dial to the next settles at this, for `redial_late_after_s` after a neighbour was lost."""
     redial_late_after_s: float = 600.0
     redial_late_s: float = 60.0
     silent_node_s: float = 30.0

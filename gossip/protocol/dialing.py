@@ -111,7 +111,9 @@ class Contacts:
             return False
         contact.dialling = False
         contact.failures += 1
-        contact.due = now + self._take_pause_s(contact, now)
+        # A long pause includes the dial. On top of a timeout, it would double the time that a partition needs to heal.
+        since = contact.due if contact.pause_s >= self._settings.redial_max_s else now
+        contact.due = max(now, since + self._take_pause_s(contact, now))
         if refused and contact.lingers_until is not None and now >= grace_until:
             contact.lingers_until = None
             return True

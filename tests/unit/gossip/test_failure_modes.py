@@ -643,3 +643,13 @@ def test_nothing_is_passed_on_for_ever() -> None:
     world.on_stored = lambda node, record: pushes.append(node) if record.key.kind == Kind.LINKS else None
     world.run(20)
     assert len(pushes) < 200, "refreshes only"
+
+
+@pytest.mark.parametrize("cut_s", range(60, 70, 2))
+def test_a_long_partition_heals_within_one_pause_between_dials(cut_s: int) -> None:
+    world = GossipWorld.converged(2)
+    one, other = world.nodes
+    world.partition([one], [other])
+    world.run(cut_s)
+    world.heal()
+    assert world.run_until(lambda: other in world.by_id[one].streams, 6.1, every_s=0.1)
