@@ -24,9 +24,9 @@ class QueuePosition:
 
 def find_position(waiting: WaitingDelivery, queue: ClassQueue | None, now: float) -> QueuePosition:
     """Describe for an operator whether a delivery in memory is being sent, or why it waits in `queue`."""
-    if waiting.hop:
-        hang = f", which hangs at {waiting.silence.step}" if waiting.silence is not None else ""
-        return QueuePosition("attempted", f"under way to {waiting.hop}{hang}", now - waiting.hop_since, waiting.hop)
+    if (attempt := waiting.attempt) is not None:
+        hang = f", which hangs at {attempt.silence.step}" if attempt.silence is not None else ""
+        return QueuePosition("attempted", f"under way to {attempt.hop.id}{hang}", now - attempt.began, attempt.hop.id)
     since_s = now - waiting.since
     if queue is not None and waiting in queue.asking:
         return QueuePosition("waiting", "a route sink has not answered yet", since_s)

@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from router.addresses import list_domains
-from router.decision import CandidateVerdict, Hop, Pick, RouteQuery
+from router.decision import NO_HINT, CandidateVerdict, Hop, Pick, RouteQuery, RoutingHint
 from router.explain.reports import Candidate
 from router.reading import About
 from router.waiting import NoHop, WaitReason
@@ -42,6 +42,8 @@ class Obstructed(Unreachable):
 @dataclass(frozen=True, slots=True)
 class CheckedRoute(Route):
     """The router's own answer. Its hop has passed the gate, which the hops of any other route have yet to do."""
+
+    hint: RoutingHint = NO_HINT
 
 
 def build_query(
@@ -82,7 +84,7 @@ class MeshRouter(Sink):
         """Return one next hop with a free connection, or `Unreachable` if there is none now."""
         return self.choose(delivery)[0]
 
-    def choose(self, delivery: RouteRequest, count: int = 1) -> tuple[Route | Unreachable, int]:
+    def choose(self, delivery: RouteRequest, count: int = 1) -> tuple[CheckedRoute | Unreachable, int]:
         """Choose a next hop synchronously, and return the answer with the number of deliveries that may share it.
 
         `count` is the number of waiting deliveries, including `delivery`, that have the same destination and have
@@ -96,7 +98,7 @@ class MeshRouter(Sink):
         answer = engine.pick(query, now)
         if isinstance(answer, Pick):
             is_single = count <= 1 or depends_on_envelope
-            return _route_to(answer.hop.id), 1 if is_single else min(count, engine.count_batch(answer, query, now))
+            return _route_to(answer), 1 if is_single else min(count, engine.count_batch(answer, query, now))
         if engine.views.get_class(delivery.class_id).too_large:
             return TOO_LARGE, 1
         depends_on_recipients = answer.reason is WaitReason.OVER_QUOTA and len(delivery.recipients) > 1
@@ -112,9 +114,8 @@ class MeshRouter(Sink):
 
 
 @lru_cache(maxsize=4096)
-def _route_to(hop: str) -> Route:
-    """Return a `Route` whose only next hop is `hop`."""
-    return CheckedRoute((NextHop(hop),))
+def _route_to(pick: Pick) -> CheckedRoute:
+    return CheckedRoute((NextHop(pick.hop.id),), hint=pick.hint)
 
 
 def _describe(candidate: Candidate) -> RankedHop:

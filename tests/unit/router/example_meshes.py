@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 
 from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeInfo, NodeRecord, Snapshot, Version
 from router.decision import (
+    NO_HINT,
     AttemptOutcome,
     Credit,
     ExitHop,
@@ -107,7 +108,7 @@ def pick_hop(engine: RoutingEngine, query: RouteQuery, now: float) -> Hop | None
 
 def receive_credit(engine: RoutingEngine, hop: Hop, credit: Credit, now: float, *, urgent: bool = False) -> None:
     """Transfer one message to a peer, which grants this credit in its reply."""
-    engine.begin(hop, CLASS, now, source=Source(node_id="", urgent=urgent))
+    engine.begin(hop, CLASS, now, source=Source(node_id="", urgent=urgent), hint=NO_HINT)
     outcome = AttemptOutcome(hop, OutcomeKind.ACCEPTED, now, latency_s=0.001, urgent=urgent, credit=credit)
     engine.record(outcome, CLASS, now)
 
@@ -308,12 +309,12 @@ def list_rows(engine: RoutingEngine, now: float) -> list[RouteRow]:
 
 
 def fail(engine: RoutingEngine, hop: Hop, now: float = 0.0) -> None:
-    engine.begin(hop, CLASS, now)
+    engine.begin(hop, CLASS, now, hint=NO_HINT)
     engine.record(AttemptOutcome(hop, OutcomeKind.CONNECT_FAILED, now, reason="refused"), CLASS, now)
 
 
 def succeed(engine: RoutingEngine, hop: Hop, now: float = 0.0, latency_s: float = 0.005) -> None:
-    engine.begin(hop, CLASS, now)
+    engine.begin(hop, CLASS, now, hint=NO_HINT)
     engine.record(AttemptOutcome(hop, OutcomeKind.ACCEPTED, now, latency_s), CLASS, now)
 
 

@@ -83,7 +83,7 @@ def test_mail_overflows_when_it_has_waited_too_long_or_is_going_to(count, after_
     engine = build(CHEAP, EXPENSIVE, overflow_after_s=after_s)
     engine.begin(A, CLASS, now=1.0)
     assert wait(engine, count, until=20) == (at, B, "overflow")
-    assert engine.begin(B, CLASS, now=at) == RoutingHint(overflow=True)
+    assert engine.pick(RouteQuery(CLASS), now=at).hint == RoutingHint(overflow=True)
 
 
 def test_a_third_tier_helps_only_when_the_second_has_not_been_enough_for_a_second():
@@ -114,7 +114,6 @@ def test_the_next_tier_takes_over_at_once_from_one_that_is_down_or_has_failed_th
     assert engine.pick(RouteQuery(CLASS, avoid=(A,)), now=1.0) == Pick(B, Rule.NEXT_IN_TURN)
     fail(engine, A, now=1.0)
     assert engine.pick(RouteQuery(CLASS), now=1.1) == Pick(B, Rule.NEXT_IN_TURN)
-    assert engine.begin(B, CLASS, now=1.1) == NO_HINT
     assert [tier.state for tier in engine.decide(RouteQuery(CLASS), now=1.1).tiers] == [TierState.OUT, TierState.FIRST]
 
 
@@ -131,13 +130,13 @@ def test_a_transfer_says_that_it_is_overflow_and_lets_one_message_skip_the_wait_
     meet(first, replace(link(B), cost=10))
     first.begin(A, CLASS, now=1.0)
     assert wait(first, count=50, until=20) == (2, peer(2), "overflow")
-    hint = first.begin(peer(2), CLASS, now=2.0)
+    hint = first.pick(RouteQuery(CLASS), now=2.0).hint
 
     second, query, source = build(CHEAP, replace(EXPENSIVE, window_max=5)), RouteQuery(CLASS, trace=("r",)), Source("r")
     second.begin(A, CLASS, now=2.0)
     second.note_hint(CLASS, source, hint, now=2.0)
     assert pick_hop(second, RouteQuery(CLASS), now=2.0) is None
-    assert second.pick(query, now=2.0) == Pick(B, Rule.OVERFLOW)
+    assert second.pick(query, now=2.0) == Pick(B, Rule.OVERFLOW, RoutingHint(overflow=True))
     second.begin(B, CLASS, now=2.0, source=source)
     assert pick_hop(second, query, now=2.0) is None
 
@@ -256,10 +255,9 @@ def test_a_few_messages_do_not_wait_long_for_the_sake_of_a_large_backlog():
 def test_a_transfer_for_a_share_also_says_that_the_line_is_late():
     engine = build(CHEAP, via="ab")
     meet(engine, replace(link(B), cost=10, share_ppm=500_000))
-    engine.pick(RouteQuery(CLASS), now=1.0)
-    engine.begin(A, CLASS, now=1.0)
-    assert engine.pick(RouteQuery(CLASS, urgent=True), now=1.0) == Pick(peer(2), Rule.PROMISED)
-    assert engine.begin(peer(2), CLASS, now=1.0) == RoutingHint(cost_max=99, owed_to=B.id)
+    engine.begin(A, CLASS, now=1.0, hint=NO_HINT)
+    hint = RoutingHint(cost_max=99, owed_to=B.id)
+    assert engine.pick(RouteQuery(CLASS, urgent=True), now=1.0) == Pick(peer(2), Rule.PROMISED, hint)
 
 
 def test_the_older_mail_of_a_neighbour_overflows_with_its_latest_message():

@@ -10,6 +10,7 @@ import enum
 from collections.abc import Generator
 from typing import Final
 
+from router.decision import RoutingHint
 from router.value import value
 from smtp_edge.core.dispatch.blocked import Blocked, Patience, describe_wait
 from smtp_edge.core.dispatch.class_queues import RouteQuestion
@@ -23,6 +24,8 @@ class Send:
     hop_id: str
     count: int = 1
     """For how many fresh deliveries that have visited the same relays the choice is valid."""
+    hint: RoutingHint | None = None
+    """The hint of the router's `Pick`, or None if somebody else has named the hop."""
 
 
 class Taken(enum.Enum):

@@ -65,7 +65,7 @@ class Choosers:
             return self._sinks.build_question(queue, waiting, constraints)
         request = make_request(waiting, constraints, context.now())
         answer, count = mesh.choose(request, len(queue.waiting) if waiting.fresh else 1)
-        return Send(answer.hops[0].hop, count) if isinstance(answer, Route) else read_unreachable(answer)
+        return Send(answer.hops[0].hop, count, answer.hint) if isinstance(answer, Route) else read_unreachable(answer)
 
     def _expand(self, queue: ClassQueue, waiting: WaitingDelivery) -> Choice:
         """Hand a delivery to the sinks that replace recipients, unless too many expansions are running."""

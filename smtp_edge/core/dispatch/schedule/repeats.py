@@ -23,7 +23,6 @@ def spare_repeat(context: Context, waiting: WaitingDelivery, hop: Hop) -> Unreac
     claim = waiting.claim
     at = context.clock()
     refusal = find_doubted(claim, hop.id, context.now(), at)
-    waiting.doubted = refusal
     if refusal is None or not refusal.reply:
         return None
     match repeat := context.observer.take_turn(hop, claim.delivery.class_id, refusal):

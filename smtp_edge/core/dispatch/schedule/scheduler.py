@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import enum
 from collections.abc import Generator, Sequence
+from dataclasses import replace
 from itertools import islice
 
 import structlog
@@ -100,7 +101,7 @@ class Scheduler:
         self.serve(*(self._queues.all() if was_blocked and len(self._queues) <= FEW_QUEUES else touched))
         if stuck := {queue.key for queue in touched if queue.blocked.ends_cut_through}:
             for waiting in deliveries:
-                if waiting.queue_key in stuck and not waiting.hop:
+                if waiting.queue_key in stuck and waiting.attempt is None:
                     self._context.store.end_cut_through(waiting.queue_id)
 
     def _enqueue(self, deliveries: Sequence[WaitingDelivery]) -> tuple[list[ClassQueue], bool]:
@@ -342,9 +343,9 @@ class Scheduler:
             self._pause_retries(queue)
             return Offered.STAYS
         elif len(self._queues) == 1:
-            self._start(queue, waiting, target, choice.count)
+            self._start(queue, waiting, target, choice)
         else:
-            self._take_turn(queue, waiting, target, choice.count)
+            self._take_turn(queue, waiting, target, choice)
             return Offered.TURN_OVER
         return Offered.LEFT
 
@@ -358,7 +359,7 @@ class Scheduler:
         if queue.has_stalled(self._context.now()):
             self.promote_oldest(queue)
 
-    def _take_turn(self, queue: ClassQueue, waiting: WaitingDelivery, target: DeliveryTarget, count: int) -> None:
+    def _take_turn(self, queue: ClassQueue, waiting: WaitingDelivery, target: DeliveryTarget, choice: Send) -> None:
         """Attempt a delivery while other queues have mail too.
 
         If its priority has had its part of the hop, the queue steps back instead. A queue that has never had to wait
@@ -368,7 +369,9 @@ class Scheduler:
         if has_other_priority and not self._turns.take(queue, target.hop.id):
             self._turns.add([queue], last=True)
             return
-        self._start(queue, waiting, target, 1 if has_other_priority or queue.has_waited else count)
+        self._start(
+            queue, waiting, target, replace(choice, count=1) if has_other_priority or queue.has_waited else choice
+        )
         if target.hop.kind is HopKind.SMART_HOST:
             self._used_hosts.add(target.hop)
 
@@ -378,19 +381,19 @@ class Scheduler:
         self._used_hosts = set()
         return hosts
 
-    def _start(self, queue: ClassQueue, first: WaitingDelivery, target: DeliveryTarget, count: int) -> None:
+    def _start(self, queue: ClassQueue, first: WaitingDelivery, target: DeliveryTarget, choice: Send) -> None:
         """Attempt `first`, and up to `count - 1` deliveries behind it that would get the same route."""
         if not first.fresh and (answer := spare_repeat(self._context, first, target.hop)):
             self._park(queue, first, answer)
             return
         batch = [first]
-        if count > 1 and first is queue.waiting[0]:
-            for other in islice(queue.waiting, 1, min(count, self.attempts.count_free(target))):
+        if choice.count > 1 and first is queue.waiting[0]:
+            for other in islice(queue.waiting, 1, min(choice.count, self.attempts.count_free(target))):
                 if not self._may_follow(other, first, target):
                     break
                 batch.append(other)
         self._note_failure(first)
-        self.attempts.start(batch, target)
+        self.attempts.start(batch, target, choice.hint)
         self._queues.note_start(queue, self._context.now())
         queue.round = max(queue.round, batch[-1].round)
         for waiting in batch:

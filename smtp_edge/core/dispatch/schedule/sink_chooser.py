@@ -123,7 +123,7 @@ class SinkChooser:
             self._committer.fail(waiting, answer)
             return TAKEN
         if isinstance(answer, CheckedRoute):
-            return Send(answer.hops[0].hop)
+            return Send(answer.hops[0].hop, hint=answer.hint)
         return answer if isinstance(answer, Route) else read_unreachable(answer)
 
     def _go_on_without(self, scan: Scan, question: RouteQuestion) -> None:

@@ -15,8 +15,8 @@ from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.core.send.readings import add_readings
 from smtp_edge.envelope import Envelope, Notify, Recipient
 from smtp_edge.reply import Reply
-from smtp_edge.sinks.api import NextHop, Route
-from smtp_edge.sinks.engine.mesh_router import MeshRouter, Obstructed
+from smtp_edge.sinks.api import NextHop
+from smtp_edge.sinks.engine.mesh_router import CheckedRoute, MeshRouter, Obstructed
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, ScriptedClient, message, until
 
 SLOTS = 2
@@ -33,7 +33,7 @@ class FirstFree(MeshRouter):
         self.asked.append(delivery.class_id)
         for hop in self.hops:
             if free := self.observer.free_slots(hop):
-                return Route((NextHop(hop.id),)), min(count, free)
+                return CheckedRoute((NextHop(hop.id),)), min(count, free)
         return Obstructed.by(NoHop(Obstacle.NO_SLOT), whole_class=True), 1
 
 
