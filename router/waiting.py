@@ -134,6 +134,8 @@ class NoHop:
     """The id of the hop that the obstacle names, if it names one."""
     detail: str = ""
     """What the obstacle quotes, such as a host's reply or a rule of a policy."""
+    closed: tuple[str, ...] = ()
+    """The sorted ids of the hops that are closed to this message, but not to all mail of its class."""
 
     @property
     def reason(self) -> WaitReason:

@@ -44,6 +44,9 @@ class Route:
     """True if all connections to that relay are in use."""
     waiting: int = 0
     oldest_s: float = 0.0
+    standstill_s: float = 0.0
+    """The longest time for which a line of its due mail has made no progress, unless it waits for a limit."""
+    standstill_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,11 +7,12 @@ restart or a takeover.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import structlog
 
 from router.decision import Hop
-from smtp_edge.base.monitoring.findings import CRITICAL, Cause
+from smtp_edge.base.monitoring.findings import CRITICAL, Cause, Finding
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.dispatch.context import Context
@@ -38,6 +39,7 @@ CAUSES = {
     Stuck.NAMED_HOPS_OUT: (Cause.NAMED_HOSTS_OUT, "wait for the hosts that a route sink or table has named"),
     Stuck.NAMED_HOP_DEFERS: (Cause.NAMED_HOSTS_OUT, "wait for the hosts that a route sink or table has named"),
     Stuck.SINK_FAILED: (Cause.SINK_FAILED, "wait because a sink failed"),
+    Stuck.SERVER_OUT: (Cause.SINK_FAILED, "wait for the answer of a server"),
     Stuck.ENDPOINT_REFUSED: (Cause.EVENTS_WAIT, "wait because their HTTP endpoint refuses them"),
     Stuck.RESTORED: (Cause.RESTORED_MAIL, "are held because they may have been sent before a restore"),
     Stuck.OLD_COPY: (Cause.OLD_COPIES, "are held because they came from old copies or an heir was lost"),
@@ -47,20 +49,28 @@ WITHOUT_WAY_OUT = frozenset({Stuck.EXITS_REFUSE, Stuck.ADDRESS_BLOCKED})
 ON_PURPOSE = (Holder.OPERATOR, Holder.SINK)
 
 
-async def watch_stuck_mail(context: Context) -> None:
+async def watch_stuck_mail(context: Context, wake_for_server: Callable[[str], None]) -> None:
     """Search the queue for stuck mail from time to time, and report each cause in `smtpmesh health`.
 
-    Runs until cancelled.
+    Mail that waits for a sink's server is woken when the outage ends, or when the mail is first found although the
+    server is not out, as after a restart. Runs until cancelled.
     """
     shown = False
     problems: set[tuple[Cause, str]] = set()
+
+    def note_end(ended: Finding) -> None:
+        is_awaited = (Cause.SINK_FAILED, f"{Stuck.SERVER_OUT}/{ended.subject}") in problems
+        if ended.cause == Cause.SERVER_OUT and is_awaited:
+            wake_for_server(ended.subject)
+
+    context.problems.on_clear = note_end
     while True:
         summary = await context.store.summary()
         began = context.now()
         count = summary.held + sum(backlog.deferred for backlog in summary.classes)
         if shown or count:
             try:
-                shown = await _report(context, problems)
+                shown = await _report(context, problems, wake_for_server)
             except StoreError as error:
                 log.error("queue.search_failed", reason=str(error))
                 shown = True
@@ -68,11 +78,14 @@ async def watch_stuck_mail(context: Context) -> None:
         await asyncio.sleep(max(CHECK_S, pause_s))
 
 
-async def _report(context: Context, problems: set[tuple[Cause, str]]) -> bool:
+async def _report(context: Context, problems: set[tuple[Cause, str]], wake_for_server: Callable[[str], None]) -> bool:
     """Update `health`, and the causes and keys of the `problems` that it shows. Return True if any mail is stuck."""
     counts = await context.store.count_stuck()
-    current = {_show(context, mail) for mail in counts if _is_stuck(context, mail)}
-    for cause, key in problems - current:
+    current = {_show(context, mail): mail for mail in counts if _is_stuck(context, mail)}
+    for problem, mail in current.items():
+        if problem not in problems and mail.kind is Stuck.SERVER_OUT and not _is_server_out(context, mail):
+            wake_for_server(mail.awaited)
+    for cause, key in problems - current.keys():
         context.problems.clear(cause, key)
     problems.clear()
     problems.update(current)
@@ -96,14 +109,22 @@ def _is_stuck(context: Context, mail: StuckMail) -> bool:
     return all(context.observer.refuses_all(Hop.parse(hop_id)) for hop_id in mail.example.wait.named)
 
 
+def _is_server_out(context: Context, mail: StuckMail) -> bool:
+    return any((item.cause, item.subject) == (Cause.SERVER_OUT, mail.awaited) for item in context.problems.current())
+
+
 def _show(context: Context, mail: StuckMail) -> tuple[Cause, str]:
     """Report some stuck mail, and return the cause and the key of its problem."""
     cause, words = CAUSES[mail.kind]
     subject = EVENTS_CLASS if cause is Cause.EVENTS_WAIT else ""  # all relays have the same endpoint
-    if mail.hop_id:
+    is_critical = mail.kind in WITHOUT_WAY_OUT
+    if mail.kind is Stuck.SERVER_OUT:
+        subject = mail.awaited
+        is_critical = _is_server_out(context, mail)
+    elif mail.awaited:
         cause = Cause.NAMED_HOSTS_OUT
-        subject = Hop.parse(mail.hop_id).name
+        subject = Hop.parse(mail.awaited).name
     text = f"{mail.total} {words}, such as {mail.example.queue_id}: {mail.example.wait.describe()}"
-    key = f"{mail.kind}/{mail.hop_id}"
-    context.problems.show(cause, subject, text, level=CRITICAL if mail.kind in WITHOUT_WAY_OUT else None, key=key)
+    key = f"{mail.kind}/{mail.awaited}"
+    context.problems.show(cause, subject, text, level=CRITICAL if is_critical else None, key=key)
     return cause, key

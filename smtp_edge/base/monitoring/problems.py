@@ -24,6 +24,8 @@ class Problems:
         self._now = now
         self._problems: dict[tuple[Cause, str], tuple[Finding, float]] = {}
         """Each problem with the time at which it ends by itself."""
+        self.on_clear: Callable[[Finding], None] = lambda _problem: None
+        """Called with each problem that the part which has shown it declares to be over."""
 
     def show(
         self,
@@ -42,14 +44,16 @@ class Problems:
         same cause and `key`, which is the subject unless several parts report on one subject.
         """
         problem = Finding(cause, tidy_line(subject), cause.level if level is None else level, tidy_line(text), advice)
-        self.clear(cause, key or subject)
+        self._problems.pop((cause, key or subject), None)
         self._problems[cause, key or subject] = problem, self._now() + lasts_s
         if len(self._problems) > PROBLEMS_COUNT_MAX:
-            self.clear(*next(iter(self._problems)))
+            del self._problems[next(iter(self._problems))]
 
     def clear(self, cause: Cause, key: str = "") -> None:
         """Stop showing the problem with this cause and this subject or key, if there is one."""
-        self._problems.pop((cause, key), None)
+        if (cause, key) in self._problems:
+            problem, _ = self._problems.pop((cause, key))
+            self.on_clear(problem)
 
     def current(self) -> list[Finding]:
         """Return the problems that have not ended, sorted by cause and key."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from router.priority import Priority
 from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery
 from smtp_edge.core.queue.entry import Key
-from smtp_edge.core.queue.fair_share import FairShare, GroupKey, LaneKey
+from smtp_edge.core.queue.fair_share import FairShare, GroupKey, LaneKey, build_lane, find_line, find_sender, find_share
 
 
 class ActiveSet:
@@ -51,11 +51,22 @@ class ActiveSet:
             del self._deliveries[waiting.key]
             self._count(waiting, -1)
 
+    def charge_to_line(self, waiting: WaitingDelivery, line: int) -> None:
+        """Count a delivery against the share of the line with this number, instead of that of its sender."""
+        if self._deliveries.get(waiting.key) is waiting:
+            class_id, priority, lane = waiting.lane_key
+            self._count(waiting, -1)
+            waiting.lane_key = (class_id, priority, build_lane(line, find_sender(lane)))
+            self._count(waiting, 1)
+
     def _count(self, waiting: WaitingDelivery, change: int) -> None:
-        """Add `change` to the counts of a delivery's sender, and of its class and priority."""
+        """Add `change` to the counts of a delivery's sender, of its line, and of its class and priority."""
         counts = self._retries if waiting.deferred else self._taken
-        class_id, priority, _ = waiting.lane_key
-        for key in (waiting.lane_key, (class_id, priority)):
+        class_id, priority, lane = waiting.lane_key
+        keys: list[GroupKey | LaneKey] = [waiting.lane_key, (class_id, priority)]
+        if find_line(lane):
+            keys.append((class_id, priority, find_share(lane)))
+        for key in keys:
             counts[key] = counts.get(key, 0) + change
             if not counts[key]:
                 del counts[key]
@@ -80,13 +91,11 @@ class ActiveSet:
     def admits(self, lanes: Sequence[LaneKey]) -> bool:
         """Return True if there is room for one more delivery in each of these lanes, by the rule of `FairShare`."""
         free = self.free
-        taken = self._taken
         if len(lanes) > free and len(lanes) > 1:  # a message for thousands of domains is loaded bit by bit
             return False
         if len(self._deliveries) < free:  # no lane can have too many
             return True
-        shares = self.shares()
-        return free > 0 and all(shares.count_allowed(taken.get(lane[:2], 0), taken.get(lane, 0)) for lane in lanes)
+        return free > 0 and all(map(self.shares().count_room, lanes))
 
     def shares(self) -> FairShare:
         """Return an object that divides the free room in memory fairly among the classes and senders."""

@@ -1,34 +1,26 @@
 """Holds the deliveries that wait in memory for a next hop, in one queue for each `QueueKey`. It does no I/O.
 
-A delivery in memory is in one of five stages:
-
-    waiting     in its queue, in which the senders take turns
-    asking      set aside, because a `route` sink is slow to answer a question about it
-    resting     set aside, because it backs off from hops, or waits for a hop that may have the message
-    in line     set aside, because the hops that a sink has named for it are busy
-    attempted   in no queue, because a transaction with a next hop is under way
+`schedule.scheduler` describes the states through which a delivery goes.
 """
 
 from __future__ import annotations
 
-import heapq
 import itertools
-from bisect import bisect_right
-from collections import defaultdict, deque
-from collections.abc import Callable, Collection
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from operator import attrgetter
 
 from router.priority import Priority
-from smtp_edge.core.dispatch.blocked import NOT_BLOCKED, Blocked
-from smtp_edge.core.dispatch.waiting_delivery import Line, QueueKey, QueueKind, WaitingDelivery
+from smtp_edge.core.dispatch.lines import Line, Need
+from smtp_edge.core.dispatch.standstills import Standstill, Standstills
+from smtp_edge.core.dispatch.waiting_delivery import Constraints, QueueKey, QueueKind, WaitingDelivery
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.sinks.api import RouteRequest
+from smtp_edge.sinks.engine.blocked import Blocked, Patience
 from smtp_edge.sinks.engine.chain import RouteAnswers, SinkChain
 
-STALLED_S = 5.0
-"""A queue has stalled if it has started no attempt for this long. With more, blocked mail leaves memory later."""
-_ROUND = attrgetter("round")
+UNKNOWN_NEED = Need(Constraints(()))
+NOT_ASKED = Blocked("waits for its turn", patience=Patience.UNLIMITED)
 Precedence = tuple[QueueKind, Priority, int]
 """The key by which the queues are sorted for their turns at a next hop. The lowest is served first."""
 
@@ -50,38 +42,36 @@ class RouteQuestion:
 
 @dataclass(slots=True, eq=False)
 class ClassQueue:
-    """The deliveries in memory that have the same `QueueKey` and wait for a next hop.
-
-    They are sorted by rounds, in each of which every sender has one delivery, so that a new sender's mail is sent after
-    at most one message of each other sender (self-clocked fair queueing, Golestani, 1994). Use `add` and `put_first`.
-    """
+    """The deliveries in memory that have the same `QueueKey` and wait for a next hop, each in one line."""
 
     key: QueueKey
-    progress_at: float
-    """The monotonic time at which an attempt from this queue was last started, or at which the queue was created."""
-    waiting: deque[WaitingDelivery] = field(default_factory=deque)
-    resting: list[WaitingDelivery] = field(default_factory=list)
-    """Deliveries that are set aside until their back-off ends or a certain hop is back, so that others can pass."""
-    lines: dict[Line, deque[WaitingDelivery]] = field(default_factory=dict)
-    """The deliveries that wait for their turn at named hops. Each line is sorted by rounds, and none is empty."""
+    arrivals: Line = field(default_factory=lambda: Line(UNKNOWN_NEED, NOT_ASKED, 0.0))
+    """The deliveries about which no chooser has been asked yet."""
+    lines: dict[Need, Line] = field(default_factory=dict)
+    """The deliveries that could not leave. No line is empty, and the one that has moved last comes last."""
     asking: dict[WaitingDelivery, RouteQuestion] = field(default_factory=dict)
     """Deliveries set aside until a slow route sink has answered, each with its open question."""
-    blocked: Blocked = NOT_BLOCKED
-    """The last answer for which a delivery of this queue has had to wait."""
+    has_waited: bool = False
+    """True if any delivery of this queue has had to join a line."""
     scanning: bool = False
     """True while the scheduler is choosing next hops for this queue, which includes waiting for a route sink."""
     changed: bool = False
-    """True if the queue was to be served during a scan, which must then begin again at the front."""
+    """True if the queue was to be served during a scan, which must then call the lines again."""
     paused: bool = False
     """True while this queue of retries is not served, in favour of other mail (see `RetryTurns`)."""
     served: int = 0
     """A number that is higher the more recently the queue has started an attempt, or was created."""
     stepped_back: bool = False
     """True if the queue's current turn follows those of all other queues, because its priority had used its part."""
-    round: int = 0
-    """The latest round from which a delivery was attempted."""
-    _last_rounds: dict[int, int] = field(default_factory=dict)
-    """The round of each sender's last delivery, by the sender's lane."""
+    _places: dict[WaitingDelivery, Line] = field(default_factory=dict)
+    _called: dict[Line, None] = field(default_factory=dict)
+    """The lines that the current scan has not found to be blocked, in the order of their turns."""
+    _recalled: dict[WaitingDelivery, None] = field(default_factory=dict)
+    """The deliveries that are to be asked about although they are not the first in their lines."""
+
+    def __contains__(self, waiting: WaitingDelivery) -> bool:
+        """Return True if a delivery is in a line or among the arrivals."""
+        return waiting in self._places
 
     @property
     def precedence(self) -> Precedence:
@@ -89,122 +79,114 @@ class ClassQueue:
         return self.key.kind, self.key.priority, self.served
 
     @property
-    def has_waited(self) -> bool:
-        """Whether any delivery of this queue has had to wait."""
-        return self.blocked is not NOT_BLOCKED
+    def count(self) -> int:
+        """The number of deliveries in the lines and among the arrivals."""
+        return len(self._places)
 
-    def has_stalled(self, now: float) -> bool:
-        """Return True if the queue has started no attempt for `STALLED_S`."""
-        return now - self.progress_at >= STALLED_S
+    def count_usual(self) -> int:
+        """Return the number of deliveries behind which a new message would have to wait."""
+        return sum(len(line.deliveries) for line in (self.arrivals, *self.lines.values()) if line.need.is_usual)
+
+    def get_line(self, waiting: WaitingDelivery) -> Line:
+        return self._places[waiting]
+
+    # -- deliveries that come and go -----------------------------------------------------------------------------------
 
     def add(self, new: WaitingDelivery) -> None:
-        """Insert a delivery at the end of the first future round in which its sender has none."""
-        waiting = self.waiting
-        lane = new.claim.delivery.lane
-        count = len(waiting) + sum(map(len, self.lines.values())) if self.lines else len(waiting)
-        if len(self._last_rounds) > 2 * count:  # most of the senders have left
-            self._recount()
-        last_round = max(self.round, waiting[0].round - 1 if waiting else 0, self._last_rounds.get(lane, 0))
-        new.round = last_round + 1
-        self._last_rounds[lane] = new.round
-        if not waiting or waiting[-1].round <= new.round:
-            waiting.append(new)
-        else:
-            waiting.insert(bisect_right(waiting, new.round, key=_ROUND), new)
+        """Add a delivery to the arrivals, at its sender's next turn."""
+        self._places[new] = self.arrivals
+        self.arrivals.add(new)
 
     def put_first(self, waiting: WaitingDelivery) -> None:
-        """Put a delivery that has had its turn at the front."""
-        waiting.round = min(self.round, self.waiting[0].round) if self.waiting else self.round
-        self.waiting.appendleft(waiting)
+        """Add a delivery that has had its turn. It comes first among the arrivals, and in any line that it joins."""
+        self._places[waiting] = self.arrivals
+        self.arrivals.put_first(waiting)
 
-    def _recount(self) -> None:
-        """Find each sender's last round again, after deliveries have left the queue."""
-        by_round = heapq.merge(self.waiting, *self.lines.values(), key=_ROUND) if self.lines else self.waiting
-        self._last_rounds = {waiting.claim.delivery.lane: waiting.round for waiting in by_round}
-
-    def set_aside(self, waiting: WaitingDelivery) -> None:
-        """Let a delivery rest that cannot be sent now, so that it does not block those behind it."""
-        self.waiting.remove(waiting)
-        self.resting.append(waiting)
-
-    def join_line(self, waiting: WaitingDelivery) -> None:
-        """Let a delivery rest until its turn at its named hops. One that was first in line stays first."""
-        self.waiting.remove(waiting)
-        hop_ids = waiting.name_line()
-        line = self.lines.setdefault(hop_ids, deque())
-        line.insert(0 if waiting.line else bisect_right(line, waiting.round, key=_ROUND), waiting)
-        waiting.line = hop_ids
-
-    def call_next(self, line: Line) -> None:
-        """Move the first delivery of a line, if it has any, back to the front of the queue."""
-        if line in self.lines:
-            first = self.lines[line][0]
-            self._remove_from_line(first)
-            self.put_first(first)
-
-    def _remove_from_line(self, waiting: WaitingDelivery) -> None:
-        self.lines[waiting.line].remove(waiting)
-        if not self.lines[waiting.line]:
-            del self.lines[waiting.line]
-
-    def _list_all(self) -> list[WaitingDelivery]:
-        return [*self.waiting, *self.resting, *self.asking, *itertools.chain(*self.lines.values())]
-
-    def leave_line(self, waiting: WaitingDelivery) -> None:
-        """Record that a delivery no longer stands in line, and let the next one have its turn."""
-        line = waiting.line
-        waiting.line = ()
-        self.call_next(line)
-        self.changed = True
-
-    def end_rest(self, now: float, *, everybody: bool) -> None:
-        """Move the deliveries that were set aside back to the front of the queue, if their back-off has ended.
-
-        With `everybody`, move those that still back off too.
-        """
-        resting = self.resting
-        self.resting = []
-        for waiting in resting:
-            if everybody or not waiting.is_backing_off(now):
-                self.put_first(waiting)
+    def join_line(self, waiting: WaitingDelivery, need: Need, blocked: Blocked) -> Line:
+        """Move a delivery to the line for its need unless it is there, and end the turn of that line in this scan."""
+        before = self._places[waiting]
+        line = self.lines.get(need)
+        if line is None:
+            line = Line(need, blocked, waiting.since if before is self.arrivals else before.progress_at)
+            self.lines[need] = line
+        line.blocked = blocked
+        self.has_waited = True
+        self._called.pop(line, None)
+        self._recalled.pop(waiting, None)
+        if line is not before:
+            self.remove(waiting)
+            self._places[waiting] = line
+            if waiting.round:
+                line.add(waiting)
             else:
-                self.resting.append(waiting)
+                line.put_first(waiting)
+        return line
 
-    def end_wait_for(self, peer: str) -> None:
-        """Move the deliveries that were set aside for a peer that may have them back to the front of the queue."""
-        for waiting in [waiting for waiting in self.resting if waiting.claim.delivery.in_doubt_hop == peer]:
-            self.resting.remove(waiting)
-            self.put_first(waiting)
+    def remove(self, waiting: WaitingDelivery) -> None:
+        line = self._places.pop(waiting)
+        line.remove(waiting)
+        self._recalled.pop(waiting, None)
+        if line is not self.arrivals and not line.deliveries:
+            del self.lines[line.need]
+            self._called.pop(line, None)
 
-    def end_back_offs(self, hops: Collection[str]) -> None:
-        """Let all deliveries in this queue use the given hops again at once. Call it when those hops are up again."""
-        for waiting in self._list_all():
-            waiting.passed = ()
-            for hop in hops:
-                waiting.back_offs.pop(hop, None)
-
-    def take_stalled(self, now: float) -> list[WaitingDelivery]:
-        """Remove and return the deliveries that have waited in the queue for at least `STALLED_S`."""
-        taken = [waiting for waiting in self.waiting if waiting.since <= now - STALLED_S]
-        for waiting in taken:
-            self.waiting.remove(waiting)
-        self._recount()
-        return taken
+    def advance(self, batch: Sequence[WaitingDelivery], now: float) -> None:
+        """Remove deliveries of one line that have got their turn, and put that line behind the others."""
+        line = self._places[batch[0]]
+        if batch[0] is line.deliveries[0]:
+            line.progress_at = now
+            line.round = max(line.round, batch[-1].round)
+        if line in self._called and len(self.lines) > 1:
+            self.lines[line.need] = self.lines.pop(line.need)
+            self._called[line] = self._called.pop(line)
+        for waiting in batch:
+            self.remove(waiting)
 
     def take(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
         """Remove and return the `unwanted` deliveries, including those that are set aside."""
-        taken = [waiting for waiting in self._list_all() if unwanted(waiting.claim)]
+        taken = [waiting for waiting in (*self._places, *self.asking) if unwanted(waiting.claim)]
         for waiting in taken:
             if waiting in self.asking:
                 del self.asking[waiting]
-            elif waiting in self.waiting:
-                self.waiting.remove(waiting)
-            elif waiting.line:
-                self._remove_from_line(waiting)
             else:
-                self.resting.remove(waiting)
-        self._recount()
+                self.remove(waiting)
+        for line in (self.arrivals, *self.lines.values()):
+            line.recount()
         return taken
+
+    # -- whose turn it is ----------------------------------------------------------------------------------------------
+
+    def call_lines(self) -> None:
+        """Give every line a turn, because what it waits for may have come."""
+        self.changed = False
+        self._called = dict.fromkeys(self.lines.values())
+
+    def find_next(self) -> WaitingDelivery | None:
+        """Return the delivery to ask about next, or None if every delivery is in a line that is blocked.
+
+        The lines come before an arrival whose sender has older mail in them, so that a sender's mail keeps its order.
+        """
+        arrival = self.arrivals.deliveries[0] if self.arrivals.deliveries else None
+        if not self._called:
+            return arrival or next(iter(self._recalled), None)
+        if arrival is not None and not any(line.has_sender_of(arrival) for line in self._called):
+            return arrival
+        return next(iter(self._called)).deliveries[0]
+
+    def recall_due(self, now: float) -> None:
+        """Have the next scan ask about the deliveries whose review is due, because their needs may have changed."""
+        self._recalled = dict.fromkeys(waiting for waiting in self._places if waiting.review_at <= now)
+
+    def reopen(self, hops: Collection[str], now: float) -> None:
+        """End the back-offs from hops that take mail again, and make the review of the mail due that avoids them."""
+        for waiting in (*self._places, *self.asking):
+            waiting.passed = ()
+            for hop in hops:
+                waiting.back_offs.pop(hop, None)
+        for line in self.lines.values():
+            if any(hop in hops for hop in line.need.closed):
+                for waiting in line.deliveries:
+                    waiting.review_at = now
 
 
 class ClassQueues:
@@ -216,6 +198,7 @@ class ClassQueues:
         self._numbers = itertools.count()
         self._counts = dict.fromkeys(Priority, 0)
         """The number of queues of each priority."""
+        self.standstills = Standstills()
 
     def __len__(self) -> int:
         return len(self._queues)
@@ -223,19 +206,20 @@ class ClassQueues:
     def get(self, key: QueueKey) -> ClassQueue | None:
         return self._queues.get(key)
 
-    def open(self, key: QueueKey, now: float) -> ClassQueue:
+    def open(self, key: QueueKey) -> ClassQueue:
         """Return the queue with this key, and create it if necessary."""
         queue = self._queues.get(key)
         if queue is None:
-            queue = ClassQueue(key, now, served=next(self._numbers))
+            queue = ClassQueue(key, served=next(self._numbers))
             self._queues[key] = queue
             self._by_class[key.class_id][key] = queue
             self._counts[key.priority] += 1
         return queue
 
-    def note_start(self, queue: ClassQueue, now: float) -> None:
-        """Record that a queue has started an attempt, which puts it behind the other queues of its priority."""
-        queue.progress_at = now
+    def note_start(self, queue: ClassQueue, batch: Sequence[WaitingDelivery], now: float) -> None:
+        """Remove deliveries whose attempts have started, and put their queue behind the others of its priority."""
+        queue.advance(batch, now)
+        self.standstills.note_start(batch[0].claim.delivery)
         queue.served = next(self._numbers)
 
     def has_other_priority(self, queue: ClassQueue) -> bool:
@@ -244,7 +228,7 @@ class ClassQueues:
 
     def close_if_empty(self, queue: ClassQueue) -> None:
         """Remove a queue if it is empty and not being scanned."""
-        in_use = queue.scanning or any((queue.waiting, queue.resting, queue.lines, queue.asking))
+        in_use = queue.scanning or queue.count or queue.asking
         key = queue.key
         if in_use or self._queues.get(key) is not queue:
             return
@@ -261,6 +245,11 @@ class ClassQueues:
     def of_class(self, class_id: str) -> list[ClassQueue]:
         """Return the queues of one destination class in a new list."""
         return list(self._by_class.get(class_id, {}).values())
+
+    def find_standstill(self, class_id: str) -> Standstill | None:
+        """Return the longest standstill of the due mail of a class, in memory or on disk, or None if no mail waits."""
+        queues = [queue for queue in self.of_class(class_id) if queue.key.kind is not QueueKind.EARLY]
+        return self.standstills.find_longest(class_id, [line for queue in queues for line in queue.lines.values()])
 
     def take(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
         """Remove and return the `unwanted` deliveries of all queues."""

@@ -74,10 +74,8 @@ class ClaimFetcher:
 
     def note_free(self, lane: LaneKey) -> None:
         """Have more mail loaded if the store may hold some, and several deliveries of a sender fit into memory."""
-        if self._unclaimed:
-            shares = self._active.shares()
-            if shares.count_allowed(shares.count(lane[:2]), shares.count(lane)) >= self._batch_min:
-                self._wanted.set()
+        if self._unclaimed and self._active.shares().count_room(lane) >= self._batch_min:
+            self._wanted.set()
 
     async def wait_submitted(self) -> None:
         """Wait until the deliveries that are being claimed right now have been submitted."""

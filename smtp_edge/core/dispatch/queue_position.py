@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from smtp_edge.core.dispatch.class_queues import ClassQueue
+from smtp_edge.core.dispatch.schedule.retries import GIVES_WAY
 from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery
 
 
@@ -13,7 +14,7 @@ class QueuePosition:
     """Where a delivery in memory is, and why it waits."""
 
     stage: str
-    """`attempted` (being sent), `waiting` (in its queue), or `resting` (set aside during a back-off)."""
+    """`attempted` (being sent), `waiting` (in its queue), or `resting` (during a back-off)."""
     reason: str
     for_s: float
     hop: str = ""
@@ -35,11 +36,12 @@ def find_position(waiting: WaitingDelivery, queue: ClassQueue | None, now: float
         reason = f"{waiting.hop_in_doubt(now)} may have it already and is asked first, for {left_s:.0f} s more"
         return QueuePosition("resting", reason, since_s)
     pauses = [f"{hop} for {waiting.back_offs[hop].until - now:.0f} s" for hop in waiting.list_avoided(now)]
-    if pauses and (queue is None or waiting in queue.resting):
+    line = queue.get_line(waiting) if queue is not None and waiting in queue else None
+    if pauses and (line is None or not line.blocked.cause.awaits_turn):
         return QueuePosition("resting", f"backs off from {', '.join(pauses)}", since_s)
-    if queue is None:
+    if queue is None or line is None:
         return QueuePosition("resting", "waits until its last result is decided and stored", since_s)
-    line = queue.lines.get(waiting.line, queue.waiting)
-    before = line.index(waiting) if waiting in line else 0
-    reason = (queue.blocked.words or "waits for its turn") + (f", {before} before it" if before else "")
-    return QueuePosition("waiting", reason, since_s, is_blocked=queue.blocked.lasts)
+    blocked = GIVES_WAY if queue.paused else line.blocked
+    before = line.deliveries.index(waiting)
+    reason = blocked.reason + (f", {before} before it" if before else "")
+    return QueuePosition("waiting", reason, since_s, is_blocked=blocked.lasts)

@@ -147,7 +147,7 @@ class QueuedDelivery:
     lane: int = 0
     """The number of the sender, under which the delivery takes turns with the mail of others (`find_lane`).
 
-    It is 0 for bounces, and for mail that an earlier release has stored.
+    It is 0 for bounces, and for mail that an earlier release has stored. The upper bits may name a line.
     """
     policy: RoutePolicy = ANY_WAY
     """The tags and the encryption that the route demands. It goes wherever the delivery goes."""
@@ -271,6 +271,8 @@ class Settlement:
     """True if the next hop is a mail store, such as an LMTP server. The store does not read this."""
     overflow: bool = False
     """True if the next hop got the message in place of a cheaper one that was busy. Only the tally reads this."""
+    lane: int | None = None
+    """The new lane of a delivery that goes on waiting in a line, or None to keep the lane."""
 
 
 def plan_state(claim: Claim, state: DeliveryState, note: HistoryNote, wait: Wait | None = None) -> Settlement:

@@ -7,6 +7,9 @@ two thirds. Another class, or another sender in a busy class, still finds a free
 of switches with shared memory (Choudhury and Hahne, 1998).
 
 Messages that a host has deferred are counted apart, so that they do not take the places of new mail.
+
+Mail that is known to wait in a slow line has the number of that line in the upper bits of its lane. All such lanes of
+one line have a single share together, in which their senders still take turns.
 """
 
 from __future__ import annotations
@@ -25,6 +28,10 @@ LaneKey = tuple[str, Priority, int]
 """A class id, a priority, and the number that `find_lane` gives a sender."""
 Counts = Mapping[GroupKey | LaneKey, int]
 """The number of deliveries in memory for each class and priority, and for each sender within them."""
+
+SENDER_BITS = 32
+LINES_COUNT = 1 << 20
+"""Lines have the numbers from 1 to this one. Two lines with the same number merely share their part of memory."""
 
 _GENERATED = re.compile(r"=|\d\D*\d\D*\d")
 _FIRST_WORD = re.compile(r"[^\W\d_]+(?![^\W_])")
@@ -45,6 +52,26 @@ def find_lane(sender: str, user: str = "") -> int:
     return zlib.crc32(f"{user} {local}@{domain}".encode("utf-8", "replace"))
 
 
+def find_sender(lane: int) -> int:
+    """Return a lane without the number of its line."""
+    return lane % (1 << SENDER_BITS)
+
+
+def find_line(lane: int) -> int:
+    """Return the number of the line to which a lane belongs, or 0 if it belongs to none."""
+    return lane >> SENDER_BITS
+
+
+def build_lane(line: int, sender: int = 0) -> int:
+    """Return the lane of a sender within a line, by default the line's first lane."""
+    return (line << SENDER_BITS) + sender
+
+
+def find_share(lane: int) -> int:
+    """Return the number under which a lane's share of memory is counted. That of a whole line is negative."""
+    return -find_line(lane) or lane
+
+
 @dataclass(frozen=True, slots=True)
 class FairShare:
     """The free places for deliveries in memory and who has the others, from which follows who may load more."""
@@ -59,6 +86,12 @@ class FairShare:
         """Return how many places a class or sender is charged for. Set `deferred` if it wants to load retries."""
         taken = self.taken.get(key, 0)
         return max(taken, self.retries.get(key, 0)) if deferred else taken
+
+    def count_room(self, key: LaneKey, *, deferred: bool = False) -> int:
+        """Return how many more deliveries of a lane may be loaded."""
+        class_id, priority, lane = key
+        in_group = self.count((class_id, priority), deferred=deferred)
+        return self.count_allowed(in_group, self.count((class_id, priority, find_share(lane)), deferred=deferred))
 
     def count_allowed(self, in_group: int, in_lane: int, *, loaded: int = 0) -> int:
         """Return how many more deliveries a sender may load that has `in_lane` of the `in_group` places of its class.

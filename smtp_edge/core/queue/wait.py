@@ -130,6 +130,7 @@ class Stuck(enum.StrEnum):
     NAMED_HOPS_OUT = "named hops out"
     NAMED_HOP_DEFERS = "named hop defers"
     SINK_FAILED = "sink failed"
+    SERVER_OUT = "server out"
     ENDPOINT_REFUSED = "endpoint refused"
 
 
@@ -167,6 +168,8 @@ class Wait:
     """With `REFUSED_HERE`, the enhanced status code of the bounce."""
     named: tuple[str, ...] = ()
     """The ids of the hops that a `route` sink had named for the delivery when it was deferred."""
+    server: str = ""
+    """The name of the server without whose answer a sink cannot expand or route the delivery."""
 
     def renew(self, reason: WaitReason, reply: str) -> Wait:
         """Return the record after an attempt, which ends all runs of failures. Refusal, holds and class remain."""
@@ -187,6 +190,8 @@ class Wait:
             return _classify_holds(self.holds)
         note = self.refusal
         reason = self.reason
+        if self.server:
+            return Stuck.SERVER_OUT
         if reason is WaitReason.POLICY:
             return Stuck.POLICY
         if self.needs_exit or reason is WaitReason.TOO_MANY_HOPS:
@@ -215,8 +220,10 @@ class Wait:
 
     @property
     def stuck_key(self) -> str:
-        """What stuck mail is counted by: its kind, and after a slash the named host that is to blame, if any."""
+        """What stuck mail is counted by: its kind, and after a slash the named host or the server to blame, if any."""
         stuck = self.stuck
+        if stuck is Stuck.SERVER_OUT:
+            return f"{stuck}/{self.server}"
         is_of_host = stuck in (Stuck.NAMED_HOPS_OUT, Stuck.NAMED_HOP_DEFERS, Stuck.EXITS_REFUSE)
         return f"{stuck}/{self.awaited_host}" if is_of_host and self.awaited_host else stuck.value
 

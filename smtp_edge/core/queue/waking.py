@@ -1,4 +1,4 @@
-"""Says in one table which deferred mail is retried early when a next hop works again. This module does no I/O.
+"""Says in one table which deferred mail is retried early when a next hop or a sink's server works again.
 
 A retry that cannot succeed is not harmless. It burdens a host that has asked for patience, and it counts towards the
 failures after which a message is held.
@@ -44,7 +44,10 @@ def is_helped(delivery: QueuedDelivery, returned: Collection[str], *, in_route: 
     """Return True if a deferred delivery may be able to leave because the hops with these ids work again.
 
     `in_route` says whether the delivery's route uses them. If a sink has named its hops, only those count.
+    A delivery that waits for a sink's server is helped only if `returned` has the name of that server.
     """
+    if delivery.wait.server:
+        return delivery.wait.server in returned
     named = delivery.wait.named
     may_use = not set(named).isdisjoint(returned) if named else in_route
     if not may_use:

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 import structlog
 
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.base.runtime.outside_server import OutsideServer, find_server
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.base.storage.errors import StoreError
@@ -118,13 +119,18 @@ class RoutingFailed(Unreachable):
     """The routing answer that is used when a `route` sink has failed. The delivery waits and is routed again later."""
 
 
+@dataclass(frozen=True, slots=True)
 class AwaitsServer(RoutingFailed):
     """The answer that is used after a `SinkOutage`. It does not count towards holding the delivery."""
+
+    server: str = ""
+    """The name of the server that is out, as its finding has it; empty if it is not known."""
 
     @classmethod
     def of(cls, outage: SinkOutage) -> AwaitsServer:
         """Build the answer for an outage. The retry schedule lengthens its pause."""
-        return cls(str(outage), retry_in_s=0.0)
+        server = find_server(outage)
+        return cls(str(outage), retry_in_s=0.0, server=tidy_line(server.name) if server is not None else "")
 
 
 class RoutingBusy(Unreachable):

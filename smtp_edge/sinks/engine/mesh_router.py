@@ -15,8 +15,8 @@ from router.addresses import list_domains
 from router.decision import NO_HINT, CandidateVerdict, Hop, Pick, RouteQuery, RoutingHint
 from router.explain.reports import Candidate
 from router.reading import About
-from router.waiting import NoHop, WaitReason
 from smtp_edge.sinks.api import NextHop, RankedHop, Route, RouteRequest, Sink, Unreachable
+from smtp_edge.sinks.engine.blocked import Blocked
 
 if TYPE_CHECKING:  # `check-config` and `sinks` import this module, and start faster without networkx
     from router.engine import RoutingEngine
@@ -24,19 +24,6 @@ if TYPE_CHECKING:  # `check-config` and `sinks` import this module, and start fa
 
 TOO_LARGE = Unreachable("no exit takes a message of this size", for_good=True, status="5.3.4")
 """The answer that bounces a message which exceeds the size limit of every host (RFC 3463)."""
-
-
-@dataclass(frozen=True, slots=True)
-class Obstructed(Unreachable):
-    """The router's answer that there is no next hop. Its `cause` decides how the delivery waits."""
-
-    cause: WaitReason = WaitReason.NO_HOP
-
-    @staticmethod
-    @lru_cache(maxsize=64)
-    def by(no_hop: NoHop, *, whole_class: bool = False) -> Obstructed:
-        """Build the answer that a sink would give from that of the router."""
-        return Obstructed(str(no_hop), whole_class=whole_class, cause=no_hop.reason)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,8 +88,8 @@ class MeshRouter(Sink):
             return _route_to(answer), 1 if is_single else min(count, engine.count_batch(answer, query, now))
         if engine.views.get_class(delivery.class_id).too_large:
             return TOO_LARGE, 1
-        depends_on_recipients = answer.reason is WaitReason.OVER_QUOTA and len(delivery.recipients) > 1
-        return Obstructed.by(answer, whole_class=not (depends_on_envelope or depends_on_recipients)), 1
+        depends_on_recipients = len(delivery.recipients) > 1 and bool(answer.closed)
+        return Blocked.by(answer, whole_class=not (depends_on_envelope or depends_on_recipients)), 1
 
     def graph(self, delivery: RouteRequest) -> MeshGraph:
         """Return the read-only graph of the links that can carry mail to a delivery's destination."""

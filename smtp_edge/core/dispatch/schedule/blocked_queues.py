@@ -31,21 +31,15 @@ class BlockedQueues:
         self._context = context
         self._queues = queues
         self._serve = serve
-        self._links_changed = False
-        """Whether the state of a link has changed since the last pass over all queues."""
         self._recovered: set[str] = set()
-        """The ids of the hops that have come up again since that pass."""
+        """The ids of the hops that have begun to take mail again since the last pass over all queues."""
         self._pass_planned = False
         self._next_pass_at = -math.inf
 
-    def ask_again(self, *, links_changed: bool = False, recovered: Collection[str] = ()) -> None:
-        """Try again to start attempts for all waiting queues.
-
-        With `links_changed`, resting deliveries are tried too. The back-offs from the `recovered` hops end.
-        """
+    def ask_again(self, *, recovered: Collection[str] = ()) -> None:
+        """Try again to start attempts for all waiting queues. The back-offs from the `recovered` hops end."""
         if not self._queues:
             return
-        self._links_changed |= links_changed
         self._recovered.update(recovered)
         wait_s = self._next_pass_at - self._context.now()
         if wait_s <= 0:
@@ -90,19 +84,22 @@ class BlockedQueues:
         if len(self._queues) > FEW_QUEUES:
             self._next_pass_at = now + PER_QUEUE_S * len(self._queues)
         queues = self._queues.all()
-        for queue in queues:
-            if self._recovered:
-                queue.end_back_offs(self._recovered)
-            if self._links_changed:
-                queue.end_rest(now, everybody=True)
-        self._links_changed = False
+        if self._recovered:
+            for queue in queues:
+                queue.reopen(self._recovered, now)
         self._recovered.clear()
         self._serve(*thin_out(queues, self._context.rng))
 
 
 def thin_out(queues: list[ClassQueue], rng: random.Random) -> list[ClassQueue]:
     """Return the queues for a pass over all waiting mail, with only a sample of those that wait for MX hosts."""
-    of_domains = [queue for queue in queues if queue.blocked.is_woken]
+    if len(queues) <= DOMAINS_PER_PASS_MAX:
+        return queues
+    of_domains = [queue for queue in queues if _is_woken(queue)]
     if len(of_domains) <= DOMAINS_PER_PASS_MAX:
         return queues
-    return [queue for queue in queues if not queue.blocked.is_woken] + rng.sample(of_domains, DOMAINS_PER_PASS_MAX)
+    return [queue for queue in queues if not _is_woken(queue)] + rng.sample(of_domains, DOMAINS_PER_PASS_MAX)
+
+
+def _is_woken(queue: ClassQueue) -> bool:
+    return bool(queue.lines) and all(line.blocked.is_woken for line in queue.lines.values())

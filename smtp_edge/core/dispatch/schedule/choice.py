@@ -6,13 +6,10 @@ The scheduler only takes turns. A chooser says where a delivery goes, or in whic
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Generator
-from typing import Final
 
 from router.decision import RoutingHint
 from router.value import value
-from smtp_edge.core.dispatch.blocked import Blocked, Patience, describe_wait
 from smtp_edge.core.dispatch.class_queues import RouteQuestion
 from smtp_edge.sinks.api import Route, Unreachable
 
@@ -28,23 +25,8 @@ class Send:
     """The hint of the router's `Pick`, or None if somebody else has named the hop."""
 
 
-class Taken(enum.Enum):
-    """The answer that the chooser has taken the delivery out of its queue, and is responsible for it."""
-
-    TAKEN = enum.auto()
-
-
-TAKEN: Final = Taken.TAKEN
-Choice = Send | Route | Blocked | Unreachable | Taken
-"""A `Route` names hops, among which the router has yet to choose. `Blocked` leaves the delivery in its queue.
-`Unreachable` defers it to disk at once, or bounces it."""
+Choice = Send | Route | Unreachable | None
+"""A `Route` names hops, among which the router has yet to choose. `Unreachable` lets the delivery wait, or bounces it.
+None says that the chooser has taken the delivery out of its queue, and is responsible for it."""
 Scan = Generator[RouteQuestion, Choice, None]
 """The scheduler's pass over one queue. It pauses at each question for the `route` sinks until it gets the answer."""
-
-
-def read_unreachable(answer: Unreachable) -> Blocked | Unreachable:
-    """Translate the answer of the router or of a `route` sink that there is no next hop."""
-    if answer.for_good or answer.retry_in_s is not None:
-        return answer
-    blocked = describe_wait(answer)
-    return blocked.give_up() if blocked.patience is Patience.NONE else blocked

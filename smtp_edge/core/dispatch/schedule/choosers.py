@@ -14,20 +14,19 @@ from collections.abc import Callable
 
 from router.waiting import NoHop, Obstacle
 from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION, REFUSED
-from smtp_edge.core.dispatch.blocked import Blocked
 from smtp_edge.core.dispatch.class_queues import ClassQueue, ClassQueues, RouteQuestion
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.expand.running_expansions import RunningExpansions
-from smtp_edge.core.dispatch.schedule.choice import TAKEN, Choice, Send, read_unreachable
+from smtp_edge.core.dispatch.schedule.choice import Choice, Send
 from smtp_edge.core.dispatch.schedule.next_hop import make_request
 from smtp_edge.core.dispatch.schedule.sink_chooser import SinkChooser
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.core.dispatch.waiting_delivery import Constraints, WaitingDelivery
 from smtp_edge.sinks.api import NextHop, Route, Unreachable
-from smtp_edge.sinks.engine.mesh_router import Obstructed
+from smtp_edge.sinks.engine.blocked import Blocked
 
-EXPANDING = Blocked("other messages are being expanded")
-NO_EVENT_ROUTE = read_unreachable(Obstructed.by(NoHop(Obstacle.NO_PATH), whole_class=True))
+EXPANDING = Blocked("other messages are being expanded", whole_class=True)
+NO_EVENT_ROUTE = Blocked.by(NoHop(Obstacle.NO_PATH), whole_class=True)
 """The answer for delivery events while no endpoint is configured. A peer would take them for mail."""
 
 
@@ -64,16 +63,15 @@ class Choosers:
         if mesh is None:
             return self._sinks.build_question(queue, waiting, constraints)
         request = make_request(waiting, constraints, context.now())
-        answer, count = mesh.choose(request, len(queue.waiting) if waiting.fresh else 1)
-        return Send(answer.hops[0].hop, count, answer.hint) if isinstance(answer, Route) else read_unreachable(answer)
+        answer, count = mesh.choose(request, len(queue.get_line(waiting).deliveries) if waiting.fresh else 1)
+        return Send(answer.hops[0].hop, count, answer.hint) if isinstance(answer, Route) else answer
 
     def _expand(self, queue: ClassQueue, waiting: WaitingDelivery) -> Choice:
         """Hand a delivery to the sinks that replace recipients, unless too many expansions are running."""
         if not self._expansions.start(waiting):
             return EXPANDING
-        queue.waiting.remove(waiting)
-        self._queues.note_start(queue, self._context.now())
-        return TAKEN
+        self._queues.note_start(queue, [waiting], self._context.now())
+        return None
 
 
 def _bounce_refused(waiting: WaitingDelivery) -> Unreachable:

@@ -12,7 +12,7 @@ from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.refusals import find_doubted
 from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery
 from smtp_edge.sinks.api import Unreachable
-from smtp_edge.sinks.engine.mesh_router import Obstructed
+from smtp_edge.sinks.engine.blocked import Blocked
 
 CHECKS_WAIT_S = 1.0
 """How long a message stays on disk while the repeats of other messages are under way."""
@@ -31,9 +31,9 @@ def spare_repeat(context: Context, waiting: WaitingDelivery, hop: Hop) -> Unreac
         case Repeat.WAIT:
             age_s = (at - claim.entry.received_at).total_seconds()
             pause_s = context.configuration.reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
-            return Obstructed(refusal.reply, retry_in_s=pause_s, cause=WaitReason.ATTEMPT_FAILED)
+            return Blocked(refusal.reply, retry_in_s=pause_s, cause=WaitReason.ATTEMPT_FAILED)
         case Repeat.AWAIT_CHECKS:
-            return Obstructed(refusal.reply, retry_in_s=CHECKS_WAIT_S, cause=WaitReason.ATTEMPT_FAILED)
+            return Blocked(refusal.reply, retry_in_s=CHECKS_WAIT_S, cause=WaitReason.ATTEMPT_FAILED)
         case Repeat.BOUNCE:
             status = parse_refusal(refusal.reply).status or "5.0.0"
             return Unreachable(f"{hop.name} said: {refusal.reply}", for_good=True, status=status)

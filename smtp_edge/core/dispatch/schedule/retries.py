@@ -4,7 +4,7 @@ A host that defers the mail of one sender still takes that of others. So retries
 connection, and the number of simultaneous retries follows its replies: one at first, one more for each retry that it
 accepts, and half as many after each that it defers again. A host that has deferred nothing has no such limit.
 
-A queue whose retry has to wait, or was deferred again, is not served until its turn. There is one turn every `TURN_S`
+A queue whose retry was deferred again is not served until its turn. There is one turn every `TURN_S`
 for all queues together, so hosts that keep deferring cost this node little, however much mail waits for them.
 """
 
@@ -14,16 +14,18 @@ from collections import deque
 from collections.abc import Callable
 
 from router.decision import OutcomeKind
-from smtp_edge.core.dispatch.blocked import Blocked, Patience
 from smtp_edge.core.dispatch.class_queues import ClassQueue
 from smtp_edge.core.dispatch.tasks import Tasks
 from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.sinks.engine.blocked import Blocked, Patience
 
 LIMIT_MAX = 64
 """The limit on simultaneous retries at a host is removed once successful retries have raised it beyond this."""
 TURN_S = 0.1
 """The time between two turns of paused queues. With a higher value, deferred mail leaves more slowly."""
-PAUSED = Blocked("a host has deferred it: other mail comes first", patience=Patience.UNLIMITED)
+GIVES_WAY = Blocked(
+    "a host has deferred it: other mail comes first", patience=Patience.UNLIMITED, behind_other_mail=True
+)
 HOPS_MAX = 10_000
 """Most hosts for which a limit on simultaneous retries is tracked. The table is cleared when full."""
 
@@ -87,7 +89,6 @@ class RetryTurns:
         if queue.paused:
             return
         queue.paused = True
-        queue.blocked = PAUSED
         self._paused.append(queue)
         if not self._is_turning:
             self._is_turning = True

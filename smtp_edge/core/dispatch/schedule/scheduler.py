@@ -1,17 +1,31 @@
 """Gives the deliveries in memory their turns, asks a chooser about each, and starts the attempts.
 
-A next hop is chosen as late as possible: when a delivery reaches the front of its queue. `Scheduler._scan` is the loop
-that does so. If the chooser answers `Blocked`, the queue waits until a slot or a link changes, in the way that the
-answer describes. `choice` defines the answers, and `choosers`
-gives them.
+A delivery is in one of five states. The three in the middle belong to its `ClassQueue`.
 
-Queues that wait for the same next hop take turns at it (`turns`), and so do the senders within a queue.
+    state       event                                                      next state
+    on disk     it is due, and its share of memory has room (`fetch`)      arrived
+    arrived     a chooser names a hop                                      attempted
+                a chooser has no hop now                                   in line
+                a chooser sets a time for the retry, or bounces it         on disk
+                a `route` sink is slow to answer (`sink_chooser`)          asking
+    in line     it is asked about again                                    as if it had arrived
+                its line has stalled (`sweeper`) or is full (`overspill`)  on disk
+    asking      the sink answers                                           arrived
+    attempted   it fails, and may try again at once (`settle.outcome`)     arrived
+                it ends in any other way                                   on disk
+
+A delivery waits in the line for what it needs (`lines`), and the line has the reason. The first delivery of each line
+is asked about again whenever a slot or a link changes (`blocked_queues`), and once a second. Any other one is asked
+about at its `review_at`, in case its need has changed. Mail on disk is woken as `queue.waking` says.
+
+`Scheduler._scan` is the loop that asks. `choice` defines the answers, and `choosers` gives them. Queues take turns at a
+next hop (`turns`), and so do the lines of a queue and the senders in a line.
 """
 
 from __future__ import annotations
 
 import asyncio
-import enum
+import math
 from collections.abc import Generator, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -21,16 +35,17 @@ import structlog
 from router.decision import PEER, ForbiddenHops, Hop, HopKind, Pick
 from router.policy import ANY_WAY
 from router.waiting import NoHop, Obstacle
-from smtp_edge.core.dispatch.blocked import NOT_SURE, Blocked, describe_wait
 from smtp_edge.core.dispatch.class_queues import ClassQueue, ClassQueues, RouteQuestion
 from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.lines import Line, Need
 from smtp_edge.core.dispatch.schedule.attempts import Attempts
 from smtp_edge.core.dispatch.schedule.blocked_queues import FEW_QUEUES, BlockedQueues
-from smtp_edge.core.dispatch.schedule.choice import TAKEN, Choice, Scan, Send
+from smtp_edge.core.dispatch.schedule.choice import Choice, Scan, Send
 from smtp_edge.core.dispatch.schedule.choosers import Choosers
 from smtp_edge.core.dispatch.schedule.next_hop import find_constraints
+from smtp_edge.core.dispatch.schedule.overspill import Overspill
 from smtp_edge.core.dispatch.schedule.repeats import spare_repeat
-from smtp_edge.core.dispatch.schedule.retries import RetryTurns, is_deferral
+from smtp_edge.core.dispatch.schedule.retries import GIVES_WAY, RetryTurns, is_deferral
 from smtp_edge.core.dispatch.schedule.sink_chooser import SinkChooser
 from smtp_edge.core.dispatch.schedule.turns import Turns
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
@@ -39,45 +54,30 @@ from smtp_edge.core.dispatch.settle.settlement import note_of_attempt
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, Constraints, WaitingDelivery
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.sinks.api import Route, Unreachable
-from smtp_edge.sinks.engine.mesh_router import Obstructed
+from smtp_edge.sinks.engine.blocked import NOT_SURE, Blocked
 
 log = structlog.get_logger()
 
-HEADS_SCANNED_MAX = 8
-"""A scan ends when no hop can take any of this many deliveries at the front of the queue.
-
-They differ only in the relays that they have visited and the hops that they avoid. A higher value costs more CPU.
-"""
+REVIEWS_PER_S = 10
+"""About this many deliveries of a line are asked about each second beside its first one. More would cost more CPU."""
 QUEUES_PER_TURN = 25
 """Most queues that are served in one turn of the event loop. With a higher value, clients wait longer for replies."""
 PASSED_MAX = 8
 """The sinks are asked for a further choice until they have named more than this many hops that are out."""
-SharedAnswers = dict[Constraints, Blocked | Unreachable]
+SharedAnswers = dict[Constraints, Unreachable]
 """The answers in one scan that apply to all mail of the queue with the same constraints."""
-OVERDUE = Unreachable("the lifetime of its route has ended before it could be sent")
-BUSY = describe_wait(Obstructed.by(NoHop(Obstacle.NO_SLOT)))
-
-
-class Offered(enum.Enum):
-    """What has become of a delivery in a scan."""
-
-    STAYS = enum.auto()
-    """It keeps its place, and the scan goes on with the delivery behind it."""
-    LEFT = enum.auto()
-    """It has left its place, or must be offered again. The scan goes on with the delivery that is there now."""
-    IN_LINE = enum.auto()
-    """It has left its place for the line of the mail that waits for the same named hops."""
-    TURN_OVER = enum.auto()
-    """The scan ends, because it is the turn of other queues."""
+OVERDUE = Unreachable("the lifetime of its route has ended before it could be sent", retry_in_s=0.0)
+BUSY = Blocked.by(NoHop(Obstacle.NO_SLOT))
 
 
 class Scheduler:
     """Serves the queues in memory in turns, and starts their attempts."""
 
-    def __init__(self, context: Context, queues: ClassQueues, committer: ClaimCommitter) -> None:
+    def __init__(self, context: Context, queues: ClassQueues, committer: ClaimCommitter, overspill: Overspill) -> None:
         self._context = context
         self._queues = queues
         self._committer = committer
+        self.overspill = overspill
         self.attempts = Attempts(context, self._after_attempts)
         self.blocked = BlockedQueues(context, queues, self.serve)
         self.sinks = SinkChooser(context, committer, self.serve)
@@ -88,8 +88,6 @@ class Scheduler:
         self._is_serving = False
         self._used_hosts: set[Hop] = set()
         """The smart hosts at which attempts have started, while several queues had mail, since the last sweep."""
-        self._awaited_peers: set[str] = set()
-        """The hop ids of the peers for which a delivery rests because they may have it already."""
 
     # -- deliveries that join their queues -----------------------------------------------------------------------------
 
@@ -99,10 +97,6 @@ class Scheduler:
         touched, was_blocked = self._enqueue(deliveries)
         # A queue that was blocked must not get ahead of the others just because its mail keeps arriving.
         self.serve(*(self._queues.all() if was_blocked and len(self._queues) <= FEW_QUEUES else touched))
-        if stuck := {queue.key for queue in touched if queue.blocked.ends_cut_through}:
-            for waiting in deliveries:
-                if waiting.queue_key in stuck and waiting.attempt is None:
-                    self._context.store.end_cut_through(waiting.queue_id)
 
     def _enqueue(self, deliveries: Sequence[WaitingDelivery]) -> tuple[list[ClassQueue], bool]:
         """Add deliveries to their queues. Return those queues, and whether any of them had blocked mail before."""
@@ -110,9 +104,9 @@ class Scheduler:
         was_blocked = False
         for waiting in deliveries:
             if not touched or touched[-1].key != waiting.queue_key:
-                queue = self._queues.open(waiting.queue_key, waiting.since)
+                queue = self._queues.open(waiting.queue_key)
                 touched.append(queue)
-                was_blocked |= bool(queue.waiting) and queue.has_waited
+                was_blocked |= bool(queue.lines)
             if waiting.prefer_until > waiting.since:  # the time for asking the peer that may have it is running
                 queue.put_first(waiting)
             else:
@@ -125,20 +119,18 @@ class Scheduler:
             self._committer.drop(waiting)
             return
         waiting.since = self._context.now()
-        queue = self._queues.open(waiting.queue_key, waiting.since)
+        queue = self._queues.open(waiting.queue_key)
         if waiting.throttles > 1:  # the limit may be this message's own, so other mail should test the host
             queue.add(waiting)
         else:
             queue.put_first(waiting)
         self.serve(queue)
 
-    def promote_oldest(self, queue: ClassQueue) -> None:
-        """Move the oldest retry to the queue of fresh mail, so that a steady flow of fresh mail cannot starve it."""
-        if queue.waiting:
-            waiting = queue.waiting.popleft()
-            queue.progress_at = self._context.now()
-            waiting.promote()
-            self.requeue(waiting)
+    def promote(self, queue: ClassQueue, waiting: WaitingDelivery) -> None:
+        """Move a retry to the queue of fresh mail, so that a steady flow of fresh mail cannot starve it."""
+        queue.advance([waiting], self._context.now())
+        waiting.promote()
+        self.requeue(waiting)
 
     # -- the loop ------------------------------------------------------------------------------------------------------
 
@@ -168,87 +160,98 @@ class Scheduler:
                 self.sinks.run(self._scan(queue))
 
     def _scan(self, queue: ClassQueue) -> Scan:
-        """Offer the deliveries at the front of a queue to next hops, until the queue is blocked or its turn is over."""
+        """Offer the deliveries of a queue to next hops, until all of them wait in lines or the queue's turn is over."""
         queue.scanning = True
-        queue.changed = False
-        for line in sorted(queue.lines):
-            queue.call_next(line)
+        queue.call_lines()
         answers: SharedAnswers = {}
-        position = 0
-        offered = None
-        while offered is not Offered.TURN_OVER and self._may_offer(queue, position):
-            waiting = queue.waiting[position]
+        is_turn_over = False
+        while not is_turn_over and (waiting := self._find_next(queue)) is not None:
+            is_arrival = queue.get_line(waiting) is queue.arrivals
             try:
-                offered = yield from self._offer(queue, waiting, answers)
+                choice = yield from self._ask(queue, waiting, answers)
+                is_turn_over = self._act(queue, waiting, choice)
             except Exception as error:
-                offered = self._fail(queue, waiting, error)
-            if offered is Offered.STAYS:
-                position += 1
-            if waiting.line and offered is not Offered.IN_LINE:
-                queue.leave_line(waiting)
-            # After a change, the mail that has stayed at the front may be able to leave. It is not asked again before
-            # the scan has reached its end or a delivery has left, or frequent changes would starve the mail behind it.
-            if queue.changed and not (offered is Offered.STAYS and self._may_offer(queue, position)):
-                queue.changed = False
+                self._fail(queue, waiting, error)
+            # After a change, the lines are called again only when the scan has got somewhere. Otherwise frequent
+            # changes would keep it at the first line.
+            has_advanced = is_arrival or waiting not in queue
+            if queue.changed and (has_advanced or queue.find_next() is None):
+                queue.call_lines()
                 answers.clear()
-                position = 0
         queue.scanning = False
         self._queues.close_if_empty(queue)
-        if offered is Offered.TURN_OVER and queue.waiting:
+        if is_turn_over and queue.count:
             self.serve(queue)
 
-    def _may_offer(self, queue: ClassQueue, position: int) -> bool:
-        """Return True if a scan may go on with the delivery at this position of a queue."""
-        is_stopped = queue.paused or self._context.tasks.stopping
-        return position < min(HEADS_SCANNED_MAX, len(queue.waiting)) and not is_stopped
+    def _find_next(self, queue: ClassQueue) -> WaitingDelivery | None:
+        return None if queue.paused or self._context.tasks.stopping else queue.find_next()
 
-    def _offer(
+    def _ask(
         self, queue: ClassQueue, waiting: WaitingDelivery, answers: SharedAnswers
-    ) -> Generator[RouteQuestion, Choice, Offered]:
-        """Find out where a delivery goes, and act on the answer. This pauses while the `route` sinks are asked."""
+    ) -> Generator[RouteQuestion, Choice, Send | Unreachable | None]:
+        """Return where a delivery goes, or why it waits. This pauses while the `route` sinks are asked.
+
+        The result is None if a chooser has taken the delivery, or if it has to be asked about again.
+        """
+        if not self._context.store.may_attempt(waiting.queue_id):
+            return NOT_SURE
+        if self._context.configuration.route_lifetimes.has_any and self._is_overdue(waiting):
+            return OVERDUE
         forbidden = self._find_forbidden(waiting)
+        if forbidden is not None and forbidden.total:
+            return replace(Blocked.by(forbidden.answer), retry_in_s=self._context.configuration.queue.retry_first_s)
         constraints = find_constraints(waiting, self._context.now(), forbidden.hops if forbidden is not None else ())
         shared = None if waiting.only else answers.get(constraints)
-        if waiting.fresh and isinstance(shared, Blocked):
-            return Offered.STAYS
-        if not self._context.store.may_attempt(waiting.queue_id):
-            queue.blocked = NOT_SURE
-            queue.set_aside(waiting)
-            return Offered.LEFT
-        if self._context.configuration.route_lifetimes.has_any and self._is_overdue(waiting):
-            return self._park(queue, waiting, OVERDUE)
-
-        choice: Choice | RouteQuestion
-        if forbidden is not None and forbidden.total:
-            choice = Obstructed.by(forbidden.answer)
-        else:
-            choice = shared or self._choosers.choose(queue, waiting, constraints)
+        choice = shared or self._choosers.choose(queue, waiting, constraints)
         if isinstance(choice, RouteQuestion):
             choice = yield choice
-            if choice is not TAKEN and self._find_forbidden(waiting) != forbidden:  # a reload has changed the routes
-                return Offered.LEFT
-        return self._act(queue, waiting, choice, constraints, answers)
-
-    def _act(
-        self,
-        queue: ClassQueue,
-        waiting: WaitingDelivery,
-        choice: Choice,
-        constraints: Constraints,
-        answers: SharedAnswers,
-    ) -> Offered:
-        """Act on a chooser's answer, and remember it in `answers` if it holds for all mail with these constraints."""
-        if choice is TAKEN:
-            return Offered.LEFT
+            if self._find_forbidden(waiting) != forbidden:  # a reload has changed the routes
+                return None
+        if choice is None:
+            return None
         if isinstance(choice, Route):
-            return self._send_to_named(queue, waiting, choice)
+            return self._choose_named(queue, waiting, choice)
         waiting.named = ()
         if isinstance(choice, Send):
             waiting.passed = ()
-            return self._send(queue, waiting, choice)
-        if choice.whole_class and not waiting.passed:
+        elif choice.whole_class and not waiting.passed:
             answers[constraints] = choice
-        return self._hold_back(queue, waiting, choice)
+        return choice
+
+    def _choose_named(self, queue: ClassQueue, waiting: WaitingDelivery, route: Route) -> Send | Blocked | None:
+        """Have the router choose among the hops that a sink or an operator has named.
+
+        If they are all out, return None so that the sinks are asked for a further choice. Without one, the delivery
+        goes to disk at once.
+        """
+        context = self._context
+        targets = [context.target_of(next_hop.hop) for next_hop in route.hops]
+        waiting.named = tuple(target.hop for target in targets if target is not None)
+        if not waiting.named:
+            return _describe_unknown(route.hops[-1].hop) if route.hops else replace(BUSY, awaits="sink")
+        line = queue.lines.get(self._find_need(waiting, BUSY)) if queue.lines else None
+        answer = context.observer.pick_named(waiting, len(line.deliveries) if line is not None else 1)
+        if isinstance(answer, Pick):
+            return Send(answer.hop.id)
+        blocked = Blocked.by(answer)
+        if answer.reason.awaits_turn:
+            self._note_failure(waiting)
+            return blocked
+        if answer.obstacle in (Obstacle.BACKING_OFF, Obstacle.IN_DOUBT):
+            return blocked
+        hop_ids = waiting.list_directed()
+        if len(waiting.passed) < len(hop_ids) <= PASSED_MAX:
+            waiting.passed = hop_ids
+            return None
+        return replace(blocked, retry_in_s=blocked.retry_in_s or context.configuration.queue.retry_first_s)
+
+    def _act(self, queue: ClassQueue, waiting: WaitingDelivery, choice: Send | Unreachable | None) -> bool:
+        """Act on the answer about a delivery. Return True if that ends the turn of its queue."""
+        if isinstance(choice, Send):
+            return self._send(queue, waiting, choice)
+        if choice is not None:
+            self._hold_back(queue, waiting, choice)
+        return False
 
     def _is_overdue(self, waiting: WaitingDelivery) -> bool:
         """Return True if the lifetime that a delivery's route sets is over, so that parking makes it expire."""
@@ -260,110 +263,74 @@ class Scheduler:
         """Return the hops of its class that a delivery's own policy forbids, if it has one."""
         return None if waiting.claim.delivery.policy is ANY_WAY else self._context.observer.find_forbidden(waiting)
 
-    def _fail(self, queue: ClassQueue, waiting: WaitingDelivery, error: Exception) -> Offered:
+    def _fail(self, queue: ClassQueue, waiting: WaitingDelivery, error: Exception) -> None:
         """Defer a delivery for which this node's own code has raised an exception, unless it has left its queue."""
-        if waiting in queue.waiting:
-            queue.waiting.remove(waiting)
+        if waiting in queue:
+            queue.remove(waiting)
             self._committer.fail(waiting, error)
-        return Offered.LEFT
 
     # -- deliveries that get no hop ------------------------------------------------------------------------------------
 
-    def _hold_back(self, queue: ClassQueue, waiting: WaitingDelivery, answer: Blocked | Unreachable) -> Offered:
-        """Let a delivery wait in memory, or defer it to disk if the answer demands that."""
+    def _hold_back(self, queue: ClassQueue, waiting: WaitingDelivery, answer: Unreachable) -> None:
+        """Let a delivery wait in a line, or defer it to disk if the answer demands that."""
         if waiting.failed is not None:  # it was queued again only in case another hop takes it at once
-            queue.waiting.remove(waiting)
+            queue.remove(waiting)
             self._outcomes.settle([waiting.failed], last=True)
-            return Offered.LEFT
-        if isinstance(answer, Unreachable):
-            queue.blocked = Blocked(answer.reason, describe_wait(answer).reason)
-            return self._park(queue, waiting, answer)
-        queue.blocked = answer
-        if answer.stays_on_disk and waiting.claim.delivery.wait.reason is answer.reason:
-            return self._park(queue, waiting, answer.give_up())
-        return self._wait(queue, waiting)
-
-    def _park(self, queue: ClassQueue, waiting: WaitingDelivery, answer: Unreachable) -> Offered:
-        queue.waiting.remove(waiting)
-        self._committer.park(waiting, answer)
-        return Offered.LEFT
-
-    def _wait(self, queue: ClassQueue, waiting: WaitingDelivery) -> Offered:
-        """Let a delivery wait as `queue.blocked` says. One that backs off is set aside, so that others can pass."""
+            return
+        blocked = Blocked.of(answer)
+        need = self._find_need(waiting, blocked)
+        was_parked_for_it = blocked.stays_on_disk and waiting.claim.delivery.wait.reason is blocked.cause
+        if answer.for_good or answer.retry_in_s is not None or was_parked_for_it:
+            if not (answer.whole_class or waiting.early):
+                self.overspill.label(waiting, need)
+            queue.remove(waiting)
+            self._committer.park(waiting, answer)
+            return
         now = self._context.now()
-        backs_off = waiting.is_backing_off(now)
-        if backs_off:
-            queue.set_aside(waiting)
-        if peer := waiting.hop_in_doubt(now):
-            self._awaited_peers.add(peer)
-        if backs_off or queue.blocked.ends_cut_through:
+        line = queue.join_line(waiting, need, blocked)
+        back_off_ends = math.inf if waiting.fresh else waiting.find_end_of_back_off(now)
+        waiting.review_at = min(back_off_ends, now + _compute_review_s(line))
+        if blocked.ends_cut_through or back_off_ends < math.inf:
             self._context.store.end_cut_through(waiting.queue_id)
-        return Offered.LEFT if backs_off else Offered.STAYS
+        self.overspill.note_joined(queue, line, waiting)
 
-    # -- deliveries that get a route -----------------------------------------------------------------------------------
+    def _find_need(self, waiting: WaitingDelivery, blocked: Blocked) -> Need:
+        """Return what a delivery needs that has got this answer."""
+        note = waiting.claim.delivery.wait.refusal
+        hop_ids = [note.stay_at] if note is not None and note.stay_at else sorted(hop.id for hop in waiting.named)
+        return Need(find_constraints(waiting, self._context.now()), tuple(hop_ids), blocked.closed, blocked.awaits)
 
-    def _send_to_named(self, queue: ClassQueue, waiting: WaitingDelivery, route: Route) -> Offered:
-        """Have the router choose among the hops that a sink or an operator has named, and act on its answer.
+    # -- deliveries that get a hop -------------------------------------------------------------------------------------
 
-        Other mail of the queue may be for other hops, so the delivery does not wait at the front.
-        """
-        context = self._context
-        targets = [context.target_of(next_hop.hop) for next_hop in route.hops]
-        waiting.named = tuple(target.hop for target in targets if target is not None)
-        if not waiting.named:
-            return self._hold_back(queue, waiting, _describe_unknown(route.hops[-1].hop) if route.hops else BUSY)
-        answer = context.observer.pick_named(waiting, 1 + len(queue.lines.get(waiting.name_line(), ())))
-        if isinstance(answer, Pick):
-            return self._send(queue, waiting, Send(answer.hop.id))
-        blocked = describe_wait(Obstructed.by(answer))
-        if answer.reason.awaits_turn:
-            self._note_failure(waiting)
-            queue.blocked = blocked
-            queue.join_line(waiting)
-            return Offered.IN_LINE
-        if answer.obstacle in (Obstacle.BACKING_OFF, Obstacle.IN_DOUBT):
-            return self._hold_back(queue, waiting, blocked)
-        hop_ids = waiting.list_directed()
-        if len(waiting.passed) < len(hop_ids) <= PASSED_MAX:
-            waiting.passed = hop_ids
-            return Offered.LEFT
-        return self._hold_back(queue, waiting, blocked.give_up())
-
-    def _send(self, queue: ClassQueue, waiting: WaitingDelivery, choice: Send) -> Offered:
-        """Start an attempt at the chosen hop, unless other mail comes first."""
+    def _send(self, queue: ClassQueue, waiting: WaitingDelivery, choice: Send) -> bool:
+        """Start an attempt at the chosen hop, unless other mail comes first. Return True if that ends the turn."""
         target = self._context.target_of(choice.hop_id)
         if target is None:
-            return self._hold_back(queue, waiting, _describe_unknown(choice.hop_id))
-        if not self.attempts.count_free(target):
-            return self._hold_back(queue, waiting, BUSY)
-        if self._is_unsafe_transfer(waiting, target):
-            queue.waiting.remove(waiting)
+            self._hold_back(queue, waiting, _describe_unknown(choice.hop_id))
+        elif not self.attempts.count_free(target):
+            self._hold_back(queue, waiting, BUSY)
+        elif self._is_unsafe_transfer(waiting, target):
+            queue.remove(waiting)
             self._committer.give_back(waiting)
         elif waiting.retry and self.attempts.must_yield(waiting, target):
-            self._pause_retries(queue)
-            return Offered.STAYS
+            self._note_failure(waiting)
+            self._hold_back(queue, waiting, GIVES_WAY)
         elif len(self._queues) == 1:
             self._start(queue, waiting, target, choice)
         else:
             self._take_turn(queue, waiting, target, choice)
-            return Offered.TURN_OVER
-        return Offered.LEFT
+            return True
+        return False
 
     def _is_unsafe_transfer(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
         """Return True for a transfer of mail that the store has refused: it cannot be repeated after a lost reply."""
         return target.hop.kind is PEER and self._context.store.was_refused(waiting.queue_id)
 
-    def _pause_retries(self, queue: ClassQueue) -> None:
-        """Pause a queue of retries, which ends its scan. If it has stalled, promote its oldest delivery."""
-        self._retry_turns.pause(queue)
-        if queue.has_stalled(self._context.now()):
-            self.promote_oldest(queue)
-
     def _take_turn(self, queue: ClassQueue, waiting: WaitingDelivery, target: DeliveryTarget, choice: Send) -> None:
         """Attempt a delivery while other queues have mail too.
 
         If its priority has had its part of the hop, the queue steps back instead. A queue that has never had to wait
-        may start `count` deliveries in one turn, which saves routing them one by one.
+        may start a batch of deliveries in one turn, which saves routing them one by one.
         """
         has_other_priority = self._queues.has_other_priority(queue)
         if has_other_priority and not self._turns.take(queue, target.hop.id):
@@ -382,22 +349,21 @@ class Scheduler:
         return hosts
 
     def _start(self, queue: ClassQueue, first: WaitingDelivery, target: DeliveryTarget, choice: Send) -> None:
-        """Attempt `first`, and up to `count - 1` deliveries behind it that would get the same route."""
+        """Attempt `first`, and the deliveries behind it for which the choice is valid too."""
         if not first.fresh and (answer := spare_repeat(self._context, first, target.hop)):
-            self._park(queue, first, answer)
+            queue.remove(first)
+            self._committer.park(first, answer)
             return
         batch = [first]
-        if choice.count > 1 and first is queue.waiting[0]:
-            for other in islice(queue.waiting, 1, min(choice.count, self.attempts.count_free(target))):
+        in_line = queue.get_line(first).deliveries
+        if choice.count > 1 and first is in_line[0]:
+            for other in islice(in_line, 1, min(choice.count, self.attempts.count_free(target))):
                 if not self._may_follow(other, first, target):
                     break
                 batch.append(other)
         self._note_failure(first)
         self.attempts.start(batch, target, choice.hint)
-        self._queues.note_start(queue, self._context.now())
-        queue.round = max(queue.round, batch[-1].round)
-        for waiting in batch:
-            queue.waiting.remove(waiting)
+        self._queues.note_start(queue, batch, self._context.now())
 
     def _note_failure(self, waiting: WaitingDelivery) -> None:
         """Add a failed attempt that is still unrecorded to the history of a delivery, which has found another hop."""
@@ -426,10 +392,6 @@ class Scheduler:
         retries = self._queues.get(key) if attempts[0].waiting.retry else None
         if retries is not None and any(is_deferral(attempt.result) for attempt in attempts):
             self._retry_turns.pause(retries)
-        if hop.id in self._awaited_peers:  # new mail would otherwise take every slot until the wait ends
-            self._awaited_peers.remove(hop.id)
-            for queue in self._queues.all():
-                queue.end_wait_for(hop.id)
         try:
             self.blocked.ask_after_attempt(key.class_id, hop)
         except Exception:  # the results must still be settled; the next sweep serves the queues
@@ -438,4 +400,11 @@ class Scheduler:
 
 
 def _describe_unknown(hop_id: str) -> Blocked:
-    return Blocked(f"{hop_id} is not known here")
+    return Blocked(f"{hop_id} is not known here", awaits=hop_id)
+
+
+def _compute_review_s(line: Line) -> float:
+    """Return after how long a delivery that has just been asked about is asked about again, wherever it is in line."""
+    if line.blocked is NOT_SURE:  # the store confirms single messages, and asking it costs little
+        return 0.0
+    return math.inf if line.blocked.whole_class else len(line.deliveries) / REVIEWS_PER_S

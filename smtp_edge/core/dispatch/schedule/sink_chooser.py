@@ -13,7 +13,7 @@ from dataclasses import replace
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.core.dispatch.class_queues import ClassQueue, RouteQuestion
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.dispatch.schedule.choice import TAKEN, Choice, Scan, Send, Taken, read_unreachable
+from smtp_edge.core.dispatch.schedule.choice import Choice, Scan, Send
 from smtp_edge.core.dispatch.schedule.next_hop import make_request
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.core.dispatch.waiting_delivery import Constraints, SlowAnswers, WaitingDelivery
@@ -54,7 +54,7 @@ class SinkChooser:
 
     def build_question(
         self, queue: ClassQueue, waiting: WaitingDelivery, constraints: Constraints
-    ) -> RouteQuestion | Taken:
+    ) -> RouteQuestion | None:
         """Return the question about a delivery, or divide the delivery if its recipients concern different sinks.
 
         A delivery stays whole while only peers may take it, or while a peer may already have it under its old token.
@@ -67,9 +67,9 @@ class SinkChooser:
         parts = sinks.split_for_routing(request)
         if len(parts) <= 1 or waiting.early or request.prefer:
             return RouteQuestion(queue, waiting, request, sinks, now)
-        queue.waiting.remove(waiting)
+        queue.remove(waiting)
         self._committer.run_for(waiting, self._committer.write(waiting, plan_split(waiting.claim, parts)))
-        return TAKEN
+        return None
 
     def give_up_overdue(self, queue: ClassQueue, now: float) -> None:
         """Defer the deliveries whose route sink still has not answered, although it was cancelled at its time limit."""
@@ -116,25 +116,25 @@ class SinkChooser:
         """Translate an answer that has come in time for the scheduler."""
         queue = question.queue
         waiting = question.waiting
-        if waiting not in queue.waiting or self._context.tasks.stopping:  # an order may have taken it out
-            return TAKEN
+        if waiting not in queue or self._context.tasks.stopping:  # an order may have taken it out
+            return None
         if isinstance(answer, Exception):
-            queue.waiting.remove(waiting)
+            queue.remove(waiting)
             self._committer.fail(waiting, answer)
-            return TAKEN
+            return None
         if isinstance(answer, CheckedRoute):
             return Send(answer.hops[0].hop, hint=answer.hint)
-        return answer if isinstance(answer, Route) else read_unreachable(answer)
+        return answer
 
     def _go_on_without(self, scan: Scan, question: RouteQuestion) -> None:
         """Set aside a delivery whose route sinks are slow to answer, so that the mail behind it is routed."""
         queue = question.queue
         waiting = question.waiting
         question.is_late = True
-        if waiting in queue.waiting:
-            queue.waiting.remove(waiting)
+        if waiting in queue:
+            queue.remove(waiting)
             queue.asking[waiting] = question
-        self._go_on(scan, _resume(scan, TAKEN))
+        self._go_on(scan, _resume(scan, None))
 
     def _take_late_answer(self, question: RouteQuestion, answer: Answer) -> None:
         """Return a delivery to the front of its queue with the sinks' answers, or end its claim if they failed."""

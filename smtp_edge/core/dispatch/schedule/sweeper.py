@@ -6,21 +6,24 @@ Otherwise a dead destination could fill the memory that others need. `Blocked.pa
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 
 from router.waiting import NoHop, Obstacle
 from smtp_edge.config.routes import find_classes
-from smtp_edge.core.dispatch.blocked import Patience, describe_wait
 from smtp_edge.core.dispatch.class_queues import ClassQueue, ClassQueues
 from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.lines import Line
 from smtp_edge.core.dispatch.schedule.blocked_queues import thin_out
 from smtp_edge.core.dispatch.schedule.scheduler import Scheduler
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.core.dispatch.waiting_delivery import QueueKind
-from smtp_edge.sinks.engine.mesh_router import Obstructed
+from smtp_edge.sinks.engine.blocked import Blocked, Patience
 
 SWEEP_S = 1.0
 """The time between two sweeps. It is also the longest time for which waiting mail does not ask for a next hop."""
-CUT_OFF = describe_wait(Obstructed.by(NoHop(Obstacle.NO_PATH)))
+CUT_OFF = Blocked.by(NoHop(Obstacle.NO_PATH))
+RETURN_S = 15.0
+"""Mail that still cannot leave has stalled again within this time after its pause on disk."""
 
 
 class Sweeper:
@@ -39,43 +42,59 @@ class Sweeper:
             self._sweep(self._context.now())
 
     def _sweep(self, now: float) -> None:
-        """End the back-offs that are over, act on the queues that have stalled, and serve all queues again."""
+        """Act on the lines that are slow or have stalled, and serve the queues with the reviews that are due."""
         has_spare_memory = self._has_spare_memory()
         self._note_shared_progress(now)
+        self._queues.standstills.forget_old(now)
         for queue in self._queues.all():
-            queue.end_rest(now, everybody=False)
             self._scheduler.sinks.give_up_overdue(queue, now)
-            if queue.has_stalled(now):
-                self._relieve(queue, now, has_spare_memory=has_spare_memory)
-        self._scheduler.serve(*thin_out(self._queues.all(), self._context.rng))
+            for line in list(queue.lines.values()):
+                self._scheduler.overspill.extend_if_slow(queue, line, now)
+                if line.deliveries and line.has_stalled(now):
+                    self._relieve(queue, line, now, has_spare_memory=has_spare_memory)
+        queues = thin_out(self._queues.all(), self._context.rng)
+        for queue in queues:
+            queue.recall_due(now)
+        self._scheduler.serve(*queues)
 
-    def _relieve(self, queue: ClassQueue, now: float, *, has_spare_memory: bool) -> None:
-        """Move the older mail of a stalled queue to disk, unless it may stay. A retry is promoted instead."""
-        if queue.blocked.behind_other_mail and self._context.observer.is_cut_off(queue.key.class_id):
+    def _relieve(self, queue: ClassQueue, line: Line, now: float, *, has_spare_memory: bool) -> None:
+        """Move the older mail of a stalled line to disk, unless it may stay. A retry is promoted instead."""
+        class_id = queue.key.class_id
+        if line.blocked.behind_other_mail and not line.need.hops and self._context.observer.is_cut_off(class_id):
             # Only the retry of a dead host is ahead of this mail, which would come back from disk in seconds.
-            queue.blocked = CUT_OFF
-        if queue.key.kind is QueueKind.RETRY and queue.blocked.behind_other_mail:
-            self._scheduler.promote_oldest(queue)
+            line.blocked = CUT_OFF
+        if queue.key.kind is QueueKind.RETRY and line.blocked.behind_other_mail:
+            self._scheduler.promote(queue, line.deliveries[0])
             return
-        patience = queue.blocked.patience
+        patience = line.blocked.patience
         if patience is Patience.UNLIMITED or (patience is Patience.WHILE_MEMORY and has_spare_memory):
             return
-        for waiting in queue.take_stalled(now):
-            self._committer.park(waiting, queue.blocked.give_up())
+        parked = [waiting for waiting in line.list_old(now) if not waiting.is_backing_off(now)]
+        for waiting in parked:
+            queue.remove(waiting)
+            self._committer.park(waiting, line.blocked)
+        line.recount()
+        if parked and queue.key.kind is not QueueKind.EARLY:
+            until = now + self._context.configuration.queue.retry_first_s + RETURN_S
+            self._queues.standstills.note_parked(class_id, line, until)
 
     def _has_spare_memory(self) -> bool:
         """Return True if waiting mail fills less than half of the memory, so that it keeps no other mail out."""
-        waiting_count = sum(len(queue.waiting) for queue in self._queues.all())
-        return 2 * waiting_count < self._context.configuration.queue.active_max
+        return 2 * sum(queue.count for queue in self._queues.all()) < self._context.configuration.queue.active_max
 
     def _note_shared_progress(self, now: float) -> None:
-        """Do not count a queue as stalled that only waits for its turn at a smart host which is taking other mail."""
+        """Do not count a line as stalled that only waits for its turn at a smart host which is taking other mail."""
         table = self._context.configuration.classifier.table
-        queues = [queue for queue in self._queues.all() if queue.blocked.behind_other_mail]
+        queues = [queue for queue in self._queues.all() if queue.key.kind is QueueKind.FIRST]
         class_ids = {queue.key.class_id for queue in queues}
-        moving: set[str] = set()
-        for hop in self._scheduler.take_used_hosts():
-            moving.update(find_classes(table, hop, class_ids))
+        used = self._scheduler.take_used_hosts()
+        used_ids = {hop.id for hop in used}
+        used_by_route = defaultdict[str, set[str]](set)
+        for hop in used:
+            for class_id in find_classes(table, hop, class_ids):
+                used_by_route[class_id].add(hop.id)
         for queue in queues:
-            if queue.key.class_id in moving and queue.key.kind is QueueKind.FIRST:
-                queue.progress_at = now
+            for need, line in queue.lines.items():
+                moving = used_ids.intersection(need.hops) if need.hops else used_by_route[queue.key.class_id]
+                if line.blocked.behind_other_mail and moving.difference(need.closed):
+                    line.progress_at = now

@@ -24,7 +24,6 @@ from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.dispatch.active_set import ActiveSet
-from smtp_edge.core.dispatch.blocked import Pause, describe_wait
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.fetch import ClaimFetcher
 from smtp_edge.core.dispatch.originator import Originator
@@ -47,6 +46,7 @@ from smtp_edge.core.queue.entry import (
 from smtp_edge.core.queue.retry_schedule import LOOKS_PER_S
 from smtp_edge.core.queue.wait import ALSO, Hold
 from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
+from smtp_edge.sinks.engine.blocked import Blocked, Pause
 from smtp_edge.sinks.engine.chain import BUSY_RETRY_S, AwaitsServer, RoutingBusy, RoutingFailed
 from smtp_edge.sinks.engine.reports import Reports
 
@@ -137,7 +137,7 @@ class ClaimCommitter:
         self.run_for(waiting, self._park(waiting, answer, self._context.now()))
 
     def give_back(self, waiting: WaitingDelivery) -> None:
-        """Return a delivery to the store unchanged, because no other relay has taken it before its retry time."""
+        """Return a delivery to the store without an attempt, and with its retry time unchanged."""
         self.run_for(waiting, self.write(waiting, _plan_unchanged(waiting)))
 
     def hold(self, waiting: WaitingDelivery, holds: Sequence[Hold]) -> None:
@@ -290,7 +290,7 @@ class ClaimCommitter:
         claim = waiting.claim
         classifier = context.configuration.classifier
         at = context.clock()
-        blocked = describe_wait(answer)
+        blocked = Blocked.of(answer)
         is_unknown = blocked.pause is Pause.BY_AGE and classifier.table.find_class(claim.delivery.class_id) is None
         if is_unknown and (plan := classifier.plan(claim)):
             return replace(plan, notes=tuple(waiting.notes))  # it was classified by another relay's routes
@@ -301,7 +301,7 @@ class ClaimCommitter:
         parking = plan_parking(
             claim,
             answer.reason or "no next hop",
-            cause=blocked.reason,
+            cause=blocked.cause,
             for_good=answer.status if answer.for_good else "",
             notes=waiting.notes,
             next_attempt_at=at + timedelta(seconds=pause_s),
@@ -318,17 +318,21 @@ class ClaimCommitter:
             route_failures = claim.delivery.wait.route_failures
         if parking.wait is None:
             return parking
-        may_return = _may_return(blocked.reason, age_s, len(claim.entry.trace))
+        may_return = _may_return(blocked.cause, age_s, len(claim.entry.trace))
         wait = replace(
-            parking.wait, may_return=may_return, route_failures=route_failures, named=waiting.list_directed()
+            parking.wait,
+            may_return=may_return,
+            route_failures=route_failures,
+            named=waiting.list_directed(),
+            server=answer.server if isinstance(answer, AwaitsServer) else "",
         )
-        return replace(parking, wait=wait)
+        return replace(parking, wait=wait, lane=_find_new_lane(waiting))
 
     def _choose_pause_s(self, answer: Unreachable, age_s: float) -> float:
         """Return for how long a message of this age stays on disk after it has got no next hop."""
         context = self._context
         policy = context.configuration.reporting.policy
-        pause = describe_wait(answer).pause
+        pause = Blocked.of(answer).pause
         if pause is Pause.BY_AGE or isinstance(answer, AwaitsServer):
             return policy.pause_at_age_s(age_s, context.store.entries_count)
         pause_s = context.configuration.queue.retry_first_s if answer.retry_in_s is None else answer.retry_in_s
@@ -396,7 +400,7 @@ class ClaimCommitter:
                         self._reports.tell(outcome)
                 except Exception:  # the claim has ended, and the others must still leave memory
                     log.exception("dispatcher.bug", queue_id=settlement.queue_id)
-            if waiting.early and settlement.state is DeliveryState.QUEUED:  # it may be due now
+            if settlement.state is DeliveryState.QUEUED:  # it may be due now
                 self._fetcher.note_unclaimed()
             elif settlement.next_attempt_at is not None:
                 self._fetcher.note_deferred(settlement.next_attempt_at)
@@ -404,7 +408,16 @@ class ClaimCommitter:
 
 
 def _plan_unchanged(waiting: WaitingDelivery) -> Settlement:
-    return Settlement(*waiting.key, waiting.claim.token, DeliveryState.QUEUED, notes=tuple(waiting.notes))
+    notes = tuple(waiting.notes)
+    return Settlement(
+        *waiting.key, waiting.claim.token, DeliveryState.QUEUED, notes=notes, lane=_find_new_lane(waiting)
+    )
+
+
+def _find_new_lane(waiting: WaitingDelivery) -> int | None:
+    """Return the lane of a delivery in memory if it differs from the stored one."""
+    _, _, lane = waiting.lane_key
+    return lane if lane != waiting.claim.delivery.lane else None
 
 
 def _may_return(reason: WaitReason, age_s: float, transfers: int) -> bool:

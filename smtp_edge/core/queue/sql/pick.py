@@ -22,7 +22,7 @@ from typing import NamedTuple
 from router.policy import DIRECT_PREFIX
 from router.priority import WEIGHTS, Priority
 from smtp_edge.core.queue.entry import Key, to_us
-from smtp_edge.core.queue.fair_share import FairShare, GroupKey
+from smtp_edge.core.queue.fair_share import FairShare, GroupKey, build_lane, find_line, find_share
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.rows import DEFERRED, QUEUED
 from smtp_edge.core.queue.wait import PUT_OFF
@@ -95,10 +95,11 @@ def _take_turns(group: GroupKey, candidates: Iterable[Candidate], shares: FairSh
     added = defaultdict[int, int](int)
     for _, _, candidate in sorted(ranked):
         in_group = shares.count(group, deferred=candidate.retry) + len(chosen)
-        in_lane = shares.count((*group, candidate.lane), deferred=candidate.retry) + added[candidate.lane]
+        share = find_share(candidate.lane)
+        in_lane = shares.count((*group, share), deferred=candidate.retry) + added[share]
         if shares.count_allowed(in_group, in_lane, loaded=len(chosen)):
             chosen.append(candidate)
-            added[candidate.lane] += 1
+            added[share] += 1
             if len(chosen) == limit:
                 break
     return chosen
@@ -204,10 +205,12 @@ class _Search:
         while len(lanes) < self.limit:
             rows = self.connection.execute(query, (int(priority), class_id, lane, count)).fetchall()
             page = [Candidate(row_lane, since_us, queue_id, copy, retry) for row_lane, since_us, queue_id, copy in rows]
-            candidates += [candidate for candidate in page if candidate.lane not in lanes]
-            lanes.update(candidate.lane for candidate in page)
+            wanted = [candidate for candidate in page if not self._is_line_full(group, candidate)]
+            candidates += [candidate for candidate in wanted if candidate.lane not in lanes]
+            lanes.update(candidate.lane for candidate in wanted)
             if len(page) == count:
-                lane = page[-1].lane + 1
+                last = page[-1]
+                lane = build_lane(find_line(last.lane) + 1) if self._is_line_full(group, last) else last.lane + 1
             elif mark:  # go on with the senders before the mark
                 lane = 0
                 mark = 0
@@ -215,6 +218,12 @@ class _Search:
                 return candidates
         self.marks.lanes[state, group] = lane
         return candidates
+
+    def _is_line_full(self, group: GroupKey, candidate: Candidate) -> bool:
+        """Return True if a delivery waits in a line that has used up its share, so that all its lanes are skipped."""
+        if not find_line(candidate.lane):
+            return False
+        return not self.shares.count_room((*group, candidate.lane), deferred=candidate.retry)
 
     def _is_full_of_retries(self, group: GroupKey) -> bool:
         """Return True if retries in memory keep a class from loading mail that would otherwise fit into its share."""

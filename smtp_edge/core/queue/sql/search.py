@@ -159,8 +159,8 @@ class StuckMail(NamedTuple):
     """The deliveries that are stuck in one way."""
 
     kind: Stuck
-    hop_id: str
-    """The named host for which they wait, or an empty string."""
+    awaited: str
+    """The id of the named host or the name of the server for which they wait, or an empty string."""
     total: int
     example: QueuedDelivery
 
@@ -174,11 +174,11 @@ def count_stuck(connection: Connection) -> list[StuckMail]:
     query = f"SELECT stuck, count(*), min(queue_id) FROM ({' UNION ALL '.join(parts)}) AS found GROUP BY stuck"
     counts = []
     for stuck, count, queue_id in connection.execute(query).fetchall():
-        kind, _, hop_id = stuck.partition("/")
+        kind, _, awaited = stuck.partition("/")
         example = f"SELECT {DELIVERY_COLUMNS} FROM delivery d WHERE queue_id = ? AND stuck = ? LIMIT 1"
         for row in connection.execute(example, (queue_id, stuck)).fetchall():  # it may have ended meanwhile
             with contextlib.suppress(CorruptRow, ValueError):
-                counts.append(StuckMail(Stuck(kind), hop_id, count, decode_delivery(DeliveryRow(*row))))
+                counts.append(StuckMail(Stuck(kind), awaited, count, decode_delivery(DeliveryRow(*row))))
     return counts
 
 

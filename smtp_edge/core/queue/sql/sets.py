@@ -141,7 +141,8 @@ def _is_small(new: NewEntry) -> bool:
 def _is_plain(end: Settlement) -> bool:
     """Return True if a settlement only ends or defers a whole delivery, so that a bulk statement can record it."""
     ends = end.state.final or (end.state is DeliveryState.DEFERRED and end.wait is not None)
-    return ends and not end.class_id and end.recipients is None and all(map(_is_small, end.reports))
+    keeps_place = not end.class_id and end.lane is None
+    return ends and keeps_place and end.recipients is None and all(map(_is_small, end.reports))
 
 
 def _build_end_row(end: Settlement, at_us: int) -> Row:

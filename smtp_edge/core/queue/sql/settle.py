@@ -64,6 +64,8 @@ def settle(
     else:
         after = settlement.state.value
         _end_claim(connection, settlement, at)
+    if settlement.lane is not None:
+        connection.execute("UPDATE delivery SET lane = ? WHERE queue_id = ? AND copy = ?", (settlement.lane, *key))
     if settlement.class_id and settlement.class_id != class_id:
         _move(connection, totals, settlement, class_id, received_us)
         class_id = settlement.class_id

@@ -25,7 +25,7 @@ from smtp_edge.features.senders.held_mail import HeldMail
 from smtp_edge.features.senders.stops import Stops
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Sink
-from smtp_edge.sinks.engine.mesh_router import Obstructed
+from smtp_edge.sinks.engine.blocked import Blocked
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
 from tests.unit.smtp_edge.core.queue.builders import AT, FULL_WAIT, NOTE, build_end, build_new
 
@@ -181,9 +181,9 @@ async def test_moved_mail_stays_in_its_class_with_its_policy_until_that_class_is
 async def test_refused_mail_that_still_has_no_path_goes_back_to_disk_at_once(tmp_path: Path, monkeypatch) -> None:
     class Nowhere(Sink):
         async def route(self, delivery):
-            return Obstructed.by(NoHop(Obstacle.NO_PATH))
+            return Blocked.by(NoHop(Obstacle.NO_PATH))
 
-    monkeypatch.setattr("smtp_edge.core.dispatch.class_queues.STALLED_S", 3600)
+    monkeypatch.setattr("smtp_edge.core.dispatch.lines.STALLED_S", 3600)
     async with Bench(tmp_path, Nowhere()) as bench:
         wait = Wait(WaitReason.NO_PATH, str(NoHop(Obstacle.NO_PATH)), refusal=NOTE)
         new = build_new("default", received_at=datetime.now(UTC))

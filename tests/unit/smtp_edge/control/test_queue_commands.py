@@ -250,7 +250,7 @@ async def test_a_disk_that_refuses_an_order_leaves_the_mail_waiting(
         with pytest.raises(StoreError):
             await order(bench, OrderAction.HOLD)
         sink.hops = ["host:a"]
-        bench.dispatcher.ask_again(links_changed=True)
+        bench.dispatcher.ask_again()
         await until(lambda: bench.counters.relayed == 1)
 
 

@@ -141,7 +141,9 @@ class Bench:
     async def __aenter__(self) -> Bench:
         await self.store.open()
         await self.dispatcher.start()
-        self.context.tasks.background.start("stuck mail", lambda: watch_stuck_mail(self.context))
+        self.context.tasks.background.start(
+            "stuck mail", lambda: watch_stuck_mail(self.context, self.dispatcher.wake_for_server)
+        )
         return self
 
     async def __aexit__(self, *_: object) -> None:

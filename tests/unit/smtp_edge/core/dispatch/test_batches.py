@@ -16,7 +16,8 @@ from smtp_edge.core.send.readings import add_readings
 from smtp_edge.envelope import Envelope, Notify, Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import NextHop
-from smtp_edge.sinks.engine.mesh_router import CheckedRoute, MeshRouter, Obstructed
+from smtp_edge.sinks.engine.blocked import Blocked
+from smtp_edge.sinks.engine.mesh_router import CheckedRoute, MeshRouter
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, ScriptedClient, message, until
 
 SLOTS = 2
@@ -34,7 +35,7 @@ class FirstFree(MeshRouter):
         for hop in self.hops:
             if free := self.observer.free_slots(hop):
                 return CheckedRoute((NextHop(hop.id),)), min(count, free)
-        return Obstructed.by(NoHop(Obstacle.NO_SLOT), whole_class=True), 1
+        return Blocked.by(NoHop(Obstacle.NO_SLOT), whole_class=True), 1
 
 
 class QuickClient(ScriptedClient):

@@ -16,14 +16,15 @@ from router.policy import RoutePolicy, RouteRule, RouteTable
 from router.settings import RouterSettings
 from router.terms import Terms
 from router.waiting import NoHop, Obstacle
-from smtp_edge.core.dispatch import class_queues, waiting_delivery
+from smtp_edge.core.dispatch import lines, waiting_delivery
 from smtp_edge.core.dispatch.schedule import sweeper
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.envelope import Recipient, Transfer
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.engine.mesh_router import MeshRouter, Obstructed
+from smtp_edge.sinks.engine.blocked import Blocked
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, accepted, message, refused, until
 from tests.unit.smtp_edge.core.queue.builders import build_new, read_data
 
@@ -192,10 +193,10 @@ async def test_mail_that_backs_off_from_a_hop_goes_at_once_when_the_hop_is_back(
         await bench.acceptor.accept(message())
         await until(lambda: len(bench.client.attempts) == 1 and not bench.dispatcher.inflight_count("host:a"))
         bench.client.answer = accepted
-        bench.dispatcher.ask_again(links_changed=True, recovered=["host:b"])
+        bench.dispatcher.ask_again(recovered=["host:b"])
         await asyncio.sleep(0)
         assert len(bench.client.attempts) == 1
-        bench.dispatcher.ask_again(links_changed=True, recovered=["host:a"])
+        bench.dispatcher.ask_again(recovered=["host:a"])
         await until(lambda: bench.counters.relayed == 1)
 
 
@@ -261,7 +262,7 @@ async def test_after_a_rest_a_message_that_saw_every_relay_begins_a_second_round
 
         async def route(self, delivery: RouteRequest) -> Route | Unreachable | None:
             self.requests.append(delivery)
-            return replace(Obstructed.by(reason), retry_in_s=0.01)
+            return replace(Blocked.by(reason), retry_in_s=0.01)
 
     sink = Exhausted()
     async with Bench(tmp_path, sink) as bench:
@@ -312,14 +313,14 @@ class NoWay(Sink):
 
     async def route(self, delivery: RouteRequest) -> Unreachable:
         self.asked += 1
-        return Obstructed.by(NoHop(Obstacle.NO_PATH))
+        return Blocked.by(NoHop(Obstacle.NO_PATH))
 
 
 async def test_mail_that_comes_from_disk_too_early_is_looked_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sweeper, "SWEEP_S", 0.01)
-    monkeypatch.setattr(class_queues, "STALLED_S", 0.05)
+    monkeypatch.setattr(lines, "STALLED_S", 0.05)
     sink = NoWay()
     async with Bench(tmp_path, sink) as bench:
         await bench.acceptor.accept(message())

@@ -178,7 +178,7 @@ async def test_a_doubt_ends_in_its_time_however_often_the_mail_goes_back_to_disk
             await until(lambda: before not in bench.dispatcher._active and bench.dispatcher.active_count == 1)
             assert bench.dispatcher._active._doubts == ends
             sink.hops = [PEER]
-            bench.dispatcher.ask_again(links_changed=True)
+            bench.dispatcher.ask_again()
             await until(lambda: bench.counters.relayed == 1)
         assert bench.dispatcher._active._doubts == {}
 

@@ -24,7 +24,7 @@ from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.engine.mesh_router import Obstructed
+from smtp_edge.sinks.engine.blocked import Blocked
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, until
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new
 
@@ -273,13 +273,11 @@ async def test_mail_of_a_class_that_only_another_relay_knows_is_reclassified_wit
     class OnlyDefault(Sink):
         async def route(self, delivery: RouteRequest) -> Route | Unreachable:
             return (
-                Route((NextHop("host:a"),))
-                if delivery.class_id == "default"
-                else Obstructed.by(NoHop(Obstacle.NO_PATH))
+                Route((NextHop("host:a"),)) if delivery.class_id == "default" else Blocked.by(NoHop(Obstacle.NO_PATH))
             )
 
     monkeypatch.setattr("smtp_edge.core.dispatch.schedule.sweeper.SWEEP_S", 0.01)
-    monkeypatch.setattr("smtp_edge.core.dispatch.class_queues.STALLED_S", 0.01)
+    monkeypatch.setattr("smtp_edge.core.dispatch.lines.STALLED_S", 0.01)
     async with Bench(tmp_path, OnlyDefault()) as bench:
         new = build_new("inside", addresses=("ann@example.org",), received_at=datetime.now(UTC))
         await bench.store.put(new, claim=False)

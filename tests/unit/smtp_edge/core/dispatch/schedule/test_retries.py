@@ -11,7 +11,7 @@ import pytest
 
 from router.decision import OutcomeKind
 from router.priority import NORMAL
-from smtp_edge.core.dispatch import class_queues
+from smtp_edge.core.dispatch import lines
 from smtp_edge.core.dispatch.class_queues import ClassQueue
 from smtp_edge.core.dispatch.schedule import retries, sweeper
 from smtp_edge.core.dispatch.schedule.retries import LIMIT_MAX, RetryLimits, RetryTurns
@@ -58,7 +58,7 @@ async def test_classes_whose_mail_is_deferred_again_have_turns(monkeypatch: pyte
 
     turns = RetryTurns(Tasks(), serve)
     for class_id in "abc":
-        queue = ClassQueue(QueueKey(class_id, QueueKind.RETRY, NORMAL), 0.0)
+        queue = ClassQueue(QueueKey(class_id, QueueKind.RETRY, NORMAL))
         turns.pause(queue)
         turns.pause(queue)
     await until(lambda: len(served) == 8)
@@ -138,7 +138,7 @@ def test_mail_without_a_way_waits_as_if_it_had_been_attempted() -> None:
 
 async def test_a_retry_does_not_wait_for_ever_for_other_mail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sweeper, "SWEEP_S", 0.02)
-    monkeypatch.setattr(class_queues, "STALLED_S", 0.1)
+    monkeypatch.setattr(lines, "STALLED_S", 0.1)
     client = SlowToDefer()
     async with Bench(tmp_path, Ordered("host:a"), client=client, connections_max=2) as bench:
         await put_deferred(bench, 3)
@@ -171,7 +171,7 @@ async def test_a_retry_that_waits_long_for_its_turn_is_attempted(
 ) -> None:
     monkeypatch.setattr(retries, "TURN_S", 0.2)
     monkeypatch.setattr(sweeper, "SWEEP_S", 0.01)
-    monkeypatch.setattr(class_queues, "STALLED_S", 0.05)
+    monkeypatch.setattr(lines, "STALLED_S", 0.05)
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         bench.client.answer = lambda hop, job: DEFERRED
         await bench.acceptor.accept(message())

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.base.monitoring.findings import Cause
-from smtp_edge.core.dispatch import class_queues
-from smtp_edge.core.dispatch.schedule import scheduler, sink_chooser
+from smtp_edge.core.dispatch import lines
+from smtp_edge.core.dispatch.schedule import sink_chooser
 from smtp_edge.core.dispatch.settle import faults
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
@@ -40,7 +40,7 @@ class Slow(Sink):
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
         "core.dispatch.schedule.sweeper.SWEEP_S",
-        "core.dispatch.class_queues.STALLED_S",
+        "core.dispatch.lines.STALLED_S",
         "control.stuck_mail.CHECK_S",
         "control.stuck_mail.PAUSE_MAX_S",
         "core.dispatch.fetch.DRY_S",
@@ -71,7 +71,7 @@ async def test_an_answer_is_followed_however_many_sweeps_it_takes(
         bench.sink.hops = []
         await bench.acceptor.accept(message("ann@o.test"))
         await until(lambda: bench.counters.deferred > 0)  # a sweep has parked younger mail
-        monkeypatch.setattr(class_queues, "STALLED_S", 3600)
+        monkeypatch.setattr(lines, "STALLED_S", 3600)
         bench.sink.hops = ["host:a"]
         sink.gate.set()
         await until(lambda: bench.counters.relayed == 1)
@@ -80,10 +80,10 @@ async def test_an_answer_is_followed_however_many_sweeps_it_takes(
 
 
 async def test_other_mail_of_the_class_passes_open_questions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(class_queues, "STALLED_S", 3600)
+    monkeypatch.setattr(lines, "STALLED_S", 3600)
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         bind(bench, sink := Slow())
-        for address in [SLOW] * (scheduler.HEADS_SCANNED_MAX + 1) + ["ann@example.org"]:
+        for address in [SLOW] * (8 + 1) + ["ann@example.org"]:
             await bench.acceptor.accept(message(address))
         await until(lambda: bench.counters.relayed == 1)
         assert list(sink.asked.values()) == [1] * 9
@@ -106,7 +106,7 @@ async def test_timeouts_count_as_failures_until_the_mail_is_held(
 async def test_a_late_answer_is_kept_while_the_mail_waits_for_a_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(class_queues, "STALLED_S", 3600)
+    monkeypatch.setattr(lines, "STALLED_S", 3600)
     monkeypatch.setattr(sink_chooser, "REUSE_MIN_S", 3600)
     async with Bench(tmp_path, Ordered("host:a"), connections_max=1) as bench:
         bind(bench, sink := Slow())
@@ -142,7 +142,7 @@ async def test_mail_that_is_taken_out_during_a_question_is_not_sent(tmp_path: Pa
 async def test_mail_beyond_the_limit_of_open_questions_waits_on_disk_and_keeps_its_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(class_queues, "STALLED_S", 3600)
+    monkeypatch.setattr(lines, "STALLED_S", 3600)
     monkeypatch.setattr(chain, "QUESTIONS_MAX", 1)
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         bind(bench, Slow(), timeout_s=0)
@@ -182,7 +182,7 @@ async def test_a_sink_that_ignores_its_time_limit_has_failed(tmp_path: Path, mon
                 await self.gate.wait()
             await self.gate.wait()
 
-    monkeypatch.setattr(class_queues, "STALLED_S", 3600)
+    monkeypatch.setattr(lines, "STALLED_S", 3600)
     monkeypatch.setattr(sink_chooser, "GIVE_UP_AFTER_S", 0)
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         sink = Stubborn()

@@ -11,12 +11,9 @@ import pytest
 
 from router.policy import RouteRule, RouteTable
 from router.priority import Priority
-from router.waiting import NoHop, Obstacle
-from smtp_edge.core.dispatch import class_queues
+from smtp_edge.core.dispatch import lines
 from smtp_edge.core.dispatch.schedule import blocked_queues, sweeper
-from smtp_edge.core.dispatch.schedule.choice import read_unreachable
 from smtp_edge.core.queue.entry import NewEntry
-from smtp_edge.sinks.engine.mesh_router import Obstructed
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, refused, until
 from tests.unit.smtp_edge.core.queue.builders import build_new
 
@@ -97,9 +94,9 @@ async def test_mail_that_waits_for_its_turn_counts_as_moving(tmp_path: Path) -> 
         gate.set()
         await until(lambda: len(bench.client.attempts) == 2)
         low = bench.dispatcher._queues.of_class("default")[-1]
-        low.blocked = read_unreachable(Obstructed.by(NoHop(Obstacle.NO_SLOT)))
+        (line,) = low.lines.values()
         bench.dispatcher._sweeper._note_shared_progress(later := bench.now() + 100)
-        assert (low.key.priority, low.progress_at) == (LOW, later)
+        assert (low.key.priority, line.progress_at) == (LOW, later)
         bench.client.gate.set()
 
 
@@ -119,7 +116,7 @@ async def test_a_client_does_not_wait_for_a_hop_that_has_refused_the_connection(
 async def test_mail_for_a_busy_hop_that_a_sink_has_chosen_waits_for_its_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(class_queues, "STALLED_S", 0)
+    monkeypatch.setattr(lines, "STALLED_S", 0)
     async with Bench(tmp_path, Ordered("host:h"), connections_max=1) as bench:
         bench.client.gate = asyncio.Event()
         for new in (build_new(), second := build_new()):

@@ -1,0 +1,109 @@
+"""Defines the lines in which deliveries wait in memory. This module does no I/O.
+
+Deliveries that need the same thing share a line. If its first delivery cannot leave, neither can the others, so the
+scheduler asks only about that one. Mail that needs something else is in another line, and does not wait for it.
+"""
+
+from __future__ import annotations
+
+import zlib
+from bisect import insort
+from collections import deque
+from dataclasses import dataclass, field
+from operator import attrgetter
+
+from router.value import value
+from smtp_edge.core.dispatch.waiting_delivery import Constraints, WaitingDelivery
+from smtp_edge.core.queue.fair_share import LINES_COUNT, find_sender
+from smtp_edge.sinks.engine.blocked import Blocked
+
+STALLED_S = 5.0
+"""A line has stalled if it has made no progress for this long. With more, blocked mail leaves memory later."""
+_ROUND = attrgetter("round")
+
+
+@value
+class Need:
+    """What a delivery needs in order to leave. Within a queue, deliveries with equal needs get equal answers."""
+
+    constraints: Constraints
+    hops: tuple[str, ...] = ()
+    """The sorted ids of the only hops that it may use. If there are none, it may use those of its route."""
+    closed: tuple[str, ...] = ()
+    """The ids of the hops that it may not use, although other mail of its route may."""
+    awaits: str = ""
+    """A name for what it needs before any hop can help, such as the consent of a sink."""
+
+    @property
+    def is_usual(self) -> bool:
+        """Whether the mail waits for any hop of its route, as a new message would."""
+        return not any((self.hops, self.closed, self.awaits, self.constraints.prefer))
+
+    @property
+    def number(self) -> int:
+        """The number under which such mail waits on disk. It is above 0, and the same after a restart."""
+        return 1 + zlib.crc32(ascii((self.hops, self.closed, self.awaits)).encode()) % LINES_COUNT
+
+
+@dataclass(slots=True, eq=False)
+class Line:
+    """Deliveries that need the same thing, with the reason why they wait.
+
+    They are sorted by rounds, in each of which every sender has one delivery, so that a new sender's mail is sent after
+    at most one message of each other sender (self-clocked fair queueing, Golestani, 1994).
+    """
+
+    need: Need
+    blocked: Blocked
+    """The last answer about one of the deliveries."""
+    progress_at: float
+    """The monotonic time at which the line last moved, or since which its first delivery has waited."""
+    deliveries: deque[WaitingDelivery] = field(default_factory=deque)
+    extends_to_disk: bool = False
+    """True if the line has a share of memory of its own, beyond which it continues on disk (`schedule.overspill`)."""
+    round: int = 0
+    """The latest round from which a delivery was attempted."""
+    _last_rounds: dict[int, int] = field(default_factory=dict)
+    """The round of each sender's last delivery."""
+
+    def add(self, new: WaitingDelivery) -> None:
+        """Insert a delivery at the end of the first future round in which its sender has none."""
+        deliveries = self.deliveries
+        sender = find_sender(new.claim.delivery.lane)
+        if len(self._last_rounds) > 2 * len(deliveries):  # most of the senders have left
+            self.recount()
+        current_round = max(self.round, deliveries[0].round - 1) if deliveries else self.round
+        new.round = max(current_round, self._last_rounds.get(sender, 0)) + 1
+        self._last_rounds[sender] = new.round
+        if not deliveries or deliveries[-1].round <= new.round:
+            deliveries.append(new)
+        else:
+            insort(deliveries, new, key=_ROUND)
+
+    def put_first(self, waiting: WaitingDelivery) -> None:
+        """Put a delivery that has had its turn at the front."""
+        waiting.round = 0
+        self.deliveries.appendleft(waiting)
+
+    def remove(self, waiting: WaitingDelivery) -> None:
+        """Remove a delivery. If it is the last in the line, its sender's next delivery gets its round."""
+        if waiting is not self.deliveries[-1]:
+            self.deliveries.remove(waiting)
+            return
+        self.deliveries.pop()
+        self._last_rounds[find_sender(waiting.claim.delivery.lane)] = waiting.round - 1
+
+    def recount(self) -> None:
+        """Find each sender's last round again, after deliveries have left out of turn."""
+        self._last_rounds = {find_sender(waiting.claim.delivery.lane): waiting.round for waiting in self.deliveries}
+
+    def has_sender_of(self, other: WaitingDelivery) -> bool:
+        """Return True if the sender of another delivery may have mail in this line."""
+        return self._last_rounds.get(find_sender(other.claim.delivery.lane), 0) >= self.deliveries[0].round
+
+    def has_stalled(self, now: float) -> bool:
+        return now - self.progress_at >= STALLED_S
+
+    def list_old(self, now: float) -> list[WaitingDelivery]:
+        """Return the deliveries that have waited in memory for at least `STALLED_S`."""
+        return [waiting for waiting in self.deliveries if now - waiting.since >= STALLED_S]
