@@ -121,6 +121,8 @@ class Reading:
     """True if a client that may not relay can have caused the reply, which then says nothing about other mail."""
     names_full_mailbox: bool = False
     """True if the reply says that the recipient's mailbox is full, which no other exit can change."""
+    denies_relaying: bool = False
+    """True if the host will not relay to the recipient. That may be so for our account, or only for this domain."""
 
     @property
     def is_greylisting(self) -> bool:

@@ -7,6 +7,8 @@ What the choice is made from:
     backlog, traffic            how much mail of each class waits and moves, here and at the other relays
     case                        one message, with what is known about it so far
     gate, bars                  whether the message may use a hop now, whoever chooses it
+    detectors                   what the gate has against this message in particular
+    ways                        the ways out that the message has, here and through other nodes
 
 The parts of the choice:
 

@@ -12,9 +12,6 @@ from router.links.measured_link import MeasuredLink
 from router.value import value
 from router.waiting import NoHop
 
-OPINIONS_MAX = 3
-"""Most relays whose exits are tried for one refused message. If so many refuse it, the message itself is the cause."""
-
 
 @value
 class Selected:
@@ -44,7 +41,7 @@ class Case:
 
     # -- the hops that the message may not use --
     bars: dict[Hop, list[Bar]] = field(default_factory=dict)
-    """What `router.choice.gate` has found for this message. Its `check` has the whole answer about a hop."""
+    """What the detectors have found. `gate.check` has the whole answer about a hop, and `ways` that about a path."""
     futile: tuple[Hop, ...] = ()
     """The exits to which it is of no use to send the message through another relay."""
     may_transfer: bool = True
@@ -73,11 +70,6 @@ class Case:
         return self.chooser is Chooser.ROUTER
 
     @property
-    def has_all_opinions(self) -> bool:
-        """Whether the message has been refused, and has visited all the relays that such a message may."""
-        return self.query.about is not None and len(self.query.trace) + 1 >= OPINIONS_MAX
-
-    @property
     def must_hand_over(self) -> bool:
         """Whether this relay wants to get rid of the message, so that it does not wait for its own exits."""
         return self.query.peers_only or self.view.draining
@@ -88,12 +80,6 @@ class Case:
         if self.query.peers_only:
             return []
         return [link for tier in self.tried_tiers for link in tier.exits if link.in_service]
-
-    def may_wait_for(self, link: MeasuredLink) -> bool:
-        """Return True if the message may use a link that is in service, now or in a moment."""
-        if link.hop not in self.bars:
-            return link.in_service
-        return link.in_service and all(bar.reason.is_busy for bar in self.bars[link.hop])
 
     def is_barred(self, hop: Hop, *reasons: Reason) -> bool:
         """Return True if the message has a bar at a hop for one of these reasons."""

@@ -72,14 +72,6 @@ class ClassView:
         """Return the paths to all tiers for a message that has not been at another relay."""
         return [path for tier in self.tiers for path in tier.list_paths(())]
 
-    def list_reachable_exits(self, trace: Sequence[str]) -> set[Hop]:
-        """Return the exits that are in service here, or at a peer that is not in a message's `trace`."""
-        exits = {link.hop for link in self.exits if link.in_service}
-        for link in self.peers:
-            if link.in_service and link.hop.name not in trace:
-                exits.update(self.remote_exits.get(link.hop.name, ()))
-        return exits
-
     def has_path(self) -> bool:
         """Return True if a peer that is in service leads to an exit."""
         return any(path.link.in_service for path in self.list_paths())

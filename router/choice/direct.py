@@ -18,12 +18,11 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 
 from gossip.linkstate import NodeInfo, NodeRecord
-from router.choice import gate
+from router.choice import gate, ways
 from router.choice.case import Case, Choice, Selected
-from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
-from router.choice.peers import PeerChooser
-from router.decision import Hop, RouteQuery, Rule
+from router.choice.detectors import Detectors, is_throttled
+from router.decision import Hop, Rule
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import refuses_transit
 from router.policy import RoutePolicy
@@ -33,12 +32,11 @@ from router.waiting import NoHop, Obstacle, WaitReason
 class DirectDelivery:
     """Applies the limits of sites (shared MX hosts) to the choice of a next hop, and bypasses sites that block."""
 
-    def __init__(self, node_id: str, views: ClassViews, hop_gate: gate.Gate, peers: PeerChooser) -> None:
+    def __init__(self, node_id: str, views: ClassViews, detectors: Detectors) -> None:
         self._node_id = node_id
         self._views = views
-        self._gate = hop_gate
-        self._sites = hop_gate.sites
-        self._peers = peers
+        self._detectors = detectors
+        self._sites = detectors.sites
 
     # -- busy sites ----------------------------------------------------------------------------------------------------
 
@@ -55,7 +53,7 @@ class DirectDelivery:
             self._sites.enqueue(link.hop, domain.site, urgent=case.query.urgent)
         if not domain.site.limiter.is_worth_waiting(1, case.now):
             return NoHop(Obstacle.SITE_EXHAUSTED)
-        return NoHop(Obstacle.SITE_THROTTLED if gate.is_throttled(link, domain) else Obstacle.SITE_BUSY)
+        return NoHop(Obstacle.SITE_THROTTLED if is_throttled(link, domain) else Obstacle.SITE_BUSY)
 
     # -- sites that block this relay or cannot be reached --------------------------------------------------------------
 
@@ -74,16 +72,16 @@ class DirectDelivery:
                 return choice
         if not is_blocked or case.view.draining:
             return None
-        partner = self._find_partner_link(case.query, case.view)
+        partner = self._find_partner_link(case)
         if partner is None:
             return NoHop(Obstacle.ADDRESS_BLOCKED)
-        return Selected(partner, Rule.TO_PARTNER) if partner.free_slots(case.now) > 0 else NoHop(Obstacle.NO_SLOT)
+        return Selected(partner, Rule.TO_PARTNER) if gate.check(case, partner) is None else NoHop(Obstacle.NO_SLOT)
 
     def open_fallback_case(self, case: Case) -> Case:
         """Return the case of a message among the fallback hosts of its route."""
         hops = [link.hop for link in case.view.fallbacks]
         view = self._views.narrow(case.query.class_id, hops, case.now)
-        return self._gate.open_case(case.query, view, case.now, is_dry_run=case.is_dry_run)
+        return self._detectors.open_case(case.query, view, case.now, is_dry_run=case.is_dry_run)
 
     def has_fallback(self, case: Case) -> bool:
         """Return True if a fallback host can take a message, now or when it has a free connection."""
@@ -91,7 +89,7 @@ class DirectDelivery:
 
     def has_partner(self, case: Case) -> bool:
         """Return True if the partner relay can take a message that the MX hosts have refused."""
-        return self._find_partner_link(case.query, case.view) is not None
+        return self._find_partner_link(case) is not None
 
     def _is_unreachable(self, case: Case, link: MeasuredLink) -> bool:
         """Return True if a domain's MX hosts are down or have just failed, for another reason than its TLS policy."""
@@ -100,9 +98,11 @@ class DirectDelivery:
             return False
         return domain.site.is_paused_by_fault(case.now) or not link.in_service or link.hop in case.query.avoid
 
-    def _find_partner_link(self, query: RouteQuery, view: ClassView) -> MeasuredLink | None:
+    def _find_partner_link(self, case: Case) -> MeasuredLink | None:
         """Return the link to this relay's partner, or None if it is of no use or the message was moved before."""
-        if not self._sites.policy.move_when_blocked or len(query.trace) >= self._peers.hops_max:
+        query = case.query
+        view = case.view
+        if not (self._sites.policy.move_when_blocked and case.may_transfer):
             return None
         nodes = self._views.snapshot.nodes
         policy = view.destination.policy
@@ -113,7 +113,7 @@ class DirectDelivery:
         if Hop.parse(view.destination.exits[0]) not in view.remote_exits.get(partner, ()):
             return None
         link = next((link for link in view.peers if link.hop.name == partner), None)
-        return link if link is not None and link.usable and link.hop not in query.avoid else None
+        return link if link is not None and ways.find_own_way(case, link).works() else None
 
 
 def find_partner(node_id: str, nodes: Sequence[NodeRecord], policy: RoutePolicy) -> str:
@@ -147,4 +147,4 @@ def _choose_fallback(case: Case) -> Choice | None:
         return Selected(min(free, key=lambda link: (link.terms.cost, link.compute_score(case.now))), Rule.TO_FALLBACK)
     reasons = [bar.reason for bar in filter(None, bars.values())]
     is_any_busy = any(reason.is_busy or reason is gate.QUOTA_BY_TURNS for reason in reasons)
-    return NoHop(Obstacle.NO_SLOT) if is_any_busy else None
+    return gate.add_closed(case, NoHop(Obstacle.NO_SLOT)) if is_any_busy else None

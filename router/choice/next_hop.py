@@ -6,7 +6,7 @@ it sends the message, `NoHop` if it makes the message wait, and None if it leave
 
 from __future__ import annotations
 
-from router.choice import gate, obstacles
+from router.choice import gate, obstacles, ways
 from router.choice.case import Case, Choice, Selected
 from router.choice.class_view import ClassView
 from router.choice.direct import DirectDelivery
@@ -31,6 +31,8 @@ LISTEN_S = 5.0
 With a higher value, mail waits longer after a start if such an exit does not exist. With a lower one, a restart sends
 mail to expensive hosts before gossip has reported the cheap ones.
 """
+BEFORE_BOUNCE = gate.PASSING | gate.OF_HANGS | gate.OF_QUOTAS
+"""A refused message would rather wait for an exit that is barred for these reasons than bounce."""
 
 
 class NextHopChooser:
@@ -87,15 +89,12 @@ class NextHopChooser:
             return True
         if refusing.kind is MX and not view.named:
             return self._direct.has_partner(case)
-        exits = gate.list_open_exits(case)
-        own = [link for link in view.exits if link.in_service and link.hop in exits]
+        found = (
+            way for way in ways.list_ways(case, (*ways.AT_ONCE, Rule.SECOND_OPINION)) if way.is_open(BEFORE_BOUNCE)
+        )
         if query.about is About.SIZE:
-            return any(link.terms.size_bytes_max > query.size_bytes for link in own)
-        futile = () if query.about is About.ADDRESS else case.futile
-        if own or self._peers.list_with_other_exits(view, futile, query.trace):
-            return True
-        may_step_back = bool(view.list_barred(gate.SUSPENDED))
-        return may_step_back and any(path.exits.difference(futile) for path in view.list_paths())
+            return any(way.link.terms.size_bytes_max > query.size_bytes for way in found)
+        return any(found)
 
     def count_allowed(self, link: MeasuredLink, query: RouteQuery, view: ClassView, now: float) -> float:
         """Return how many more messages a hop may get, whatever its free slots. The result may be infinite."""
@@ -181,12 +180,10 @@ class NextHopChooser:
         if not case.view.shares or case.query.peers_only:
             return None
         for hop in self._shares.list_due(case.view):
-            if hop in case.bars or hop in case.futile:
-                continue
             link = case.view.find_link(hop)
             if link is None or not link.usable:
                 link = self._peers.choose_towards(case, hop)
-            elif not self._exits.takes_share(link, case.now):
+            elif gate.check(case, link) is not None or not self._exits.takes_share(link, case.now):
                 link = None
             if link is not None:
                 return Selected(link, Rule.PROMISED, owed_to=hop)
@@ -202,7 +199,7 @@ class NextHopChooser:
             if selected := self._use_tier(case, tier):
                 return Selected(selected.link, Rule.OVERFLOW) if self._is_overflow(case, tier) else selected
             case.tried_tiers.append(tier)
-            if any(link.usable and case.may_wait_for(link) for link in (*tier.exits, *case.busy_peers)):
+            if any(link.usable and ways.may_wait_for(case, link) for link in (*tier.exits, *case.busy_peers)):
                 case.awaits_tier = True
         return None
 
@@ -240,7 +237,7 @@ class NextHopChooser:
         """Send a message that no exit here takes, for a refusal or a quota, to the nearest peer with another exit."""
         if case.may_wait or not case.futile or case.query.peers_only:
             return None
-        if any(map(case.may_wait_for, case.view.exits)):
+        if any(ways.may_wait_for(case, link) for link in case.view.exits):
             return None
         return self._peers.choose_second_opinion(case)
 

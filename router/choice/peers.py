@@ -8,18 +8,16 @@ that has waited here for too long may take any of these paths.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Sequence
-from operator import attrgetter
+from collections.abc import Iterator, Sequence
 
-from router.choice import gate
+from router.choice import gate, ways
 from router.choice.backlog import Backlogs
-from router.choice.case import OPINIONS_MAX, Case, Selected
+from router.choice.case import Case, Selected
 from router.choice.class_view import ClassView
 from router.choice.credit import Credits
-from router.choice.tier import PeerPath, Tier, Trace
+from router.choice.tier import Tier, Way
 from router.decision import Hop, RouteQuery, Rule
 from router.links.measured_link import DISTANCE_UNIT_S, WEIGHT_STEP, MeasuredLink
-from router.reading import About
 from router.settings import BACKUP_COST, RouterSettings
 
 PATH_LENGTH_MIN = 2.0
@@ -65,9 +63,9 @@ class PeerChooser:
             own_exit = None
         if own_exit is not None and own_exit.weight(case.now) <= PATH_LENGTH_MIN:
             return None
-        paths, rule = self.list_paths(case, tier)
+        paths, rule = self.select_ways(case, tier)
         if own_exit is not None and own_exit.is_deferring:  # another path to the same host would not help
-            paths = [path for path in paths if path.exits != {own_exit.hop}]
+            paths = [path for path in paths if path.exit != own_exit.hop]
         if not paths:
             return None
         if (link := self._choose_shortest(case, paths, self._compute_length_to_beat(case, tier, own_exit))) is not None:
@@ -77,17 +75,16 @@ class PeerChooser:
 
     def choose_towards(self, case: Case, exit_hop: Hop) -> MeasuredLink | None:
         """Return the best peer that leads to one particular exit, unless the message has been at this relay before."""
-        trace = case.query.trace
-        if not case.may_transfer or self._node_id in trace:
+        if self._node_id in case.query.trace:
             return None
-        paths = [path for tier in case.view.tiers for path in tier.list_paths(trace, detours=True)]
-        return self._choose_shortest(case, [path for path in paths if exit_hop in path.exits], math.inf)
+        paths = [way for way in ways.list_ways(case, [Rule.DETOUR]) if way.exit == exit_hop and not way.is_futile]
+        return self._choose_shortest(case, paths, math.inf)
 
     def count_allowed(self, link: MeasuredLink, query: RouteQuery, view: ClassView, now: float) -> float:
         """Return how many more messages a peer may get. A draining relay does not wait for credit."""
         return math.inf if view.draining else self._credits.count_left(link, query, now)
 
-    def _choose_shortest(self, case: Case, paths: Sequence[PeerPath], length_max: float) -> MeasuredLink | None:
+    def _choose_shortest(self, case: Case, paths: Sequence[Way], length_max: float) -> MeasuredLink | None:
         """Return the peer that can take a message now and has the shortest path, counting the wait at the peer.
 
         `paths` are sorted by length. Only those count that are below `length_max` without the wait. Equal peers get
@@ -98,14 +95,13 @@ class PeerChooser:
         best = None
         best_length = math.inf
         best_sent = 0.0
-        for path in paths:
-            link = path.link
-            if path.length >= length_max or path.length > best_length:
+        for link, path_length in dict.fromkeys((path.link, path.length) for path in paths):
+            if path_length >= length_max or path_length > best_length:
                 break
             if gate.check(case, link) is not None:
                 continue
             wait_s = traffic.read_credit(link.hop.name, query.urgent).estimate_wait_s(case.now)
-            length = path.length + wait_s / WAIT_UNIT_S // WEIGHT_STEP * WEIGHT_STEP
+            length = path_length + wait_s / WAIT_UNIT_S // WEIGHT_STEP * WEIGHT_STEP
             sent = link.count_recently_sent(case.now)
             if (length, sent) < (best_length, best_sent) and self.count_allowed(link, query, case.view, case.now) > 0:
                 best = link
@@ -128,19 +124,20 @@ class PeerChooser:
         mx_link = case.view.mx_link
         if mx_link is not None and mx_link.usable:
             return math.inf if waiting > DIRECT_WAITING_MAX else 0.0
-        mps = sum(link.speed_mps(now) for link in tier.exits if link.is_moving(now) and link.hop not in case.bars)
+        mps = sum(
+            link.speed_mps(now) for link in tier.exits if link.is_moving(now) and not ways.find_own_way(case, link).bars
+        )
         return waiting / mps / DISTANCE_UNIT_S if waiting < mps * STAY_MAX_S else math.inf
 
     # -- the paths that a message may take -----------------------------------------------------------------------------
 
-    def list_paths(self, case: Case, tier: Tier) -> tuple[Sequence[PeerPath], Rule]:
+    def select_ways(self, case: Case, tier: Tier) -> tuple[Sequence[Way], Rule]:
         """Return the paths to a tier that a message may take when they are free, and the rule that allows them.
 
         They are the paths of the first rule that applies and has any which lead to an exit of use to the message.
         """
         for rule in self._list_rules(case, tier):
-            paths = self._list_paths_by_rule(rule, tier, case.query.trace)
-            paths = [path for path in paths if path.link.in_service and not path.exits.issubset(case.futile)]
+            paths = [way for way in ways.list_ways(case, [rule], [tier]) if way.link.in_service and not way.is_futile]
             if paths:
                 return paths, rule
         return (), Rule.SHORTEST
@@ -149,14 +146,12 @@ class PeerChooser:
         """Yield the rules by which a message may go to a peer, in the order in which they are tried."""
         query = case.query
         trace = query.trace
-        if not case.view.peers or not case.may_transfer:
+        if not case.view.peers:
             return
         if not trace:
             yield Rule.SHORTEST
             return
         has_exit = _has_own_exit(case, tier)
-        if has_exit and case.futile and case.has_all_opinions:
-            return
         has_returned = self._node_id in trace
         has_gone_back = has_returned or len(set(trace)) < len(trace)
         # With an exit here, an overdue message goes back only once. Otherwise two slow relays could pass it to and fro.
@@ -169,42 +164,19 @@ class PeerChooser:
         if not has_exit:
             yield Rule.STEP_BACK
 
-    def _list_paths_by_rule(self, rule: Rule, tier: Tier, trace: Trace) -> Sequence[PeerPath]:
-        """Return the paths that a rule allows a message which has visited the relays in `trace`, shortest first."""
-        match rule:
-            case Rule.DETOUR:
-                return tier.list_paths(trace, detours=True)
-            case Rule.STEP_BACK:
-                return tier.list_untried_paths(trace)
-            case Rule.OVERDUE:
-                back = [path for path in tier.list_paths(()) if path.link.hop.name in trace]
-                return sorted([*tier.list_paths(trace, detours=True), *back], key=attrgetter("length"))
-            case _:
-                return tier.list_paths(trace)
-
     # -- second opinions -----------------------------------------------------------------------------------------------
 
     def choose_second_opinion(self, case: Case) -> Selected | None:
         """Return the nearest free peer with an exit that has not refused a message. Others join `case.busy_peers`."""
         query = case.query
-        futile = () if query.about is About.ADDRESS else case.futile  # another relay has another address
-        peers = self.list_with_other_exits(case.view, futile, query.trace)
-        peers = [link for link in peers if link.hop not in case.bars]
+        unbarred = {way.link for way in ways.list_ways(case, [Rule.SECOND_OPINION]) if not way.bars}
+        peers = [link for link in case.view.peers if link in unbarred and link.in_service]
         case.busy_peers += peers
         free = [link for link in peers if gate.check(case, link) is None]
         free = [link for link in free if self.count_allowed(link, query, case.view, case.now) > 0]
         if not free:
             return None
         return Selected(min(free, key=lambda link: link.weight(case.now)), Rule.SECOND_OPINION)
-
-    def list_with_other_exits(
-        self, view: ClassView, refused_by: Collection[Hop], trace: Sequence[str]
-    ) -> list[MeasuredLink]:
-        """Return the links to the peers that a message has not visited, and that have an exit outside `refused_by`."""
-        if len(trace) + 1 >= min(OPINIONS_MAX, self.hops_max):
-            return []
-        unvisited = [link for link in view.peers if link.in_service and link.hop.name not in trace]
-        return [link for link in unvisited if view.remote_exits.get(link.hop.name, frozenset()).difference(refused_by)]
 
 
 def _has_own_exit(case: Case, tier: Tier) -> bool:
@@ -216,5 +188,4 @@ def _has_own_exit(case: Case, tier: Tier) -> bool:
     if case.must_hand_over:
         return False
     cost_max = math.inf if case.is_sent_to_backup else max(tier.cost, BACKUP_COST - 1)
-    exits = [link for link in case.view.exits if link.in_service and link.terms.cost <= cost_max]
-    return any(not case.is_barred(link.hop, gate.QUOTA, *gate.OF_HANGS) for link in exits)
+    return any(way.is_open(gate.PASSING) for way in ways.list_ways(case, ways.OWN) if way.link.terms.cost <= cost_max)

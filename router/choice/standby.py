@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from gossip.linkstate import ACCOUNTS_MAX, LinkState, LinkStatus, NodeId, NodeRecord, Snapshot
+from router.choice import ways
 from router.choice.case import Case
 from router.choice.class_views import ClassViews
 from router.choice.obstacles import DEAD_ENDS
@@ -224,7 +225,7 @@ def needs_own_link(case: Case, link: MeasuredLink, reason: WaitReason) -> bool:
     One that has just failed at a member is given time to try again.
     """
     query = case.query
-    if query.peers_only or link.hop in case.bars or link.hop in case.futile:
+    if query.peers_only or ways.find_own_way(case, link).bars:
         return False
     if query.stay_at is not None:
         return query.stay_at == link.hop and reason is WaitReason.EXITS_REFUSE

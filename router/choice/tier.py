@@ -10,16 +10,19 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
+from operator import attrgetter
 
+from router.choice.bars import Bar, Reason
 from router.choice.peer_network import PeerNetwork
-from router.decision import MX, Hop
+from router.decision import MX, Hop, Rule
 from router.links.measured_link import MeasuredLink
 from router.planning.paths import list_within_reach, measure_next_lengths
 from router.planning.topology import Arc
 from router.settings import BACKUP_COST
+from router.value import value
 
 Trace = tuple[str, ...]
 """The node ids of the relays that a message has visited, oldest first."""
@@ -35,6 +38,35 @@ class PeerPath:
     length: float
     """The length of the shortest path through the peer to one of those exits, from this node."""
     exits: frozenset[Hop]
+
+
+@value
+class Way:
+    """A way out of the cluster: a first hop, and an exit to which it leads. For an own exit, both are the same."""
+
+    link: MeasuredLink
+    exit: Hop
+    length: float = 0.0
+    """For a peer, the length of the shortest path that begins with it."""
+    bars: tuple[Bar, ...] = ()
+    """What keeps one message from the first hop or from the exit. `router.choice.ways` adds these."""
+
+    @property
+    def is_futile(self) -> bool:
+        """Whether the message would gain nothing by setting out on this way."""
+        return any(bar.reason.at_every_node for bar in self.bars)
+
+    def is_open(self, despite: Collection[Reason] = ()) -> bool:
+        """Return True if the way is worth waiting for, because it is at most busy or barred for the reasons given."""
+        return self.link.in_service and all(bar.reason.is_busy or bar.reason in despite for bar in self.bars)
+
+    def works(self, despite: Collection[Reason] = ()) -> bool:
+        """Return True if the way is open, and its first hop is not on trial after a failure."""
+        return self.link.usable and self.is_open(despite)
+
+    def avoids(self, hops: Collection[Hop], first_hops: Collection[Hop] = ()) -> bool:
+        """Return True if the way neither begins nor ends at one of `hops`, and begins at none of `first_hops`."""
+        return self.exit not in hops and self.link.hop not in hops and self.link.hop not in first_hops
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -57,6 +89,8 @@ class Tier:
     """Whether this relay is being emptied, and so uses the exits of all other relays beside its own."""
     _paths: dict[tuple[Trace, bool], Sequence[PeerPath]] = field(default_factory=dict)
     """A cache of the paths by trace, and by whether they are detours."""
+    _ways: dict[tuple[Rule, Trace], Sequence[Way]] = field(default_factory=dict)
+    """A cache of `list_ways`."""
     _unfed_exits: dict[str, tuple[MeasuredLink, ...]] = field(default_factory=dict)
     """A cache of `_list_unfed_exits`."""
 
@@ -102,10 +136,31 @@ class Tier:
                 self._paths[key] = self._search_paths(avoided=behind, feeders=behind - self.excluded_relays)
         return self._paths[key]
 
-    def list_untried_paths(self, trace: Trace) -> Sequence[PeerPath]:
-        """Return the paths on which this node has not sent a message before, including those that lead back."""
-        sent_to = {receiver for sender, receiver in pairwise(trace) if sender == self.network.node_id}
-        return [path for path in self.list_paths(()) if path.link.hop.name not in sent_to]
+    def list_ways(self, rule: Rule, trace: Trace) -> Sequence[Way]:
+        """Return the ways through peers that a rule allows a message which has visited some nodes, shortest first."""
+        if (rule, trace) not in self._ways:
+            if len(self._ways) >= TRACES_MAX:
+                self._ways.clear()
+            paths = self._list_paths_by_rule(rule, trace)
+            self._ways[rule, trace] = [Way(path.link, hop, path.length) for path in paths for hop in sorted(path.exits)]
+        return self._ways[rule, trace]
+
+    def _list_paths_by_rule(self, rule: Rule, trace: Trace) -> Sequence[PeerPath]:
+        match rule:
+            case Rule.DETOUR:
+                return self.list_paths(trace, detours=True)
+            case Rule.STEP_BACK:
+                sent_to = {receiver for sender, receiver in pairwise(trace) if sender == self.network.node_id}
+                return [path for path in self.list_paths(()) if path.link.hop.name not in sent_to]
+            case Rule.OVERDUE:
+                back = [path for path in self.list_paths(()) if path.link.hop.name in trace]
+                return sorted([*self.list_paths(trace, detours=True), *back], key=attrgetter("length"))
+            case Rule.SECOND_OPINION:
+                peers = self.network.links.keys() - self.excluded_relays - set(trace)
+                arcs = [arc for arc in self.remote_arcs if arc.origin in peers]
+                return [PeerPath(self.network.links[arc.origin], 0.0, frozenset({arc.hop})) for arc in arcs]
+            case _:
+                return self.list_paths(trace)
 
     def _search_paths(self, avoided: frozenset[str], feeders: frozenset[str]) -> Sequence[PeerPath]:
         """Return the paths that enter no `avoided` relay, to the exits that none of the `feeders` feeds."""

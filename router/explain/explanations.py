@@ -21,7 +21,7 @@ from router.choice.direct import DirectDelivery
 from router.choice.next_hop import NextHopChooser
 from router.choice.overflow import STALE_S, OverflowDetector
 from router.choice.peers import PeerChooser
-from router.choice.tier import PeerPath, Tier
+from router.choice.tier import Tier
 from router.decision import PEER, Hop, Rule
 from router.explain.candidates import Candidates, add_condition, add_site
 from router.explain.conditions import Conditions
@@ -101,10 +101,12 @@ class Explanations:
     def _gather(self, case: Case, selected: Selected | None, tiers: Sequence[TierRow]) -> DecidedCase:
         """Collect the circumstances of a choice."""
         in_use = [tier for tier, row in zip(case.view.tiers, tiers, strict=True) if row.state in IN_USE]
-        paths: dict[Hop, PeerPath] = {}
+        paths: dict[Hop, set[Hop]] = {}
         for tier in reversed(in_use):  # a peer's path to a cheaper tier replaces that to a more expensive one
-            allowed, _ = self.peers.list_paths(case, tier)
-            paths.update((path.link.hop, path) for path in allowed)
+            allowed, _ = self.peers.select_ways(case, tier)
+            paths.update({way.link.hop: set() for way in allowed})
+            for way in allowed:
+                paths[way.link.hop].add(way.exit)
         return DecidedCase(
             case=case,
             fallback_case=self.direct.open_fallback_case(case) if case.view.fallbacks else case,
@@ -289,7 +291,7 @@ def _list_awaited(decided: DecidedCase) -> tuple[Hop, ...]:
     """Return the exits, here and at other relays, by which a waiting message can leave, sorted by hop id."""
     own = [link for tier in decided.tiers_in_use for link in tier.exits]
     exits = {link.hop for link in own if link.in_service and link.capacity_mps(decided.case.now)}
-    return tuple(sorted(exits.union(*(path.exits for path in decided.paths.values())), key=lambda hop: hop.id))
+    return tuple(sorted(exits.union(*decided.paths.values()), key=lambda hop: hop.id))
 
 
 def _spread(load_mps: float, relays: Sequence[str]) -> dict[str, float]:

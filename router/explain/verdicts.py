@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from router.choice import gate
+from router.choice import gate, ways
 from router.choice.case import Case
-from router.choice.tier import PeerPath, Tier
+from router.choice.tier import Tier
 from router.decision import CandidateVerdict, Hop, Pin, Rule
 from router.links.measured_link import MeasuredLink
 from router.settings import BACKUP_COST
@@ -34,8 +34,8 @@ class DecidedCase:
     pin: Pin | None
     """The operator's order to send all mail of the class to one hop, if one is in force."""
     tiers_in_use: Sequence[Tier]
-    paths: Mapping[Hop, PeerPath]
-    """The paths that the message may take, by their first hops."""
+    paths: Mapping[Hop, set[Hop]]
+    """The exits that the message may reach through each peer."""
     no_transit: frozenset[str]
     """The relays that take no mail from their peers."""
     hops_max: int
@@ -128,11 +128,15 @@ def _judge_by_load(decided: DecidedCase, link: MeasuredLink, allowed: float) -> 
 def _judge_path(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Finding | None:
     """Return why a peer with a free slot was not chosen, or None if a better hop was."""
     if link.hop not in decided.paths:
+        through = [way for way in ways.list_ways(decided.case) if way.link is link]
+        if through and all(way.is_futile for way in through):
+            bar = through[0].bars[0]
+            return Finding(bar.reason.verdict, f"it leads to {through[0].exit.id}, but {bar}")
         if any(leads_to(link, tier) for tier in decided.case.view.tiers if tier not in decided.tiers_in_use):
             return Finding(CandidateVerdict.NO_GAIN, "it leads to a more expensive tier, which is not needed now")
         return Finding(CandidateVerdict.NO_GAIN, "it brings the mail no nearer to an exit")
     if allowed <= 0:
-        exits = ", ".join(sorted(hop.id for hop in decided.paths[link.hop].exits))
+        exits = ", ".join(sorted(hop.id for hop in decided.paths[link.hop]))
         return Finding(CandidateVerdict.NO_ROOM, f"it has as much mail as it can soon pass on to {exits}")
     if decided.chosen is None:
         return Finding(CandidateVerdict.NO_GAIN, "the mail leaves sooner if it waits for an exit of this node")

@@ -10,6 +10,8 @@ run; no timer does. Each waiting message remembers its first refusal, so a run i
     the account, address or host         for everybody, after `EXPLAINED_MIN` messages
     nothing that is known                for a sender after `RUN_MIN` messages, and for everybody after as many senders
 
+A run that one domain can explain keeps no mail for other domains from the exit.
+
 A suspended exit gets no mail, except for single messages that test it.
 """
 
@@ -81,7 +83,8 @@ class Refusal:
     @property
     def domain(self) -> str:
         """The recipient's domain if the exit may refuse all of it, and otherwise an empty string."""
-        return self.recipient.rpartition("@")[2] if self.reading.about in MAY_MEAN_DOMAIN else ""
+        may_mean_domain = self.reading.about in MAY_MEAN_DOMAIN or self.reading.denies_relaying
+        return self.recipient.rpartition("@")[2] if may_mean_domain else ""
 
     @property
     def is_doubted(self) -> bool:
@@ -134,6 +137,12 @@ class Run:
     def may_be_spam(self) -> bool:
         """Whether every refusal of the run may be a verdict on the content of its message."""
         return all(_may_be_spam_verdict(refusal.reading) for refusal in self.refused.values())
+
+    @property
+    def only_domain(self) -> str:
+        """The domain that may explain all refusals which do not blame their message, or an empty string."""
+        domains = {refusal.domain for refusal in _list_held_against(self)}
+        return domains.pop() if len(domains) == 1 else ""
 
     def add(self, refusal: Refusal, now: float) -> None:
         """Append a refusal to the run, in place of an earlier one of the same message."""
@@ -233,7 +242,7 @@ class ExitRecord:
         own = _touch(self.senders, refusal.sender, Run)
         if refusal.reading.about in ABOUT_THE_EXIT and is_firm(refusal.reading):
             own.blamed_exit_at = min(own.blamed_exit_at, now)
-            if own.blamed_exit_at < self.all.accepted_at:  # the exit has worked since, but only for other senders
+            if own.blamed_exit_at < self.all.accepted_at and not refusal.domain:  # it works, but for other senders
                 refusal = replace(refusal, reading=replace(refusal.reading, about=About.SENDER))
         self._add_to_doubt(refusal, now)
         is_explained = refusal.domain in self.domains and self.domains[refusal.domain].cause is not None
@@ -348,7 +357,8 @@ def _refuses_everybody(run: Run) -> bool:
     refusals = run.refused.values()
     explained_count = sum(refusal.reading.about in ABOUT_THE_EXIT for refusal in refusals)
     senders = {refusal.sender for refusal in refusals if refusal.reading.about not in NOT_ABOUT_EVERYBODY}
-    return run.cause is not None or explained_count >= EXPLAINED_MIN or len(senders) >= RUN_MIN
+    is_enough = explained_count >= EXPLAINED_MIN or len(senders) >= RUN_MIN
+    return run.cause is not None or (is_enough and not run.only_domain)
 
 
 def _refuses_sender(run: Run) -> bool:

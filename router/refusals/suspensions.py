@@ -9,7 +9,7 @@ the exit accepts a message:
 
 Neither a stranger's message nor a retry of one that the exit has refused before counts as the test. Otherwise bad
 messages could use up all tests, while good mail waits. A suspension for one sender or domain is never advertised, and
-is applied to each message by `router.choice.gate`.
+is applied to each message by `router.choice.detectors`.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from gossip.linkstate import REFUSALS_MAX, ClassRefusal, LinkState, NodeRecord
-from router.decision import NO_CHANGES, Hop, HopKind, RefusalChange, RoutingChanges
+from router.decision import NO_CHANGES, Closure, Hop, HopKind, RefusalChange, RoutingChanges
 from router.patterns import NULL_SENDER
 from router.policy import DIRECT_PREFIX
 from router.reading import About, Reading, Stage
 from router.refusals.blocks import Block, Blocks
 from router.refusals.doubt import Repeat
+from router.refusals.hearsay import Hearsay
 from router.refusals.runs import ExitRecord, Refusal, Run
 from router.refusals.table import Evidence
 
@@ -95,6 +96,7 @@ class Suspensions:
         self._refused_classes: set[str] = set()
         """The ids of the classes of which some exit has refused mail."""
         self._blocks = Blocks()
+        self.hearsay = Hearsay()
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
@@ -369,6 +371,13 @@ class Suspensions:
                     hide = phase is not Phase.ADVERTISED and (run.firm or has_other_exit)
                     advertised[hop.id] = _mark_suspended(advertised[hop.id], class_id, run, hide=hide)
         return tuple(advertised.values())
+
+    def note_closures(self, closures: Iterable[Closure], class_id: str, now: float) -> None:
+        """Record which senders and domains the exits of a peer refuse, as its transfer of a message says."""
+        class_id = _group(class_id)
+        self.hearsay.record(closures, now)
+        self._refused_classes.add(class_id)
+        self._watched_until[class_id] = now + WATCH_S
 
     def merge_reports(
         self, others: Iterable[NodeRecord], find_link: Callable[[Hop], object], now: float

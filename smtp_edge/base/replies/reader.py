@@ -108,7 +108,13 @@ class ReplyReader:
         if stage is Stage.DOT and context.header and reading.about not in ABOUT_THE_MESSAGE:
             reading = self._read_text(remove_echo(text, context.header), reply, stage, context)
         is_full = reading.about is About.RECIPIENT and _names_full_mailbox(reply, context)
-        return replace(reading, of_stranger=_is_strangers(reading, context), names_full_mailbox=is_full)
+        denies_relaying = reading.about is About.ACCOUNT and stage is Stage.RCPT and _names_relaying(reply, context)
+        return replace(
+            reading,
+            of_stranger=_is_strangers(reading, context),
+            names_full_mailbox=is_full,
+            denies_relaying=denies_relaying and not self.is_operators(reading),
+        )
 
     def _read_text(self, text: str, reply: Reply, stage: Stage, context: ReplyContext) -> Reading:
         """Read a reply by the first entry that matches `text` or its status code, or else by the status code alone."""
@@ -152,6 +158,10 @@ def _names_full_mailbox(reply: Reply, context: ReplyContext) -> bool:
     """Return True if a reply about a recipient has the status of a full mailbox (RFC 3463), or words for it."""
     words = extract_words(reply.text[:TEXT_MAX], context.addresses).split()
     return _find_status(reply) == "2.2" or not {"full", "quota", "overquota"}.isdisjoint(words)
+
+
+def _names_relaying(reply: Reply, context: ReplyContext) -> bool:
+    return not {"relay", "relaying"}.isdisjoint(extract_words(reply.text[:TEXT_MAX], context.addresses).split())
 
 
 def _is_strangers(reading: Reading, context: ReplyContext) -> bool:

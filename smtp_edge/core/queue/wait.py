@@ -168,6 +168,8 @@ class Wait:
     """With `REFUSED_HERE`, the enhanced status code of the bounce."""
     named: tuple[str, ...] = ()
     """The ids of the hops that a `route` sink had named for the delivery when it was deferred."""
+    refused_elsewhere: tuple[str, ...] = ()
+    """The ids of the smart hosts that have refused the delivery at earlier nodes. A deferral forgets them."""
     server: str = ""
     """The name of the server without whose answer a sink cannot expand or route the delivery."""
 

@@ -114,7 +114,7 @@ REMOVALS = {
     "wait at the peer": Removal(
         scenarios.unequal_peers,
         "mean delay",
-        Patch(PeerChooser._choose_shortest, "path.length + wait_s", "path.length + 0 * wait_s"),
+        Patch(PeerChooser._choose_shortest, "path_length + wait_s", "path_length + 0 * wait_s"),
     ),
     "staying": Removal(
         scenarios.busy_own_host,

@@ -70,10 +70,10 @@ RETRY_S = 2.0
 """Pause before a write that the store has refused is repeated."""
 REFUSALS_MAX = 5
 """After a healthy store has refused a write this many times in a row, the write is treated as a bug and given up."""
-RETURN_FIRST_S = 300.0
+RETURN_FIRST_S = 5.0
 """The age from which mail that exits refuse may return to a relay. It doubles with each transfer of the message.
 
-So mail is never stuck at the wrong relay, and yet gains only about ten Received fields in five days.
+So mail is never stuck at the wrong relay, and yet gains fewer than twenty Received fields in five days.
 """
 FAULT_SHOWN_S = 900.0
 """How long `smtpmesh health` warns of a failure of our own code or of a sink."""

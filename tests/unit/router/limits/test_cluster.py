@@ -42,7 +42,7 @@ def test_a_full_host_is_left_for_the_backup_until_it_has_room() -> None:
 def test_a_message_waits_if_its_recipients_do_not_fit() -> None:
     engine = build(limited("10 recipients/day"))
     engine.begin(A, CLASS, now=1.0, recipients=7)
-    assert engine.pick(RouteQuery(CLASS, recipients=4), now=1.0) == NoHop(Obstacle.OVER_QUOTA)
+    assert engine.pick(RouteQuery(CLASS, recipients=4), now=1.0) == NoHop(Obstacle.OVER_QUOTA, closed=(A.id,))
     assert pick_hop(engine, RouteQuery(CLASS, recipients=3), now=1.0) == A
 
 
@@ -75,7 +75,7 @@ def test_a_relay_that_falls_silent_gets_its_equal_part_back() -> None:
 def test_a_forgotten_relay_gives_up_its_part_of_a_quota() -> None:
     engine = build(limited("10 recipients/day"))
     receive_uses(engine, uses=[], now=0.0)
-    assert engine.pick(RouteQuery(CLASS, recipients=8), now=5.0) == NoHop(Obstacle.OVER_QUOTA)
+    assert engine.pick(RouteQuery(CLASS, recipients=8), now=5.0) == NoHop(Obstacle.OVER_QUOTA, closed=(A.id,))
     engine.limits.set_forgotten({record(2).node_id})
     engine.on_timer(now=5.0)
     assert pick_hop(engine, RouteQuery(CLASS, recipients=8), now=5.0) == A
@@ -192,7 +192,7 @@ def test_a_deferred_attempt_of_another_relay_does_not_make_all_mail_due() -> Non
 def test_a_message_whose_recipients_did_not_fit_is_due_when_there_is_room() -> None:
     engine = build(limited("10 recipients/hour"))
     send_to(engine, recipients=7, now=1.0)
-    assert engine.pick(RouteQuery(CLASS, recipients=7), now=2.0) == NoHop(Obstacle.OVER_QUOTA)
+    assert engine.pick(RouteQuery(CLASS, recipients=7), now=2.0) == NoHop(Obstacle.OVER_QUOTA, closed=(A.id,))
     assert [engine.on_timer(now).recovered for now in (3.0, 3599.0, 3661.0, 3662.0)] == [(), (), (A,), ()]
 
 
@@ -212,6 +212,6 @@ def test_a_reload_that_removes_or_raises_a_quota_makes_its_mail_due(sent: int, l
     engine = build(limited("10 recipients/day"))
     assert not engine.reconfigure(rules, [limited("10 recipients/day")], now=0.0).woken
     send_to(engine, sent, now=1.0)
-    assert engine.pick(RouteQuery(CLASS, recipients=7), now=2.0) == NoHop(Obstacle.OVER_QUOTA)
+    assert engine.pick(RouteQuery(CLASS, recipients=7), now=2.0) == NoHop(Obstacle.OVER_QUOTA, closed=(A.id,))
     engine.on_timer(now=2.0)
     assert engine.reconfigure(rules, [limited(*limits)], now=3.0).woken == (CLASS,)

@@ -46,5 +46,4 @@ def test_mail_of_a_sender_that_all_refuse_waits_after_a_few_opinions(mesh: Mesh)
     mesh.run(20)
     assert mesh.queued == mesh.accepted - mesh.delivered > 8
     assert mesh.bounced == 0
-    assert mesh.ledger.longest <= 2
-    assert mesh.ledger.revisits == 0
+    assert mesh.ledger.longest <= 3, "a retry may return to the first exit, but the pauses between such returns double"

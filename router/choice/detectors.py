@@ -1,0 +1,234 @@
+"""Opens the case of a message: asks each detector which hops the message may not use, and applies the exceptions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from router.choice import gate, ways
+from router.choice.bars import Bar, Chooser, Reason
+from router.choice.case import Case
+from router.choice.class_view import ClassView
+from router.decision import MX, Closure, Hop, RouteQuery
+from router.links import hangs
+from router.links.measured_link import MeasuredLink
+from router.refusals.suspensions import Suspensions
+from router.settings import BACKUP_COST
+from router.sites.site import Site
+from router.sites.sites import Domain, Sites
+
+
+@dataclass(frozen=True, slots=True)
+class Detectors:
+    """Asks the detectors of one node what keeps a message from the hops of its class."""
+
+    suspensions: Suspensions
+    sites: Sites
+    may_transfer: Callable[[Sequence[str]], bool]
+    """Returns whether a message that has visited these nodes may go to a further one."""
+    list_ceded: Callable[[Case], Sequence[Hop]]
+    """Returns the exits that a message leaves to other classes (`router.choice.competition`)."""
+
+    def open_case(self, query: RouteQuery, view: ClassView, now: float, *, is_dry_run: bool) -> Case:
+        """Return the case of a message, with its bars. Each detector sees the bars of those before it."""
+        case = Case(query, view, _name_chooser(query, view, now), now, is_dry_run, futile=query.refused_by)
+        case.may_transfer = not query.trace or self.may_transfer(query.trace)
+        if view.bars:
+            _add(case, {hop: bar for hop, bar in view.bars.items() if bar.reason.at_every_node})
+        if query.forbidden:
+            _add(case, dict.fromkeys(query.forbidden, Bar(gate.CARRIED_POLICY)))
+        if view.named:  # the class of a route has only exits that take its size
+            _add(case, _list_size_bars(case))
+        if self.suspensions.restricts(query.class_id, now):
+            _add(case, self._list_sender_bars(case))
+            _add(case, self._list_reported_bars(case))
+        if query.avoid:
+            _add(case, dict.fromkeys(query.avoid, Bar(gate.JUST_FAILED)))
+        if query.domains:
+            _add(case, self._list_domain_bars(case))
+        for link in view.exits:
+            self._bar_exit(case, link)
+        if view.ejected or view.hanging or query.hung_at:
+            for bars in _list_hang_bars(case):
+                _add(case, bars)
+        if gate.LEFT_TO_OTHER_CLASS not in gate.EXCEPTIONS[case.chooser] and (ceded := self.list_ceded(case)):
+            _add(case, dict.fromkeys(ceded, Bar(gate.LEFT_TO_OTHER_CLASS)))
+        return case
+
+    def _bar_exit(self, case: Case, link: MeasuredLink) -> None:
+        """Add the bars that follow from the settings and limits of one exit."""
+        if link.limiter is not None and (bar := _find_quota_bar(link, case.query, case.now)):
+            _add(case, {link.hop: bar})
+        if link.stranded and link.stranded >= link.connections_max:
+            _add(case, {link.hop: Bar(gate.ALL_UNANSWERED)})
+        if link.hop.kind is MX and not case.query.peers_only:
+            _add(case, self._list_site_bars(case, link))
+
+    def _list_sender_bars(self, case: Case) -> dict[Hop, Bar]:
+        """Bar the exits that refuse the sender. If the mail may be spam, it must not spoil the backup hosts either."""
+        query = case.query
+        runs = {}
+        for link in case.view.exits:
+            if not link.in_service or self.suspensions.refuses(link.hop, query.class_id):
+                continue
+            run = self.suspensions.find(link.hop, query.class_id, query.sender)
+            if run is not None and not run.pause.is_over(case.now) and run.only_domain in ("", *query.domains):
+                runs[link.hop] = run
+        if not any(run.may_be_spam for run in runs.values()):
+            return {
+                hop: gate.bar_for_run(gate.DOMAIN_CLOSED if run.only_domain else gate.SENDER_SUSPENDED, run)
+                for hop, run in runs.items()
+            }
+        backups = [hop for tier in case.view.tiers if tier.is_backup for hop in sorted(tier.hops)]
+        backups += [link.hop for link in case.view.named if link.terms.cost >= BACKUP_COST]
+        return dict.fromkeys(backups, Bar(gate.MAY_BE_SPAM)) | {
+            hop: gate.bar_for_run(gate.MAY_BE_SPAM, run) for hop, run in runs.items()
+        }
+
+    def _list_reported_bars(self, case: Case) -> dict[Hop, Bar]:
+        """Bar the exits that have lately refused the sender or a domain elsewhere, unless this node can test them."""
+        query = case.query
+        own = {link.hop.id for link in case.view.exits if link.in_service}
+        return {
+            Hop.parse(closure.hop_id): Bar(gate.DOMAIN_CLOSED if closure.domain else gate.SENDER_SUSPENDED)
+            for closure in self.suspensions.hearsay.find(case.view.destination.exits, query, case.now)
+            if closure.hop_id not in own
+        }
+
+    def _list_domain_bars(self, case: Case) -> dict[Hop, Bar]:
+        """Bar the exits that refuse the domain of a recipient, or are blocked there.
+
+        A blocked exit would lose the message. So its bar is firm for a while if the other exits have only just failed.
+        """
+        query = case.query
+        view = case.view
+        exits = set(map(Hop.parse, view.destination.exits)).difference(view.list_barred(gate.POLICY, gate.SET_ASIDE))
+        closed = self.suspensions.list_closed_to(query.domains, exits, query.class_id, case.now)
+        has_others = any(not case.is_barred(hop, gate.SENDER_SUSPENDED, gate.MAY_BE_SPAM) for hop in exits - closed)
+        firm = self.suspensions.list_lately_avoided(query.domains, case.now) if has_others else set()
+        return {hop: Bar(gate.DOMAIN_CLOSED, is_firm=hop in firm) for hop in sorted(closed)}
+
+    def _list_site_bars(self, case: Case, link: MeasuredLink) -> dict[Hop, Bar]:
+        """Bar a domain's MX hosts if their site takes no attempt now, and the peers if the mail must stay here.
+
+        A real message for a new domain causes a look-up of its MX records.
+        """
+        domain = self.sites.get(link.hop) if case.is_dry_run else self.sites.find(link.hop, case.now)
+        if (
+            domain is not None
+            and domain.site.is_blocked(case.now)
+            and gate.SITE_BLOCKED not in gate.EXCEPTIONS[case.chooser]
+        ):
+            return {link.hop: _describe_block(domain.site)}
+        if not link.in_service or link.hop in case.query.avoid:
+            return {}
+        if domain is None and case.is_dry_run:
+            return {}
+        bars = {}
+        if not case.view.draining and (domain is None or is_throttled(link, domain)):
+            bars = dict.fromkeys([peer.hop for peer in case.view.peers], Bar(gate.SITE_KEEPS_MAIL))
+        if domain is None or not self.sites.has_slot(domain.site, case.now):
+            bars[link.hop] = Bar(gate.SITE_BUSY)
+        return bars
+
+
+def list_closures(case: Case) -> tuple[Closure, ...]:
+    """Return what this node's own exits refuse of a message's envelope, for the node that gets the message next."""
+    query = case.query
+    closures = []
+    for link in case.view.exits:
+        if link.in_service and case.is_barred(link.hop, gate.SENDER_SUSPENDED):
+            closures.append(Closure(link.hop.id, sender=query.sender))
+        elif link.in_service and case.is_barred(link.hop, gate.DOMAIN_CLOSED) and len(query.domains) == 1:
+            closures.append(Closure(link.hop.id, domain=query.domains[0]))
+    return tuple(closures)
+
+
+def is_throttled(link: MeasuredLink, domain: Domain) -> bool:
+    """Return True if the MX hosts have asked this node to slow down, for the whole site or for this domain."""
+    return domain.site.limiter.has_learned_limit or (link.limiter is not None and link.limiter.has_learned_limit)
+
+
+def _list_hang_bars(case: Case) -> Iterator[dict[Hop, Bar]]:
+    """Yield groups of bars for hops that hang. The worst hops come first, so that the least bad are the last exits."""
+    query = case.query
+    view = case.view
+    spared_s = hangs.SPARED_S if query.urgent or query.stranger else 0.0
+    paused = [link for link in view.ejected if case.now < link.hangs.pause.until + spared_s]
+    mute = [link for link in paused if link.hangs.is_mute(case.now)]
+    slow = [link for link in paused if link not in mute]
+    for links in (mute, slow):
+        yield _bar_ejected(links, gate.LINK_HANGS)
+        yield _bar_ejected([link for link in links if _may_hang_everywhere(link, case)], gate.HANGS)
+    own = {link.hop for link in view.ejected}
+    yield {hop: Bar(gate.HANGS, step) for hop, step in view.hanging.items() if hop not in own}
+    yield dict.fromkeys(query.hung_at, Bar(gate.LEFT_SILENT))
+
+
+def _bar_ejected(links: Sequence[MeasuredLink], reason: Reason) -> dict[Hop, Bar]:
+    return {link.hop: Bar(reason, link.hangs.step, link.hangs.pause.until) for link in links}
+
+
+def _may_hang_everywhere(link: MeasuredLink, case: Case) -> bool:
+    """Return True if all nodes have ejected a hop, or if the others may not have had the time to notice its hang."""
+    return link.hop in case.view.hanging or case.now < link.hangs.ejected_at + hangs.PAUSE_FIRST_S
+
+
+def _describe_block(site: Site) -> Bar:
+    assert site.block is not None
+    reply = site.refusal.reply if site.refusal is not None else ""
+    return Bar(gate.SITE_BLOCKED, f"{site.name} refuses this node's address: {reply}", site.block.until)
+
+
+def _list_size_bars(case: Case) -> dict[Hop, Bar]:
+    """Bar the exits for which a message is too large.
+
+    Such an exit would bounce the message, so it is the last exit only if no hop that takes the size can come back.
+    """
+    too_small = [link for link in case.view.named if 0 < link.terms.size_bytes_max < case.query.size_bytes]
+    is_firm = case.chooser is Chooser.FALLBACK or len(too_small) < len(case.view.named)
+    return {link.hop: Bar(gate.TOO_LARGE, str(link.terms.size_bytes_max), is_firm=is_firm) for link in too_small}
+
+
+def _find_quota_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | None:
+    limiter = link.limiter
+    if limiter is None or not link.in_service:
+        return None
+    if limiter.lacks_quota(query.recipients, now, urgent=query.urgent):
+        return Bar(gate.QUOTA)
+    if limiter.admits(query.recipients, now, urgent=query.urgent):
+        return None
+    return Bar(
+        gate.QUOTA_BY_TURNS
+        if limiter.is_used_by_turns(query.recipients, urgent=query.urgent)
+        else gate.QUOTA_UNCONFIRMED
+    )
+
+
+def _name_chooser(query: RouteQuery, view: ClassView, now: float) -> Chooser:
+    if query.prefer is not None:
+        return Chooser.DOUBT
+    if query.named:
+        return Chooser.MOVE if query.is_moved else Chooser.SINK
+    if view.named:
+        return Chooser.FALLBACK
+    if query.peers_only:
+        return Chooser.HAND_OVER
+    return Chooser.PIN if view.is_pinned(now) else Chooser.ROUTER
+
+
+def _add(case: Case, bars: Mapping[Hop, Bar]) -> None:
+    """Add the bars of one detector to a case, except those that `gate.EXCEPTIONS` lifts."""
+    may_be_lifted = not all(map(gate.holds_for_last_exit, bars.values()))
+    leaves_no_exit = may_be_lifted and not _has_exit_beside(case, bars)
+    for hop, bar in bars.items():
+        if bar.reason in gate.EXCEPTIONS[case.chooser]:
+            continue
+        if gate.holds_for_last_exit(bar) or not leaves_no_exit:
+            case.add_bar(hop, bar)
+
+
+def _has_exit_beside(case: Case, bars: Mapping[Hop, Bar]) -> bool:
+    """Return True if a message would still have a working hop with these further bars."""
+    hopeless = {hop for hop, bar in bars.items() if bar.reason.at_every_node or hop in case.view.hanging}
+    return any(way.works(gate.PASSING) and way.avoids(hopeless, bars) for way in ways.list_ways(case))

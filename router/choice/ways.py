@@ -1,0 +1,88 @@
+"""Lists the ways out of one message: pairs of a first hop and an exit, each with the gate's bars.
+
+Whoever asks whether a message has another way out calls `list_ways`, so that no message is kept for a way which the
+choice would not take. A way is allowed by one of these rules:
+
+    NEXT_IN_TURN     it is a link of this node to an exit, or to a hop that was named for the message
+    SHORTEST         it is a shortest path, and no earlier node of the message could have taken a shorter one
+    DETOUR           it is any shortest path around the nodes that the message has visited
+    STEP_BACK        it may lead back, but this node has not sent the message to that peer before
+    OVERDUE          it is a detour or leads back, and the message has waited here for several seconds
+    SECOND_OPINION   it is the exit of a peer that the message has not visited, even if this node has that exit too
+
+The tiers cache the ways for as long as the graph does not change. Only the bars are added for each message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from router.choice import gate
+from router.choice.bars import Bar, Reason
+from router.choice.case import Case
+from router.choice.class_view import ClassView
+from router.choice.tier import Tier, Way
+from router.decision import CandidateVerdict, Hop, Rule
+from router.links.measured_link import MeasuredLink
+from router.reading import About
+
+OPINIONS_MAX = 3
+"""Most nodes that offer a refused message to the same exit. If it refuses so many, the message itself is the cause."""
+OWN = (Rule.NEXT_IN_TURN,)
+AT_ONCE = (Rule.NEXT_IN_TURN, Rule.STEP_BACK, Rule.DETOUR)
+"""The rules for all ways that a message can take now, if it has no better one. They include the shortest paths."""
+REFUSED = Reason("it has refused this message", CandidateVerdict.REFUSING, at_every_node=True)
+"""Such an exit is no way out. The gate still lets the message try this node's own link again after its back-off."""
+
+
+def list_ways(case: Case, rules: Iterable[Rule] = AT_ONCE, tiers: Sequence[Tier] | None = None) -> Iterator[Way]:
+    """Yield the ways out that some rules allow a message. Paths through peers lead to `tiers`, by default to all."""
+    query = case.query
+    for rule in rules:
+        if rule is Rule.NEXT_IN_TURN:
+            yield from (find_own_way(case, link) for link in _list_own_links(case))
+        elif _may_use(rule, case):
+            has_other_address = rule is Rule.SECOND_OPINION and query.about is About.ADDRESS
+            for tier in case.view.tiers if tiers is None else tiers:
+                for way in tier.list_ways(rule, query.trace):
+                    yield _add_bars(case, way, judges_exit=not has_other_address)
+
+
+def find_own_way(case: Case, link: MeasuredLink) -> Way:
+    """Return the way that consists of one link of this node."""
+    return _add_bars(case, Way(link, link.hop), judges_exit=False)
+
+
+def may_wait_for(case: Case, link: MeasuredLink) -> bool:
+    """Return True if a message may use a link of this node, now or in a moment."""
+    return find_own_way(case, link).is_open([REFUSED]) if case.bars else link.in_service
+
+
+def list_route_exits(view: ClassView) -> set[Hop]:
+    """Return the exits that the configuration gives some mail, whether or not a way leads to them now."""
+    return set(map(Hop.parse, view.destination.exits)).difference(view.list_barred(gate.POLICY))
+
+
+def _list_own_links(case: Case) -> Sequence[MeasuredLink]:
+    exits = () if case.query.peers_only else case.view.exits
+    return (*exits, *case.view.peers) if case.view.named else exits
+
+
+def _may_use(rule: Rule, case: Case) -> bool:
+    has_all_opinions = rule is Rule.SECOND_OPINION and len(case.query.trace) + 1 >= OPINIONS_MAX
+    return case.may_transfer and not has_all_opinions
+
+
+def _add_bars(case: Case, way: Way, *, judges_exit: bool) -> Way:
+    """Return a way with the bars of its first hop, and those of a further exit that hold at every node."""
+    if not (case.bars or case.query.refused_by):
+        return way
+    bars = _list_bars(case, way.link.hop)
+    if judges_exit:
+        bars += [bar for bar in _list_bars(case, way.exit) if bar.reason.at_every_node]
+    return Way(way.link, way.exit, way.length, tuple(bars))
+
+
+def _list_bars(case: Case, hop: Hop) -> list[Bar]:
+    refused = [Bar(REFUSED)] if hop in case.query.refused_by else []
+    return [*case.bars.get(hop, ()), *refused]

@@ -1,0 +1,42 @@
+"""Remembers for a few seconds which senders and domains the exits of other nodes refuse.
+
+Gossip does not carry such suspensions, because there can be thousands. A node that passes a message on because of one
+says so in the transfer. The receiver then sends no more of that mail towards the exit. When the report has lapsed, the
+next message goes there again, and either tests the exit or comes back with a new report.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from router.decision import Closure, RouteQuery
+
+KEPT_S = 10.0
+"""How long a report counts. With a higher value, fewer messages make a round trip, and an exit is used again later."""
+REPORTS_MAX = 2000
+"""Most reports that are kept. The oldest are forgotten first."""
+
+
+class Hearsay:
+    """What other nodes have reported with their transfers."""
+
+    def __init__(self) -> None:
+        self._until: dict[Closure, float] = {}
+
+    def record(self, closures: Iterable[Closure], now: float) -> None:
+        for closure in closures:
+            self._until.pop(closure, None)
+            self._until[closure] = now + KEPT_S
+            if len(self._until) > REPORTS_MAX:
+                del self._until[next(iter(self._until))]
+
+    def find(self, hop_ids: Iterable[str], query: RouteQuery, now: float) -> list[Closure]:
+        """Return the current reports that some of these exits refuse the sender or a domain of a message."""
+        if not self._until:
+            return []
+        possible = []
+        for hop_id in hop_ids:
+            possible.append(Closure(hop_id, sender=query.sender))
+            possible += [Closure(hop_id, domain=domain) for domain in query.domains]
+        return [closure for closure in possible if now < self._until.get(closure, -math.inf)]
