@@ -30,7 +30,7 @@ class Clients:
         for number in range(count):
             self.count += 1
             times[f"a-{self.count}"] = self.mesh.now
-            self.mesh.send("a", [f"user{self.count}@{domain}"], sender=sender.format(chr(97 + number % 26)))
+            self.mesh.send("a", [f"user{self.count}@{domain}"], sender=sender.format(chr(97 + number % 15)))
             self.mesh.run(gap_s)
         return times
 
