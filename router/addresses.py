@@ -23,6 +23,8 @@ _DOTS = re.compile("[.\u3002\uff0e\uff61]")
 """Matches the characters that separate the labels of an international domain (UTS 46 section 2.3)."""
 _QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)
 _ESCAPED = re.compile(r"\\(.)", re.DOTALL)
+_GENERATED = re.compile(r"=|\d\D*\d\D*\d")
+_FIRST_WORD = re.compile(r"[^\W\d_]+(?![^\W_])")
 
 
 def canonical_domain(domain: str) -> str:
@@ -117,3 +119,17 @@ def _decode_label(label: str) -> str:
         return idna.decode(label) if label.startswith("xn--") else label
     except UnicodeError:
         return label
+
+
+def fold_sender(sender: str) -> str:
+    """Return the address under which an envelope sender counts.
+
+    Bulk mail often has another reverse-path for each recipient (VERP), and must still count as one sender. So the local
+    part ends at `+`, and only its first word counts if it looks generated: if it contains `=` or three digits.
+    """
+    local, _, domain = sender.lower().rpartition("@")
+    local = local.partition("+")[0]
+    if _GENERATED.search(local):
+        word = _FIRST_WORD.match(local)
+        local = word[0] if word else ""
+    return f"{local}@{domain}"

@@ -123,6 +123,8 @@ class Reading:
     """True if the reply says that the recipient's mailbox is full, which no other exit can change."""
     denies_relaying: bool = False
     """True if the host will not relay to the recipient. That may be so for our account, or only for this domain."""
+    is_objection: bool = False
+    """True for a smart host's 5yz reply that says nothing about other hosts (`router.refusals.objections`)."""
 
     @property
     def is_greylisting(self) -> bool:

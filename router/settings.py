@@ -31,6 +31,8 @@ class RouterSettings:
 
     A link carries at most this many messages in each round trip.
     """
+    unexplained_moves_max: int = 100
+    """Most messages of one sender that go to other exits for one run of unexplained refusals."""
     window_first: int = 2
     """Transactions in flight on a link that was down, and on a new link to a peer or to MX hosts."""
     window_first_smart_host: int = 5

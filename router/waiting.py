@@ -100,6 +100,7 @@ class Obstacle(enum.StrEnum):
 
     # -- exits refuse the mail --
     SUSPENDED = "hold: refused: {hop} said: {detail}", WaitReason.EXITS_REFUSE
+    DECLINED = "hold: {hop} does not take it, so it waits for its other hosts", WaitReason.NO_PATH
     OBJECTING_EXIT_DOWN = (
         "hold: refused: it waits for {hop}, which has objected to it and is {detail} now",
         WaitReason.EXITS_REFUSE,

@@ -12,6 +12,7 @@ from router.choice.class_view import ClassView
 from router.decision import MX, Closure, Hop, RouteQuery
 from router.links import hangs
 from router.links.measured_link import MeasuredLink
+from router.refusals.runs import Run
 from router.refusals.suspensions import Suspensions
 from router.settings import BACKUP_COST
 from router.sites.site import Site
@@ -37,6 +38,8 @@ class Detectors:
             _add(case, {hop: bar for hop, bar in view.bars.items() if bar.reason.at_every_node})
         if query.forbidden:
             _add(case, dict.fromkeys(query.forbidden, Bar(gate.CARRIED_POLICY)))
+        if query.declined_by:
+            _add(case, _list_declined_bars(case))
         if view.named:  # the class of a route has only exits that take its size
             _add(case, _list_size_bars(case))
         if self.suspensions.restricts(query.class_id, now):
@@ -65,7 +68,7 @@ class Detectors:
             _add(case, self._list_site_bars(case, link))
 
     def _list_sender_bars(self, case: Case) -> dict[Hop, Bar]:
-        """Bar the exits that refuse the sender. If the mail may be spam, it must not spoil the backup hosts either."""
+        """Bar the exits that refuse the sender. Mail that may be spam gets to backups only within its allowance."""
         query = case.query
         runs = {}
         for link in case.view.exits:
@@ -79,11 +82,17 @@ class Detectors:
                 hop: gate.bar_for_run(gate.DOMAIN_CLOSED if run.only_domain else gate.SENDER_SUSPENDED, run)
                 for hop, run in runs.items()
             }
+        bars = {hop: gate.bar_for_run(gate.MAY_BE_SPAM, run) for hop, run in runs.items()}
+        if all(self._may_move(hop, run, query.sender or "") for hop, run in runs.items() if run.may_be_spam):
+            return bars
         backups = [hop for tier in case.view.tiers if tier.is_backup for hop in sorted(tier.hops)]
         backups += [link.hop for link in case.view.named if link.terms.cost >= BACKUP_COST]
-        return dict.fromkeys(backups, Bar(gate.MAY_BE_SPAM)) | {
-            hop: gate.bar_for_run(gate.MAY_BE_SPAM, run) for hop, run in runs.items()
-        }
+        return dict.fromkeys(backups, Bar(gate.MAY_BE_SPAM)) | bars
+
+    def _may_move(self, hop: Hop, run: Run, sender: str) -> bool:
+        """Return True if an exit has given no verdict in a run, and the sender's allowance there is not used up."""
+        has_verdict = not all(refusal.reading.is_objection for refusal in run.refused.values())
+        return not has_verdict and self.suspensions.allowances.has_room(hop, sender)
 
     def _list_reported_bars(self, case: Case) -> dict[Hop, Bar]:
         """Bar the exits that have lately refused the sender or a domain elsewhere, unless this node can test them."""
@@ -178,6 +187,13 @@ def _describe_block(site: Site) -> Bar:
     assert site.block is not None
     reply = site.refusal.reply if site.refusal is not None else ""
     return Bar(gate.SITE_BLOCKED, f"{site.name} refuses this node's address: {reply}", site.block.until)
+
+
+def _list_declined_bars(case: Case) -> dict[Hop, Bar]:
+    """Bar the exits whose objection is final, unless a reload or a sink has left the message no other hop."""
+    hops = ways.list_route_exits(case.view).union(case.query.named)
+    has_others = case.chooser is Chooser.FALLBACK or not hops.issubset(case.query.declined_by)
+    return dict.fromkeys(case.query.declined_by, Bar(gate.DECLINED)) if has_others else {}
 
 
 def _list_size_bars(case: Case) -> dict[Hop, Bar]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from router.choice import gate
+from router.choice import gate, ways
 from router.choice.bars import Chooser
 from router.choice.case import Case
 from router.choice.class_view import ClassView
@@ -111,11 +111,15 @@ def _is_paced(case: Case, link: MeasuredLink) -> bool:
 
 
 def blame_suspensions(case: Case, answer: NoHop) -> NoHop:
-    """Return the refusal for which exits are suspended, if that is why a message has no hop; otherwise `answer`."""
+    """Return the suspension or the objection that leaves a message without a hop; otherwise `answer`."""
     if answer.reason not in DEAD_ENDS or not case.is_free:
         return answer
     runs = list_suspensions(case)
-    return wait_for_suspensions(runs) if runs else answer
+    if runs:
+        return wait_for_suspensions(runs)
+    if case.query.declined_by and not any(way.is_open(gate.PASSING) for way in ways.list_ways(case)):
+        return NoHop(Obstacle.DECLINED, case.query.declined_by[0].id)
+    return answer
 
 
 def list_suspensions(case: Case) -> dict[Hop, Run]:

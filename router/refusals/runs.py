@@ -5,7 +5,8 @@ run; no timer does. Each waiting message remembers its first refusal, so a run i
 
     the replies of a run are about       the exit is suspended
     the recipient, or unknown, at RCPT   for one domain, after `RUN_MIN` of its addresses, if another exit takes one
-    the content or size                  never
+    the form or signatures               for everybody, when other exits have taken `RUN_MIN` of the messages
+    the size, or other content           never
     the sender                           for that sender, after `EXPLAINED_MIN` messages
     the account, address or host         for everybody, after `EXPLAINED_MIN` messages
     nothing that is known                for a sender after `RUN_MIN` messages, and for everybody after as many senders
@@ -125,6 +126,8 @@ class Run:
     """The wait until the next message may test the suspended exit."""
     kept_mail: bool = False
     """True if mail was deferred because of the suspension, and so must be woken when the suspension ends."""
+    contradicted_count: int = 0
+    """How many messages of the run other exits have taken, although this one had objected to their form."""
     blamed_exit_at: float = math.inf
     """When a reply to this sender first blamed the whole exit, if none of its mail has been accepted since."""
 
@@ -173,6 +176,7 @@ class Run:
         self.cause = None
         self.firm = False
         self.kept_mail = False
+        self.contradicted_count = 0
 
     def end(self, began: float) -> None:
         """End the run, because the exit has accepted a message whose attempt began at `began`."""
@@ -269,6 +273,19 @@ class ExitRecord:
             return None
         run.suspend(next(reversed(run.refused.values())), now)
         return run
+
+    def note_contradiction(self, message: str, now: float) -> Refusal | None:
+        """Record that another exit has taken a message. Return its refusal if this exit is suspended from now on."""
+        run = self.all
+        refusal = run.refused.get(message)
+        if refusal is None or not (refusal.reading.is_objection and refusal.reading.about is About.CONTENT):
+            return None
+        run.contradicted_count += 1
+        if run.contradicted_count < RUN_MIN or run.cause is not None:
+            return None
+        run.suspend(refusal, now)
+        run.firm = False  # other mail may well pass, so the exit is still used if it is the last one
+        return refusal
 
     def list_explained_senders(self, domain: str) -> dict[str, Run]:
         """Return the runs of the senders for whom the exit is suspended only because of refusals of a domain."""

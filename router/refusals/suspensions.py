@@ -29,6 +29,7 @@ from router.refusals.doubt import Repeat
 from router.refusals.hearsay import Hearsay
 from router.refusals.runs import ExitRecord, Refusal, Run
 from router.refusals.table import Evidence
+from router.refusals.unexplained import Allowances
 
 ADVERTISE_AFTER_S = 2.0
 """A suspended exit is advertised again if this relay has had no message to test it with for this long.
@@ -69,6 +70,8 @@ class Addressing:
     sender: str
     domains: tuple[str, ...] = ()
     """The canonical domains of the recipients; in an acceptance, of those who were accepted."""
+    message: str = ""
+    """An id that tells the message from others."""
 
 
 class Report(NamedTuple):
@@ -85,7 +88,7 @@ class Suspensions:
     The methods that record something return the changes that the caller must act on.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, unexplained_moves_max: int = 0) -> None:
         self._records: dict[tuple[Hop, str], ExitRecord] = {}
         """The runs of each exit that has refused mail, by exit and class id."""
         self._phases: dict[str, dict[Hop, Phase]] = {}
@@ -93,10 +96,11 @@ class Suspensions:
         self._watched_until: dict[str, float] = {}
         """For each class id, the time until which a suspension for some sender or domain may affect its mail."""
         self._reported: dict[Report, ClassRefusal] = {}
-        self._refused_classes: set[str] = set()
-        """The ids of the classes of which some exit has refused mail."""
+        self._refusing_exits: dict[str, set[Hop]] = {}
+        """For each class of which mail was refused here or at a peer, the exits that have done so here."""
         self._blocks = Blocks()
         self.hearsay = Hearsay()
+        self.allowances = Allowances(unexplained_moves_max)
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
@@ -111,11 +115,11 @@ class Suspensions:
 
     def watches(self, class_id: str) -> bool:
         """Return True if an exit has ever refused mail of the class, so that acceptances must be reported."""
-        return bool(self._refused_classes) and _group(class_id) in self._refused_classes
+        return bool(self._refusing_exits) and _group(class_id) in self._refusing_exits
 
     def restricts(self, class_id: str, now: float) -> bool:
         """Return True if a suspension may affect a class, so that each of its messages must be routed by itself."""
-        if not self._refused_classes:
+        if not self._refusing_exits:
             return bool(self._blocks.by_domain)
         class_id = _group(class_id)
         is_watched = class_id in self._watched_until and now < self._watched_until[class_id]
@@ -191,6 +195,7 @@ class Suspensions:
         """Record that a message which the hop has not refused before is being sent to it, and may be a test."""
         class_id = _group(class_id)
         self._blocks.note_begin(hop, mail.domains, now)
+        self._note_avoided(hop, class_id, mail)
         for of_domain in self._list_runs(hop, class_id, mail.domains):
             if of_domain.pause.is_over(now):
                 of_domain.begin_trial(now)
@@ -205,6 +210,13 @@ class Suspensions:
         was_advertised = self._phases[class_id][hop] is Phase.ADVERTISED
         self._phases[class_id][hop] = Phase.EXCLUDED
         return RoutingChanges(routes_changed=True, links_changed=was_advertised)
+
+    def _note_avoided(self, chosen: Hop, class_id: str, mail: Addressing) -> None:
+        """Count a message that goes elsewhere against the exits that may have refused its sender for spam."""
+        for hop in self._refusing_exits.get(class_id, ()):
+            run = self.find(hop, class_id, mail.sender)
+            if hop != chosen and run is not None and run.may_be_spam:
+                self.allowances.spend(hop, mail.sender, mail.message)
 
     def take_turn(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> Repeat:
         """Decide whether a message is repeated that waits after a doubted refusal, and count it if it is."""
@@ -240,6 +252,7 @@ class Suspensions:
     def note_accepted(self, hop: Hop, class_id: str, mail: Addressing, began: float, now: float) -> RoutingChanges:
         """Record that an exit has accepted a message whose attempt began at `began`."""
         class_id = _group(class_id)
+        self.allowances.renew(hop, mail.sender)
         record = self._records.get((hop, class_id))
         if record is None:
             return NO_CHANGES
@@ -273,6 +286,9 @@ class Suspensions:
         class_id = _group(class_id)
         changes = []
         for hop, record in self._list_records(refused_by, class_id).items():
+            if cause := record.note_contradiction(mail.message, now):
+                change = RefusalChange(hop, class_id, cause.reply, refusing=True, about=cause.reading.about)
+                return self._suspend_for_everybody(change)
             for domain in mail.domains:
                 run = record.note_other_opinion(domain, now)
                 if run is not None and run.cause is not None:
@@ -287,7 +303,7 @@ class Suspensions:
         return RoutingChanges(refusals=tuple(changes), woken=(class_id,))  # earlier mail has stayed with the exit
 
     def _open_record(self, hop: Hop, class_id: str) -> ExitRecord:
-        self._refused_classes.add(class_id)
+        self._refusing_exits.setdefault(class_id, set()).add(hop)
         return self._records.setdefault((hop, class_id), ExitRecord())
 
     def _list_records(self, hops: Iterable[Hop], class_id: str) -> dict[Hop, ExitRecord]:
@@ -376,7 +392,7 @@ class Suspensions:
         """Record which senders and domains the exits of a peer refuse, as its transfer of a message says."""
         class_id = _group(class_id)
         self.hearsay.record(closures, now)
-        self._refused_classes.add(class_id)
+        self._refusing_exits.setdefault(class_id, set())
         self._watched_until[class_id] = now + WATCH_S
 
     def merge_reports(

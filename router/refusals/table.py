@@ -1,7 +1,8 @@
 """Says in one table what happens to a message that a smart host has refused.
 
 The table starts from what the reply is about (`router.reading`). A reading can be wrong, and a bounce cannot be undone,
-so most rows also ask what the host has done with other mail (`Evidence`).
+so most rows also ask what the host has done with other mail (`Evidence`). If the reply speaks only for its host,
+`router.refusals.objections` has the last word.
 """
 
 from __future__ import annotations

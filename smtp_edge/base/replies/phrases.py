@@ -43,6 +43,11 @@ def extract_words(text: str, addresses: Sequence[str] = ()) -> str:
     return join_words(_NETWORK_ADDRESS.sub(lambda match: " " if _TIME_OF_DAY.fullmatch(match[0]) else " ip ", text))
 
 
+def list_mailboxes(text: str) -> set[str]:
+    """Return the mail addresses in a text, in lower case."""
+    return {mailbox.strip("<>.'") for mailbox in _MAILBOX.findall(text.lower())}
+
+
 def remove_echo(text: str, header: bytes) -> str:
     """Return the text of a reply in lower case, without the field values and quotations that it has from `header`."""
     fields = [" ".join(field.split()) for field in re.split(r"\n(?![ \t])", header.decode("utf-8", "replace").lower())]

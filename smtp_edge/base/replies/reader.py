@@ -20,7 +20,7 @@ from functools import cache
 from importlib.resources import files
 
 from router.reading import ABOUT_A_LIMIT, ABOUT_THE_MESSAGE, About, Reading, Stage
-from smtp_edge.base.replies.phrases import Phrase, extract_words, remove_echo
+from smtp_edge.base.replies.phrases import Phrase, extract_words, list_mailboxes, remove_echo
 from smtp_edge.config.sections.replies import ReplySettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.reply import TEXT_MAX, Reply
@@ -40,6 +40,7 @@ _PERIOD = re.compile(
 )
 _PERIOD_WORDS = {"hourly": 3600.0, "daily": DAY_S, "today": DAY_S, "tomorrow": DAY_S, "24h": DAY_S}
 _PERIOD_WORDS |= {"weekly": 7 * DAY_S, "monthly": 30 * DAY_S}
+_OF_RECIPIENT = re.compile(r"recipient|unsubscribed|suppress")
 _STATUS_IN_TEXT = re.compile(r"^#?[45]\.(\d{1,3}\.\d{1,3})\b(?!\.\d)|\(#[45]\.(\d{1,3}\.\d{1,3})\)")
 """Matches a status code that is not where RFC 2034 puts it, or whose first digit differs from that of the reply."""
 
@@ -67,11 +68,13 @@ class Entry:
     phrases: tuple[Phrase, ...]
     place: str
     """The entry's place in node.toml, such as `reply[0]`; empty for an entry of the shipped table."""
+    kind: str = ""
+    """`form` or `verdict` for some entries of the shipped table, which explains them."""
 
     @classmethod
-    def build(cls, settings: ReplySettings, place: str = "") -> Entry:
+    def build(cls, settings: ReplySettings, place: str = "", kind: str = "") -> Entry:
         """Prepare the phrases of a `[[reply]]` section for matching."""
-        return cls(settings, tuple(map(Phrase, settings.text)), place)
+        return cls(settings, tuple(map(Phrase, settings.text)), place, kind)
 
     def applies(self, code: int, stage: Stage, context: ReplyContext) -> bool:
         """Return True if the entry is meant for such a reply code, stage and server."""
@@ -107,14 +110,12 @@ class ReplyReader:
         reading = self._read_text(text, reply, stage, context)
         if stage is Stage.DOT and context.header and reading.about not in ABOUT_THE_MESSAGE:
             reading = self._read_text(remove_echo(text, context.header), reply, stage, context)
-        is_full = reading.about is About.RECIPIENT and _names_full_mailbox(reply, context)
-        denies_relaying = reading.about is About.ACCOUNT and stage is Stage.RCPT and _names_relaying(reply, context)
-        return replace(
-            reading,
-            of_stranger=_is_strangers(reading, context),
-            names_full_mailbox=is_full,
-            denies_relaying=denies_relaying and not self.is_operators(reading),
-        )
+        words = extract_words(text, context.addresses)
+        reading = replace(reading, of_stranger=_is_strangers(reading, context))
+        if not (context.from_destination or self.is_operators(reading)):
+            reading = _refine(reading, reply, words, context)
+        is_full = reading.about is About.RECIPIENT and _names_full_mailbox(reply, words)
+        return replace(reading, names_full_mailbox=is_full)
 
     def _read_text(self, text: str, reply: Reply, stage: Stage, context: ReplyContext) -> Reading:
         """Read a reply by the first entry that matches `text` or its status code, or else by the status code alone."""
@@ -140,7 +141,11 @@ SHIPPED_READER = ReplyReader()
 def load_shipped() -> tuple[Entry, ...]:
     """Return the entries of the shipped table. The file is read at the first call."""
     table = tomllib.loads(files(__package__).joinpath("table.toml").read_text("utf-8"))
-    return tuple(Entry.build(parse_section(ReplySettings, entry)) for entry in table["reply"])
+    entries = []
+    for keys in table["reply"]:
+        kind = keys.pop("kind", "")
+        entries.append(Entry.build(parse_section(ReplySettings, keys), kind=kind))
+    return tuple(entries)
 
 
 def suggest_entry(text: str) -> str:
@@ -154,14 +159,38 @@ def suggest_entry(text: str) -> str:
     return phrase and f'[[reply]]\nabout = "account"  # {choices}\ntext = ["{phrase}"]'
 
 
-def _names_full_mailbox(reply: Reply, context: ReplyContext) -> bool:
+def _refine(reading: Reading, reply: Reply, words: str, context: ReplyContext) -> Reading:
+    """Add to the shipped table's reading of a smart host's reply whom the reply names, and for whom it speaks."""
+    if reading.about is About.RECIPIENT and _names_only_sender(reply, words, context):
+        return replace(reading, about=About.SENDER, matched=f"{reading.matched} beside the sender's address")
+    if reading.about is About.ACCOUNT and reading.stage is Stage.RCPT:
+        return replace(reading, denies_relaying=not {"relay", "relaying"}.isdisjoint(words.split()))
+    return replace(reading, is_objection=_is_objection(reading, reply, words))
+
+
+def _names_only_sender(reply: Reply, words: str, context: ReplyContext) -> bool:
+    """Return True if a reply quotes the sender's address, and mentions no recipient by address or in words."""
+    if not context.addresses or context.stranger or _OF_RECIPIENT.search(words):
+        return False
+    sender, *recipients = (address.lower() for address in context.addresses)
+    named = list_mailboxes(reply.text[:TEXT_MAX])
+    return sender in named and named.isdisjoint(recipients)
+
+
+def _is_objection(reading: Reading, reply: Reply, words: str) -> bool:
+    """Return True for a 5yz reply about a message's form, size or signatures, or without a reason, but no verdict."""
+    if not reading.permanent or reading.of_stranger or reading.about not in (About.CONTENT, About.SIZE, About.UNKNOWN):
+        return False
+    status = _find_status(reply)
+    entries = [entry for entry in load_shipped() if entry.kind or entry.settings.about == "content"]
+    kinds = {entry.kind for entry in entries if entry.match(words, reply.code, status)}
+    may_be_verdict = reading.about is About.CONTENT and kinds == {""}
+    return "verdict" not in kinds and not may_be_verdict
+
+
+def _names_full_mailbox(reply: Reply, words: str) -> bool:
     """Return True if a reply about a recipient has the status of a full mailbox (RFC 3463), or words for it."""
-    words = extract_words(reply.text[:TEXT_MAX], context.addresses).split()
-    return _find_status(reply) == "2.2" or not {"full", "quota", "overquota"}.isdisjoint(words)
-
-
-def _names_relaying(reply: Reply, context: ReplyContext) -> bool:
-    return not {"relay", "relaying"}.isdisjoint(extract_words(reply.text[:TEXT_MAX], context.addresses).split())
+    return _find_status(reply) == "2.2" or not {"full", "quota", "overquota"}.isdisjoint(words.split())
 
 
 def _is_strangers(reading: Reading, context: ReplyContext) -> bool:

@@ -121,7 +121,9 @@ def _describe(reading: Reading, code: int) -> dict[str, Any]:
     else:
         first, alone = (decide(reading, Evidence(), alternative=other) for other in (True, False))
         message = STEPS[first] if first is alone else f"{STEPS[first]}; if there is none, it {STEPS[alone]}"
-        if about is About.SIZE:
+        if reading.is_objection and first is not Step.OBSERVE:
+            message = f"is offered to its other exits; if none takes it, it {STEPS[alone]}"
+        elif about is About.SIZE:
             message = message.replace("another exit", "an exit with a higher known size limit")
         if alone is Step.BOUNCE:
             message += ", unless it is at least the third in a row that the host refuses"

@@ -16,6 +16,11 @@ from smtp_edge.envelope import Recipient
 MATCHED_CHARACTERS_MAX = 80
 HOPS_MAX = 4
 """Most exits that a note names. The earliest are dropped."""
+RETURN_FIRST_S = 5.0
+"""The age from which mail that exits refuse may return to a relay. It doubles with each transfer of the message.
+
+So mail is never stuck at the wrong relay, and yet gains fewer than twenty Received fields in five days.
+"""
 
 
 def shorten(reading: Reading) -> Reading:
@@ -27,6 +32,11 @@ def mark_reply(reply: str) -> str:
     """Return a short fingerprint of a reply's wording. Words with digits, such as ids and times, are left out."""
     words = [word for word in reply.split() if not any(map(str.isdigit, word))]
     return f"{zlib.crc32(' '.join(words).encode(errors='replace')):08x}"
+
+
+def may_return(age_s: float, transfers: int) -> bool:
+    """Return True if refused mail is old enough at its retry to repeat a transfer that it has made before."""
+    return transfers > 0 and age_s / RETURN_FIRST_S >= 2**transfers
 
 
 def has_failed_at(claim: Claim, hop_id: str) -> bool:
@@ -48,6 +58,11 @@ def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: 
     if note is not None and note.since is not None and hop_id in note.refused_by:
         first_at = now - max(0.0, (at - note.since).total_seconds())
         in_run = note.in_run
+    for objection in claim.delivery.wait.objections:  # unlike the note, these follow the message to other nodes
+        if objection.hop_id == hop_id:
+            age_s = (at - claim.entry.received_at).total_seconds()
+            first_at = now - max(0.0, age_s - objection.age_s)
+            in_run = objection.in_run
     recipient = canonical_address(claim.delivery.recipients[0].address) if reading.stage is Stage.RCPT else ""
     sender = claim.entry.envelope.sender
     is_repeat = has_failed_at(claim, hop_id)
@@ -60,7 +75,7 @@ def find_doubted(claim: Claim, hop_id: str, now: float, at: datetime) -> Refusal
     They cannot if several recipients were refused at RCPT, because the note has the reply to only one of them.
     """
     note = claim.delivery.wait.refusal
-    if note is None:
+    if note is None or (claim.delivery.wait.objections and not note.stay_at):  # other exits have yet to answer
         return None
     refusal = build_refusal(claim, hop_id, note.reading, note.reply, now, at)
     has_one_reply = not refusal.recipient or len(claim.delivery.recipients) == 1
@@ -69,4 +84,5 @@ def find_doubted(claim: Claim, hop_id: str, now: float, at: datetime) -> Refusal
 
 def describe_addressing(claim: Claim, recipients: Iterable[Recipient]) -> Addressing:
     """Return the sender of a delivery, and the domains of some of its recipients."""
-    return Addressing(claim.entry.envelope.sender, list_domains(recipient.address for recipient in recipients))
+    domains = list_domains(recipient.address for recipient in recipients)
+    return Addressing(claim.entry.envelope.sender, domains, claim.delivery.queue_id)

@@ -223,6 +223,8 @@ class RecipientResult:
     reply: Reply | None = None
     remote: str = ""
     """`host[address]:port` that sent the reply; empty if this relay made it."""
+    others: tuple[str, ...] = ()
+    """What other hosts have replied to the message, each as a line for the bounce."""
 
 
 @value

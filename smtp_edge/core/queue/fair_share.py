@@ -14,12 +14,12 @@ one line have a single share together, in which their senders still take turns.
 
 from __future__ import annotations
 
-import re
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 
+from router.addresses import fold_sender
 from router.priority import Priority
 
 GroupKey = tuple[str, Priority]
@@ -33,23 +33,11 @@ SENDER_BITS = 32
 LINES_COUNT = 1 << 20
 """Lines have the numbers from 1 to this one. Two lines with the same number merely share their part of memory."""
 
-_GENERATED = re.compile(r"=|\d\D*\d\D*\d")
-_FIRST_WORD = re.compile(r"[^\W\d_]+(?![^\W_])")
-
 
 @lru_cache(maxsize=1024)
 def find_lane(sender: str, user: str = "") -> int:
-    """Return the number under which the mail of an envelope sender and login takes turns with other senders' mail.
-
-    Bulk mail often has another reverse-path for each recipient (VERP), and must still count as one sender. So the local
-    part ends at `+`, and only its first word counts if it looks generated: if it contains `=` or three digits.
-    """
-    local, _, domain = sender.lower().rpartition("@")
-    local = local.partition("+")[0]
-    if _GENERATED.search(local):
-        word = _FIRST_WORD.match(local)
-        local = word[0] if word else ""
-    return zlib.crc32(f"{user} {local}@{domain}".encode("utf-8", "replace"))
+    """Return the number under which the mail of an envelope sender and login takes turns with other mail."""
+    return zlib.crc32(f"{user} {fold_sender(sender)}".encode("utf-8", "replace"))
 
 
 def find_sender(lane: int) -> int:

@@ -14,6 +14,7 @@ from datetime import datetime
 
 from router.policy import DIRECT_PREFIX
 from router.reading import About, Reading
+from router.refusals.objections import Objection
 from router.value import value
 from router.waiting import WaitReason
 
@@ -168,14 +169,24 @@ class Wait:
     """With `REFUSED_HERE`, the enhanced status code of the bounce."""
     named: tuple[str, ...] = ()
     """The ids of the hops that a `route` sink had named for the delivery when it was deferred."""
+    objections: tuple[Objection, ...] = ()
+    """The refusals that speak only for the smart hosts which have given them, oldest first."""
     refused_elsewhere: tuple[str, ...] = ()
     """The ids of the smart hosts that have refused the delivery at earlier nodes. A deferral forgets them."""
     server: str = ""
     """The name of the server without whose answer a sink cannot expand or route the delivery."""
 
     def renew(self, reason: WaitReason, reply: str) -> Wait:
-        """Return the record after an attempt, which ends all runs of failures. Refusal, holds and class remain."""
-        return Wait(reason, reply, self.holds, self.refusal, chosen_class=self.chosen_class, status=self.status)
+        """Return the record after an attempt, which ends all runs of failures. Refusals, holds and class remain."""
+        return Wait(
+            reason,
+            reply,
+            self.holds,
+            self.refusal,
+            chosen_class=self.chosen_class,
+            status=self.status,
+            objections=self.objections,
+        )
 
     def hold(self, holds: Iterable[Hold]) -> Wait:
         """Return the record with further holds."""
@@ -202,7 +213,7 @@ class Wait:
             return Stuck.EXITS_REFUSE
         if reason is WaitReason.ADDRESS_BLOCKED:
             return Stuck.ADDRESS_BLOCKED
-        if reason is WaitReason.TLS_REFUSED or (note is not None and _is_spared(note)):
+        if reason is WaitReason.TLS_REFUSED or self.objections or (note is not None and _is_spared(note)):
             return Stuck.REFUSED
         if self.sink_failures:
             return Stuck.SINK_FAILED

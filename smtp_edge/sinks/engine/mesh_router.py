@@ -57,6 +57,7 @@ def build_query(
         stranger=delivery.stranger,
         named=named,
         is_moved=is_moved,
+        declined_by=tuple(map(Hop.parse, delivery.declined_by)) if delivery.declined_by else (),
     )
 
 

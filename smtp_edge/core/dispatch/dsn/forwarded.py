@@ -52,4 +52,4 @@ def _conceal(result: RecipientResult) -> RecipientResult:
     if reply is not None:
         outcome = "accepted" if reply.positive else "did not accept"
         reply = Reply(reply.code, f"this address is forwarded, and its destination {outcome} the message", reply.status)
-    return replace(result, recipient=replace(result.recipient, address=alias), reply=reply, remote="")
+    return replace(result, recipient=replace(result.recipient, address=alias), reply=reply, remote="", others=())

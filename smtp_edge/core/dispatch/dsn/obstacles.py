@@ -30,6 +30,7 @@ SENTENCES: Mapping[Obstacle, str] = {
     Obstacle.CARRIED_POLICY: _NOT_ALLOWED,
     Obstacle.SUSPENDED: "the next server refuses mail, and said: {detail}",
     Obstacle.OBJECTING_EXIT_DOWN: "the next server has objected to this message, and is {detail} now",
+    Obstacle.DECLINED: _UNREACHABLE,
     Obstacle.IN_DOUBT: _UNREACHABLE,
     Obstacle.NAMED_HOP_DOWN: _UNREACHABLE,
     Obstacle.NAMED_HOP_BARRED: _UNREACHABLE,

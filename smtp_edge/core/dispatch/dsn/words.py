@@ -58,4 +58,6 @@ def _explain_one(result: RecipientResult) -> Iterator[str]:
         host = result.remote.partition("[")[0]
         said = f"{one_line(host)} said: " if host else ""
         lines = textwrap.wrap(said + one_line(str(result.reply)), WIDTH - len(INDENT), break_long_words=False)
+        for other in result.others:
+            lines += textwrap.wrap(one_line(other), WIDTH - len(INDENT), break_long_words=False)
         yield from (INDENT + line for line in lines)

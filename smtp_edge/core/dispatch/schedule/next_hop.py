@@ -34,6 +34,7 @@ def find_constraints(waiting: WaitingDelivery, now: float, forbidden: tuple[str,
         prefer=waiting.hop_in_doubt(now),
         forbidden=forbidden,
         hung_at=waiting.hung_at,
+        declined_by=waiting.declined_by,
     )
 
 
@@ -55,6 +56,7 @@ def make_request(waiting: WaitingDelivery, constraints: Constraints, now: float)
         prefer=constraints.prefer,
         forbidden=constraints.forbidden,
         hung_at=constraints.hung_at,
+        declined_by=constraints.declined_by,
         hand_over=waiting.early,
         user=entry.user,
         stranger=entry.stranger,

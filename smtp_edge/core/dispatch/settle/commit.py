@@ -18,6 +18,7 @@ import structlog
 
 from router.decision import PEER, OutcomeKind
 from router.priority import NORMAL
+from router.refusals.objections import compute_wait_left_s
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.runtime.breadcrumbs import working_on
@@ -27,6 +28,7 @@ from smtp_edge.core.dispatch.active_set import ActiveSet
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.fetch import ClaimFetcher
 from smtp_edge.core.dispatch.originator import Originator
+from smtp_edge.core.dispatch.refusals import may_return
 from smtp_edge.core.dispatch.settle.faults import count_route_failure, plan_fault, summarise_error
 from smtp_edge.core.dispatch.settle.joint_bounces import JointBounces
 from smtp_edge.core.dispatch.settle.settlement import UNTOLD, plan_parking
@@ -70,11 +72,6 @@ RETRY_S = 2.0
 """Pause before a write that the store has refused is repeated."""
 REFUSALS_MAX = 5
 """After a healthy store has refused a write this many times in a row, the write is treated as a bug and given up."""
-RETURN_FIRST_S = 5.0
-"""The age from which mail that exits refuse may return to a relay. It doubles with each transfer of the message.
-
-So mail is never stuck at the wrong relay, and yet gains fewer than twenty Received fields in five days.
-"""
 FAULT_SHOWN_S = 900.0
 """How long `smtpmesh health` warns of a failure of our own code or of a sink."""
 
@@ -295,7 +292,8 @@ class ClaimCommitter:
         if is_unknown and (plan := classifier.plan(claim)):
             return replace(plan, notes=tuple(waiting.notes))  # it was classified by another relay's routes
         age_s = (at - claim.entry.received_at).total_seconds()
-        pause_s = self._choose_pause_s(answer, age_s)
+        objections = claim.delivery.wait.objections
+        pause_s = min(self._choose_pause_s(answer, age_s), compute_wait_left_s(objections, age_s))
         if self._woken_at.get(claim.delivery.class_id, -math.inf) >= asked_at:
             pause_s = 0.0
         parking = plan_parking(
@@ -318,10 +316,11 @@ class ClaimCommitter:
             route_failures = claim.delivery.wait.route_failures
         if parking.wait is None:
             return parking
-        may_return = _may_return(blocked.cause, age_s, len(claim.entry.trace))
+        # Mail for MX hosts that block this node does not count, because it must not go from one address to the next.
+        is_refused = blocked.cause is WaitReason.EXITS_REFUSE or bool(objections)
         wait = replace(
             parking.wait,
-            may_return=may_return,
+            may_return=is_refused and may_return(age_s + pause_s, len(claim.entry.trace)),
             route_failures=route_failures,
             named=waiting.list_directed(),
             server=answer.server if isinstance(answer, AwaitsServer) else "",
@@ -409,8 +408,9 @@ class ClaimCommitter:
 
 def _plan_unchanged(waiting: WaitingDelivery) -> Settlement:
     notes = tuple(waiting.notes)
+    wait = waiting.claim.delivery.wait if waiting.refused_by and not waiting.early else None
     return Settlement(
-        *waiting.key, waiting.claim.token, DeliveryState.QUEUED, notes=notes, lane=_find_new_lane(waiting)
+        *waiting.key, waiting.claim.token, DeliveryState.QUEUED, wait=wait, notes=notes, lane=_find_new_lane(waiting)
     )
 
 
@@ -418,14 +418,6 @@ def _find_new_lane(waiting: WaitingDelivery) -> int | None:
     """Return the lane of a delivery in memory if it differs from the stored one."""
     _, _, lane = waiting.lane_key
     return lane if lane != waiting.claim.delivery.lane else None
-
-
-def _may_return(reason: WaitReason, age_s: float, transfers: int) -> bool:
-    """Return True if mail that exits refuse is old enough to go back to a relay that it has visited.
-
-    Mail for MX hosts that block this relay's address never does, because it must not go from one address to the next.
-    """
-    return reason is WaitReason.EXITS_REFUSE and transfers > 0 and age_s / RETURN_FIRST_S >= 2**transfers
 
 
 def _may_gather(waiting: WaitingDelivery, settlement: Settlement) -> bool:

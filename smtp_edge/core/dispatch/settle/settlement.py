@@ -484,10 +484,19 @@ def _delay_due(claim: Claim, reporting: Reporting, at: datetime) -> bool:
     return not claim.delivery.delay_notified and 0 < reporting.policy.delay_notice_s <= age_s
 
 
+def _quote_objections(result: RecipientResult, wait: Wait) -> RecipientResult:
+    """Return the result of a failed recipient with the objections of other hosts, as far as their words differ."""
+    if not wait.objections or result.action is not RecipientAction.FAILED:
+        return result
+    others = [item for item in wait.objections if item.reply not in str(result.reply)]
+    return replace(result, others=tuple(f"{Hop.parse(item.hop_id).name} said: {item.reply}" for item in others))
+
+
 def _report(
     claim: Claim, results: Sequence[RecipientResult], reporting: Reporting, at: datetime
 ) -> tuple[tuple[NewEntry, ...], tuple[HistoryNote, ...]]:
     """Build one DSN for all these results, and its history lines. Both are empty if no DSN is due."""
+    results = [_quote_objections(result, claim.delivery.wait) for result in results]
     report = build_dsn(reporting.reporter, claim.entry, results, at=at) if results else None
     if report is not None:
         actions = dict.fromkeys(result.action.value for result in results)

@@ -102,7 +102,7 @@ class Prober:
 class SilentDispatcher:
     reports = Reports(lambda: SinkChain([]))
 
-    def ask_again(self, *, links_changed: bool, recovered: object = ()) -> None:
+    def ask_again(self, *, recovered: object = ()) -> None:
         pass
 
     async def wake(self, classes: object, returned: object) -> None:

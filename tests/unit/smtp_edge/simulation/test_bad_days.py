@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from router.settings import RouterSettings
 from smtp_edge.admin.responses.explain_delivery import DeliveryContext, explain_delivery
 from smtp_edge.config.sections.replies import ReplySettings
 from smtp_edge.core.queue.entry import MessageHistory
@@ -18,11 +19,12 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 
 PAUSED, VIRUS, ODD = "554 this account is paused", "550 5.7.1 a virus was found", "554 5.7.0 rule 17 says so"
 APP, TO = "app@client.test", "ann@example.org"
+without_moves = pytest.mark.parametrize("mesh", [RouterSettings(unexplained_moves_max=0)], indirect=True)
 
 
 @pytest.fixture
-def mesh() -> Iterator[Mesh]:
-    with Mesh(seed=1, sample_s=0) as made:
+def mesh(request) -> Iterator[Mesh]:
+    with Mesh(seed=1, sample_s=0, router=getattr(request, "param", None)) as made:
         yield made
 
 
@@ -94,6 +96,7 @@ def test_a_restart_does_not_let_more_mail_of_a_misread_run_bounce(mesh: Mesh) ->
     assert (mesh.bounced, mesh.queued) == (2, 5)
 
 
+@without_moves
 def test_one_senders_unknown_run_waits_until_an_entry_explains_it(mesh: Mesh) -> None:
     build(mesh, HostReply(ODD, "dot"), backup=True)
     send(mesh, 6)
@@ -106,6 +109,7 @@ def test_one_senders_unknown_run_waits_until_an_entry_explains_it(mesh: Mesh) ->
     assert (taken(mesh, "spare"), mesh.bounced) == (6, 0)
 
 
+@without_moves
 def test_an_unknown_refusal_among_good_mail_bounces_at_its_retry(mesh: Mesh) -> None:
     build(mesh, HostReply(ODD, "rcpt", recipient="odd@*"), backup=True)
     send(mesh, 1, to="odd@example.org")
