@@ -6,11 +6,9 @@ from tests.laws.laws import LAWS, check
 
 pytestmark = pytest.mark.slow
 
-SEEDS = {"provider": (2, 3, 7), "node": (2, 3, 7), "mail": (2, 3, 7), "fault": (2, 9, 22)}
+SEEDS = {"provider": (2, 3, 7, 99), "node": (2, 3, 7), "mail": (2, 3, 7, 13), "fault": (2, 9, 22)}
 BROKEN = {
-    ("provider", 99): "A backup with a stricter parser bounces mail during an outage of the main host.",
     ("node", 55): "Two nodes keep mail for a provider that throttles far longer than one node does.",
-    ("mail", 13): "News that the main provider refuses delay the mail that it takes.",
 }
 """The pairs for which the router is known to break a law, with the cause."""
 

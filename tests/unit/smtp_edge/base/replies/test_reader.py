@@ -179,3 +179,42 @@ def test_any_text_is_read_and_its_suggested_entry_matches_it(text: str, stage: S
     assert stage is not Stage.CONNECT or reading.about not in ABOUT_THE_MESSAGE
     if entry := suggest_entry(text):
         assert "reply[0]" in reader_of(**tomllib.loads(entry)["reply"][0]).read(reply, stage, ReplyContext()).matched
+
+
+@pytest.mark.parametrize(
+    ("line", "is_objection"),
+    [
+        ("554 Duplicate header 'Subject'", True),
+        ("554 Invalid Content-Type", True),
+        ("550 5.7.20 no", True),
+        ("550 5.6.0 no", True),
+        ("552 message too large", True),
+        ("554 rule 17", True),
+        ("451 rule 17", False),
+        ("554 DKIM failed, so this is spam", False),
+        ("554 5.6.0 content rejected", False),
+        ("554 too many Received headers", False),
+        ("554 the recipient has unsubscribed", False),
+        ("554 this account is paused", False),
+    ],
+)
+def test_only_a_smart_hosts_5yz_without_a_verdict_is_an_objection(line: str, is_objection: bool) -> None:
+    assert read(line).is_objection == is_objection
+    assert not read(line, hop="mx").is_objection
+    assert not read(line, reader=reader_of(about="content", text=[line.split()[-1]])).is_objection
+    assert not SHIPPED_READER.read(Reply(554, line[4:]), Stage.DOT, ReplyContext(stranger=True)).is_objection
+
+
+@pytest.mark.parametrize(
+    ("text", "about"),
+    [
+        ("No such user <App@example.org>", "sender"),
+        ("app@example.org... User unknown", "sender"),
+        ("No such user <webapp@example.org>", "recipient"),
+        ("No such user ann@example.net for app@example.org", "recipient"),
+        ("Unsubscribed from app@example.org", "recipient"),
+    ],
+)
+def test_an_unknown_user_is_the_one_whose_address_the_reply_names(text: str, about: str) -> None:
+    context = ReplyContext(addresses=("app@example.org", "ann@example.net"))
+    assert SHIPPED_READER.read(Reply(550, text), Stage.RCPT, context).about == about

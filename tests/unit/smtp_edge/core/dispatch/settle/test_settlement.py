@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from router.decision import Hop, OutcomeKind
+from router.refusals.objections import Objection
 from router.waiting import NoHop, Obstacle, WaitReason
 from smtp_edge.base.smtp.peer_extension import parse_transfer
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
@@ -390,3 +391,12 @@ def test_a_recipient_that_is_only_deferred_is_not_held_with_another_one() -> Non
     done = settle(claim(ANN, BOB), result)
     assert done is not None
     assert done.state is DeliveryState.DEFERRED
+
+
+def test_a_bounce_quotes_the_objections_of_other_hosts() -> None:
+    first = claim()
+    wait = Wait(objections=(Objection("host:b", "554 odd header", is_final=True, in_run=False, age_s=0),))
+    refused = AttemptResult(OutcomeKind.MESSAGE_REFUSED, (GONE,), GONE)
+    (report,) = settle(replace(first, delivery=first.delivery.but(wait=wait)), refused).reports
+    assert b"b said: 554 odd header" in report.entry.data.inline
+    assert b"no such user" in report.entry.data.inline
