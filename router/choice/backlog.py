@@ -27,6 +27,8 @@ DOMAIN_BACKLOG_MIN = 5
 """The least backlog of a domain that is advertised. Less mail decides nothing at other relays."""
 DOMAINS_ADVERTISED_MAX = 100
 """Most domains whose backlogs are advertised. Those with the most mail are chosen."""
+DIVERTED_S = 2.0
+"""For this long after diverted mail has waited, no waiting mail is advertised, because other mail need not wait."""
 NO_LOAD = ClassLoad("", 0, 0)
 NO_TRAFFIC = Traffic()
 
@@ -114,7 +116,11 @@ class Backlogs:
 
         `ages_s` says for how long the oldest mail of some classes has waited for its turn.
         """
-        self._traffic = {class_id: traffic for class_id, traffic in self._traffic.items() if not traffic.is_idle(now)}
+        self._traffic = {
+            class_id: traffic
+            for class_id, traffic in self._traffic.items()
+            if not traffic.is_idle(now) or now - traffic.diverted_at <= DIVERTED_S
+        }
         ingress_mps = {class_id: mps for class_id, mps in self._ingress_mps.items() if mps >= INGRESS_MIN_MPS}
         loads = []
         for class_id in sorted({*self._select_advertised(), *ingress_mps}):
@@ -126,7 +132,7 @@ class Backlogs:
                 ingress_mmps=round(1000 * ingress_mps.get(class_id, 0.0)),
                 exit_mmps=round(1000 * traffic.delivered.read(now)),
                 onward_mmps=round(1000 * traffic.forwarded.read(now)),
-                waiting_count=self.count_waiting(class_id),
+                waiting_count=self.count_waiting(class_id) if now - traffic.diverted_at > DIVERTED_S else 0,
                 line_ms=round(1000 * ages_s.get(class_id, 0.0)),
             )
             loads.append(load)

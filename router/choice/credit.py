@@ -3,6 +3,9 @@
 A relay lets about as much of a peer's mail wait as it passes on in `HORIZON_S`. It says in its reply to each transfer
 how much more that allows, or when it will allow more. So a backlog stays at its first relay, where every exit can still
 get it, and senders do not depend on the speed of gossip.
+
+Urgent mail has credit of its own. So has *diverted* mail, which some exit refuses, because it waits for other exits
+than the usual mail does.
 """
 
 from __future__ import annotations
@@ -71,17 +74,17 @@ class Credits:
         """Return how long the exits that take a peer's mail need for all waiting mail; infinity if there are none."""
         tiers = view.list_tiers_in_use(BACKUP_COST - 1)
         exits = [link for tier in tiers for link in tier.list_exits(query.trace) if link.in_service]
-        exit_mps = sum(link.speed_mps(now) for link in exits)
+        exit_mps = sum(link.speed_mps(now) for link in exits if link.hop not in query.refused_by)
         return max(waiting, self._backlogs.count_waiting(query.class_id)) / exit_mps if exit_mps else math.inf
 
     # -- using credit --------------------------------------------------------------------------------------------------
 
-    def count_left(self, link: MeasuredLink, query: RouteQuery, now: float) -> int:
+    def count_left(self, link: MeasuredLink, query: RouteQuery, now: float, *, diverted: bool = False) -> int:
         """Return how many more messages a peer may get, whatever the free slots of its link."""
-        if not query.urgent and self._would_only_swap(link, query.class_id, now):
+        if not query.urgent and not diverted and self._would_only_swap(link, query.class_id, now):
             return 0
         traffic = self._backlogs.read_traffic(query.class_id)
-        return traffic.read_credit(link.hop.name, query.urgent).count_left(now)
+        return traffic.read_credit(link.hop.name, query.urgent, diverted).count_left(now)
 
     def _would_only_swap(self, link: MeasuredLink, class_id: str, now: float) -> bool:
         """Return True if a peer has a backlog of its own, and this relay is more than half as quick.
@@ -97,17 +100,28 @@ class Credits:
         exits_keep_up = _keeps_up(here.delivered.read(now), there.exit_mmps / 1000)
         return exits_keep_up and _keeps_up(here.leaving_mps(now), leaving_mps)
 
-    def begin(self, link: MeasuredLink, class_id: str, source: Source, count: int, now: float) -> None:
+    def begin(
+        self, link: MeasuredLink, class_id: str, source: Source, count: int, now: float, *, diverted: bool
+    ) -> None:
         """Record that attempts begin on a link for `count` messages from one source."""
         traffic = self._backlogs.track_traffic(class_id)
         traffic.inflight += count
         if source.node_id:
             traffic.passed_on[source].add(count, now, link.latency.least_s)
         if link.hop.kind is PEER:
-            traffic.credits[link.hop.name, source.urgent].inflight += count
+            traffic.credits[link.hop.name, source.urgent, diverted].inflight += count
 
     def end(
-        self, hop: Hop, class_id: str, count: int, accepted: int, granted: Credit | None, now: float, *, urgent: bool
+        self,
+        hop: Hop,
+        class_id: str,
+        count: int,
+        accepted: int,
+        granted: Credit | None,
+        now: float,
+        *,
+        urgent: bool,
+        diverted: bool,
     ) -> None:
         """Record the end of `count` attempts, of which `accepted` have succeeded, and the credit in a peer's reply."""
         traffic = self._backlogs.track_traffic(class_id)
@@ -116,7 +130,7 @@ class Credits:
             traffic.delivered.add(accepted, now)
             return
         traffic.forwarded.add(accepted, now)
-        credit = traffic.credits[hop.name, urgent]
+        credit = traffic.credits[hop.name, urgent, diverted]
         credit.inflight = max(0, credit.inflight - count)
         credit.accepted.add(accepted, now)
         if granted is None:

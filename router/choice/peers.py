@@ -80,9 +80,14 @@ class PeerChooser:
         paths = [way for way in ways.list_ways(case, [Rule.DETOUR]) if way.exit == exit_hop and not way.is_futile]
         return self._choose_shortest(case, paths, math.inf)
 
-    def count_allowed(self, link: MeasuredLink, query: RouteQuery, view: ClassView, now: float) -> float:
+    def count_allowed(
+        self, link: MeasuredLink, query: RouteQuery, view: ClassView, now: float, *, diverted: bool = False
+    ) -> float:
         """Return how many more messages a peer may get. A draining relay does not wait for credit."""
-        return math.inf if view.draining else self._credits.count_left(link, query, now)
+        return math.inf if view.draining else self._credits.count_left(link, query, now, diverted=diverted)
+
+    def _has_credit(self, case: Case, link: MeasuredLink) -> bool:
+        return self.count_allowed(link, case.query, case.view, case.now, diverted=bool(ways.list_refusing(case))) > 0
 
     def _choose_shortest(self, case: Case, paths: Sequence[Way], length_max: float) -> MeasuredLink | None:
         """Return the peer that can take a message now and has the shortest path, counting the wait at the peer.
@@ -103,7 +108,7 @@ class PeerChooser:
             wait_s = traffic.read_credit(link.hop.name, query.urgent).estimate_wait_s(case.now)
             length = path_length + wait_s / WAIT_UNIT_S // WEIGHT_STEP * WEIGHT_STEP
             sent = link.count_recently_sent(case.now)
-            if (length, sent) < (best_length, best_sent) and self.count_allowed(link, query, case.view, case.now) > 0:
+            if (length, sent) < (best_length, best_sent) and self._has_credit(case, link):
                 best = link
                 best_length = length
                 best_sent = sent
@@ -168,12 +173,11 @@ class PeerChooser:
 
     def choose_second_opinion(self, case: Case) -> Selected | None:
         """Return the nearest free peer with an exit that has not refused a message. Others join `case.busy_peers`."""
-        query = case.query
         unbarred = {way.link for way in ways.list_ways(case, [Rule.SECOND_OPINION]) if not way.bars}
         peers = [link for link in case.view.peers if link in unbarred and link.in_service]
         case.busy_peers += peers
         free = [link for link in peers if gate.check(case, link) is None]
-        free = [link for link in free if self.count_allowed(link, query, case.view, case.now) > 0]
+        free = [link for link in free if self._has_credit(case, link)]
         if not free:
             return None
         return Selected(min(free, key=lambda link: link.weight(case.now)), Rule.SECOND_OPINION)

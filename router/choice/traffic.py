@@ -70,18 +70,20 @@ class Traffic:
 
     inflight: int = 0
     """The attempts that are under way, at all hops together."""
+    diverted_at: float = -math.inf
+    """When a message that some exit refuses has last waited for its turn at the other exits."""
     delivered: Rate = field(default_factory=Rate)
     """The rate at which this relay's exits accept the mail."""
     forwarded: Rate = field(default_factory=Rate)
     """The rate at which other relays accept it."""
     passed_on: defaultdict[Source, Rate] = field(default_factory=lambda: defaultdict(Rate))
     """The rate at which attempts begin for the mail that has come from each peer."""
-    credits: defaultdict[tuple[str, bool], PeerCredit] = field(default_factory=lambda: defaultdict(PeerCredit))
-    """This relay's credit at each peer, by the peer's node id and by whether the mail is urgent."""
+    credits: defaultdict[tuple[str, bool, bool], PeerCredit] = field(default_factory=lambda: defaultdict(PeerCredit))
+    """This relay's credit at each peer, by its node id, and by whether the mail is urgent and is diverted."""
 
-    def read_credit(self, node_id: str, urgent: bool) -> PeerCredit:
+    def read_credit(self, node_id: str, urgent: bool, diverted: bool = False) -> PeerCredit:
         """Return this relay's credit at a peer, to be read only."""
-        return self.credits.get((node_id, urgent), _UNUSED_CREDIT)
+        return self.credits.get((node_id, urgent, diverted), _UNUSED_CREDIT)
 
     def leaving_mps(self, now: float) -> float:
         """Return the rate at which the mail leaves this relay, by any hop."""

@@ -22,7 +22,7 @@ from router.choice.bars import Bar, Reason
 from router.choice.case import Case
 from router.choice.class_view import ClassView
 from router.choice.tier import Tier, Way
-from router.decision import CandidateVerdict, Hop, Rule
+from router.decision import CandidateVerdict, Hop, HopKind, Rule
 from router.links.measured_link import MeasuredLink
 from router.reading import About
 
@@ -32,7 +32,7 @@ OWN = (Rule.NEXT_IN_TURN,)
 AT_ONCE = (Rule.NEXT_IN_TURN, Rule.STEP_BACK, Rule.DETOUR)
 """The rules for all ways that a message can take now, if it has no better one. They include the shortest paths."""
 REFUSED = Reason("it has refused this message", CandidateVerdict.REFUSING, at_every_node=True)
-"""Such an exit is no way out. The gate still lets the message try this node's own link again after its back-off."""
+"""This closes the paths to an exit. This node's own link to it opens again when the message's back-off ends."""
 
 
 def list_ways(case: Case, rules: Iterable[Rule] = AT_ONCE, tiers: Sequence[Tier] | None = None) -> Iterator[Way]:
@@ -55,7 +55,17 @@ def find_own_way(case: Case, link: MeasuredLink) -> Way:
 
 def may_wait_for(case: Case, link: MeasuredLink) -> bool:
     """Return True if a message may use a link of this node, now or in a moment."""
-    return find_own_way(case, link).is_open([REFUSED]) if case.bars else link.in_service
+    return find_own_way(case, link).is_open() if case.bars else link.in_service
+
+
+def list_refusing(case: Case) -> tuple[str, ...]:
+    """Return the names of the smart hosts that refuse a message, whichever node offers it."""
+    if not case.futile:
+        return ()
+    hops = {hop for hop in case.futile if case.is_barred(hop, *gate.OF_REFUSALS)}
+    if case.query.about is not About.ADDRESS:
+        hops.update(case.query.refused_by)
+    return tuple(sorted(hop.name for hop in hops if hop.kind is HopKind.SMART_HOST))
 
 
 def list_route_exits(view: ClassView) -> set[Hop]:
@@ -75,14 +85,15 @@ def _may_use(rule: Rule, case: Case) -> bool:
 
 def _add_bars(case: Case, way: Way, *, judges_exit: bool) -> Way:
     """Return a way with the bars of its first hop, and those of a further exit that hold at every node."""
-    if not (case.bars or case.query.refused_by):
+    query = case.query
+    if not (case.bars or query.refused_by):
         return way
-    bars = _list_bars(case, way.link.hop)
+    hop = way.link.hop
+    bars = list(case.bars.get(hop, ()))
+    is_refused = hop in query.refused_by and hop in query.avoid
     if judges_exit:
-        bars += [bar for bar in _list_bars(case, way.exit) if bar.reason.at_every_node]
+        bars += [bar for bar in case.bars.get(way.exit, ()) if bar.reason.at_every_node]
+        is_refused |= way.exit in query.refused_by
+    if is_refused:
+        bars.append(Bar(REFUSED))
     return Way(way.link, way.exit, way.length, tuple(bars))
-
-
-def _list_bars(case: Case, hop: Hop) -> list[Bar]:
-    refused = [Bar(REFUSED)] if hop in case.query.refused_by else []
-    return [*case.bars.get(hop, ()), *refused]

@@ -128,7 +128,9 @@ class Candidates:
         if link.is_exit:
             mps = traffic.delivered.read(now)
         else:
-            mps = sum(traffic.read_credit(link.hop.name, urgent).accepted.read(now) for urgent in (False, True))
+            mps = sum(
+                credit.accepted.read(now) for (peer, *_), credit in traffic.credits.items() if peer == link.hop.name
+            )
         return min(1.0, mps / traffic.leaving_mps(now))
 
 

@@ -83,9 +83,10 @@ class ClassQueue:
         """The number of deliveries in the lines and among the arrivals."""
         return len(self._places)
 
-    def count_usual(self) -> int:
-        """Return the number of deliveries behind which a new message would have to wait."""
-        return sum(len(line.deliveries) for line in (self.arrivals, *self.lines.values()) if line.need.is_usual)
+    def count_ahead(self, *, diverted: bool) -> int:
+        """Return the number of deliveries behind which a new message would wait. Some exit refuses `diverted` mail."""
+        lines = [line for need, line in self.lines.items() if need.is_usual != diverted]
+        return sum(len(line.deliveries) for line in (self.arrivals, *lines))
 
     def get_line(self, waiting: WaitingDelivery) -> Line:
         return self._places[waiting]

@@ -37,7 +37,7 @@ class Need:
     @property
     def is_usual(self) -> bool:
         """Whether the mail waits for any hop of its route, as a new message would."""
-        return not any((self.hops, self.closed, self.awaits, self.constraints.prefer))
+        return not any((self.hops, self.closed, self.awaits, self.constraints.prefer, self.constraints.refused_by))
 
     @property
     def number(self) -> int:

@@ -15,7 +15,7 @@ from functools import partial
 
 import structlog
 
-from router.decision import RouteQuery, Source
+from router.decision import Hop, RouteQuery, Source
 from router.policy import NO_SENDER, DestinationClass, Submission
 from router.priority import NORMAL, Priority
 from smtp_edge.base.smtp.peer_extension import describe_credit
@@ -455,11 +455,13 @@ class QueueAcceptor:
     def _describe_credit(self, delivery: QueuedDelivery, trace: tuple[str, ...]) -> str:
         """Return the words that tell the relay which has sent a delivery how much more such mail it may send."""
         class_id = delivery.class_id
+        refused_by = tuple(map(Hop.parse, delivery.wait.refused_elsewhere))
         if delivery.state is DeliveryState.QUEUED:  # it is not in memory, so all mail of its class is ahead of it
             waiting = self._store.moving().get(class_id, 0)
         else:
-            waiting = self._dispatcher.count_waiting(QueueKey(class_id, QueueKind.FIRST, delivery.priority, trace[-1]))
-        query = RouteQuery(class_id, trace, urgent=delivery.priority is Priority.HIGH)
+            key = QueueKey(class_id, QueueKind.FIRST, delivery.priority, trace[-1])
+            waiting = self._dispatcher.count_waiting(key, diverted=bool(refused_by))
+        query = RouteQuery(class_id, trace, urgent=delivery.priority is Priority.HIGH, refused_by=refused_by)
         return describe_credit(class_id, self._context.observer.grant_credit(query, waiting))
 
 

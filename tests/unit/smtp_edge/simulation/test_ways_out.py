@@ -80,6 +80,7 @@ def test_a_backlog_for_a_slow_spare_uses_the_main_provider_when_that_takes_it_ag
     with Mesh(seed=1, sample_s=0) as mesh:
         clients = build(mesh, SPARE_AT[place], [REFUSALS["sender"]], limits=["20/minute"])
         clients.send(100, "news.test", NEWS, gap_s=0.1)
+        assert mesh.taken("b", "a") + mesh.taken("b", "c") < 20, "the backlog does not follow to the node of the spare"
         mesh.answer("main")
         mesh.run(45)
         assert mesh.queued == 0
