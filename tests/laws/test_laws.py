@@ -6,9 +6,9 @@ from tests.laws.laws import LAWS, check
 
 pytestmark = pytest.mark.slow
 
-SEEDS = {"provider": (2, 3, 7, 99), "node": (2, 3, 7), "mail": (2, 3, 7, 13), "fault": (2, 9, 22)}
+SEEDS = {"provider": (2, 3, 7, 99), "node": (2, 3, 7, 55), "mail": (2, 3, 7, 13), "fault": (2, 9, 22)}
 BROKEN = {
-    ("node", 55): "Two nodes keep mail for a provider that throttles far longer than one node does.",
+    ("provider", 325): "Mail waits for the rate of an added provider after the main one has recovered from a hang.",
 }
 """The pairs for which the router is known to break a law, with the cause."""
 
