@@ -44,6 +44,18 @@ def test_a_host_that_takes_no_mail_is_one_critical_finding_until_it_does(mesh: M
     assert read(mesh.run(60)) == []
 
 
+def test_the_only_host_for_large_mail_is_critical_only_while_such_mail_waits(mesh: Mesh) -> None:
+    mesh.host("out")
+    mesh.host("small", cost=10, size_bytes_max=65536)
+    mesh.relay("a", exits=["out", "small"])
+    mesh.kill("out")
+    send(mesh, "a", 1)
+    assert read(mesh.run(10)) == [("exit-down:out", "warning", 0)]
+    mesh.load("a", rate_mps=1, since=10, until=12, size_bytes=70000, even=True)
+    (finding,) = mesh.run(10).health()
+    assert (finding.key, finding.critical, finding.routes) == ("exit-down:out", True, ("default>65536",))
+
+
 def test_greylisting_causes_a_note_and_no_warning(mesh: Mesh) -> None:
     mesh.host("out", greylist_s=200)
     mesh.relay("a", exits=["out"])
