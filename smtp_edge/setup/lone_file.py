@@ -43,12 +43,13 @@ class LoneCheck:
 def is_lone_file(path: Path) -> bool:
     """Return True if a file is meant to be shared by nodes, and is not the configuration of one."""
     try:
-        sections = read_toml(path).keys()
+        sections = read_toml(path)
     except ConfigurationError:
         return False
     if path.name == SHARED_FILE:
-        return "node" not in sections
-    return path.name != "node.toml" and sections.isdisjoint(OWN_SECTIONS)
+        node = sections.get("node")
+        return not isinstance(node, dict) or "name" not in node
+    return path.name != "node.toml" and sections.keys().isdisjoint(OWN_SECTIONS)
 
 
 def check_lone_file(path: Path) -> LoneCheck:

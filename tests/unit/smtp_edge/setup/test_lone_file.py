@@ -43,6 +43,7 @@ def test_what_only_the_servers_have_is_listed_as_unchecked(tmp_path):
         ("selector", "selectr", "sink[1].with.selectr"),
         ('"transport"', '"transprot"', "sink[0]"),
         ("route =", "gossip = {}\nroute =", "gossip"),
+        ("route =", "node = { workers = 2 }\nroute =", "node"),
     ],
 )
 def test_a_mistake_is_named_with_its_line(tmp_path, right, wrong, key):
@@ -59,3 +60,7 @@ def test_the_copy_of_a_table_beside_the_file_is_checked(tmp_path):
 
 def test_a_node_toml_is_never_taken_for_a_shared_file(tmp_path):
     assert check(tmp_path, 'route = [{ via = ["mx"] }]', name="node.toml").exit_code == 78
+
+
+def test_a_cluster_toml_that_names_a_node_is_checked_as_that_node(tmp_path):
+    assert "node.crt" in check(tmp_path, 'node.name = "mx1"\nroute = [{ via = ["mx"] }]').stderr
