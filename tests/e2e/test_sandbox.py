@@ -41,6 +41,7 @@ def wait_until_gone(info):
     folder = Path(info["ca_file"]).parents[2]
     wait_until(lambda: not list_processes_in(folder) and not folder.exists(), 60, "all is gone")
     assert CliRunner().invoke(cli, ["sandbox", "info", "--name", info["name"]]).exit_code == 3
+    assert "no running sandbox" in call(info["name"], "info")["error"]
 
 
 def test_the_three_suggestions_show_a_failover_and_ctrl_c_ends_all():
@@ -73,6 +74,8 @@ def test_a_program_plays_faults_and_waits_for_mail_and_a_kill_leaves_nothing():
         assert (mail["node"], mail["provider"], mail["unmet_faults"]) == ("mx2", "second", ["mx"])
         assert "mx1 does not answer" in call(name, "wait-for", "--timeout=0.01")["error"]
         assert call(name, "hang", "mx2") == {"error": "this command takes one of main, second, mx, not 'mx2'"}
-        with start(f"--listen=127.0.0.1:{info['port']}") as (_, second):
-            assert "Address already in use; choose another" in second.communicate(timeout=60)[1]
+        with start(f"--listen=127.0.0.1:{info['port']}", "--json") as (_, second):
+            output, errors = second.communicate(timeout=60)
+        assert "Address already in use; choose another" in errors
+        assert json.loads(output)["error"] in errors
     wait_until_gone(info)

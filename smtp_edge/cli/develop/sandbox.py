@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 
 import click
 
+from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.cli.shared.common import EXISTING_FILE, EXIT_NOT_DONE, EXIT_UNREACHABLE, JSON, Duration, combine, fail
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.testing.fixture.values import DEFAULT_FILE, Request
@@ -91,7 +92,10 @@ def start(
         raise click.BadParameter(f"{listen!r} is not like 127.0.0.1:2525 or 0.0.0.0:2525", param_hint="'--listen'")
     import_paths = [os.path.abspath(folder) for folder in (*sys.path, os.curdir)]
     request = Request((path or DEFAULT_FILE).absolute(), nodes, sinks, settings, dict(os.environ), import_paths)
-    run_sandbox(request, Options(listen=address, program=_name_program(), echo=click.echo, **options))
+    try:
+        run_sandbox(request, Options(listen=address, program=_name_program(), echo=click.echo, **options))
+    except ExplainedError as error:
+        _fail(str(error), EXIT_NOT_DONE, as_json=options["as_json"])
 
 
 def _name_program() -> str:
@@ -233,14 +237,20 @@ def _call(method: str, *, name: str, as_json: bool = False, **arguments: object)
     try:
         result = call_sandbox(name or FIRST_NAME, method, **arguments)
     except NoSandbox as error:
-        fail(str(error), EXIT_UNREACHABLE)
+        _fail(str(error), EXIT_UNREACHABLE, as_json=as_json)
+    if "error" in result:
+        _fail(result["error"], EXIT_NOT_DONE, as_json=as_json)
     if as_json:
         click.echo(json.dumps(result, indent=2))
-    if "error" in result:
-        fail(result["error"], EXIT_NOT_DONE)
-    if as_json:
         sys.exit(0)
     return result
+
+
+def _fail(text: str, code: int, *, as_json: bool) -> NoReturn:
+    """Exit with a message. With `as_json`, also print it as an object on one line, as readers of `start` expect."""
+    if as_json:
+        click.echo(json.dumps({"error": text}))
+    fail(text, code)
 
 
 # -- the usual commands ------------------------------------------------------------------------------------------------
