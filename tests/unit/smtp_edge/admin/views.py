@@ -207,6 +207,9 @@ class FakeView(NodeWithFakes):
             MemberStatus(OTHER, "relay-c", MemberState.UNREACHABLE, 40, (own, PEER), "connection refused"),
         )
 
+    def list_unmet_seeds(self) -> list[str]:
+        return []
+
     def certificate_ends(self) -> tuple[CertificateEnd, ...]:
         return self.ends
 
