@@ -37,27 +37,14 @@ def rate_harm(outage: pb.Outage) -> Harm:
 
 
 def sort_by_harm(outages: Iterable[pb.Outage]) -> list[pb.Outage]:
-    """Return the outages that hurt mail, the worst first, and then the others in their given order.
-
-    Of several that have stopped the same mail, the one that began last has taken its last way out.
-    """
-    listed = list(outages)
-    stops = [outage for outage in listed if outage.stopped_unix_s]
-
-    def rank(outage: pb.Outage) -> tuple[float, ...]:
-        if not outage.stopped_unix_s:
-            return rate_harm(outage), _count_late(outage)
-        since_s, until_s = outage.stopped_unix_s
-        together = (it for it in stops if it.stopped_unix_s[0] <= until_s and since_s <= it.stopped_unix_s[1])
-        return Harm.STOPPED, max(it.waiting_max for it in together), outage.since_unix_s
-
-    return sorted(listed, key=rank, reverse=True)
+    """Return the outages that hurt mail, the worst first, and then the others in their given order."""
+    return sorted(outages, key=lambda outage: (outage.waiting_max, _count_late(outage)), reverse=True)
 
 
 def describe_harm(outage: pb.Outage) -> str:
     """Say in a few words what happened to mail. The outage must have its counts."""
     if outage.waiting_max:
-        return f"mail stopped: {count_deliveries(outage.waiting_max)} had no way out"
+        return f"mail stopped: {count_deliveries(outage.waiting_max)} or more waited"
     if late := _count_late(outage):
         return f"mail was late: {count_of(late, 'recipient')} waited over {bound(DELAY_BOUNDS_S[HURT_BUCKET - 1])}"
     if not outage.subject:

@@ -37,7 +37,7 @@ from smtp_edge.core.queue.logbook import BLIND_S, FLAP_S, Kind
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 OUTAGES_MAX = 200
-"""The most outages in one answer. Those that go on are kept first, and then the longest."""
+"""The most outages in one answer. Those that go on or have stopped mail are kept first, and then the longest."""
 DAY_S = 86_400
 MARGIN_S = DAY_S
 """How far an outage is followed beyond the period that was asked for."""
@@ -49,6 +49,8 @@ WATCHED_SHARE_MIN = 0.9
 """A node that has watched this part of an outage without seeing it is named as unaffected."""
 PROBED_S = 90
 """Even an idle node notices within this time that a provider is down."""
+SAME_STOP_S = 10
+"""Nodes look for stopped mail only every few seconds, so the records of one stop may differ by this much."""
 LINK = "link"
 """The kind of an entry for one node's failure at a provider that other nodes could use."""
 UNOBSERVED = "unobserved"
@@ -118,7 +120,8 @@ def merge_sightings(logbooks: Logbooks, since_s: float, until_s: float) -> pb.Li
     """Return the outages that touch a period, the latest first, and the availability of the providers in it."""
     subjects = _sort_sightings(logbooks)
     outages = [outage for outage in _list_outages(subjects) if _overlap_s(outage, since_s, until_s) >= 0]
-    outages.sort(key=lambda outage: (not outage.ongoing, -outage.out_s))
+    outages.sort(key=lambda outage: (not outage.ongoing, not outage.waiting_max, -outage.out_s))
+    _assign_stops(outages[:OUTAGES_MAX])
     for outage in outages:
         outage.began_earlier = outage.since_unix_s <= since_s - MARGIN_S + FLAP_S
     return pb.ListOutagesResponse(
@@ -288,13 +291,17 @@ def _is_contradicted(seen: _Seen, failing: _Coverage, watched: _Coverage) -> boo
 
 
 def _end_at_successes(failures: Sequence[_Seen]) -> Iterator[_Seen]:
-    """End each untested failure as soon as any node has seen the end of one with the same states and routes."""
+    """End each untested failure as soon as any node has seen the end of one with the same states and routes.
+
+    A failure that probes repeat is untested only between two of them.
+    """
     ended = sorted((seen for seen in failures if seen.has_ended), key=attrgetter("until_s"))
     ends_s = [seen.until_s for seen in ended]
     for seen in failures:
-        later = ended[bisect_left(ends_s, seen.proven_s) : bisect_left(ends_s, seen.until_s)]
+        earliest_s = seen.proven_s if seen.proven_s < seen.until_s else max(seen.since_s, seen.until_s - SAME_FAULT_S)
+        later = ended[bisect_left(ends_s, earliest_s) : bisect_left(ends_s, seen.until_s)]
         first = next((other for other in later if _is_alike(other.sighting, seen.sighting)), None)
-        yield seen if first is None else seen._replace(until_s=first.until_s, has_ended=True)
+        yield seen if first is None else seen.cut(0, first.until_s)._replace(has_ended=True)
 
 
 def _is_alike(one: pb.Sighting, other: pb.Sighting) -> bool:
@@ -329,6 +336,27 @@ def _list_outages(subjects: Mapping[str, Mapping[str, list[_Seen]]]) -> Iterator
         yield pb.Outage(
             kind=UNOBSERVED, since_unix_s=since_s, until_unix_s=until_s, out_s=until_s - since_s, times=1, ended=True
         )
+
+
+def _assign_stops(outages: Iterable[pb.Outage]) -> None:
+    """Leave a stop of mail that several outages share to the one that began last, which took the last way out."""
+    kept: list[pb.Outage] = []
+    for outage in sorted(filter(attrgetter("stopped_unix_s"), outages), key=lambda outage: -outage.since_unix_s):
+        last = next((later for later in kept if _explains_stop(later, outage)), None)
+        if last is None:
+            kept.append(outage)
+        else:
+            last.waiting_max = max(last.waiting_max, outage.waiting_max)
+            outage.waiting_max = 0
+            del outage.stopped_unix_s[:]
+
+
+def _explains_stop(later: pb.Outage, outage: pb.Outage) -> bool:
+    """Return True if the mail of an outage was stopped only during a later outage of the same routes."""
+    since_s, until_s = outage.stopped_unix_s
+    is_within = later.since_unix_s - SAME_STOP_S <= since_s and until_s <= later.until_unix_s + SAME_STOP_S
+    concerns_all = not (later.routes and outage.routes)
+    return is_within and (concerns_all or not set(later.routes).isdisjoint(outage.routes))
 
 
 def _split_runs(sightings: Iterable[_Seen], gap_s: float) -> list[list[_Seen]]:

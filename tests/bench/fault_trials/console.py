@@ -67,6 +67,7 @@ VIEWS = (
     "queue",
     "search",
 )
+RATE_MPS = 3
 WEEK_S = 7 * 86_400
 
 
@@ -88,7 +89,7 @@ class Trial(contextlib.ExitStack):
         port = self.cluster.hosts[f"provider {provider}"].port
         path.write_text(path.read_text().replace(f"port = {port}", f"port = {self.cluster.take_port()}"))
 
-    def start(self, rate_mps=3):
+    def start(self, rate_mps=RATE_MPS):
         """Start the nodes, and send mail to each in turn until the trial ends."""
         self.cluster.start()
         ended = threading.Event()
@@ -186,6 +187,11 @@ def check_night(options):
             has_end = -15 <= outage.until_unix_s - until_s <= outage.untested_s + 15
             stored = f"stored {outage.out_s:.0f} s, of which {outage.untested_s:.0f} s as untested"
             yield has_start and has_end, f"{outage.subject}: played {until_s - since_s:.0f} s, {stored}"
+            if outage.waiting_max:  # its mail leaves in the very second in which it ends
+                offered = RATE_MPS * (until_s - since_s)
+                is_near = abs(offered - outage.waiting_max) <= 15 * RATE_MPS
+                yield is_near, f"{outage.subject}: {outage.waiting_max} told as waiting, {offered:.0f} offered"
+                continue
             told = Counter({item.provider: item.recipients for item in outage.meanwhile})
             real = Counter(mail.provider for mail in arrived if outage.since_unix_s <= mail.at < outage.until_unix_s)
             error = (told - real).total() + (real - told).total()

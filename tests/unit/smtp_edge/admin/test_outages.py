@@ -136,6 +136,13 @@ def test_a_stored_hang_counts_only_until_its_last_failure():
     assert [(it.available_s, it.unavailable_s, it.unknown_s) for it in merged.providers] == [(486, 30, 484)]
 
 
+def test_an_outage_ends_when_the_first_node_can_use_the_provider_again():
+    down = {"subject": "host:main", "kind": "failure", "since_unix_s": 10, "ended": True}
+    logbooks = [pb.ListSightingsResponse(sightings=[down | {"until_unix_s": until_s}]) for until_s in (40, 42)]
+    (outage,) = merge_sightings(list(map(NodeAnswer, "ab", logbooks)), 0, 100).outages
+    assert (outage.until_unix_s, outage.out_s) == (40, 30)
+
+
 def test_the_outages_that_hurt_mail_come_first():
     outages = [
         pb.Outage(subject="host:a", meanwhile=[{"delay_counts": [9]}]),
@@ -144,7 +151,7 @@ def test_the_outages_that_hurt_mail_come_first():
         pb.Outage(subject="host:d", stopped_unix_s=[10, 20], waiting_max=3),
     ]
     assert list(map(outage_words.describe_harm, outage_words.sort_by_harm(outages))) == [
-        "mail stopped: 3 deliveries had no way out",
+        "mail stopped: 3 deliveries or more waited",
         "mail was late: 2 recipients waited over 10 s",
         "mail kept flowing",
         "no mail seen meanwhile",

@@ -31,9 +31,10 @@ def test_the_refusal_of_a_spare_becomes_a_note_also_for_a_node_without_exits(mes
     assert list_findings(mesh.run(60)) == ["exit-refusing:spare"]
     assert list_findings(mesh.run(290)) == ["exit-untested:spare"]
     merged = read_outages(mesh)
-    worst = sort_by_harm(merged.outages)[0]
+    worst, earlier = sort_by_harm(merged.outages)
     assert (worst.subject, worst.ongoing, worst.ended) == ("host:spare", False, False)
     assert worst.waiting_max > 5
+    assert earlier.waiting_max == 0
     assert 0 < merged.providers[1].unavailable_s == worst.out_s < 17
     mesh.drain("main")
     assert list(mesh.run(10).health("edge")) == []
