@@ -47,7 +47,7 @@ function showGroup(group) {
   const since = group.map(finding => finding.since).filter(Boolean).sort()[0];
   return h("details.notice.finding", { key, class: LEVEL_TONES[level] },
     h("summary", h("h2", nameCause(group)),
-      h("span.gist", h("b", describeEffects(group[0])), " ", group[0].reason.replaceAll("`", "")),
+      h("span.gist", h("b", describeEffects(group[0])), " ", h("span.preview", group[0].reason.replaceAll("`", ""))),
       badge(level, LEVEL_TONES[level])),
     group.map(finding => h("div", prose(finding.reason))),
     [...new Set(group.flatMap(finding => finding.advice))].map(hint => h("div", prose(hint))),
