@@ -83,7 +83,8 @@ class Detectors:
                 for hop, run in runs.items()
             }
         bars = {hop: gate.bar_for_run(gate.MAY_BE_SPAM, run) for hop, run in runs.items()}
-        if all(self._may_move(hop, run, query.sender or "") for hop, run in runs.items() if run.may_be_spam):
+        sender = query.sender or ""
+        if all(self._may_move(hop, run, sender) for hop, run in runs.items() if run.may_be_spam):
             return bars
         backups = [hop for tier in case.view.tiers if tier.is_backup for hop in sorted(tier.hops)]
         backups += [link.hop for link in case.view.named if link.terms.cost >= BACKUP_COST]

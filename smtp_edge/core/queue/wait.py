@@ -213,7 +213,8 @@ class Wait:
             return Stuck.EXITS_REFUSE
         if reason is WaitReason.ADDRESS_BLOCKED:
             return Stuck.ADDRESS_BLOCKED
-        if reason is WaitReason.TLS_REFUSED or self.objections or (note is not None and _is_spared(note)):
+        is_spared = note is not None and _is_spared(note)
+        if reason is WaitReason.TLS_REFUSED or self.objections or is_spared:
             return Stuck.REFUSED
         if self.sink_failures:
             return Stuck.SINK_FAILED
