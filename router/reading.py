@@ -125,6 +125,13 @@ class Reading:
     """True if the host will not relay to the recipient. That may be so for our account, or only for this domain."""
     is_objection: bool = False
     """True for a smart host's 5yz reply that says nothing about other hosts (`router.refusals.objections`)."""
+    names_form: bool = False
+    """True if the words of an objection blame the form or the signatures of the message."""
+
+    @property
+    def is_unexplained_objection(self) -> bool:
+        """True for an objection that may be a verdict in unknown words."""
+        return self.is_objection and not self.names_form and self.about is not About.SIZE
 
     @property
     def is_greylisting(self) -> bool:

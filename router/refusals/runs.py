@@ -5,7 +5,7 @@ run; no timer does. Each waiting message remembers its first refusal, so a run i
 
     the replies of a run are about       the exit is suspended
     the recipient, or unknown, at RCPT   for one domain, after `RUN_MIN` of its addresses, if another exit takes one
-    the form or signatures               for everybody, when other exits have taken `RUN_MIN` of the messages
+    the form or signatures               like the last row, but only for messages that another exit has taken
     the size, or other content           never
     the sender                           for that sender, after `EXPLAINED_MIN` messages
     the account, address or host         for everybody, after `EXPLAINED_MIN` messages
@@ -23,6 +23,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
+from router.addresses import fold_sender
 from router.decision import Hop
 from router.pause import Pause
 from router.reading import ABOUT_THE_EXIT, ABOUT_THE_MESSAGE, About, Reading, Stage
@@ -126,8 +127,8 @@ class Run:
     """The wait until the next message may test the suspended exit."""
     kept_mail: bool = False
     """True if mail was deferred because of the suspension, and so must be woken when the suspension ends."""
-    contradicted_count: int = 0
-    """How many messages of the run other exits have taken, although this one had objected to their form."""
+    contradicted: set[str] = field(default_factory=set)
+    """The messages, or for all mail the senders, that other exits have taken after an objection to their form."""
     blamed_exit_at: float = math.inf
     """When a reply to this sender first blamed the whole exit, if none of its mail has been accepted since."""
 
@@ -135,6 +136,11 @@ class Run:
     def is_first_hand(self) -> bool:
         """Whether the exit is suspended because of a refusal that this node has got itself."""
         return self.cause is not None and bool(self.cause.message)
+
+    @property
+    def is_for_form(self) -> bool:
+        """Whether the exit is suspended because it objects to the form of mail that other exits take."""
+        return self.cause is not None and self.cause.reading.names_form
 
     @property
     def may_be_spam(self) -> bool:
@@ -176,7 +182,7 @@ class Run:
         self.cause = None
         self.firm = False
         self.kept_mail = False
-        self.contradicted_count = 0
+        self.contradicted.clear()
 
     def end(self, began: float) -> None:
         """End the run, because the exit has accepted a message whose attempt began at `began`."""
@@ -274,18 +280,21 @@ class ExitRecord:
         run.suspend(next(reversed(run.refused.values())), now)
         return run
 
-    def note_contradiction(self, message: str, now: float) -> Refusal | None:
-        """Record that another exit has taken a message. Return its refusal if this exit is suspended from now on."""
-        run = self.all
-        refusal = run.refused.get(message)
-        if refusal is None or not (refusal.reading.is_objection and refusal.reading.about is About.CONTENT):
+    def note_contradiction(self, sender: str, message: str, now: float) -> Run | None:
+        """Record that another exit has taken a message. Return the run for which this exit is suspended from now on."""
+        own = self.senders.get(sender)
+        refusal = own.refused.get(message) if own is not None else None
+        if own is None or refusal is None or not refusal.reading.names_form:
             return None
-        run.contradicted_count += 1
-        if run.contradicted_count < RUN_MIN or run.cause is not None:
-            return None
-        run.suspend(refusal, now)
-        run.firm = False  # other mail may well pass, so the exit is still used if it is the last one
-        return refusal
+        for run, witness in ((self.all, fold_sender(sender)), (own, message)):
+            if run.cause is not None:
+                return None
+            run.contradicted.add(witness)
+            if len(run.contradicted) >= RUN_MIN:
+                run.suspend(refusal, now)
+                run.firm = False  # other mail may well pass, so the exit is still used if it is the last one
+                return run
+        return None
 
     def list_explained_senders(self, domain: str) -> dict[str, Run]:
         """Return the runs of the senders for whom the exit is suspended only because of refusals of a domain."""
@@ -391,4 +400,5 @@ def _list_held_against(run: Run) -> list[Refusal]:
 
 
 def _may_be_spam_verdict(reading: Reading) -> bool:
-    return reading.permanent and reading.stage is Stage.DOT and reading.about in (About.UNKNOWN, About.CONTENT)
+    may_blame_content = reading.about in (About.UNKNOWN, About.CONTENT) and not reading.names_form
+    return reading.permanent and reading.stage is Stage.DOT and may_blame_content

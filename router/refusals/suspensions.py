@@ -229,6 +229,9 @@ class Suspensions:
         class_id = _group(class_id)
         record = self._open_record(hop, class_id)
         earlier = record.find_suspension(refusal.sender)
+        is_verdict = refusal.reading.about is About.CONTENT and not refusal.reading.names_form
+        if earlier is not None and earlier.is_for_form and is_verdict:
+            return self._end_for_verdict(hop, class_id, earlier, refusal.sender, now)
         was_first_hand = record.all.is_first_hand
         record.note_refused(refusal, now)
         if refusal.domain and (others := self._list_records(refusal.refused_by, class_id)):
@@ -249,10 +252,20 @@ class Suspensions:
         has_kept_mail = any(reading.about is About.UNKNOWN and reading.permanent for reading in readings)
         return self._suspend_for_everybody(change, wake=has_kept_mail)
 
+    def _end_for_verdict(self, hop: Hop, class_id: str, run: Run, sender: str, now: float) -> RoutingChanges:
+        """End a suspension for the form of mail after a verdict, because it would lead spam past the exit's filter."""
+        record = self._records[hop, class_id]
+        if run is record.all:
+            changes = self._resume_for_everybody(hop, class_id, now)
+        else:
+            changes = _report_end(hop, class_id, run, now, sender or NULL_SENDER)
+        run.release()
+        return changes
+
     def note_accepted(self, hop: Hop, class_id: str, mail: Addressing, began: float, now: float) -> RoutingChanges:
         """Record that an exit has accepted a message whose attempt began at `began`."""
         class_id = _group(class_id)
-        self.allowances.renew(hop, mail.sender)
+        self.allowances.note_accepted(hop, mail.sender)
         record = self._records.get((hop, class_id))
         if record is None:
             return NO_CHANGES
@@ -286,9 +299,11 @@ class Suspensions:
         class_id = _group(class_id)
         changes = []
         for hop, record in self._list_records(refused_by, class_id).items():
-            if cause := record.note_contradiction(mail.message, now):
-                change = RefusalChange(hop, class_id, cause.reply, refusing=True, about=cause.reading.about)
-                return self._suspend_for_everybody(change)
+            if (suspension := record.note_contradiction(mail.sender, mail.message, now)) and suspension.cause:
+                change = RefusalChange(hop, class_id, suspension.cause.reply, refusing=True, about=About.CONTENT)
+                if suspension is record.all:
+                    return self._suspend_for_everybody(change)
+                changes.append(replace(change, sender=mail.sender or NULL_SENDER))
             for domain in mail.domains:
                 run = record.note_other_opinion(domain, now)
                 if run is not None and run.cause is not None:

@@ -1,46 +1,68 @@
 """Limits how much mail a node takes to other providers after refusals that give no reason.
 
 Such a refusal may be a fault of the provider, or a verdict of spam in unknown words. Spam must not ruin a second
-account, so each sender has an allowance of messages at each exit. Only the exit's acceptance of that sender renews it.
+account, so each sender has an allowance of messages at each exit. Time does not renew it.
 """
 
 from __future__ import annotations
+
+from dataclasses import dataclass, field
 
 from router.addresses import fold_sender
 from router.decision import Hop
 
 SENDERS_MAX = 1000
 """Most pairs of an exit and a sender that are remembered. The one that has been idle longest is forgotten first."""
+RENEWING_COUNT = 20
+"""An allowance is renewed when the exit has accepted this many of the sender's messages in a row.
+
+With 1, there would be no limit beside a filter that lets some of the spam pass.
+"""
+
+
+@dataclass(slots=True)
+class Allowance:
+    """What one sender may still move from one exit."""
+
+    left_count: int
+    moved: set[str] = field(default_factory=set)
+    """The ids of the messages that have been counted."""
+    accepted_count: int = 0
+    """How many of the sender's messages the exit has accepted since the last one wanted to move."""
 
 
 class Allowances:
-    """The messages that have been moved, by the exit that has refused them and their sender."""
+    """The allowances that are in use, by exit and sender."""
 
     def __init__(self, moved_max: int) -> None:
         self._moved_max = moved_max
-        self._moved: dict[tuple[Hop, str], set[str] | None] = {}
-        """The ids of the messages. None stands for an allowance that was used up before the node started."""
+        self._in_use: dict[tuple[Hop, str], Allowance] = {}
 
     def has_room(self, hop: Hop, sender: str) -> bool:
-        moved = self._moved.get((hop, fold_sender(sender)), set())
-        return moved is not None and len(moved) < self._moved_max
+        return self._in_use.get((hop, fold_sender(sender)), Allowance(self._moved_max)).left_count > 0
 
     def spend(self, hop: Hop, sender: str, message: str) -> bool:
         """Count a message as moved, once however often it is refused. Return False if the allowance is used up."""
-        key = hop, fold_sender(sender)
-        moved = self._moved.pop(key, set())
-        self._moved[key] = moved
-        if len(self._moved) > SENDERS_MAX:
-            del self._moved[next(iter(self._moved))]
-        if moved is None:
-            return False
-        if len(moved) < self._moved_max:
-            moved.add(message)
-        return message in moved
+        allowance = self._open(hop, sender)
+        allowance.accepted_count = 0
+        if allowance.left_count and message not in allowance.moved:
+            allowance.left_count -= 1
+            allowance.moved.add(message)
+        return message in allowance.moved
 
     def use_up(self, hop: Hop, sender: str) -> None:
-        self._moved[hop, fold_sender(sender)] = None
+        self._open(hop, sender).left_count = 0
 
-    def renew(self, hop: Hop, sender: str) -> None:
-        if self._moved:
-            self._moved.pop((hop, fold_sender(sender)), None)
+    def note_accepted(self, hop: Hop, sender: str) -> None:
+        key = hop, fold_sender(sender)
+        if key in self._in_use:
+            self._in_use[key].accepted_count += 1
+            if self._in_use[key].accepted_count >= RENEWING_COUNT:
+                del self._in_use[key]
+
+    def _open(self, hop: Hop, sender: str) -> Allowance:
+        key = hop, fold_sender(sender)
+        self._in_use[key] = self._in_use.pop(key, None) or Allowance(self._moved_max)
+        if len(self._in_use) > SENDERS_MAX:
+            del self._in_use[next(iter(self._in_use))]
+        return self._in_use[key]

@@ -80,7 +80,7 @@ def find_problems(conditions: Conditions, now: float) -> Iterator[Finding]:
             continue
         yield from _describe_domains(hop, _select_holding(evidence, Proof(hop, Scope.DOMAIN, class_id), record.domains))
         senders = _select_holding(evidence, Proof(hop, Scope.SENDER, class_id), record.senders)
-        held = [(name, own) for name, own in senders.items() if own.firm]
+        held = [(name, own) for name, own in senders.items() if _is_lasting(own)]
         if held:
             names = ", ".join(name or "<>" for name, _ in held[-NAMES_SHOWN_MAX:])
             more = f" and {len(held) - NAMES_SHOWN_MAX} more" if len(held) > NAMES_SHOWN_MAX else ""
@@ -111,6 +111,10 @@ def _describe_untested(evidence: Evidence, now: float) -> Iterator[Finding]:
             name = trouble.proof.hop.name
             text = f"{name} refused mail {duration(now - trouble.failed_at)} ago, and is untested since"
             yield Finding(Cause.EXIT_UNTESTED, name, NOTE, tidy_line(f"{text}: {trouble.reason}"))
+
+
+def _is_lasting(run: Run) -> bool:
+    return run.firm or run.is_for_form
 
 
 def _describe_domains(hop: Hop, runs: Mapping[str, Run]) -> Iterator[Finding]:

@@ -40,7 +40,9 @@ _PERIOD = re.compile(
 )
 _PERIOD_WORDS = {"hourly": 3600.0, "daily": DAY_S, "today": DAY_S, "tomorrow": DAY_S, "24h": DAY_S}
 _PERIOD_WORDS |= {"weekly": 7 * DAY_S, "monthly": 30 * DAY_S}
-_OF_RECIPIENT = re.compile(r"recipient|unsubscribed|suppress")
+_OF_RECIPIENT = re.compile(r"recipient|unsubscrib|suppress|full|quota")
+_FROM_ADDRESS = re.compile(r"\bfrom[=: ]{1,3}\S+", re.IGNORECASE)
+"""Matches where a reply only says whom the message is from."""
 _STATUS_IN_TEXT = re.compile(r"^#?[45]\.(\d{1,3}\.\d{1,3})\b(?!\.\d)|\(#[45]\.(\d{1,3}\.\d{1,3})\)")
 """Matches a status code that is not where RFC 2034 puts it, or whose first digit differs from that of the reply."""
 
@@ -165,27 +167,33 @@ def _refine(reading: Reading, reply: Reply, words: str, context: ReplyContext) -
         return replace(reading, about=About.SENDER, matched=f"{reading.matched} beside the sender's address")
     if reading.about is About.ACCOUNT and reading.stage is Stage.RCPT:
         return replace(reading, denies_relaying=not {"relay", "relaying"}.isdisjoint(words.split()))
-    return replace(reading, is_objection=_is_objection(reading, reply, words))
+    return _mark_objection(reading, reply, words)
 
 
 def _names_only_sender(reply: Reply, words: str, context: ReplyContext) -> bool:
-    """Return True if a reply quotes the sender's address, and mentions no recipient by address or in words."""
-    if not context.addresses or context.stranger or _OF_RECIPIENT.search(words):
+    """Return True if a reply quotes the sender's address as the one at fault, and none of the recipients."""
+    if not context.addresses or context.stranger:
         return False
     sender, *recipients = (address.lower() for address in context.addresses)
-    named = list_mailboxes(reply.text[:TEXT_MAX])
-    return sender in named and named.isdisjoint(recipients)
-
-
-def _is_objection(reading: Reading, reply: Reply, words: str) -> bool:
-    """Return True for a 5yz reply about a message's form, size or signatures, or without a reason, but no verdict."""
-    if not reading.permanent or reading.of_stranger or reading.about not in (About.CONTENT, About.SIZE, About.UNKNOWN):
+    named = list_mailboxes(_FROM_ADDRESS.sub(" ", reply.text[:TEXT_MAX]))
+    if sender not in named or not named.isdisjoint(recipients):
         return False
+    return words.startswith("sender") or not _OF_RECIPIENT.search(words)
+
+
+def _mark_objection(reading: Reading, reply: Reply, words: str) -> Reading:
+    """Mark a 5yz reply about a message's form, size or signatures, or without a reason, unless it has a verdict."""
+    if not reading.permanent or reading.of_stranger:
+        return reading
+    if reading.about not in (About.CONTENT, About.UNKNOWN):
+        return replace(reading, is_objection=reading.about is About.SIZE)
     status = _find_status(reply)
     entries = [entry for entry in load_shipped() if entry.kind or entry.settings.about == "content"]
     kinds = {entry.kind for entry in entries if entry.match(words, reply.code, status)}
     may_be_verdict = reading.about is About.CONTENT and kinds == {""}
-    return "verdict" not in kinds and not may_be_verdict
+    if "verdict" in kinds or may_be_verdict:
+        return reading
+    return replace(reading, is_objection=True, names_form=reading.about is About.CONTENT and "form" in kinds)
 
 
 def _names_full_mailbox(reply: Reply, words: str) -> bool:

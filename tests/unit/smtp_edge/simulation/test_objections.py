@@ -130,10 +130,47 @@ def test_neither_time_nor_a_restart_renews_the_allowance_for_unexplained_refusal
         assert any("[[reply]]" in finding.advice for finding in mesh.health())
 
 
-def test_a_provider_that_takes_nothing_which_the_other_takes_is_suspended_until_it_does():
+@pytest.mark.parametrize("reply", [UNEXPLAINED, "550 5.6.0 Rejected by filter"])
+def test_a_filter_that_lets_some_mail_pass_does_not_renew_the_allowance(reply):
+    with open_mesh(unexplained_moves_max=5) as mesh:
+        build(mesh, first=reply)
+        for name, count in [("odd", 1), ("usual", 1)] * 10:
+            send(mesh, name, count)
+            mesh.run(1)
+        assert count_taken(mesh.run(40), "second") == 5
+        send(mesh, "usual", 20, gap_s=0.1)
+        mesh.run(4)
+        send(mesh, "odd", 1)
+        assert count_taken(mesh.run(2), "second") > 5
+
+
+@pytest.mark.parametrize(("senders", "cause"), [("a", "sender-refused"), ("abc", "exit-refusing")])
+def test_a_provider_that_takes_nothing_which_the_other_takes_is_suspended_for_that_mail(senders, cause):
     with open_mesh() as mesh:
-        build(mesh, first=FORM, cost=0)
-        send(mesh, "odd", 20)
-        assert [finding.cause for finding in mesh.run(21).health()] == ["exit-refusing"]
-        send(mesh, "usual", 30)
-        assert (mesh.run(31).health(), mesh.delivered) == ([], 50)
+        build(mesh, first=FORM)
+        for sender in senders:
+            send(mesh, "odd", 6, sender=f"{sender}@example.org")
+        assert [finding.cause for finding in mesh.run(7).health()] == [cause]
+        send(mesh, "usual", 15, sender="a@example.org")
+        assert (mesh.run(16).health(), mesh.queued, mesh.bounced) == ([], 0, 0)
+
+
+def test_a_suspension_for_the_form_leads_no_spam_past_the_filter():
+    with open_mesh() as mesh:
+        build(mesh, first=FORM)
+        send(mesh, "odd", 3)
+        mesh.run(6).answer("first", HostReply("550 5.7.1 This is spam", "dot"))
+        send(mesh, "spam", 10)
+        assert count_taken(mesh.run(12), "second") == 3
+
+
+@pytest.mark.parametrize(
+    ("at_rcpt", "at_dot", "taken"), [("452 4.2.2 Mailbox full", FORM, 1), (UNEXPLAINED, "550 5.7.1 This is spam", 0)]
+)
+def test_a_recipient_with_another_reply_changes_nothing_for_the_message(at_rcpt, at_dot, taken):
+    with open_mesh() as mesh:
+        build(mesh)
+        mesh.answer("first", HostReply(at_rcpt, "rcpt", recipient="other*"), HostReply(at_dot, "dot", recipient="odd*"))
+        mesh.send("a", ["odd@d.test", "other@d.test"], sender=APP)
+        send(mesh, "usual", 20)
+        assert count_taken(mesh.run(40), "second") == taken

@@ -190,6 +190,9 @@ def test_any_text_is_read_and_its_suggested_entry_matches_it(text: str, stage: S
         ("550 5.6.0 no", True),
         ("552 message too large", True),
         ("554 rule 17", True),
+        ("552 Attachment too large", True),
+        ("550 5.6.0 improper use of 8-bit data in message body", True),
+        ("554 Banned MIME type", False),
         ("451 rule 17", False),
         ("554 DKIM failed, so this is spam", False),
         ("554 5.6.0 content rejected", False),
@@ -212,6 +215,8 @@ def test_only_a_smart_hosts_5yz_without_a_verdict_is_an_objection(line: str, is_
         ("app@example.org... User unknown", "sender"),
         ("No such user <webapp@example.org>", "recipient"),
         ("No such user ann@example.net for app@example.org", "recipient"),
+        ("<app@example.org>: Sender address rejected: User unknown in local recipient table", "sender"),
+        ("No such user (from=<app@example.org>)", "recipient"),
         ("Unsubscribed from app@example.org", "recipient"),
     ],
 )
