@@ -83,7 +83,7 @@ class Conditions:
         is_deferring = deferrals is not None and now - deferrals.at < DEFERRALS_SHOWN_S
         condition = Condition(breaker.state, deferrals.reply if deferrals and is_deferring else "")
         for trouble in _list_link_troubles(link, now):
-            if trouble.state is not HopState.HANGING or _hangs(link, now):
+            if trouble.state is not HopState.HANGING or _hangs(link, now) or self.evidence.stops_mail(trouble):
                 fault = Condition(trouble.state, trouble.reason)
                 condition = self._weigh(fault, trouble.proof, trouble.failed_at, condition)
         return condition

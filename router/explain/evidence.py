@@ -193,6 +193,11 @@ class Evidence:
             episode.renew(trouble)
             self.episodes[trouble.proof, trouble.state] = episode
 
+    def stops_mail(self, trouble: Trouble) -> bool:
+        """Return True if a trouble is an outage for whose end mail waits, even if no attempt is under way."""
+        episode = self.episodes.get((trouble.proof, trouble.state))
+        return trouble.is_outage and episode is not None and episode.is_awaited
+
     def get_standing(self, proof: Proof, state: HopState, failed_at: float) -> Standing:
         """Return the standing of a trouble. It always holds while mail waits for it, or if it has just shown again."""
         episode = self.episodes.get((proof, state))

@@ -50,6 +50,17 @@ def test_a_refusal_stays_critical_while_mail_waits(mesh, reply):
     assert [outage.ongoing for outage in read_outages(mesh).outages] == [True]
 
 
+def test_a_hang_stays_a_finding_between_the_attempts_of_a_single_message(mesh):
+    mesh.host("main")
+    mesh.relay("a", ["main"])
+    mesh.send("a", ["first@example.org"], at=2)
+    mesh.hang("main", since=5, until=110)
+    mesh.send("a", ["second@example.org"], at=10)
+    mesh.run(50)
+    assert [list_findings(mesh.run(2)) for _ in range(25)] == [["exit-hangs:main"]] * 25
+    assert list_findings(mesh.run(20)) == []
+
+
 def test_a_success_at_one_node_ends_the_refusal_at_an_idle_one(mesh):
     declare(mesh, "ab")
     mesh.load("a", 0.5, since=15, even=True)
