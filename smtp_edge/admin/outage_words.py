@@ -28,9 +28,13 @@ class Harm(enum.IntEnum):
     NONE = 0
     DELAYED = 1
     STOPPED = 2
+    ENDANGERED = 3
+    """Canaries did not arrive, so the mail that the provider took before it was set aside may be lost."""
 
 
 def rate_harm(outage: pb.Outage) -> Harm:
+    if any(fault.state == "set-aside" for fault in outage.faults):
+        return Harm.ENDANGERED
     if outage.waiting_max:
         return Harm.STOPPED
     return Harm.DELAYED if _count_late(outage) else Harm.NONE
@@ -38,13 +42,18 @@ def rate_harm(outage: pb.Outage) -> Harm:
 
 def sort_by_harm(outages: Iterable[pb.Outage]) -> list[pb.Outage]:
     """Return the outages that hurt mail, the worst first, and then the others in their given order."""
-    return sorted(outages, key=lambda outage: (outage.waiting_max, _count_late(outage)), reverse=True)
+    return sorted(
+        outages, key=lambda outage: (rate_harm(outage), outage.waiting_max, _count_late(outage)), reverse=True
+    )
 
 
 def describe_harm(outage: pb.Outage) -> str:
     """Say in a few words what happened to mail. The outage must have its counts."""
+    harms = ["earlier mail may be lost"] if rate_harm(outage) is Harm.ENDANGERED else []
     if outage.waiting_max:
-        return f"mail stopped: {count_deliveries(outage.waiting_max)} or more waited"
+        harms.append(f"mail stopped: {count_deliveries(outage.waiting_max)} or more waited")
+    if harms:
+        return "; ".join(harms)
     if late := _count_late(outage):
         return f"mail was late: {count_of(late, 'recipient')} waited over {bound(DELAY_BOUNDS_S[HURT_BUCKET - 1])}"
     if not outage.subject:

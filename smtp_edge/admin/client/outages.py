@@ -282,8 +282,11 @@ class _Coverage:
 def _is_contradicted(seen: _Seen, failing: _Coverage, watched: _Coverage) -> bool:
     """Return True if a node that could not report its successes has watched the provider without meeting a failure.
 
-    That node may have been cut off, or either one ran an earlier release.
+    That node may have been cut off, or either one ran an earlier release. It may also have been idle, so it says
+    nothing about a fault that only mail can show.
     """
+    if seen.sighting.untested_s:
+        return False
     nodes = seen.sighting.unheard if seen.sighting.is_compared else watched.periods
     period = seen.since_s, seen.proven_s
     least_s = min(PROBED_S, WATCHED_SHARE_MIN * (seen.proven_s - seen.since_s))
@@ -327,8 +330,9 @@ def _list_outages(subjects: Mapping[str, Mapping[str, list[_Seen]]]) -> Iterator
         for kind in sorted(kinds.keys() - {Kind.WATCHED}):
             for seen in kinds[kind]:
                 groups[kind, seen.node if kind == LINK else ""].append(seen)
+        links = _Coverage(kinds.get(LINK, []))
         for (kind, _), group in groups.items():
-            yield from (_build_outage(kind, run, watched) for run in _split_runs(group, FLAP_S))
+            yield from (_build_outage(kind, run, watched, links) for run in _split_runs(group, FLAP_S))
     runs = _split_runs(all_watched, BLIND_S)
     for number, run in enumerate(runs[1:]):
         since_s = max(seen.until_s for seen in runs[number])
@@ -342,19 +346,22 @@ def _assign_stops(outages: Iterable[pb.Outage]) -> None:
     """Leave a stop of mail that several outages share to the one that began last, which took the last way out."""
     kept: list[pb.Outage] = []
     for outage in sorted(filter(attrgetter("stopped_unix_s"), outages), key=lambda outage: -outage.since_unix_s):
-        last = next((later for later in kept if _explains_stop(later, outage)), None)
-        if last is None:
+        first, last = (
+            next((later for later in kept if _explains_stop(later, outage, at_s)), None)
+            for at_s in outage.stopped_unix_s
+        )
+        if first is None or last is None:
             kept.append(outage)
-        else:
+            continue
+        if first is last:
             last.waiting_max = max(last.waiting_max, outage.waiting_max)
-            outage.waiting_max = 0
-            del outage.stopped_unix_s[:]
+        outage.waiting_max = 0
+        del outage.stopped_unix_s[:]
 
 
-def _explains_stop(later: pb.Outage, outage: pb.Outage) -> bool:
-    """Return True if the mail of an outage was stopped only during a later outage of the same routes."""
-    since_s, until_s = outage.stopped_unix_s
-    is_within = later.since_unix_s - SAME_STOP_S <= since_s and until_s <= later.until_unix_s + SAME_STOP_S
+def _explains_stop(later: pb.Outage, outage: pb.Outage, at_s: float) -> bool:
+    """Return True if a moment at which the mail of an outage was stopped is in a later outage of the same routes."""
+    is_within = later.since_unix_s - SAME_STOP_S <= at_s <= later.until_unix_s + SAME_STOP_S
     concerns_all = not (later.routes and outage.routes)
     return is_within and (concerns_all or not set(later.routes).isdisjoint(outage.routes))
 
@@ -371,7 +378,7 @@ def _split_runs(sightings: Iterable[_Seen], gap_s: float) -> list[list[_Seen]]:
     return runs
 
 
-def _build_outage(kind: str, run: Sequence[_Seen], watched: Sequence[_Seen]) -> pb.Outage:
+def _build_outage(kind: str, run: Sequence[_Seen], watched: Sequence[_Seen], links: _Coverage) -> pb.Outage:
     """Combine the sightings of one outage, which are ordered by their start.
 
     An outage whose end no node has seen, and which no longer holds, lasts until its last failure.
@@ -395,7 +402,7 @@ def _build_outage(kind: str, run: Sequence[_Seen], watched: Sequence[_Seen]) -> 
         outage.stopped_unix_s.extend((min(stopped_s), max(stopped_s)))
     outage.waiting_max = sum(max(item.waiting_max for item in own) for own in by_node.values())
     outage.seen_by.extend(sorted(by_node))
-    outage.unaffected.extend(_list_unaffected(outage, watched))
+    outage.unaffected.extend(_list_unaffected(outage, watched, links))
     outage.faults.extend(_list_faults(run))
     routes = {tuple(seen.sighting.routes) for seen in run}
     if all(routes):
@@ -454,11 +461,14 @@ def _list_faults(run: Iterable[_Seen]) -> list[pb.Fault]:
     return [pb.Fault(state=state, reason=reason) for state, reason in reasons.items()]
 
 
-def _list_unaffected(outage: pb.Outage, watched: Iterable[_Seen]) -> list[str]:
+def _list_unaffected(outage: pb.Outage, watched: Iterable[_Seen], links: _Coverage) -> list[str]:
+    """Return the nodes that have watched the subject over a working link, and have not seen the outage."""
     watched_s: dict[str, float] = defaultdict(float)
     for seen in watched:
         if seen.node not in outage.seen_by:
             watched_s[seen.node] += max(0.0, _overlap_s(outage, seen.since_s, seen.until_s))
+    for node in watched_s:
+        watched_s[node] -= links.measure_s(node, outage.since_unix_s, outage.until_unix_s)
     least_s = WATCHED_SHARE_MIN * (outage.until_unix_s - outage.since_unix_s)
     return sorted(node for node, length_s in watched_s.items() if length_s > least_s)
 

@@ -26,7 +26,7 @@ export function showTimeline({ bars, outages, until }, select) {
   const mark = it => h("g", { onclick: () => select(it) },
     h("title", `${time(it.at)}: ${sentence(it.summary)}; ${it.effect}`),
     h("rect", { class: lookOf({ ...it, harm: "" }), ...place(it.at, it.proven_until, MARK_MIN) }),
-    it.harm === "stopped" && h("rect.stopped", place(...it.stopped, MARK_MIN)));
+    it.stopped.length > 0 && h("rect.stopped", place(...it.stopped, MARK_MIN)));
   const row = bar => {
     const own = outages.filter(it => it.name === bar.name && it.is_provider === bar.is_provider);
     const label = own.map(it => it.summary).join("; ") || `${bar.name} had no outage`;

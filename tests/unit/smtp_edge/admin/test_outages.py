@@ -158,6 +158,45 @@ def test_the_outages_that_hurt_mail_come_first():
     ]
 
 
+def test_a_provider_that_has_swallowed_mail_is_the_worst_outage():
+    stopped = pb.Outage(subject="host:a", waiting_max=3)
+    swallowed = pb.Outage(subject="host:b", faults=[{"state": "set-aside"}], meanwhile=[{"delay_counts": [9]}])
+    worst, _ = outage_words.sort_by_harm([stopped, swallowed])
+    assert outage_words.describe_harm(worst) == "earlier mail may be lost"
+    worst.waiting_max = 2
+    assert outage_words.describe_harm(worst) == "earlier mail may be lost; mail stopped: 2 deliveries or more waited"
+
+
+def see(since_s, until_s, subject="host:main", kind="failure", **fields):
+    return pb.Sighting(subject=subject, kind=kind, since_unix_s=since_s, until_unix_s=until_s, ended=True, **fields)
+
+
+def merge_watchers(**failures):
+    watched = see(0, 1000, kind="watched")
+    answers = [NodeAnswer(name, pb.ListSightingsResponse(sightings=[watched, *own])) for name, own in failures.items()]
+    return merge_sightings(answers, 0, 1000)
+
+
+@pytest.mark.parametrize("fields", [{}, {"is_compared": True, "unheard": ["b"]}], ids=["earlier release", "cut off"])
+def test_the_probes_of_an_unheard_node_do_not_disprove_a_fault_that_only_mail_shows(fields):
+    merged = merge_watchers(a=[see(50, 360, untested_s=10, **fields)], b=[])
+    assert list(map(outage_words.name_subject, merged.outages)) == ["provider main"]
+    assert merged.providers[0].unavailable_s == 300
+
+
+def test_a_node_with_a_broken_link_is_not_named_as_unaffected():
+    merged = merge_watchers(a=[see(100, 200, is_compared=True)], b=[see(30, 300, own_since_unix_s=30)])
+    assert list(map(outage_words.describe_witnesses, merged.outages)) == ["seen by a", "seen by b, but not by a"]
+
+
+@pytest.mark.parametrize(("stopped_until_s", "waiting"), [(700, [4, 2, 0]), (800, [4, 2, 4])])
+def test_a_long_outage_has_no_stop_between_two_others_that_stopped_mail(stopped_until_s, waiting):
+    spare = see(20, 800, "host:spare", stopped_unix_s=[150, stopped_until_s], waiting_max=4)
+    first = see(150, 200, stopped_unix_s=[150, 200], waiting_max=2)
+    second = see(600, 700, stopped_unix_s=[600, 700], waiting_max=4)
+    assert [outage.waiting_max for outage in merge_watchers(a=[spare, first, second]).outages] == waiting
+
+
 def test_witnesses_and_missing_nodes_are_named():
     (outage,) = merge(".xx.", "....", "....").outages
     assert outage_words.summarise(outage) == "the link from mx1 to main was down for 20 s"
