@@ -137,7 +137,7 @@ class ClassQueue:
         if batch[0] is line.deliveries[0]:
             line.progress_at = now
             line.round = max(line.round, batch[-1].round)
-        if line in self._called and len(self.lines) > 1:
+        if line in self._called and len(self.lines) > 1 and not line.need.is_urgent:
             self.lines[line.need] = self.lines.pop(line.need)
             self._called[line] = self._called.pop(line)
         for waiting in batch:
@@ -158,9 +158,9 @@ class ClassQueue:
     # -- whose turn it is ----------------------------------------------------------------------------------------------
 
     def call_lines(self) -> None:
-        """Give every line a turn, because what it waits for may have come."""
+        """Give every line a turn, because what it waits for may have come. Urgent lines come first."""
         self.changed = False
-        self._called = dict.fromkeys(self.lines.values())
+        self._called = dict.fromkeys(sorted(self.lines.values(), key=lambda line: not line.need.is_urgent))
 
     def find_next(self) -> WaitingDelivery | None:
         """Return the delivery to ask about next, or None if every delivery is in a line that is blocked.

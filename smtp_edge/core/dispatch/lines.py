@@ -40,6 +40,16 @@ class Need:
         return not any((self.hops, self.closed, self.awaits, self.constraints.prefer, self.constraints.refused_by))
 
     @property
+    def is_urgent(self) -> bool:
+        """Whether the mail waits for a hop that may have it. Unless it gets there soon, it may be delivered twice."""
+        return bool(self.constraints.prefer)
+
+    @property
+    def is_backing_off(self) -> bool:
+        """Whether the mail avoids a hop or waits for one that may have it. Both end soon, and then it changes lines."""
+        return bool(self.constraints.avoid or self.constraints.prefer)
+
+    @property
     def number(self) -> int:
         """The number under which such mail waits on disk. It is above 0, and the same after a restart."""
         return 1 + zlib.crc32(ascii((self.hops, self.closed, self.awaits)).encode()) % LINES_COUNT

@@ -16,7 +16,10 @@ A delivery is in one of five states. The three in the middle belong to its `Clas
 
 A delivery waits in the line for what it needs (`lines`), and the line has the reason. The first delivery of each line
 is asked about again whenever a slot or a link changes (`blocked_queues`), and once a second. Any other one is asked
-about at its `review_at`, in case its need has changed. Mail on disk is woken as `queue.waking` says.
+about at its `review_at`, in case its need has changed. Mail of a stalled line sleeps on disk until its retry, or until
+`queue.waking` wakes it. Mail of a full line stays due, and is fetched when the line has room.
+
+The hops that a delivery may use come from `router.choice.ways`. A reason is a `sinks.engine.blocked.Blocked`.
 
 `Scheduler._scan` is the loop that asks. `choice` defines the answers, and `choosers` gives them. Queues take turns at a
 next hop (`turns`), and so do the lines of a queue and the senders in a line.

@@ -66,10 +66,10 @@ class Sweeper:
         if queue.key.kind is QueueKind.RETRY and line.blocked.behind_other_mail:
             self._scheduler.promote(queue, line.deliveries[0])
             return
-        patience = line.blocked.patience
+        patience = Patience.UNLIMITED if line.need.is_backing_off else line.blocked.patience
         if patience is Patience.UNLIMITED or (patience is Patience.WHILE_MEMORY and has_spare_memory):
             return
-        parked = [waiting for waiting in line.list_old(now) if not waiting.is_backing_off(now)]
+        parked = line.list_old(now)
         for waiting in parked:
             queue.remove(waiting)
             self._committer.park(waiting, line.blocked)
