@@ -62,7 +62,7 @@ class Allowances:
 
     def _open(self, hop: Hop, sender: str) -> Allowance:
         key = hop, fold_sender(sender)
-        self._in_use[key] = self._in_use.pop(key, None) or Allowance(self._moved_max)
+        self._in_use[key] = self._in_use.pop(key, Allowance(self._moved_max))
         if len(self._in_use) > SENDERS_MAX:
             del self._in_use[next(iter(self._in_use))]
         return self._in_use[key]

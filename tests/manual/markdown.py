@@ -68,8 +68,8 @@ def list_code(names: Iterable[str]) -> str:
 
 
 def show_default(value: object) -> str:
-    """Return the words for a default value."""
-    return f"default `{format_default(value)}`"
+    """Return the words for a default value. None, which TOML cannot express, means that the key may be absent."""
+    return "optional" if value is None else f"default `{format_default(value)}`"
 
 
 def format_default(value: object) -> str:

@@ -43,9 +43,17 @@ def settings_of(name: str) -> dict[str, inspect.Parameter]:
 
 
 def rows_of(name: str) -> dict[str, str]:
-    """Return each setting of a sink with the default that the reference shows, which is empty for a required one."""
+    """Return each setting of a sink with what the reference says about its default."""
     (entries,) = re.findall(rf"^## {name}\n.*?\n\n(- .*?)(?:\n\n|\Z)", REFERENCE, re.DOTALL | re.MULTILINE)
-    return dict(re.findall(r"^- `(\w+)` \([^;]*;\s+(?:required|default\s+(`[^`]*`))\)", entries, re.MULTILINE))
+    return dict(re.findall(r"^- `(\w+)` \([^;]*;\s+(required|optional|default\s+`[^`]*`)\)", entries, re.MULTILINE))
+
+
+def read_default(words: str) -> object:
+    if words == "required":
+        return inspect.Parameter.empty
+    if words == "optional":
+        return None
+    return tomllib.loads(f"default = {words.split('`')[1]}")["default"]
 
 
 def test_every_sink_has_a_section() -> None:
@@ -58,9 +66,8 @@ def test_every_setting_is_there_with_its_default(name: str) -> None:
     settings, rows = settings_of(name), rows_of(name)
     assert set(rows) == set(settings)
     for key, parameter in settings.items():
-        shown = tomllib.loads(f"default = {rows[key].strip('`')}")["default"] if rows[key] else inspect.Parameter.empty
         default = list(parameter.default) if isinstance(parameter.default, tuple) else parameter.default
-        assert shown == default, key
+        assert read_default(rows[key]) == default, key
 
 
 @pytest.mark.parametrize("name", BUILT_IN)
