@@ -25,7 +25,7 @@ from smtp_edge.config.named_files import resolve_files
 from smtp_edge.config.own_address import complete_addresses
 from smtp_edge.config.presets import apply_preset
 from smtp_edge.config.settings import NodeSettings, Settings
-from smtp_edge.config.shared_file import Sources, read_sources
+from smtp_edge.config.shared_file import OWN_SECTIONS, SHARED_FILE, Sources, read_sources
 from smtp_edge.config.text_files import REPLACING_FILE
 from smtp_edge.config.toml_file import ConfigurationError, read_toml
 from smtp_edge.config.values.problem import Problem
@@ -77,6 +77,18 @@ def salvage_settings(
         across_keys = find_problems(settings, files=files)
         problems += [problem for problem in across_keys if not _is_consequence(problem, wrong)]
     return settings, problems
+
+
+def is_lone_file(path: Path) -> bool:
+    """Return True if a file is meant to be shared by nodes, and is not the configuration of one."""
+    try:
+        sections = read_toml(path)
+    except ConfigurationError:
+        return False
+    if path.name == SHARED_FILE:
+        node = sections.get("node")
+        return not isinstance(node, dict) or "name" not in node
+    return path.name != "node.toml" and sections.keys().isdisjoint(OWN_SECTIONS)
 
 
 def find_hostname(settings: Settings) -> str:

@@ -17,7 +17,7 @@ from smtp_edge.config.load import ConfigurationError, Problem, read_toml, salvag
 from smtp_edge.config.named_files import list_named_files
 from smtp_edge.config.repository_files import resolve_in_repository
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.shared_file import OWN_SECTIONS, SHARED_FILE, Sources
+from smtp_edge.config.shared_file import Sources
 from smtp_edge.config.values.arguments import parse_arguments
 from smtp_edge.config.values.problem import find_meant
 from smtp_edge.setup.preflight import find_problems_outside
@@ -38,18 +38,6 @@ class LoneCheck:
     problems: list[Problem]
     warnings: list[str] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)
-
-
-def is_lone_file(path: Path) -> bool:
-    """Return True if a file is meant to be shared by nodes, and is not the configuration of one."""
-    try:
-        sections = read_toml(path)
-    except ConfigurationError:
-        return False
-    if path.name == SHARED_FILE:
-        node = sections.get("node")
-        return not isinstance(node, dict) or "name" not in node
-    return path.name != "node.toml" and sections.keys().isdisjoint(OWN_SECTIONS)
 
 
 def check_lone_file(path: Path) -> LoneCheck:

@@ -37,7 +37,7 @@ def check_config(config: Path, as_json: bool) -> None:
     A cluster.toml can be checked alone, such as in a repository without keys and secrets. The command then lists what
     it could not check.
     """
-    from smtp_edge.setup.lone_file import is_lone_file
+    from smtp_edge.config.load import is_lone_file
 
     if is_lone_file(config):
         _check_lone_file(config, as_json=as_json)

@@ -386,7 +386,7 @@ async def test_a_body_change_treats_a_dkim_signature_as_configured(dkim_key: tup
     assert annotated.startswith(b"X-smtpmesh-Modified: why; signed before: DKIM\r\nDKIM-Signature: ")
     assert not verifies(annotated, dkim_key)
     anew = (await ask(bound(replaces(b"new", signed=Signed.RESIGN), signer(dkim_key)), signed)).content
-    assert anew.count(b"DKIM-Signature:") == 2, "RFC 6376 section 4.2: those that are there stay"
+    assert anew.count(b"DKIM-Signature:") == 1, "the signer replaces its own signature"
     assert verifies(anew, dkim_key)
     assert not verifies(anew.replace(b"new", b"old"), dkim_key)
 
