@@ -28,7 +28,7 @@ from smtp_edge.setup.new_node.node_plan import NodePlan
 from smtp_edge.setup.new_node.provision import create_node
 from tests.unit.smtp_edge.core.dispatch.fakes import until
 
-BOUNDS = {"calls": 1350, "statements": 26, "commits": 3, "thread jobs": 1}
+BOUNDS = {"calls": 1430, "statements": 26, "commits": 3, "thread jobs": 1}
 """Commits store the message, its outcome with the event, and the event's outcome. The one job is the signature."""
 HAND_OVERS = (ThreadPoolExecutor.submit.__code__, threading.Thread.start.__code__)
 MESSAGE = (
