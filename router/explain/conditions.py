@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 from router.choice.class_views import ClassViews
 from router.decision import MX, HopState
-from router.explain.evidence import Evidence, Proof, Scope, Standing, Trouble, group_class
+from router.explain.evidence import Evidence, Proof, Scope, Standing, Trouble
 from router.links.measured_link import MeasuredLink
 from router.reading import ABOUT_THE_EXIT, About
 from router.refusals.runs import ExitRecord, Refusal, Run, is_firm
-from router.refusals.suspensions import Suspensions
+from router.refusals.suspensions import Suspensions, group_class
 
 DEFERRALS_SHOWN_S = 7200.0
 """Deferrals no longer count this long after the last one, because no mail is being retried at the host then."""

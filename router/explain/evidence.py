@@ -23,8 +23,6 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from router.decision import Hop, HopState
-from router.policy import DIRECT_PREFIX
-from router.refusals.suspensions import DIRECT_CLASSES
 
 FRESH_S = 300.0
 """A failure that only mail can repeat counts for this long. With less, the finding comes and goes under light mail."""
@@ -58,11 +56,6 @@ class Proof(NamedTuple):
         """A hash of 64 bits, which stands for the proof in gossip."""
         text = "\0".join((self.hop.id, self.scope, self.class_id, self.name))
         return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest())
-
-
-def group_class(class_id: str) -> str:
-    """Return the id that a class has in a proof. The classes of direct delivery share one."""
-    return DIRECT_CLASSES if class_id.startswith(DIRECT_PREFIX) else class_id
 
 
 class Standing(enum.Enum):

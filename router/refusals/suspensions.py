@@ -115,23 +115,23 @@ class Suspensions:
 
     def watches(self, class_id: str) -> bool:
         """Return True if an exit has ever refused mail of the class, so that acceptances must be reported."""
-        return bool(self._refusing_exits) and _group(class_id) in self._refusing_exits
+        return bool(self._refusing_exits) and group_class(class_id) in self._refusing_exits
 
     def restricts(self, class_id: str, now: float) -> bool:
         """Return True if a suspension may affect a class, so that each of its messages must be routed by itself."""
         if not self._refusing_exits:
             return bool(self._blocks.by_domain)
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         is_watched = class_id in self._watched_until and now < self._watched_until[class_id]
         return is_watched or class_id in self._phases or bool(self._blocks.by_domain)
 
     def refuses(self, hop: Hop, class_id: str) -> bool:
         """Return True if the exit is suspended for all mail of the class."""
-        return hop in self._phases.get(_group(class_id), ())
+        return hop in self._phases.get(group_class(class_id), ())
 
     def find(self, hop: Hop, class_id: str, sender: str | None = None) -> Run | None:
         """Return the run because of which the exit is suspended for everybody or for `sender`, or None."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         if sender is None:
             return self._records[hop, class_id].all if self.refuses(hop, class_id) else None
         record = self._records.get((hop, class_id))
@@ -139,7 +139,7 @@ class Suspensions:
 
     def list_closed_to(self, domains: Collection[str], hops: Iterable[Hop], class_id: str, now: float) -> set[Hop]:
         """Return those of `hops` that are suspended or blocked for one of `domains`, and are not due to be tested."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         blocked = self._blocks.list_closed(domains, now)
         return {
             hop
@@ -159,7 +159,7 @@ class Suspensions:
 
     def find_account_refusal(self, hop: Hop, class_id: str) -> Refusal | None:
         """Return a refusal of the account since the exit last accepted mail of the class, suspended or not."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         if (hop, class_id) not in self._records:
             return None
         refusals = self._records[hop, class_id].all.refused.values()
@@ -167,7 +167,7 @@ class Suspensions:
 
     def list_excluded(self, class_id: str) -> dict[Hop, Run]:
         """Return the exits that are suspended for all mail of a class, and that are not due to be tested."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         phases = self._phases.get(class_id, {})
         return {hop: self._records[hop, class_id].all for hop, phase in phases.items() if phase is Phase.EXCLUDED}
 
@@ -180,7 +180,7 @@ class Suspensions:
 
     def weigh(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> Evidence:
         """Return what other mail shows about a refusal."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         record = self._records.get((hop, class_id))
         return record.weigh(refusal, now) if record is not None else Evidence(age_s=now - refusal.first_at)
 
@@ -193,7 +193,7 @@ class Suspensions:
 
     def begin_trial(self, hop: Hop, class_id: str, mail: Addressing, now: float) -> RoutingChanges:
         """Record that a message which the hop has not refused before is being sent to it, and may be a test."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         self._blocks.note_begin(hop, mail.domains, now)
         self._note_avoided(hop, class_id, mail)
         for of_domain in self._list_runs(hop, class_id, mail.domains):
@@ -220,13 +220,13 @@ class Suspensions:
 
     def take_turn(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> Repeat:
         """Decide whether a message is repeated that waits after a doubted refusal, and count it if it is."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         record = self._records.get((hop, class_id))
         return record.take_turn(refusal, now) if record is not None else Repeat.SEND
 
     def note_refused(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RoutingChanges:
         """Record that an exit has refused a message."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         record = self._open_record(hop, class_id)
         earlier = record.find_suspension(refusal.sender)
         is_verdict = refusal.reading.about is About.CONTENT and not refusal.reading.names_form
@@ -264,7 +264,7 @@ class Suspensions:
 
     def note_accepted(self, hop: Hop, class_id: str, mail: Addressing, began: float, now: float) -> RoutingChanges:
         """Record that an exit has accepted a message whose attempt began at `began`."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         self.allowances.note_accepted(hop, mail.sender)
         record = self._records.get((hop, class_id))
         if record is None:
@@ -287,7 +287,7 @@ class Suspensions:
 
     def note_refuted(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> None:
         """Record that an exit has accepted a message which has waited after the doubted `refusal` there."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         record = self._records.get((hop, class_id))
         if record is not None and refusal.reading.matched in record.doubts:
             record.doubts[refusal.reading.matched].refute(now)
@@ -296,7 +296,7 @@ class Suspensions:
         self, refused_by: Collection[Hop], class_id: str, mail: Addressing, now: float
     ) -> RoutingChanges:
         """Record that another hop has accepted a message which these exits have just refused."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         changes = []
         for hop, record in self._list_records(refused_by, class_id).items():
             if (suspension := record.note_contradiction(mail.sender, mail.message, now)) and suspension.cause:
@@ -405,7 +405,7 @@ class Suspensions:
 
     def note_closures(self, closures: Iterable[Closure], class_id: str, now: float) -> None:
         """Record which senders and domains the exits of a peer refuse, as its transfer of a message says."""
-        class_id = _group(class_id)
+        class_id = group_class(class_id)
         self.hearsay.record(closures, now)
         self._refusing_exits.setdefault(class_id, set())
         self._watched_until[class_id] = now + WATCH_S
@@ -451,8 +451,8 @@ class Suspensions:
         return self._suspend_for_everybody(change)
 
 
-def _group(class_id: str) -> str:
-    """Return the id under which the refusals of a class are counted."""
+def group_class(class_id: str) -> str:
+    """Return the id under which a class's refusals and successes count. The classes of direct delivery share one."""
     return DIRECT_CLASSES if class_id.startswith(DIRECT_PREFIX) else class_id
 
 
@@ -483,5 +483,5 @@ def _read_reports(others: Iterable[NodeRecord]) -> Iterator[tuple[Report, ClassR
             continue
         for link in node.links:
             for refusal in link.refusals:
-                class_id = _group(refusal.class_id)
+                class_id = group_class(refusal.class_id)
                 yield Report(node.node_id, Hop.parse(link.hop), class_id), replace(refusal, class_id=class_id)

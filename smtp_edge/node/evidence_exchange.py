@@ -13,8 +13,9 @@ from dataclasses import replace
 
 from gossip.linkstate import HostEvidence, LinkState, NodeRecord, Snapshot
 from router.decision import ACCEPTED, Hop, HopKind, HopState
-from router.explain.evidence import CONFIRM_S, Proof, Scope, Trouble, Word, group_class
+from router.explain.evidence import CONFIRM_S, Proof, Scope, Trouble, Word
 from router.links.measured_link import MeasuredLink
+from router.refusals.suspensions import group_class
 from smtp_edge.core.dispatch.refusals import describe_addressing
 from smtp_edge.core.dispatch.waiting_delivery import Attempt
 from smtp_edge.node.parts import Parts

@@ -291,7 +291,7 @@ class ClaimCommitter:
         is_unknown = blocked.pause is Pause.BY_AGE and classifier.table.find_class(claim.delivery.class_id) is None
         if is_unknown and (plan := classifier.plan(claim)):
             return replace(plan, notes=tuple(waiting.notes))  # it was classified by another relay's routes
-        age_s = (at - claim.entry.received_at).total_seconds()
+        age_s = waiting.compute_age_s(at)
         objections = claim.delivery.wait.objections
         pause_s = min(self._choose_pause_s(answer, age_s), compute_wait_left_s(objections, age_s))
         if self._woken_at.get(claim.delivery.class_id, -math.inf) >= asked_at:
