@@ -178,9 +178,9 @@ def verp_tag(key: str, recipient: str) -> str:
 
 @value
 class Transfer:
-    """The identity, path and age of a message, which one relay sends to the next in the `XSMTPMESH` extension.
+    """The identity, path and age of a message, which one node sends to the next in the `XSMTPMESH` extension.
 
-    `token` identifies one message to one set of recipients in the whole mesh. A relay that has already stored the
+    `token` identifies one message to one set of recipients in the whole mesh. A node that has already stored the
     message answers a repeat with success and stores nothing, so a lost final reply never duplicates a message between
     peers.
     """
@@ -190,26 +190,26 @@ class Transfer:
     trace: tuple[str, ...] = ()
     """The ids of the nodes that the message has passed, in order. The last one is the sending peer."""
     age_s: int = 0
-    """Seconds since the first relay accepted the message, so that its lifetime does not restart at each hop."""
+    """Seconds since the first node accepted the message, so that its lifetime does not restart at each hop."""
     attempts: int = 0
-    """The number of delivery attempts so far, so that retry intervals keep growing on the next relay."""
+    """The number of delivery attempts so far, so that retry intervals keep growing on the next node."""
     due_s: int = 0
-    """Seconds until the next attempt, or 0 if it is due now. Only a draining relay hands over mail that is not due."""
+    """Seconds until the next attempt, or 0 if it is due now. Only a draining node hands over mail that is not due."""
     delay_notified: bool = False
     """True if the sender has already been notified that the message is delayed."""
     stranger: bool = False
-    """True if the first relay got the message from a client that was not allowed to relay."""
+    """True if the first node got the message from a client that was not allowed to relay."""
     priority: Priority = NORMAL
     selected: tuple[str, ...] = ()
-    """The names of the routes that the message has selected by its listener or header at the first relay."""
+    """The names of the routes that the message has selected by its listener or header at the first node."""
     refusal: str = ""
     """The note that binds the message to the smart host that has refused it (`queue.wait_text`), or empty."""
     submitter: str = ""
-    """The IP address of the first relay's client, a blank and its login, so that `sender stop` finds the message."""
+    """The IP address of the first node's client, a blank and its login, so that `sender stop` finds the message."""
     record: bytes = b""
     """What else the delivery remembers, encoded by `smtp_edge.core.dispatch.transfer`. Empty for most mail."""
     age_ms: int = 0
-    """The milliseconds, up to 999, by which the message is older than `age_s`. Earlier releases do not send them."""
+    """The milliseconds, up to 999, by which the message is older than `age_s`. Releases before 0.3.0 send none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +256,7 @@ class Client:
     forwarded: Forwarded = NOT_FORWARDED
     """The original client that XFORWARD named, for the log and the Received header of the next message."""
     local_address: str = ""
-    """IP address of this relay that the client connected to."""
+    """IP address of this node that the client connected to."""
     local_port: int = 0
 
 

@@ -74,7 +74,7 @@ def _build_start(code: int, status: str) -> str:
 DRAINED = Reply(421, "this relay is being drained, try another", "4.3.2")
 NO_SPACE = Reply(452, "insufficient system storage", "4.3.1")
 LOCAL_ERROR = Reply(451, "local error in processing", "4.3.0")
-"""The generic reply that a client gets when this relay is at fault. The cause goes to the log."""
+"""The generic reply that a client gets when this node is at fault. The cause goes to the log."""
 
 
 class Goodbye(Exception):

@@ -67,7 +67,7 @@ def reword_hold(reason: str) -> str:
 
 
 def name_hop(hop: str, names: Mapping[str, str] | None = None) -> str:
-    """Return the name of a next hop, given its id, such as `host:NAME`. `names` has the relays' names by node id."""
+    """Return the name of a next hop, given its id, such as `host:NAME`. `names` has the nodes' names by node id."""
     kind, _, name = hop.partition(":")
     return names.get(name, name) if names and kind == "peer" else name or hop
 
@@ -78,7 +78,7 @@ def name_node(node: pb.NodeName) -> str:
 
 
 def reword_routing(text: str, names: Mapping[str, str] | None = None) -> str:
-    """Spell out a rule of the router at the start of a text, and replace the ids of relays and smart hosts with names.
+    """Spell out a rule of the router at the start of a text, and replace the ids of nodes and smart hosts with names.
 
     The prefix `hold:` is dropped, because it would suggest that the mail is held. A remote server's reply stays as
     it is. `names` is as for `name_hop`.

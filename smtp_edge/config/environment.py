@@ -6,7 +6,7 @@
 
 Values are expanded after the TOML is parsed, so a variable cannot add keys. The words of a `command` stay as they are,
 because a shell may expand them. An unset variable is an error if it is the whole value, or part of the node's names
-and addresses. In other text, such as a template for a sink, it stays with a warning, as it did in earlier releases.
+and addresses. In other text, such as a template for a sink, it stays with a warning, as it did in early 0.1.0 builds.
 """
 
 from __future__ import annotations

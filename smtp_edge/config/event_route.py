@@ -28,7 +28,7 @@ def find_problems(settings: Settings) -> Iterator[Problem]:
 
 
 def find_warnings(settings: Settings) -> Iterator[str]:
-    """Yield a warning for a route whose name makes its mail count as events. Earlier releases allow that name."""
+    """Yield a warning for a route whose name makes its mail count as events. Early 0.1.0 builds allow that name."""
     if any(route.name == EVENTS_CLASS for route in settings.route):
         effect = "the totals of the queue and `smtpmesh health` count its mail as events"
         yield f'rename the route "{EVENTS_CLASS}": {effect}'

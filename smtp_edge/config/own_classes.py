@@ -12,4 +12,4 @@ OWN_CLASSES = frozenset({EXPANSION, REFUSED})
 EVENTS_CLASS = "delivery-events"
 """The class of queued delivery events. Their route, smart host and sink have this name, too."""
 NOT_IMPORTED = "not-imported"
-"""The smart host of an imported node for mail whose destination has no translation. No relay has it, so mail waits."""
+"""The smart host of an imported node for mail whose destination has no translation. No node has it, so mail waits."""

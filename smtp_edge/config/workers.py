@@ -2,7 +2,7 @@
 
 `[node] workers = N`: each worker is a member of the cluster with its own queue, certificate, gossip and mesh listener.
 Workers share only the addresses of the client listeners (SO_REUSEPORT: the kernel gives each new connection to one of
-them). If a worker dies, the cluster treats it like any other dead relay.
+them). If a worker dies, the cluster treats it like any other dead node.
 
     setting of worker K    derived from the settings of the node
     node.name              NAME-K
@@ -14,7 +14,7 @@ them). If a worker dies, the cluster treats it like any other dead relay.
     limits of the machine  an equal part, rounded up (`SHARED`)
 
 A worker whose number exceeds `count` has been removed from the configuration while it still held mail, or copies of
-other relays' mail: it accepts no clients, drains, and ends when it is empty.
+other nodes' mail: it accepts no clients, drains, and ends when it is empty.
 """
 
 from __future__ import annotations
@@ -161,7 +161,7 @@ def share(settings: Settings, count: int) -> Settings:
 
     The results are rounded up, and 0 (no limit) stays 0.
     """
-    hosts = tuple(  # a cluster-wide limit is not divided here: each worker counts as a relay
+    hosts = tuple(  # a cluster-wide limit is not divided here: each worker counts as a node
         host if host.shares_connections else _share_section(host, SHARED["smart_host"], count)
         for host in settings.smart_host
     )

@@ -3,7 +3,7 @@
 `runtime.breadcrumbs` tells which message the previous process was computing for when it ended. Once may be chance, so
 such ends are counted in a file. From `CRASHES_MAX` on, the dispatcher holds the message instead of delivering it, and
 `smtpmesh health` names it. Only the operator's release resets the count. The count outlives the message's stay in the
-queue, because relays that take over each other's mail would otherwise pass the message around forever.
+queue, because nodes that take over each other's mail would otherwise pass the message around forever.
 """
 
 from __future__ import annotations

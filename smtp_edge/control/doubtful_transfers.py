@@ -1,7 +1,7 @@
-"""Avoids duplicates when a relay dies after being sent a message but before replying.
+"""Avoids duplicates when a node dies after being sent a message but before replying.
 
-This node asks the relay that took over the dead relay's queue whether the message had arrived. If so, the message is
-not sent again, since that relay will deliver it.
+This node asks the node that took over the dead node's queue whether the message had arrived. If so, the message is
+not sent again, since that node will deliver it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ROUND_PAUSE_S = 0.2
 
 
 class DoubtfulTransfers:
-    """Finds out in the background whether messages had reached a relay that died before it replied.
+    """Finds out in the background whether messages had reached a node that died before it replied.
 
     Those that had are not sent again.
     """
@@ -45,7 +45,7 @@ class DoubtfulTransfers:
     def look(self, relay: NodeId, find_received: FindReceived) -> None:
         """Start a task that ends the deliveries which had reached the dead `relay`, although it never replied.
 
-        `find_received` asks the relay that has taken over its mail.
+        `find_received` asks the node that has taken over its mail.
         """
         task = asyncio.create_task(self._look(relay, find_received))
         self._tasks.add(task)

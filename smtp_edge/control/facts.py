@@ -19,7 +19,7 @@ class Exit:
     state: HopState = HopState.UP
     """UP, or one of the states in `judge.EXIT_FAULTS`."""
     reason: str = ""
-    """Why it takes no mail, unless only other relays know that. If it is up, why mail may have to wait for it."""
+    """Why it takes no mail, unless only other nodes know that. If it is up, why mail may have to wait for it."""
     advice: str = ""
     is_own: bool = False
     """True if other nodes can use the exit, so that the fault is one of this node's link or login."""
@@ -31,17 +31,17 @@ class Route:
 
     class_id: str
     exits: Sequence[Exit] = ()
-    """The exits that the mail may use here or, if there are none, those that have failed at other relays."""
+    """The exits that the mail may use here or, if there are none, those that have failed at other nodes."""
     is_relayed: bool = False
-    """True if another relay leads to a working exit. It is looked up only if no exit works here."""
+    """True if another node leads to a working exit. It is looked up only if no exit works here."""
     behind: Sequence[str] = ()
-    """If the mail has no way out, the names of the relays that had an exit for it when they were last heard."""
+    """If the mail has no way out, the names of the nodes that had an exit for it when they were last heard."""
     is_optional: bool = False
     """True if the node may lack a way out by design, as when the route's policy excludes its exits."""
     pinned_peer: str = ""
-    """The name of the relay to which the class is pinned, if any."""
+    """The name of the node to which the class is pinned, if any."""
     is_pin_busy: bool = False
-    """True if all connections to that relay are in use."""
+    """True if all connections to that node are in use."""
     waiting: int = 0
     oldest_s: float = 0.0
     standstill_s: float = 0.0
@@ -56,7 +56,7 @@ class Member:
     name: str
     state: MemberState
     waiting: int = 0
-    """How many deliveries waited there when it was last heard, unless other relays have taken them over."""
+    """How many deliveries waited there when it was last heard, unless other nodes have taken them over."""
     is_duplicate: bool = False
     since_s: float = 0.0
     """How long it has been in its state."""
@@ -74,7 +74,7 @@ class Member:
     link_down_s: float = 0.0
     """How long that link has failed without any success."""
     takes_transit: bool = True
-    """Whether it carries mail for other relays (`mesh.transit`)."""
+    """Whether it carries mail for other nodes (`mesh.transit`)."""
 
 
 @dataclass(frozen=True, slots=True)

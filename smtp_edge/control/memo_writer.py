@@ -34,7 +34,7 @@ class MemoWriter:
 
     `runs` is None if the queue is in a shared database, which is not restored together with this node. `commits`
     returns the number of commits so far, and `leave` sends a memo to the neighbours. Commits to the copies of other
-    relays' mail count too, because only a newer memo shows that a backup of those copies is old. No memo is
+    nodes' mail count too, because only a newer memo shows that a backup of those copies is old. No memo is
     written while `must_wait` returns True.
     """
 

@@ -1,6 +1,6 @@
-"""Decides whether mail that the operator moves to another relay would keep its route there.
+"""Decides whether mail that the operator moves to another node would keep its route there.
 
-A relay finds the route of each message again, and it does not learn who had logged in to submit it. Mail of a route
+A node finds the route of each message again, and it does not learn who had logged in to submit it. Mail of a route
 for certain users would therefore leave through the exits of another route, which may be somebody else's account.
 """
 
@@ -14,9 +14,9 @@ from smtp_edge.core.queue.entry import Claim
 
 
 def keeps_route(classifier: Classifier, same_routes: bool, claim: Claim) -> bool:
-    """Return True if another relay would give a delivery the route that it has here.
+    """Return True if another node would give a delivery the route that it has here.
 
-    `same_routes` says whether that relay has the routes of this one. If not, it is trusted with the mail of routes for
+    `same_routes` says whether that node has the routes of this one. If not, it is trusted with the mail of routes for
     whole domains, but not with that of routes which depend on sender, user or recipient.
     """
     entry = replace(claim.entry, user="")

@@ -105,7 +105,7 @@ class Overrides:
         """The id of the command that has last changed each drain and pin. Its order may come from a peer first."""
         self._barred: list[Hop] = []
         self._saved: tuple[StoredOverrides, list[Fact]] | None = (self.orders, [])
-        """What the file has, or None if an earlier release has written it."""
+        """What the file has, or None if a release before 0.6.0 has written it."""
         self._is_restoring = False
         self._until_restart = False
         """True if the drain of this node is left out of the file, so that a restart ends it."""
@@ -182,7 +182,7 @@ class Overrides:
             self._changed.set()
 
     async def close(self) -> None:
-        """Save what `run` has not saved yet, so that an earlier release would find it."""
+        """Save what `run` has not saved yet, so that a release before 0.6.0 would find it."""
         async with self._lock:
             await self._save_changes()
 
@@ -394,7 +394,7 @@ class Overrides:
     # -- the file ------------------------------------------------------------------------------------------------------
 
     def _import(self, stored: StoredOverrides) -> Iterator[Fact]:
-        """Yield this node's own orders for a file of an earlier release, which does not say for whom they were meant.
+        """Yield this node's own orders for a file from before 0.6.0, which does not say for whom they were meant.
 
         What the journal has in force and the file lacks was undone after a rollback.
         """

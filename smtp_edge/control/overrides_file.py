@@ -3,8 +3,8 @@
 The file is a small JSON document in data_dir, and is replaced as a whole. If it cannot be read, the node does not
 start: a node that forgot its drain would accept mail while its operator switches it off.
 
-The keys `hosts` and `pins` have what is in force, which is all that earlier releases read. The key `facts` has the
-orders from which that follows. An earlier release drops it when it writes the file, which shows that it has.
+The keys `hosts` and `pins` have what is in force, which is all that releases before 0.6.0 read. The key `facts` has the
+orders from which that follows. A release before 0.6.0 drops it when it writes the file, which shows that it has.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def load_orders(path: Path) -> StoredOverrides:
 
 
 def load_file(path: Path) -> tuple[StoredOverrides, list[Fact] | None]:
-    """Read the overrides and their facts, which are None if an earlier release has written. Raises OrdersError."""
+    """Read the overrides and their facts, which are None if a release before 0.6.0 has written. Raises OrdersError."""
     try:
         text = path.read_text("utf-8")
     except FileNotFoundError:

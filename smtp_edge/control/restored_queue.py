@@ -11,7 +11,7 @@ A restored queue is recognised by a memo that continues its history (`sql.queue_
 the data folder of each worker. A start that is interrupted can be repeated, because the new run is recorded, and the
 file removed, only after all mail has been sorted.
 
-A node with second copies asks the other relays anyway before it sends older mail. It then also gets the memos of those
+A node with second copies asks the other nodes anyway before it sends older mail. It then also gets the memos of those
 that could not be reached at the start, and sorts its mail by them (`LateMemos`).
 """
 
@@ -78,7 +78,7 @@ class KeptMemo:
 
 
 class KeptCopies(Protocol):
-    """The second copies of other relays' mail, which a backup of the data folder contains too."""
+    """The second copies of other nodes' mail, which a backup of the data folder contains too."""
 
     async def has_copies(self) -> bool:
         """Return True if there are any."""
@@ -244,7 +244,7 @@ async def _sort(
 def decide(claim: Claim, memos: Sequence[KeptMemo], at: datetime, *, hold: str) -> tuple[Fate, OperatorDecision | None]:
     """Decide whether a delivery from a backup has already ended, is held for the operator, or is sent.
 
-    `memos` are other relays' summaries of this queue as it was before the loss. If `hold` gives a reason, nothing
+    `memos` are other nodes' summaries of this queue as it was before the loss. If `hold` gives a reason, nothing
     is sent. The second result is the change to store, or None.
     """
     delivery = claim.delivery

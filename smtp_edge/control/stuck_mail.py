@@ -1,6 +1,6 @@
 """Reports in `smtpmesh health` the messages that are stuck in the queue although other mail to their destination flows.
 
-The records in the queue are counted, so a problem is shown for as long as the mail waits at this relay, also after a
+The records in the queue are counted, so a problem is shown for as long as the mail waits at this node, also after a
 restart or a takeover.
 """
 
@@ -116,7 +116,7 @@ def _is_server_out(context: Context, mail: StuckMail) -> bool:
 def _show(context: Context, mail: StuckMail) -> tuple[Cause, str]:
     """Report some stuck mail, and return the cause and the key of its problem."""
     cause, words = CAUSES[mail.kind]
-    subject = EVENTS_CLASS if cause is Cause.EVENTS_WAIT else ""  # all relays have the same endpoint
+    subject = EVENTS_CLASS if cause is Cause.EVENTS_WAIT else ""  # all nodes have the same endpoint
     is_critical = mail.kind in WITHOUT_WAY_OUT
     if mail.kind is Stuck.SERVER_OUT:
         subject = mail.awaited

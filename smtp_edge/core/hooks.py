@@ -12,7 +12,7 @@
     attempted   when an attempt has ended                              feedback
     settling    before an outcome is stored, to add to its commit      delivery events
     released    when an operator releases held messages                mail that crashes the node
-    adopted     when the node has taken over mail of a dead relay      sender stops
+    adopted     when the node has taken over mail of a dead node       sender stops
 
 A feature attaches only while it has something to do, so that a message pays nothing for features that are not in use.
 Second copies and PostgreSQL need no hook, because each is a kind of store. Plugins of users are sinks, not hooks.

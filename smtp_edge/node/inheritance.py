@@ -18,7 +18,7 @@ LOOK_S = 2.0
 AWAY_S = 900.0
 """The history of a member that was not forgotten is taken after this time. A restart should not move it."""
 JOINING_S = 20.0
-"""How long a node that has not found its cluster waits, because the dead relays may be members that start too."""
+"""How long a node that has not found its cluster waits, because the dead nodes may be members that start too."""
 AGAIN_S = 60.0
 """The time after which an emptied history is looked at again. A takeover of waiting mail may have added to it."""
 PAUSE_S = 0.05
@@ -26,7 +26,7 @@ PAUSE_S = 0.05
 
 
 async def inherit_histories(node: Parts) -> None:
-    """Move the histories of the dead relays that are no members any more, or have long been away, until cancelled."""
+    """Move the histories of the dead nodes that are no members any more, or have long been away, until cancelled."""
     due_at: dict[str, float] = {}
     while True:
         await asyncio.sleep(LOOK_S)
@@ -40,7 +40,7 @@ async def inherit_histories(node: Parts) -> None:
 
 
 async def _inherit(node: Parts, relay: str) -> bool:
-    """Move the history of a relay while this node does not drain. Return True if there was any."""
+    """Move the history of a node while this node does not drain. Return True if there was any."""
     has_moved = False
     while not node.overrides.draining and await node.store.inherit_history(relay):
         has_moved = True

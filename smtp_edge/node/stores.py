@@ -25,7 +25,7 @@ def create_store(
     """Create the SQLite or PostgreSQL store that `queue.store` selects, without opening it.
 
     `name` identifies the queue of this process in a shared database, and `observer` learns of the takeovers there. Set
-    `copied` if another relay keeps copies of the waiting mail, or has kept them.
+    `copied` if another node keeps copies of the waiting mail, or has kept them.
     """
     incarnation = uuid.uuid4().hex
     if not settings.store:

@@ -23,7 +23,7 @@ class RetiredQueue:
     worker: Worker
     folder: Path
     count: int
-    """Number of undelivered messages, including the copies that the worker keeps for other relays."""
+    """Number of undelivered messages, including the copies that the worker keeps for other nodes."""
 
     def __str__(self) -> str:
         what = f"{self.count} {'messages' if self.count > 1 else 'message'}"
@@ -42,7 +42,7 @@ def find_stranded(settings: Settings) -> list[RetiredQueue]:
 
 
 def count_left(folder: Path) -> int:
-    """Count the undelivered messages of the worker with this data folder, and its copies of other relays' mail."""
+    """Count the undelivered messages of the worker with this data folder, and its copies of other nodes' mail."""
     return count_mail(folder / QUEUE) + count_kept(folder / FOLDER)
 
 

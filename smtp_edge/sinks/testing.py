@@ -96,7 +96,7 @@ class FakeNode:
         return 0
 
     async def throttle(self, key: str, count_max: int, period_s: float) -> float:
-        """Count an event as a single relay does, in memory."""
+        """Count an event as a single node does, in memory."""
         counts = self._counts.setdefault(period_s, SenderCounts(Limit(1, math.ceil(period_s))))
         wall = time.time()
         if counts.find_used(key, wall) >= count_max:

@@ -13,13 +13,13 @@ from smtp_edge.testing.errors import ClusterError
 from smtp_edge.testing.process import POLL_S
 
 CALL_TIMEOUT_S = 1.0
-"""How long a relay may take to answer. It is short, so that a killed relay does not stall the display."""
+"""How long a node may take to answer. It is short, so that a killed node does not stall the display."""
 SETTLE_MAX_S = 60.0
-"""How long the relays may take after their start until they work together."""
+"""How long the nodes may take after their start until they work together."""
 
 
 class AdminCalls:
-    """Makes blocking admin calls to several relays, from any thread. A failed call returns None."""
+    """Makes blocking admin calls to several nodes, from any thread. A failed call returns None."""
 
     def __init__(self, addresses: Mapping[str, str], timeout_s: float = CALL_TIMEOUT_S) -> None:
         import grpc
@@ -38,7 +38,7 @@ class AdminCalls:
             self._stubs[relay] = admin_pb2_grpc.AdminStub(channel)
 
     def call(self, relay: str, method: str, **fields: object) -> Any | None:
-        """Call an admin method on a relay and return the answer, or None if the call fails."""
+        """Call an admin method on a node and return the answer, or None if the call fails."""
         request = getattr(pb, f"{method}Request")(**fields)
         try:
             return getattr(self._stubs[relay], method)(request, timeout=self._timeout_s)
@@ -46,18 +46,18 @@ class AdminCalls:
             return None
 
     def view(self, relay: str) -> pb.RouteEntry | None:
-        """Return the first row (a `RouteEntry`) of a relay's routing table, or None if it does not answer."""
+        """Return the first row (a `RouteEntry`) of a node's routing table, or None if it does not answer."""
         routes: pb.GetRoutesResponse | None = self.call(relay, "GetRoutes")
         if routes is None:
             return None
         return routes.routes[0] if routes.routes else pb.RouteEntry()
 
     def views(self) -> dict[str, pb.RouteEntry | None]:
-        """Return the `view` of every relay by name, with None for those that do not answer."""
+        """Return the `view` of every node by name, with None for those that do not answer."""
         return {relay: self.view(relay) for relay in self._addresses}
 
     def state(self, relay: str, hop: str) -> str | None:
-        """Return the state of a next hop in a relay's routing table, or None if it is unknown."""
+        """Return the state of a next hop in a node's routing table, or None if it is unknown."""
         routes: pb.GetRoutesResponse | None = self.call(relay, "GetRoutes")
         if routes is None:
             return None
@@ -65,18 +65,18 @@ class AdminCalls:
         return next((view.state for view in views if view.hop == hop), None)
 
     def members(self, relay: str) -> int:
-        """Count a relay and the nodes that it has a gossip session with. Return 0 if it does not answer."""
+        """Count a node and the nodes that it has a gossip session with. Return 0 if it does not answer."""
         answer: pb.ListNodesResponse | None = self.call(relay, "ListNodes")
         if answer is None:
             return 0
         return sum(1 for node in answer.nodes if node.self or node.session)
 
     def await_members(self) -> None:
-        """Wait until every relay knows all others, and has its gossip sessions. Raises ClusterError."""
+        """Wait until every node knows all others, and has its gossip sessions. Raises ClusterError."""
         await_relays(lambda: all(map(self._has_met_all, self._addresses)), "find each other")
 
     def _has_met_all(self, relay: str) -> bool:
-        """Return True if a relay knows all others. In a large cluster, it has sessions with only some of them."""
+        """Return True if a node knows all others. In a large cluster, it has sessions with only some of them."""
         listed: pb.ListNodesResponse | None = self.call(relay, "ListNodes")
         stats: pb.GetGossipStatsResponse | None = self.call(relay, "GetGossipStats")
         if stats is None or listed is None or len(listed.nodes) < len(self._addresses):
@@ -84,7 +84,7 @@ class AdminCalls:
         return self.members(relay) >= min(len(self._addresses), stats.sessions_wanted + 1)
 
     def waiting(self, relay: str) -> int | None:
-        """Return the number of waiting and held deliveries in a relay's queue, or None if it does not answer."""
+        """Return the number of waiting and held deliveries in a node's queue, or None if it does not answer."""
         answer: pb.GetQueueResponse | None = self.call(relay, "GetQueue", limit=1)
         return sum(backlog.count for backlog in answer.classes) + answer.held if answer else None
 
@@ -94,7 +94,7 @@ class AdminCalls:
 
 
 def await_relays(condition: Callable[[], bool], what: str) -> None:
-    """Wait until a condition holds. Raises ClusterError, which says that the relays did not do `what`."""
+    """Wait until a condition holds. Raises ClusterError, which says that the nodes did not do `what`."""
     deadline = time.monotonic() + SETTLE_MAX_S
     while not condition():
         if time.monotonic() > deadline:
@@ -103,7 +103,7 @@ def await_relays(condition: Callable[[], bool], what: str) -> None:
 
 
 def is_serving(admin: str, timeout_s: float = 1.0) -> bool:
-    """Return True if the gRPC health service at the address `admin` reports that the relay accepts mail."""
+    """Return True if the gRPC health service at the address `admin` reports that the node accepts mail."""
     import grpc
     from grpc_health.v1 import health_pb2, health_pb2_grpc
 

@@ -39,12 +39,12 @@ class Relay:
 
     @property
     def admin(self) -> str:
-        """The address of the admin service of the relay's first worker."""
+        """The address of the admin service of the node's first worker."""
         return self.admins[0]
 
     @property
     def admins(self) -> list[str]:
-        """The addresses of the admin services of all the relay's workers."""
+        """The addresses of the admin services of all the node's workers."""
         return [f"unix:{number_file(self.folder / 'admin.sock', n)}" for n in range(1, self.workers + 1)]
 
     @property
@@ -54,12 +54,12 @@ class Relay:
 
     @property
     def config(self) -> Path:
-        """The path of the relay's node.toml."""
+        """The path of the node's node.toml."""
         return self.folder / "node.toml"
 
     @property
     def data_dir(self) -> Path:
-        """The folder in which the relay keeps its queue."""
+        """The folder in which the node keeps its queue."""
         return self.folder / "data"
 
 
@@ -197,7 +197,7 @@ class LocalCluster:
             server.stop()
 
     def relay_names(self) -> dict[str, str]:
-        """Return the display name of each relay, by its EHLO name."""
+        """Return the display name of each node, by its EHLO name."""
         return {relay.hostname: name for name, relay in self.relays.items()}
 
     def __enter__(self) -> Self:
@@ -208,7 +208,7 @@ class LocalCluster:
 
 
 def issue_identity(authority: Authority, folder: Path, name: str, number: int, hostname: str) -> None:
-    """Issue the certificate and key of a relay's worker `number`, and write them to `folder`."""
+    """Issue the certificate and key of a node's worker `number`, and write them to `folder`."""
     certificate, key = authority.issue(
         name if number == 1 else f"{name}-{number}", hosts=[hostname], at=datetime.now(UTC)
     )

@@ -16,9 +16,9 @@ from smtp_edge.testing.errors import ClusterError
 PORTS = range(20_000, 30_000)
 """The ports from which single ones are chosen."""
 ROW = 8
-"""The size of a block of consecutive ports, and so the most workers that a relay can have."""
+"""The size of a block of consecutive ports, and so the most workers that a node can have."""
 ROWS = range(30_000, 32_000, ROW)
-"""The first ports of the blocks of consecutive ports that relays with several workers use."""
+"""The first ports of the blocks of consecutive ports that nodes with several workers use."""
 RESERVATION_OFFSET = 15_000
 """A TCP port is reserved by binding the UDP port whose number is lower by this offset.
 

@@ -167,7 +167,7 @@ def read_query(asked: pb.MailFilter, node_ids: Collection[str]) -> Query:
     """Convert the filter of a search. Raises SelectionError.
 
     A queue id is also looked for as an origin at each of `node_ids`, so that a message is found by the id that its
-    client was given even if its first relay is dead.
+    client was given even if its first node is dead.
     """
     texts = {field: getattr(asked, field) for field in FILTERED if getattr(asked, field)}
     _check_filter(asked, [text for field_texts in texts.values() for text in field_texts])

@@ -28,7 +28,7 @@ async def get_status(node: Node, request: pb.GetStatusRequest) -> pb.GetStatusRe
         requested = {field.name: value for field, value in request.bounds.ListFields()}
         bounds = replace(Bounds(oldest_warning_s=None), **requested)
     findings = node.findings.current(bounds)
-    certificate = node.identity.certificate_pem  # a simulated relay has none
+    certificate = node.identity.certificate_pem  # a simulated node has none
     return pb.GetStatusResponse(
         node_id=node.identity.node_id,
         name=node.settings.node.name,

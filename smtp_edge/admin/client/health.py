@@ -1,6 +1,6 @@
 """Asks nodes for their findings, and merges them over the cluster, for `smtpmesh health` and the console.
 
-A node judges itself (`control.judge`). The answers of a node of an earlier release are turned into facts for the same
+A node judges itself (`control.judge`). The answers of a node of release 0.1.0 are turned into facts for the same
 function. A node that gives no answer is a finding too. Only `ask_node` does I/O.
 """
 
@@ -68,7 +68,7 @@ class HealthReport:
 def ask_node(client: NodeClient, bounds: Bounds = DEFAULT_BOUNDS, *, routes: bool = False) -> NodeState:
     """Make the calls of the health check at one node. The routing table is read if `routes` is set or it is needed."""
     status = client.GetStatus(pb.GetStatusRequest(bounds=pb.Bounds(**asdict(bounds))))
-    # Earlier releases do not know `totals_only`, and the limits keep their answers small.
+    # Releases before 0.3.0 do not know `totals_only`, and the limits keep their answers small.
     totals = client.GetQueue(pb.GetQueueRequest(totals_only=True, limit=1, recipients_max=1))
     members = client.ListNodes(pb.ListNodesRequest()).nodes
     table = pb.GetRoutesResponse()
@@ -124,7 +124,7 @@ def _find_absence(answer: NodeAnswer[object], findings: Sequence[Finding]) -> Fi
 
 
 def _list_findings(name: str, state: NodeState, bounds: Bounds) -> list[Finding]:
-    """Return the findings in one node's answer. A node of an earlier release reports none, and is judged here."""
+    """Return the findings in one node's answer. A node of release 0.1.0 reports none, and is judged here."""
     status = state.status
     findings = read_findings(status) if status.has_findings else judge(_read_earlier_release(state), bounds)
     return [replace(finding, nodes=(name or status.name,)) for finding in findings]
@@ -177,7 +177,7 @@ def _read_earlier_release(state: NodeState) -> Facts:
 
 
 def _read_route(class_id: str, hops: Sequence[pb.NextHop], backlog: pb.ClassBacklog | None) -> Route:
-    """Convert an earlier release's next hops and backlog of one class. `backlog` is None if no mail waits."""
+    """Convert release 0.1.0's next hops and backlog of one class. `backlog` is None if no mail waits."""
     exits = [
         Exit(name_hop(hop.hop), EXIT_STATES.get(hop.state, HopState.UP), hop.reason)
         for hop in hops

@@ -1,6 +1,6 @@
 """Merges what several nodes answer to `Search` and `GetReport` into one list of messages, or one report.
 
-A message that crossed relays has a record at each of them, with different queue ids and one origin. The messages with
+A message that crossed nodes has a record at each of them, with different queue ids and one origin. The messages with
 which a list or an alias has replaced it count as its parts. These functions do no I/O; `search.py` makes the calls.
 """
 
@@ -132,13 +132,13 @@ def _rank(status: str) -> int:
 
 
 def _rank_owner(record: pb.MailRecord) -> tuple[bool, int]:
-    """Return a sort key that puts the former owners of a message before the relay that has taken it over."""
+    """Return a sort key that puts the former owners of a message before the node that has taken it over."""
     has_moved = any((outcome.status, outcome.state) == ("passed", "failed") for outcome in record.outcomes)
     return not has_moved, sum(event.event == "adopted" for event in record.events)
 
 
 def _merge_events(records: Sequence[pb.MailRecord]) -> list[pb.MailEvent]:
-    """Return the events relay by relay. Sorting all by time would put a delivery before the transfer that led to it.
+    """Return the events node by node. Sorting all by time would put a delivery before the transfer that led to it.
 
     After a takeover, two nodes have one queue id and the same early events, which are returned once.
     """

@@ -24,7 +24,7 @@ PAGE_MAX = 500
 SEARCH_S = 5.0
 """After this time no further pages are requested from the nodes, and a shorter page is returned."""
 EXPANSIONS_MAX = 3
-"""How often a message is followed through lists and aliases. One relay expands nested aliases in one step."""
+"""How often a message is followed through lists and aliases. One node expands nested aliases in one step."""
 
 
 class Nodes(Protocol):
@@ -37,7 +37,7 @@ class Nodes(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """A page of messages, newest first, each with what all relays know of it."""
+    """A page of messages, newest first, each with what all nodes know of it."""
 
     messages: Sequence[pb.FoundMessage]
     before: str
@@ -77,7 +77,7 @@ def find_mail(
 ) -> Findings:
     """Return up to `limit` messages and refusals below the position `before`, or the newest if that is empty.
 
-    A message is found if its record at any relay matches. The other relays are then asked for their records of it,
+    A message is found if its record at any node matches. The other nodes are then asked for their records of it,
     and of the messages that an alias has made of it. `nodes` limits the search to the nodes with these names.
     """
     calls = _SearchCalls(cluster, nodes, with_events=with_events, recipients_max=recipients_max)
@@ -105,7 +105,7 @@ def find_mail(
 
 
 def find_timeline(cluster: Nodes, name: str, *, nodes: Collection[str] = ()) -> Findings:
-    """Return the message that has this queue id at any relay, or this origin, with its `timeline`."""
+    """Return the message that has this queue id at any node, or this origin, with its `timeline`."""
     return find_mail(cluster, pb.MailFilter(ids=[name]), nodes=nodes, with_events=True)
 
 
@@ -119,7 +119,7 @@ def gather_report(
 
 
 def _filter_attempts(page: pb.SearchResponse, wanted: pb.MailFilter) -> pb.SearchResponse:
-    """Keep only the mail of the wanted providers in the page of an earlier release, which knows no such filter."""
+    """Keep only the mail of the wanted providers in the page of a release before 0.3.0, which knows no such filter."""
     if page.knows_attempts or not wanted.exits:
         return page
     names = {name.lower() for name in wanted.exits}

@@ -1,4 +1,4 @@
-"""Reports how much mail a draining node still has, and why that mail has not been handed to other relays yet."""
+"""Reports how much mail a draining node still has, and why that mail has not been handed to other nodes yet."""
 
 from __future__ import annotations
 

@@ -248,7 +248,7 @@ def _classify_delivery(delivery: QueuedDelivery, notes: Sequence[HistoryNote]) -
             return Status.EXPANDED
         if delivery.wait.reason is WaitReason.ANSWERED:
             return _classify_handover(delivery.last_hop)
-        # Without a positive reply, the delivery was ended because another relay was found to have the message.
+        # Without a positive reply, the delivery was ended because another node was found to have the message.
         return Status.PASSED if DeliveryState.RELAYED in events else Status.DELIVERED
     if name_departure(delivery):
         return Status.PASSED

@@ -32,12 +32,12 @@ class Counters:
     failed: int = 0
     """Deliveries that were permanently refused or expired."""
     duplicates_dropped: int = 0
-    """The number of messages that another relay sent a second time, and that were acknowledged but not stored again."""
+    """The number of messages that another node sent a second time, and that were acknowledged but not stored again."""
     takeovers: int = 0
-    """Number of dead relays whose mail this relay took over."""
+    """Number of dead nodes whose mail this node took over."""
     messages_taken_over: int = 0
     ownership_lost: int = 0
-    """How often other relays declared this one dead while it was alive or about to return."""
+    """How often other nodes declared this one dead while it was alive or about to return."""
     above_limit: Counter[str] = field(default_factory=Counter)
     """Messages and recipients whose sender was above a limit, by what was done: `defer`, `refuse` or `hold`."""
     held_above_limit: int = 0

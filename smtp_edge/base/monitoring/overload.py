@@ -9,7 +9,7 @@ The spare capacity is called headroom. It is the smallest of these values, each 
 A node is overloaded from the moment its headroom is 0 until that has been at least 200 for 5 seconds. This time doubles
 whenever the overload returns soon. With an empty queue any headroom is enough, because waiting would free no more.
 
-An overloaded node replies 452 to MAIL. Other relays also learn of the overload by gossip, and stop sending. Before
+An overloaded node replies 452 to MAIL. Other nodes also learn of the overload by gossip, and stop sending. Before
 that, they send fewer messages at once, in proportion to the advertised headroom.
 """
 

@@ -2,7 +2,7 @@
 
 The code that handles a message does not fit into a processor's caches, and each socket write wakes another process that
 may take the core. It is therefore faster if many messages take each step together, and their writes follow each other.
-Data for other relays is written first, so that they can work while this relay makes its remaining writes.
+Data for other nodes is written first, so that they can work while this node makes its remaining writes.
 
 A batch goes on collecting for a few turns while the loop has other work in each of them. The loop never sleeps while a
 batch waits, so a single message is not delayed.

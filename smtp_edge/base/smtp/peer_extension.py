@@ -1,4 +1,4 @@
-"""Builds and parses `XSMTPMESH`, the SMTP extension that relays of a cluster use among themselves.
+"""Builds and parses `XSMTPMESH`, the SMTP extension that nodes of a cluster use among themselves.
 
 It adds a message's identity, path and age to the MAIL command, and the receiver's credit to the final reply:
 
@@ -6,22 +6,22 @@ It adds a message's identity, path and age to the MAIL command, and the receiver
     MAIL FROM:<...> XTOKEN=ORIGIN/QUEUEID/COPY XTRACE=NODE,NODE XAGE=SECONDS XATTEMPTS=COUNT XDUE=SECONDS XDELAYED
     250 2.0.0 Ok: queued as QUEUEID; backlog CLASS=COUNT room=COUNT,PAUSE,WAIT
 
-The words after `backlog` are the fields of `router.decision.Credit`, with times in milliseconds. Earlier releases
+The words after `backlog` are the fields of `router.decision.Credit`, with times in milliseconds. Releases before 0.2.0
 ignore `room`, and send the backlogs of further classes in its place.
 
 XATTEMPTS, XDUE and XDELAYED describe mail that was deferred before. Each is sent only if its value is not zero or
 false, and only to a peer whose EHLO reply lists STATE. For STREAM see peer_stream.py.
 
-XSTRANGER is sent to a peer that lists STRANGER if the first relay's client was not allowed to relay. The peer then
+XSTRANGER is sent to a peer that lists STRANGER if the first node's client was not allowed to relay. The peer then
 knows that the sender must not choose the route.
 
 A peer that lists PRIORITY gets `XPRIORITY=high` or `XPRIORITY=low` for such mail, and `XROUTE=NAME,NAME` with the
-routes that the message has selected by its listener or header at the first relay.
+routes that the message has selected by its listener or header at the first node.
 
 A peer that lists REFUSAL gets `XREFUSAL=NOTE`, percent-encoded, for mail that may be retried only at the smart host
 that has refused it.
 
-A peer that lists SUBMITTER gets `XSUBMITTER=ADDRESS%20LOGIN`, percent-encoded, which names the first relay's client.
+A peer that lists SUBMITTER gets `XSUBMITTER=ADDRESS%20LOGIN`, percent-encoded, which names the first node's client.
 
 A peer that lists RECORD gets `XRECORD=BASE64` with what else a delivery remembers, such as the policy of its route.
 
@@ -61,10 +61,11 @@ AGE_MS = "AGEMS"
 EXIT_REFUSED = "; refused=exit"
 """Ends a 5yz reply to a transfer that passes on the refusal of an exit, which is final.
 
-Earlier releases defer the message, as after any 5yz reply of a peer. Their next transfer is stored, and then bounces.
+Releases before 0.2.0 defer the message, as after any 5yz reply of a peer. Their next transfer is stored, and then
+bounces.
 """
 TRACE_MAX = 100
-"""Most entries in the list of relays that a message has visited. Routing stops forwarding it long before that."""
+"""Most entries in the list of nodes that a message has visited. Routing stops forwarding it long before that."""
 TOKEN_MAX = 200
 NUMBER_MAX = 999_999_999
 NODE = r"[0-9a-f]{32}"
@@ -82,14 +83,14 @@ _CREDIT = re.compile(
 
 
 class TransferFault(ValueError):
-    """Raised when another relay sends a malformed XSMTPMESH parameter, such as XTOKEN or XTRACE, with MAIL."""
+    """Raised when another node sends a malformed XSMTPMESH parameter, such as XTOKEN or XTRACE, with MAIL."""
 
 
 def mark_token(transfer: Transfer) -> str:
     """Return the token by which a peer recognises a repeated transfer of a message, as it is sent in XTOKEN.
 
-    From the message's second transfer between relays on, `.h` and the number of visited relays are appended. This is
-    for peers of earlier releases, which take every token that they have seen for a repeat. Without the suffix, they
+    From the message's second transfer between nodes on, `.h` and the number of visited nodes are appended. This is
+    for peers of early 0.1.0 builds, which take every token that they have seen for a repeat. Without the suffix, they
     would drop a message that they passed on and now get back (see `smtp_edge.core.queue.sql.custody`).
     """
     return transfer.token if len(transfer.trace) < 2 else f"{transfer.token}.h{len(transfer.trace)}"
@@ -101,9 +102,9 @@ def unmark_token(token: str) -> str:
 
 
 def build_parameters(transfer: Transfer, features: str = "") -> list[str]:
-    """Return the XSMTPMESH parameters of MAIL, such as XTOKEN, for a message that is sent to another relay.
+    """Return the XSMTPMESH parameters of MAIL, such as XTOKEN, for a message that is sent to another node.
 
-    `features` is the text after XSMTPMESH in that relay's EHLO reply.
+    `features` is the text after XSMTPMESH in that node's EHLO reply.
     """
     offered = features.upper().split()
     words = [f"XTOKEN={mark_token(transfer)}"]
@@ -217,14 +218,14 @@ def _pop_record(parameters: dict[str, str | None]) -> bytes:
 
 
 def describe_credit(class_id: str, credit: Credit) -> str:
-    """Return the end of the final reply to a transfer, which grants the other relay credit for mail of its class."""
+    """Return the end of the final reply to a transfer, which grants the other node credit for mail of its class."""
     pause_ms = min(NUMBER_MAX, math.ceil(1000 * credit.pause_s))
     wait_ms = min(NUMBER_MAX, math.ceil(1000 * credit.wait_s))
     return f"; backlog {class_id}={credit.backlog} room={credit.count},{pause_ms},{wait_ms}"
 
 
 def parse_credit(text: str) -> Credit | None:
-    """Return the credit in the text of another relay's final reply, or None if it has none."""
+    """Return the credit in the text of another node's final reply, or None if it has none."""
     match = _CREDIT.search(text)
     if match is None:
         return None

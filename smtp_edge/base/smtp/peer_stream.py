@@ -1,4 +1,4 @@
-"""Encodes and decodes the stream protocol, in which a relay sends many messages to another without waiting for replies.
+"""Encodes and decodes the stream protocol, in which a node sends many messages to another without waiting for replies.
 
 All messages share one connection, and they may be answered in any order:
 
@@ -52,7 +52,7 @@ DATA_BYTES_MAX = 100 * 1024
 RECIPIENTS_MAX = 50
 LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 256 * 1024
-"""The largest frame that is accepted in a stream between relays. The largest message and envelope fit in it."""
+"""The largest frame that is accepted in a stream between nodes. The largest message and envelope fit in it."""
 
 _OFFER = re.compile(rf"\b{STREAM}=([0-9]{{1,9}})\b", re.IGNORECASE)
 _NUMBERED = re.compile(r"#([0-9]{1,12}) ")
@@ -67,7 +67,7 @@ ForwardPath = tuple[Mailbox, Orcpt | None, Annotated[int, Meta(ge=0, lt=len(_NOT
 
 
 class Frame(msgspec.Struct, array_like=True, gc=False):
-    """A message with its envelope, as it is sent in a stream between relays.
+    """A message with its envelope, as it is sent in a stream between nodes.
 
     Decoding checks the envelope as strictly as MAIL and RCPT are checked. None stands for an absent parameter or the
     null reverse-path.
@@ -87,7 +87,7 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
     data: bytes
     """The mail data, dot-stuffed. Decoding the frame does not check it."""
     stranger: bool = False
-    """True if the first relay's client was not allowed to relay. Older releases ignore the fields after `data`."""
+    """True if the first node's client was not allowed to relay. Early 0.1.0 builds ignore the fields after `data`."""
     priority: Priority = NORMAL
     selected: Annotated[tuple[RouteName, ...], Meta(max_length=RECIPIENTS_MAX)] = ()
     refusal: str = ""
@@ -97,7 +97,7 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
 
 
 class FrameFault(ValueError):
-    """Raised when a stream from another relay announces an oversized frame. The rest of the stream is unreadable."""
+    """Raised when a stream from another node announces an oversized frame. The rest of the stream is unreadable."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -105,7 +105,7 @@ _decode = msgspec.msgpack.Decoder(Frame).decode
 
 
 def build_offer(data_bytes_max: int) -> str:
-    """Return the `STREAM=BYTES` word of the EHLO reply, which tells another relay that it may stream messages."""
+    """Return the `STREAM=BYTES` word of the EHLO reply, which tells another node that it may stream messages."""
     return f"{STREAM}={min(data_bytes_max, DATA_BYTES_MAX)}"
 
 
@@ -117,7 +117,7 @@ def parse_offer(features: str) -> int:
 
 
 def fits(envelope: Envelope) -> bool:
-    """Return True if a message with this envelope can be sent in a stream between relays, instead of by MAIL and RCPT.
+    """Return True if a message with this envelope can be sent in a stream between nodes, instead of by MAIL and RCPT.
 
     The receiver may still decline an unusual address.
     """
@@ -126,7 +126,7 @@ def fits(envelope: Envelope) -> bool:
 
 
 def build_frame(envelope: Envelope, transfer: Transfer, data: bytes) -> bytes:
-    """Encode a message for a stream between relays, as a frame preceded by its length.
+    """Encode a message for a stream between nodes, as a frame preceded by its length.
 
     The caller must have checked the envelope with `fits`.
     """

@@ -15,7 +15,7 @@ _UNSAFE = re.compile(r"[^!-'*-:<-\[\]-~]")
 _UNSAFE_BUT_BLANK = re.compile(r"[^ !-'*-:<-\[\]-~]")
 _TEXT_MAX = 255
 FROM_PEER = "(relay of this cluster)"
-"""The comment that marks a transfer between relays, so that the search for loops does not count it."""
+"""The comment that marks a transfer between nodes, so that the search for loops does not count it."""
 
 
 def build_received(
@@ -28,7 +28,7 @@ def build_received(
     tls: str,
     anonymous: bool = False,
 ) -> bytes:
-    """Return the Received field that this relay puts before a message, folded and ending in CRLF.
+    """Return the Received field that this node puts before a message, folded and ending in CRLF.
 
     What the client said about itself is reduced to visible ASCII. The recipient is named only when there is just one,
     so that the field never reveals a blind copy. `anonymous` leaves out everything about the client.

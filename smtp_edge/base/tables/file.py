@@ -1,4 +1,4 @@
-"""Tables in text files that operators can edit while the relay runs."""
+"""Tables in text files that operators can edit while the node runs."""
 
 from __future__ import annotations
 

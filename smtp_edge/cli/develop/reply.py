@@ -1,4 +1,4 @@
-"""The `reply` command, which shows how the relay reads a negative SMTP reply and what it would do."""
+"""The `reply` command, which shows how the node reads a negative SMTP reply and what it would do."""
 
 from __future__ import annotations
 

@@ -183,7 +183,7 @@ def _find_all(caller: Caller, wanted: pb.MailFilter, limit: int, recipients_max:
 
 
 def _to_json(findings: Findings) -> dict[str, Any]:
-    """Convert the findings for `--json`. `deliveries` has a row for each delivery at each relay, and no refusals."""
+    """Convert the findings for `--json`. `deliveries` has a row for each delivery at each node, and no refusals."""
     deliveries = [
         {
             "node": record.node_name,
@@ -229,7 +229,7 @@ def _show_messages(messages: Sequence[pb.FoundMessage]) -> str:
 
 
 def _show_outcome(outcome: pb.MailOutcome, first: pb.MailRecord) -> str:
-    """Say where and why an outcome came about. `first` is the message's record at its first relay."""
+    """Say where and why an outcome came about. `first` is the message's record at its first node."""
     text = f"at {outcome.node_name}"
     if outcome.next_hop:
         text += f" to {outcome.next_hop}"

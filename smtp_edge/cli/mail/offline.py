@@ -60,7 +60,7 @@ def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]
     given = load_for_reading(config)
     worker = Worker(number, given.node.workers)
     settings = worker.derive(given)
-    queue = replace(settings.queue, entries_max=0)  # so that the store does not take over the mail of dead relays
+    queue = replace(settings.queue, entries_max=0)  # so that the store does not take over the mail of dead nodes
     store = create_store(settings.node.data_dir / "queue", queue, name=worker.queue_name(settings.node.name))
 
     async def run() -> T:

@@ -196,7 +196,7 @@ def _describe_feedback(total: pb.Volumes) -> Iterator[tuple[str, str]]:
 
 
 def _list_providers(merged: pb.GetReportResponse) -> list[tuple[object, ...]]:
-    """Return a row for each provider, and one for the rest, such as the mail that an earlier release has counted."""
+    """Return a row for each provider, and one for the rest, such as mail that a release before 0.3.0 has counted."""
     total = merged.total.delivered
     overflow = {item.name: item.count for item in merged.overflow}
     rows: list[tuple[object, ...]] = [

@@ -1,6 +1,6 @@
 """The `sendmail` command, a replacement for /usr/sbin/sendmail, mailq and newaliases.
 
-Mail goes into the drop folder if this machine has one, and otherwise by SMTP to a relay. Programs call this command for
+Mail goes into the drop folder if this machine has one, and otherwise by SMTP to a node. Programs call this command for
 each message, so it imports little. Exit codes are those of sysexits.h. The manual is `docs/sendmail.md`.
 """
 

@@ -82,7 +82,7 @@ def drain(timeout: float, name: str, config: Path) -> None:
     is_draining = False
     while True:
         is_copied = False
-        # A busy relay may miss a call, and an exit would stop the pod. If the relay ends, so does this process.
+        # A busy node may miss a call, and an exit would stop the pod. If the node ends, so does this process.
         with contextlib.suppress(UnreachableError, CallError), open_client(config, None) as client:
             if not is_draining:
                 client.DrainNode(pb.DrainNodeRequest(until_restart=True))

@@ -66,7 +66,7 @@ def _show_load(answer: pb.WhatIfResponse) -> str:
 
 
 def _show_class(item: pb.ClassForecast, period_s: float) -> str:
-    """Format the table of one class: its totals, its exits, and the transfers between relays, now and after."""
+    """Format the table of one class: its totals, its exits, and the transfers between nodes, now and after."""
     rows = [("class " + item.class_id, "now", "after")]
     rows += [
         ("offered", f"{item.now.offered_mps:.1f}", f"{item.then.offered_mps:.1f}"),

@@ -211,7 +211,7 @@ def _check_fallbacks(settings: Settings) -> Iterator[Problem]:
 def _check_policies(settings: Settings) -> Iterator[Problem]:
     """Report routes whose policy no mail can meet.
 
-    Such a route requires and forbids the same tag, or rules out other relays although no exit of this node qualifies.
+    Such a route requires and forbids the same tag, or rules out other nodes although no exit of this node qualifies.
     """
     terms = _terms_of_exits(settings)
     for number, route in enumerate(settings.route):
@@ -246,7 +246,7 @@ def _warn_policies(settings: Settings) -> Iterator[str]:
 def _terms_of_exits(settings: Settings) -> dict[str, Terms]:
     """Return the tags, TLS level and size limit of each smart host and of `mx`, by their name in a route's `via`."""
     hosts = {host.name: build_terms(host) for host in settings.smart_host}
-    hosts[MX_VIA] = Terms(tuple(sorted(settings.node.tags)), KEEPS_ANY_FLOOR)  # the delivering relay's tags count
+    hosts[MX_VIA] = Terms(tuple(sorted(settings.node.tags)), KEEPS_ANY_FLOOR)  # the delivering node's tags count
     return hosts
 
 

@@ -1,6 +1,6 @@
 """Checks that a node with several worker processes has the ports, names, memory and certificates for all of them.
 
-Each worker has its own ports for gossip, mail between relays, metrics and (over TCP) the admin service. Worker K uses
+Each worker has its own ports for gossip, mail between nodes, metrics and (over TCP) the admin service. Worker K uses
 the configured port + K - 1.
 """
 

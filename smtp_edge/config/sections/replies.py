@@ -1,4 +1,4 @@
-"""Defines the `[[reply]]` sections of node.toml, which tell the relay what a provider's replies are about."""
+"""Defines the `[[reply]]` sections of node.toml, which tell the node what a provider's replies are about."""
 
 from __future__ import annotations
 

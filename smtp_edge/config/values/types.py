@@ -166,7 +166,7 @@ def parse_word(given: str) -> str:
 
 
 def parse_tag(given: str) -> str:
-    """Check and return a tag of a relay or smart host. Raises ValueError."""
+    """Check and return a tag of a node or smart host. Raises ValueError."""
     if not _TAG.fullmatch(given):
         raise ValueError(f"{given!r} is not a tag; use up to 32 of a-z 0-9 . _ - and begin with a letter or digit")
     return given

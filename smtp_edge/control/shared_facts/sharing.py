@@ -127,7 +127,7 @@ def encode_page(page: Page) -> pb.ListFactsResponse:
 
 
 def decode_page(response: pb.ListFactsResponse) -> Page:
-    """Decode a response. Of an earlier release, only a page that is not full shows that no entries follow."""
+    """Decode a response. Of a release before 0.5.0, only a page that is not full shows that no entries follow."""
     facts = [_decode(fact) for fact in response.facts if math.isfinite(fact.version)]
     return Page(facts, response.position, len(response.facts) >= PAGE_COUNT and not response.has_all_entries)
 

@@ -4,7 +4,7 @@
     example.org      412  3  17  40 ...
 
 Numbers only in the first columns are a burst, one row with a long tail is a destination that does not answer, and long
-tails in all rows are a relay that cannot keep up."""
+tails in all rows are a node that cannot keep up."""
 
 from __future__ import annotations
 

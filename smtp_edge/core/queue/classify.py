@@ -28,7 +28,7 @@ Groups = dict[str, tuple[DestinationClass | None, tuple[Recipient, ...]]]
 class Classifier:
     """Assigns recipients to destination classes according to one route table.
 
-    `hostname` is the domain of recipients that have none (postmaster). `node_id` tells this relay's own mail from
+    `hostname` is the domain of recipients that have none (postmaster). `node_id` tells this node's own mail from
     that of others.
     """
 
@@ -89,7 +89,7 @@ class Classifier:
     def regroup(self, claim: Claim) -> Reclassification:
         """Divide the recipients of a stored delivery into the classes that they have now.
 
-        The policy that a message got from another relay's routes stays in force beside that of the routes here.
+        The policy that a message got from another node's routes stays in force beside that of the routes here.
         """
         delivery = claim.delivery
         entry = claim.entry
@@ -144,15 +144,15 @@ def _get_class_id(destination: DestinationClass | None, domain: str) -> str:
 def routed_bytes(size_bytes: int, from_peer: bool) -> int:
     """Return the message size that is compared with the size conditions of routes.
 
-    For mail from a client, an allowance is added for the trace fields that relays will prepend.
+    For mail from a client, an allowance is added for the trace fields that nodes will prepend.
     """
     return size_bytes if from_peer else size_bytes + TRACE_ROOM_BYTES
 
 
 def split_token(token: str, recipients: Sequence[Recipient]) -> str:
-    """Derive the transfer token for some of the recipients of a message that this relay splits.
+    """Derive the transfer token for some of the recipients of a message that this node splits.
 
-    Peers recognise a repeated transfer by its token. The token depends on the recipients, so that relays which split
+    Peers recognise a repeated transfer by its token. The token depends on the recipients, so that nodes which split
     differently never give two different parts one token.
     """
     digest = hashlib.sha256("\0".join(sorted(recipient.address for recipient in recipients)).encode())

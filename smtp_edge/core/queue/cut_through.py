@@ -18,7 +18,7 @@ If the process is killed while a message is passing, the client has no answer an
 second copy is possible then, as after every lost answer (RFC 1047).
 
 Mail from a peer passes only if it is certainly not a repeat of an earlier transfer (`RecentTransfers`). If the exit is
-slow, the last relay stores the message. The relays before it wait `PEER_S` longer, so that only one disk is written.
+slow, the last node stores the message. The nodes before it wait `PEER_S` longer, so that only one disk is written.
 """
 
 from __future__ import annotations

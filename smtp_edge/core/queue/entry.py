@@ -65,28 +65,28 @@ class QueueEntry:
     queue_id: str
     """The id on this node: 12 to 20 letters and digits, which sort by time."""
     received_at: datetime
-    """The aware UTC time at which the first relay accepted the message. Peers pass its age on."""
+    """The aware UTC time at which the first node accepted the message. Peers pass its age on."""
     expires_at: datetime
     envelope: Envelope
     data: MailData
     trace: tuple[str, ...] = ()
     """The ids of the nodes that the message visited before this one, oldest first."""
     origin: str = ""
-    """`NODE_ID/QUEUE_ID` of the relay that first accepted it; identifies the message in the whole mesh."""
+    """`NODE_ID/QUEUE_ID` of the node that first accepted it; identifies the message in the whole mesh."""
     received_field: bytes = b""
-    """This relay's own trace field(s), CRLF-terminated, prepended when the message is sent on."""
+    """This node's own trace field(s), CRLF-terminated, prepended when the message is sent on."""
     client: str = ""
     """Address, HELO name and user of the client, for people to read."""
     user: str = ""
     """The authenticated user who submitted the message; empty without authentication, or if a peer sent it."""
     stranger: bool = False
-    """True if the first relay got the message from a client that was not allowed to relay."""
+    """True if the first node got the message from a client that was not allowed to relay."""
     selected: tuple[str, ...] = ()
-    """The names of the routes whose `listeners` and `headers` matched the message at the first relay."""
+    """The names of the routes whose `listeners` and `headers` matched the message at the first node."""
     subject: str = ""
     """The subject to store for searches. It is set only with `queue.history_subjects`, and is not read back."""
     first_client: str = ""
-    """The `submitter` of a message that came from a peer or was expanded. Peers of earlier releases do not send it."""
+    """The `submitter` of a message that came from a peer or was expanded. Early 0.1.0 builds do not send it."""
     has_events: bool = False
     """True if the entry is not mail, but holds delivery events for the HTTP endpoint (`features.events`)."""
     original: Original | None = None
@@ -147,7 +147,7 @@ class QueuedDelivery:
     lane: int = 0
     """The number of the sender, under which the delivery takes turns with the mail of others (`find_lane`).
 
-    It is 0 for bounces, and for mail that an earlier release has stored. The upper bits may name a line.
+    It is 0 for bounces, and for mail that an early 0.1.0 build has stored. The upper bits may name a line.
     """
     policy: RoutePolicy = ANY_WAY
     """The tags and the encryption that the route demands. It goes wherever the delivery goes."""
@@ -222,7 +222,7 @@ class RecipientResult:
     action: RecipientAction
     reply: Reply | None = None
     remote: str = ""
-    """`host[address]:port` that sent the reply; empty if this relay made it."""
+    """`host[address]:port` that sent the reply; empty if this node made it."""
     others: tuple[str, ...] = ()
     """What other hosts have replied to the message, each as a line for the bounce."""
 
@@ -346,7 +346,7 @@ class HistoryNote:
     at: datetime
     event: str
     """`received`, `claimed`, `attempt`, `relayed`, `deferred`, `failed`, `expired`, `bounced`, `held`, `released`,
-    `retried`, `expanded`, `removed`, `moved`, `rerouted`, `adopted` (from a dead relay), `duplicate`,
+    `retried`, `expanded`, `removed`, `moved`, `rerouted`, `adopted` (from a dead node), `duplicate`,
     `ended` (before a backup was restored), `dropped` (failed, the reverse-path is null)."""
     hop: str = ""
     reply: str = ""

@@ -94,7 +94,7 @@ class Spell(msgspec.Struct, omit_defaults=True):
     own_since_s: float = 0.0
     """Since when the fault was this node's own, which can be before the spell; 0 if it was not."""
     unheard: tuple[str, ...] | None = None
-    """As in `Sight`, at any time. It is None on the pages of earlier releases."""
+    """As in `Sight`, at any time. It is None on the pages of releases before 0.6.0."""
     stopped_s: tuple[float, ...] = ()
     """The first and the last moment at which mail waited without a way out, if any did."""
     waiting_max: int = 0

@@ -56,7 +56,7 @@ class Field(enum.StrEnum):
 
 
 class Status(enum.StrEnum):
-    """What has become of a recipient at one relay, in the words of people who look for mail."""
+    """What has become of a recipient at one node, in the words of people who look for mail."""
 
     WAITING = "waiting"
     HELD = "held"
@@ -68,7 +68,7 @@ class Status(enum.StrEnum):
     REMOVED = "removed"
     REFUSED = "refused"
     PASSED = "passed"
-    """Another relay has the message."""
+    """Another node has the message."""
     EXPANDED = "expanded"
     """A list or an alias has replaced the message with new ones."""
 
@@ -161,7 +161,7 @@ class AttemptFilter:
     since_at: datetime | None = None
     until_at: datetime | None = None
     slower_s: float = 0.0
-    """The attempt ended more than this long after the first relay accepted the message."""
+    """The attempt ended more than this long after the first node accepted the message."""
     failed: bool = False
 
 

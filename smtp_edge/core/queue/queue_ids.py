@@ -1,7 +1,7 @@
 """Generates queue ids, the unique names of stored messages. An id has 16 characters:
 
     9 characters   microseconds since 2020, so that ids sort by time
-    4 characters   the node, so that ids of different relays differ in a shared log
+    4 characters   the node, so that ids of different nodes differ in a shared log
     3 characters   the run, at random, so that a clock that was set back does not repeat earlier ids
 
 A run is one start of a process on the queue.

@@ -40,7 +40,7 @@ class Selection:
     states: tuple[DeliveryState, ...] = ()
     """The delivery states to select. If there are none, all states that are not final are selected."""
     before_at: datetime | None = None
-    """Selects mail that the first relay accepted before this time."""
+    """Selects mail that the first node accepted before this time."""
     after_at: datetime | None = None
     recipients: tuple[str, ...] = ()
     """The recipients to select. Each is an address or `@domain`, in lower case."""

@@ -1,6 +1,6 @@
 """Counts the mail that enters and leaves the mesh at this node, for each quarter of an hour, for reports and charts.
 
-A message counts as accepted only at its first relay, and as delivered only where an exit takes it, so the counts of all
+A message counts as accepted only at its first node, and as delivered only where an exit takes it, so the counts of all
 nodes can be added. Volumes, delays and providers are exact. Of senders, recipients and reasons only the most frequent
 are kept, so that memory and storage have a bound whatever clients send. Entries with delivery events are not counted.
 
@@ -94,7 +94,7 @@ class Counts(msgspec.Struct):
     delays: dict[int, int] = {}
     """The number of deliveries, by the index of the first of `DELAY_BOUNDS_S` that their delay does not exceed."""
     rankings: dict[str, dict[str, int]] = {}
-    """Earlier releases fail on a ranking or a volume that they do not know, but ignore further fields of this class."""
+    """Releases before 0.3.0 fail on an unknown ranking or volume, but ignore further fields of this class."""
     providers: dict[str, int] = {}
     """The delivered recipients, by the name of their smart host. All MX hosts together have the name `mx`."""
     overflow: dict[str, int] = {}
@@ -102,7 +102,7 @@ class Counts(msgspec.Struct):
     minutes: dict[str, dict[int, list[int]]] = {}
     """For each provider, a row of counts for each minute of the period in which it had mail. Charts show these."""
     further: dict[str, dict[str, int]] = {}
-    """The rankings and volumes that earlier releases do not know."""
+    """The rankings and volumes that releases before 0.4.0 do not know."""
 
 
 class Quarter:

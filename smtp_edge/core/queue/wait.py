@@ -47,7 +47,7 @@ class Holder(enum.StrEnum):
     OLD_COPY = "old copy"
     """The message comes from a second copy whose owner may have sent or removed it, or an heir may have sent it."""
     POLICY = "policy"
-    """This relay has taken the message over, although the policy of its route excludes this relay."""
+    """This node has taken the message over, although the policy of its route excludes this node."""
     FAILURES = "failures"
     """This node's own code or a sink has failed on the delivery too often."""
     CRASHES = "crashes"
@@ -162,7 +162,7 @@ class Wait:
     needs_exit: bool = False
     """True if every exit that was tried lacks something that the message needs, such as an SMTP extension."""
     may_return: bool = False
-    """True if the delivery has waited so long for exits that refuse it, that it may go to relays it has visited."""
+    """True if the delivery has waited so long for exits that refuse it, that it may go to nodes it has visited."""
     chosen_class: str = ""
     """The class to which an operator has moved the delivery. It stays there for as long as that class exists."""
     status: str = ""

@@ -5,7 +5,7 @@ Those releases have only the column `last_reply`, and read their notes from it:
     550 no [about unknown at dot, code 550; 5yz; stays at host:a; refused by host:a since 2026-01-01T00:00:00.250Z]
 
 That column is still written, so that they can open the queue and take over its mail. It is read only for a row that one
-of them has changed. Relays also pass the part in brackets to each other (XREFUSAL). No other module reads this text.
+of them has changed. Nodes also pass the part in brackets to each other (XREFUSAL). No other module reads this text.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ _PLAIN_HOLDS = {str(hold): hold for hold in (BY_OPERATOR, AFTER_RESTORE, FROM_OL
 
 
 def write_text(wait: Wait) -> str:
-    """Return the text by which an earlier release handles the delivery as this one would, as far as it can.
+    """Return the text by which release 0.1.0 handles the delivery as this one would, as far as it can.
 
     Such a release recognises the hold of a stop or limit only if nothing else is in the text. It treats several holds
     as the operator's, so that `sender resume` there releases nothing that somebody else holds.
@@ -89,7 +89,7 @@ def write_text(wait: Wait) -> str:
 
 
 def parse_text(text: str, class_id: str, *, held: bool, before: Wait = NO_WAIT) -> Wait:
-    """Return the record of a waiting delivery whose text an earlier release has written.
+    """Return the record of a waiting delivery whose text release 0.1.0 has written.
 
     `before` is the record that this release had written earlier, if any. It supplies what the text has lost.
     """
@@ -114,7 +114,7 @@ def parse_text(text: str, class_id: str, *, held: bool, before: Wait = NO_WAIT) 
 
 
 def parse_ending(text: str, *, relayed: bool) -> Wait:
-    """Return the record of a delivery that an earlier release has ended."""
+    """Return the record of a delivery that release 0.1.0 has ended."""
     usual = WaitReason.ANSWERED if text.startswith("2" if relayed else "5") else WaitReason.ENDED
     reason = next((reason for reason, start in GONE.items() if text.startswith(start)), usual)
     return Wait(reason, _NOTE.sub("", text) if _OPENING in text else text)

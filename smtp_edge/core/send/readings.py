@@ -15,7 +15,7 @@ from smtp_edge.reply import Reply
 def add_readings(result: AttemptResult, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
     """Return `result` with `reading` and `readings` set, if a smart host or MX host gave a negative reply in it.
 
-    The replies of other relays, of sinks and of this node itself are not read. A result that has its readings already
+    The replies of other nodes, of sinks and of this node itself are not read. A result that has its readings already
     is returned unchanged.
     """
     last = result.reply

@@ -61,7 +61,7 @@ class RateLimit(Sink):
         limit.
         """
         key = self._find_key(client, envelope)
-        if not count_max or not key or client.peer_id:  # the first relay has counted the mail of a peer
+        if not count_max or not key or client.peer_id:  # the first node has counted the mail of a peer
             return None
         wait_s = await self.node.throttle(f"{what} {key}", count_max, self._per_s)
         if not wait_s:

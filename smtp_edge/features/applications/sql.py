@@ -212,7 +212,7 @@ class _Tables:
 
     def create(self, connection: Any) -> None:
         """Create the tables that are missing."""
-        if connection.dialect.name == "postgresql":  # two relays must not create them at the same time
+        if connection.dialect.name == "postgresql":  # two nodes must not create them at the same time
             connection.execute(self._sa.select(self._sa.func.pg_advisory_xact_lock(LOCK)))
         self._meta.create_all(connection)
 

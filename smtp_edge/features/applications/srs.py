@@ -1,4 +1,4 @@
-"""The `srs` sink, which gives forwarded mail a sender in the relay's own domain, so that it passes SPF.
+"""The `srs` sink, which gives forwarded mail a sender in the node's own domain, so that it passes SPF.
 
 The Sender Rewriting Scheme puts the old sender into the new one, so that a bounce can be passed back:
 
@@ -88,7 +88,7 @@ class Scheme:
             user = match["user"]
             high, low = map(_DIGITS.index, match["day"].upper())
             age_days = (day - high * len(_DIGITS) - low) % _DAYS
-            if AGE_DAYS_MAX < age_days < _DAYS - 1:  # the clock of another relay may already show tomorrow
+            if AGE_DAYS_MAX < age_days < _DAYS - 1:  # the clock of another node may already show tomorrow
                 return None
         elif match := _SRS1.fullmatch(local):
             parts = [match["host"], match["user"]]

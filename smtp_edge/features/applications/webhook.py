@@ -214,7 +214,7 @@ class EventWebhook(Webhook):
 
     The events of a delivery are posted at the same time, as far as `connections_max` allows, and each has its own
     result. The local part of each recipient is the number of the line that has its event. `client` is the
-    `Delivery.client` of the relay's own events. Other mail is refused, so that nobody can have a text signed.
+    `Delivery.client` of the node's own events. Other mail is refused, so that nobody can have a text signed.
     """
 
     _is_gone = False

@@ -1,6 +1,6 @@
 """Sends test messages (canaries) through each smart host, and sets aside a host that accepts mail but delivers none.
 
-    record      what the cluster knows about the canaries of each host, which the relays gossip and merge
+    record      what the cluster knows about the canaries of each host, which the nodes gossip and merge
     plan        how often a host gets canaries within its quotas
     watch       when canaries are due, and when missing ones prove that a host swallows mail
     message     builds a canary, and recognises one that has come back

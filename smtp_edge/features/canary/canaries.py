@@ -1,6 +1,6 @@
 """Connects the canaries to a node: its gossip, its router, its listeners and its data folder.
 
-Of the relays that can reach a smart host, the one with the lowest node id sends its canaries. Two relays may do so for
+Of the nodes that can reach a smart host, the one with the lowest node id sends its canaries. Two nodes may do so for
 a moment or during a partition, which costs only a few more messages.
 """
 
@@ -55,7 +55,7 @@ FILE = "canaries.json"
 TICK_S = 2.0
 """The longest time between two checks for due and overdue canaries. News by gossip cause a check at once."""
 LISTEN_S = 10.0
-"""A relay sends nothing for this long after its start, or for one interval, to exchange reports with the others."""
+"""A node sends nothing for this long after its start, or for one interval, to exchange reports with the others."""
 FORMER_KEYS_MAX = 100
 """The most keys of ended processes that are remembered. Canaries with a forgotten key stay in the mailbox."""
 TAKEN = Reply(250, "Ok: this address takes only test messages", "2.0.0")
@@ -64,7 +64,7 @@ NO_CANARY = Reply(451, "this address takes only the relay's own test messages", 
 
 
 class _Advertised(NamedTuple):
-    """The report of another relay, with the text from which it was parsed."""
+    """The report of another node, with the text from which it was parsed."""
 
     text: str
     report: Report
@@ -96,11 +96,11 @@ class Canaries:
         self._key = ""
         self._sends_from = 0.0
         self._names: set[str] = set()
-        """The smart hosts of this node's configuration that get canaries, from here or from other relays."""
+        """The smart hosts of this node's configuration that get canaries, from here or from other nodes."""
         self._records: dict[str, HostRecord] = {}
         self._watches: defaultdict[str, Watch] = defaultdict(Watch)
         self._reports: dict[str, _Advertised] = {}
-        """The last report of each other relay, by node id."""
+        """The last report of each other node, by node id."""
         self._known_keys: tuple[str, ...] = ()
         """The keys of former processes of the cluster, and then those of the present ones."""
         self._refusals: dict[str, str] = {}
@@ -109,7 +109,7 @@ class Canaries:
         self.outages: tuple[Outage, ...] = ()
         """The periods in which smart hosts have lost canaries."""
         self.round_trips: defaultdict[str, Histogram] = defaultdict(Histogram)
-        """The round trips of the canaries that this relay has received or read, by the name of the smart host."""
+        """The round trips of the canaries that this node has received or read, by the name of the smart host."""
 
     # -- life ----------------------------------------------------------------------------------------------------------
 
@@ -162,7 +162,7 @@ class Canaries:
                     await self._news.wait()
 
     async def _save(self, path: Path) -> None:
-        """Store the records, so that a host stays set aside and judged when all relays start again."""
+        """Store the records, so that a host stays set aside and judged when all nodes start again."""
         report = Report(dict(self._records), known_keys=self._known_keys, outages=self.outages)
         if report != self._saved:
             self._saved = report
@@ -175,7 +175,7 @@ class Canaries:
     # -- gossip --------------------------------------------------------------------------------------------------------
 
     def merge_reports(self, snapshot: Snapshot) -> None:
-        """Merge what the other relays advertise."""
+        """Merge what the other nodes advertise."""
         if self._settings is None:
             return
         before = self._reports
@@ -194,7 +194,7 @@ class Canaries:
                     self._news.set()
 
     def _advertise(self) -> None:
-        """Tell the router which hosts are set aside, and the other relays all that is known here."""
+        """Tell the router which hosts are set aside, and the other nodes all that is known here."""
         set_aside = {name for name in self._names if self._records.get(name, HostRecord()).is_set_aside}
         for name in sorted(set_aside ^ self._set_aside):
             verdict = self._records.get(name, HostRecord()).verdict
@@ -213,7 +213,7 @@ class Canaries:
         self._gossip.canaries = report.encode() if self._settings is not None and self._settings.canary.to else ""
 
     def _find_links(self) -> dict[str, MeasuredLink]:
-        """Return the links over which this relay can send canaries now, by the name of the smart host."""
+        """Return the links over which this node can send canaries now, by the name of the smart host."""
         links = ((name, self._engine.link(_hop(name))) for name in sorted(self._names))
         return {name: link for name, link in links if link is not None and link.usable}
 
@@ -229,7 +229,7 @@ class Canaries:
         self._update_hosts(settings, reports.values())
         if settings.canary.imap:
             self._remember_keys()
-        # Each job falls to the relay with the lowest node id that offers to do it.
+        # Each job falls to the node with the lowest node id that offers to do it.
         ahead = [report for node, report in reports.items() if node < self._context.node_id]
         self._reader.is_wanted = not any(report.reads for report in ahead)
         sent_by_others = {name for report in ahead for name in report.sends}
@@ -245,7 +245,7 @@ class Canaries:
                 self._send_due(settings, links[name], plan, now, is_sender=name not in sent_by_others)
 
     def _update_hosts(self, settings: Settings, reports: Iterable[Report]) -> None:
-        """Keep a record for exactly the hosts that are configured here or that another relay sends canaries through."""
+        """Keep a record for exactly the hosts that are configured here or that another node sends canaries through."""
         known = self._records.keys() & {host.name for host in settings.smart_host}  # also those left out for now
         wanted = self._names.union(known, *(report.sends for report in reports))
         self._records = {name: self._records.get(name, HostRecord()) for name in sorted(wanted)}
@@ -300,7 +300,7 @@ class Canaries:
         return counts
 
     def _count_taken(self, record: HostRecord, count: int) -> HostRecord:
-        """Return a record whose verdict has this relay's count of the mail that the host may have swallowed."""
+        """Return a record whose verdict has this node's count of the mail that the host may have swallowed."""
         verdict = record.verdict
         if verdict is None or verdict.ended_ms or not count:
             return record
@@ -420,19 +420,19 @@ def _hop(name: str) -> Hop:
 
 
 def _find_lost(standing: Standing) -> set[NodeId]:
-    """Return the relays that are unreachable although they may be running."""
+    """Return the nodes that are unreachable although they may be running."""
     return standing.away_s.keys() - standing.stopped
 
 
 def _measure_silence(standing: Standing, now: float) -> float:
-    """Return the longest time for which a relay has not been heard; infinite if one is unreachable."""
+    """Return the longest time for which a node has not been heard; infinite if one is unreachable."""
     if _find_lost(standing):
         return math.inf
     return now - min(standing.heard_at.values(), default=now)
 
 
 def _load(path: Path) -> Report:
-    """Return the stored report. If the file is unusable, the other relays or new canaries replace them."""
+    """Return the stored report. If the file is unusable, the other nodes or new canaries replace them."""
     try:
         return parse_report(path.read_bytes())
     except FileNotFoundError:

@@ -28,7 +28,7 @@ def judge_canaries(
 ) -> Iterator[Finding]:
     """Yield the findings about hosts.
 
-    `refusals` says why some hosts have not accepted this relay's last canary. `unaware` are the nodes without canaries,
+    `refusals` says why some hosts have not accepted this node's last canary. `unaware` are the nodes without canaries,
     and `unheard` are the unreachable nodes that may be receiving canaries.
     """
     in_use = {name: record for name, record in records.items() if not record.is_set_aside}

@@ -1,7 +1,7 @@
 """Reads canaries from an IMAP mailbox and its junk folder, and deletes the old ones. It needs the extra `imap`.
 
 Other mail in the mailbox is neither changed nor marked as read. A canary stays for a while after it was read, because
-another relay that is cut off from this one may be waiting for it.
+another node that is cut off from this one may be waiting for it.
 
 Folders are read with EXAMINE, and selected for writing only to delete. Only UID EXPUNGE (RFC 4315) is used, because
 EXPUNGE and CLOSE would also remove the messages that other clients have marked as deleted.

@@ -2,7 +2,7 @@
 
 Providers replace Message-ID, strip X- fields, add footers and re-encode the text. So a canary is recognised only by
 a token of letters and digits, which stands in its subject and in its text. The token is not in an address, because
-each new address would be greylisted. It ends in an HMAC, whose key only the relays of the cluster know.
+each new address would be greylisted. It ends in an HMAC, whose key only the nodes of the cluster know.
 
 Replies, forwards and bounces quote that token. A message is counted as an arrival unless it looks like one of these,
 but it is deleted only if it also looks like the canary itself, because a mistake there would destroy somebody's mail.

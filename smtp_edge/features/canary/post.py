@@ -1,7 +1,7 @@
 """Sends one canary through one smart host.
 
-A canary is edited and signed like other mail that the relay creates, and counts towards the host's limits. It is never
-queued, so it is not retried, passed to another relay, reported or bounced.
+A canary is edited and signed like other mail that the node creates, and counts towards the host's limits. It is never
+queued, so it is not retried, passed to another node, reported or bounced.
 """
 
 from __future__ import annotations

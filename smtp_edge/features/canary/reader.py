@@ -1,4 +1,4 @@
-"""Visits the canaries' IMAP mailbox at intervals, for as long as this relay is the one that reads it."""
+"""Visits the canaries' IMAP mailbox at intervals, for as long as this node is the one that reads it."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ class MailboxReader:
         self._clock = clock
         self._settings: Settings | None = None
         self.is_wanted = False
-        """Whether no relay with a lower node id can read the mailbox."""
+        """Whether no node with a lower node id can read the mailbox."""
         self.can_read = False
-        """Whether this relay has a mailbox, and its last visit has not failed."""
+        """Whether this node has a mailbox, and its last visit has not failed."""
 
     def configure(self, settings: Settings | None) -> None:
         """Set the settings for the next `run`, or None if this process does not read."""

@@ -1,7 +1,7 @@
 """Defines what the cluster knows about the canaries of each smart host. This module does no I/O.
 
-Every relay advertises all that it knows, and merges what the others advertise. Merging only moves values forward, so
-the relays agree in whatever order the reports arrive, and the knowledge outlives any one of them. The canaries of a
+Every node advertises all that it knows, and merges what the others advertise. Merging only moves values forward, so
+the nodes agree in whatever order the reports arrive, and the knowledge outlives any one of them. The canaries of a
 host are numbered, and decisions compare these numbers instead of times, which come from different clocks.
 """
 
@@ -40,7 +40,7 @@ class Arrival(Struct, frozen=True, order=True, array_like=True):
     canary: Canary
     took_ms: Count
     receiver: Text = ""
-    """The node id of the relay whose listener took the canary; empty if it was read from the mailbox."""
+    """The node id of the node whose listener took the canary; empty if it was read from the mailbox."""
     is_junk: bool = False
 
 
@@ -54,7 +54,7 @@ class Verdict(Struct, frozen=True, array_like=True):
     ended_ms: Count = 0
     """When the host returned; 0 while it is set aside."""
     taken: dict[Text, Count] = {}
-    """How many messages the host has accepted since the last good canary, by the node id of the relay."""
+    """How many messages the host has accepted since the last good canary, by the node id of the node."""
     earlier_ms: tuple[Count, Count] = (0, 0)
     """The beginning and the end of the outages that came shortly before this one, taken together."""
 
@@ -156,16 +156,16 @@ class Outage(Struct, frozen=True, array_like=True):
 
 
 class Report(Struct, frozen=True, array_like=True):
-    """What one relay advertises about canaries. Later releases may add fields at the end of any of these structures."""
+    """What one node advertises about canaries. Later releases may add fields at the end of any of these structures."""
 
     hosts: dict[Text, HostRecord] = {}
     """The records by the name of the smart host."""
     key: Text = ""
     """The random key with which this process authenticates its canaries. Only members of the cluster get gossip."""
     sends: tuple[Text, ...] = ()
-    """The smart hosts through which the relay can send canaries now."""
+    """The smart hosts through which the node can send canaries now."""
     reads: bool = False
-    """Whether the relay offers to read the mailbox, and has not failed to."""
+    """Whether the node offers to read the mailbox, and has not failed to."""
     known_keys: tuple[Text, ...] = ()
     """Only in the file: the keys of present and former processes, by which old canaries in the mailbox are known."""
     outages: tuple[Outage, ...] = ()

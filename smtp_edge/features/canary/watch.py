@@ -1,6 +1,6 @@
 """Decides when a smart host is due for canaries, and when it is set aside. This module does no I/O.
 
-The relay that has sent a canary waits for it. A host is set aside after these steps:
+The node that has sent a canary waits for it. A host is set aside after these steps:
 
     1  a canary that the host has accepted is overdue
     2  a canary that is then sent through another host (a witness) arrives
@@ -9,10 +9,10 @@ The relay that has sent a canary waits for it. A host is set aside after these s
 
 A canary of the host that arrives ends the inquiry, unless it is older than the volley. The witnesses show that the way
 back worked before the volley and after it. Without the first one, a provider that only retries later than another after
-an outage of the mailbox would be set aside. An inquiry is lost with its relay, and the next sender begins again.
+an outage of the mailbox would be set aside. An inquiry is lost with its node, and the next sender begins again.
 
-A relay that is cut off may go on receiving canaries, and cannot be told from a dead one. So there is no inquiry while
-any relay that may receive them is unreachable, and no verdict until each has been heard after the volley was overdue.
+A node that is cut off may go on receiving canaries, and cannot be told from a dead one. So there is no inquiry while
+any node that may receive them is unreachable, and no verdict until each has been heard after the volley was overdue.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MARKS_MAX = 1000
 
 
 class Watch:
-    """What one relay remembers about the canaries of one smart host. Call `observe` before the other methods."""
+    """What one node remembers about the canaries of one smart host. Call `observe` before the other methods."""
 
     def __init__(self) -> None:
         self._record = HostRecord()
@@ -41,12 +41,12 @@ class Watch:
         self._spent_until = -math.inf
         """Until when the canaries so far have used up their part of the quotas."""
         self._marks: dict[int, int] = {}
-        """For the numbers of recent canaries, how many messages the host had accepted from this relay by then."""
+        """For the numbers of recent canaries, how many messages the host had accepted from this node by then."""
         self._others_doubts: int | None = None
         self._wanted = 0
         """How many canaries are to be sent outside the schedule."""
         self._pending: dict[int, float] = {}
-        """When the host accepted each canary of this relay that is neither overdue nor overtaken."""
+        """When the host accepted each canary of this node that is neither overdue nor overtaken."""
         self._end_inquiry()
 
     def _end_inquiry(self) -> None:
@@ -85,7 +85,7 @@ class Watch:
     # -- sending -------------------------------------------------------------------------------------------------------
 
     def count_due(self, others: Mapping[str, HostRecord], plan: Plan, now: float, *, is_sender: bool) -> int:
-        """Return how many canaries this relay must send now. `is_sender` says that the regular ones are its job."""
+        """Return how many canaries this node must send now. `is_sender` says that the regular ones are its job."""
         before = self._others_doubts
         self._others_doubts = sum(record.doubts for record in others.values())
         is_witness_wanted = before is not None and self._others_doubts > before
@@ -103,7 +103,7 @@ class Watch:
         return 1 if is_sender and is_regular_due else 0
 
     def note_accepted(self, number: int, now: float) -> None:
-        """Record that the host has accepted a canary of this relay. Only such a canary can be missed."""
+        """Record that the host has accepted a canary of this node. Only such a canary can be missed."""
         if number > self._record.newest:
             self._pending[number] = now
 
@@ -112,8 +112,8 @@ class Watch:
     def review(self, others: Mapping[str, HostRecord], plan: Plan, now: float, *, silent_s: float) -> HostRecord:
         """Take the next step of the inquiry, if one is due, and return the host's record with its result.
 
-        `silent_s` is the longest time for which any relay that may receive canaries has not been heard. It is infinite
-        while such a relay is unreachable.
+        `silent_s` is the longest time for which any node that may receive canaries has not been heard. It is infinite
+        while such a node is unreachable.
         """
         record = self._note_overdue(plan, now)
         if record.last is None or record.is_set_aside or silent_s == math.inf:

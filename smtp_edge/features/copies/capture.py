@@ -1,4 +1,4 @@
-"""SQL that captures the rows that each commit changes, so that the queue can be replicated to another relay.
+"""SQL that captures the rows that each commit changes, so that the queue can be replicated to another node.
 
 Temporary triggers note the messages and deliveries that any change touches. After the commit their rows are read as
 they are then. So a copy follows the tables, whatever the change was, and receiving the same rows twice does no harm.
@@ -28,9 +28,9 @@ from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sql.wait_rows import decode_policy
 
 STARTS_MAX = 256
-"""The most starts of the relay that the history of its queue lists.
+"""The most starts of the node that the history of its queue lists.
 
-A relay whose copies of the queue are older than all of them treats the queue as restored from a backup.
+A node whose copies of the queue are older than all of them treats the queue as restored from a backup.
 """
 PAGE_BYTES = 2 * 1024 * 1024
 """A batch of waiting messages ends after this much mail data, which is held in memory. Spool files do not count."""
@@ -71,17 +71,17 @@ _NOTES = f"n.queue_id || ' ' || {_as_json('n', NOTE_COLUMNS)}"
 
 
 class Mark(NamedTuple):
-    """A point in the history of a queue: a start of the relay, and the number of messages stored since then."""
+    """A point in the history of a queue: a start of the node, and the number of messages stored since then."""
 
     start: int
-    """A random number, never 0, that identifies one start of the relay."""
+    """A random number, never 0, that identifies one start of the node."""
     stored: int
-    """How many messages the relay had stored since the start that `start` identifies."""
+    """How many messages the node had stored since the start that `start` identifies."""
 
 
 @dataclass(frozen=True, slots=True)
 class CopiedMessage:
-    """The entry and mail data of a waiting message, as sent to the relay that keeps its second copy."""
+    """The entry and mail data of a waiting message, as sent to the node that keeps its second copy."""
 
     queue_id: str
     columns: str
@@ -99,7 +99,7 @@ class CopiedMessage:
 
 @dataclass(frozen=True, slots=True)
 class QueueChanges:
-    """The rows that one or more commits have changed, as sent to the relay that keeps second copies."""
+    """The rows that one or more commits have changed, as sent to the node that keeps second copies."""
 
     messages: Sequence[CopiedMessage] = ()
     deliveries: Sequence[tuple[str, int, str]] = ()
@@ -109,7 +109,7 @@ class QueueChanges:
     ended: Sequence[str] = ()
     """The queue ids of messages that no longer wait."""
     whole: bool = False
-    """True if, with these changes, the relay that keeps the copies has been sent every waiting message."""
+    """True if, with these changes, the node that keeps the copies has been sent every waiting message."""
     missed: bool = False
     """True if the changes of a commit could not be read, so that all waiting mail has to be copied again."""
     mark: Mark | None = None
@@ -185,7 +185,7 @@ def begin_capture(connection: Connection) -> None:
 
 
 def begin_lineage(connection: Connection) -> list[Mark]:
-    """Record a new start of the relay in the database, and count the messages that are stored from now on.
+    """Record a new start of the node in the database, and count the messages that are stored from now on.
 
     Returns the history of the queue: the recorded starts with their counts, oldest first.
     """
@@ -269,7 +269,7 @@ def _build_message(row: Sequence[Any], header_bytes: int, content: bytes) -> Cop
 
 @dataclass(frozen=True, slots=True)
 class CopyAgain(Change[str]):
-    """Mark a batch of waiting messages as changed, so that they are sent to the relay that keeps second copies.
+    """Mark a batch of waiting messages as changed, so that they are sent to the node that keeps second copies.
 
     The batch begins after a given queue id. The result is its last id, or empty if there are no more messages.
     """
@@ -293,7 +293,7 @@ class CopyAgain(Change[str]):
 
 @dataclass(frozen=True, slots=True)
 class CopyOne(Change[bool]):
-    """Mark one message as changed if it waits. The result is False if its policy lets no other relay have it."""
+    """Mark one message as changed if it waits. The result is False if its policy lets no other node have it."""
 
     queue_id: str
 

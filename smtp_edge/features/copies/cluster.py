@@ -1,4 +1,4 @@
-"""Lets a relay reach other relays, to replicate its queue or to ask about the copies that it keeps of theirs.
+"""Lets a node reach other nodes, to replicate its queue or to ask about the copies that it keeps of theirs.
 
 All calls of this package go through `Cluster`, which turns the errors of gRPC into OSError. That includes TimeoutError.
 """
@@ -19,28 +19,28 @@ from smtpmesh.copies.v1 import copies_pb2 as pb
 from smtpmesh.copies.v1 import copies_pb2_grpc as pb_grpc
 
 CALL_TIMEOUT_S = 2.0
-"""How long to wait for a connection to another relay, or for its answer to a single call."""
+"""How long to wait for a connection to another node, or for its answer to a single call."""
 
 
 class RefusedError(ConnectionError):
-    """Another relay has refused a call about copies of mail, or could not complete it. `str()` says why."""
+    """Another node has refused a call about copies of mail, or could not complete it. `str()` says why."""
 
 
 class Stream:
-    """The sending end of a session in which a relay copies its mail to another. `Keeper.keep` is the receiving end."""
+    """The sending end of a session in which a node copies its mail to another. `Keeper.keep` is the receiving end."""
 
     def __init__(self, call: Any) -> None:
         self._call = call
 
     async def write(self, part: pb.Part) -> None:
-        """Send one gRPC message of the session to the relay that keeps the copies. Raises OSError."""
+        """Send one gRPC message of the session to the node that keeps the copies. Raises OSError."""
         with _translate_errors():
             await self._call.write(part)
 
     async def read(self) -> pb.Receipt:
-        """Wait for the next confirmation from the relay that keeps the copies.
+        """Wait for the next confirmation from the node that keeps the copies.
 
-        Raises OSError, also when that relay has ended the session.
+        Raises OSError, also when that node has ended the session.
         """
         with _translate_errors():
             receipt = await self._call.read()
@@ -54,30 +54,30 @@ class Stream:
 
 
 class Connection:
-    """A connection to another relay. Its calls have no time limit of their own."""
+    """A connection to another node. Its calls have no time limit of their own."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._stub: Any = pb_grpc.CopiesStub(channel)
 
     def keep(self) -> Stream:
-        """Start a session in which the other relay keeps copies of this relay's mail."""
+        """Start a session in which the other node keeps copies of this node's mail."""
         return Stream(self._stub.Keep())
 
     async def ask(self, question: pb.Question) -> pb.Answer:
-        """Call `Keeper.answer` at the other relay. Raises OSError."""
+        """Call `Keeper.answer` at the other node. Raises OSError."""
         with _translate_errors():
             answer: pb.Answer = await self._stub.Ask(question)
         return answer
 
     async def find_transfers(self, transfers: pb.Transfers) -> pb.Received:
-        """Call `Keeper.find_transfers` at the other relay. Raises OSError."""
+        """Call `Keeper.find_transfers` at the other node. Raises OSError."""
         with _translate_errors():
             received: pb.Received = await self._stub.FindTransfers(transfers)
         return received
 
 
 class Cluster:
-    """Tells which other relays are reachable, and connects to them. `node_id` is the id of this relay.
+    """Tells which other nodes are reachable, and connects to them. `node_id` is the id of this node.
 
     `machine` has the ids of all workers of this machine, also of removed ones. They share its disk, so they cannot keep
     its copies.
@@ -89,46 +89,46 @@ class Cluster:
         self.machine = sorted({node_id, *machine})
 
     def standing(self) -> Standing:
-        """Return which other relays are reachable and which are away, according to gossip."""
+        """Return which other nodes are reachable and which are away, according to gossip."""
         return self._gossip.standing()
 
     def name_of(self, node: NodeId) -> str:
-        """Return the name of a relay, or the beginning of its id if the name is unknown."""
+        """Return the name of a node, or the beginning of its id if the name is unknown."""
         return self._gossip.name_of(node) or node[:8]
 
     def zone_of(self, node: NodeId) -> str:
-        """Return the zone of a relay; empty if it is unknown."""
+        """Return the zone of a node; empty if it is unknown."""
         info = self._find_info(node)
         return info.zone if info is not None else ""
 
     def tags_of(self, node: NodeId) -> tuple[str, ...]:
-        """Return the tags of a relay; none if it is unknown."""
+        """Return the tags of a node; none if it is unknown."""
         info = self._find_info(node)
         return info.tags if info is not None else ()
 
     def has_transit(self, node: NodeId) -> bool:
-        """Return True if a relay carries mail for other relays."""
+        """Return True if a node carries mail for other nodes."""
         info = self._find_info(node)
         return info is not None and not info.no_transit
 
     def list_epochs(self) -> dict[NodeId, int]:
-        """Return for each reachable relay a number that changes when it restarts."""
+        """Return for each reachable node a number that changes when it restarts."""
         reachable = self._gossip.standing().heard_at
         return {node.node_id: node.version.epoch for node in self._gossip.snapshot().nodes if node.node_id in reachable}
 
     def find_memos(self, node: NodeId) -> list[bytes]:
-        """Return the summaries of its queue that a relay has left with this one."""
+        """Return the summaries of its queue that a node has left with this one."""
         return self._gossip.find_memos(node)
 
     def find_candidates(self, machine: Container[str]) -> list[NodeId]:
-        """Return the other relays that could keep copies now, except those in `machine`."""
+        """Return the other nodes that could keep copies now, except those in `machine`."""
         reachable = self._gossip.standing().heard_at
         willing = (node for node in self._gossip.snapshot().nodes if not (node.info.draining or node.info.overloaded))
         return [node.node_id for node in willing if node.node_id in reachable and node.node_id not in machine]
 
     @asynccontextmanager
     async def connect(self, node: NodeId) -> AsyncIterator[Connection]:
-        """Connect to a relay within `CALL_TIMEOUT_S`, or raise OSError. Leaving the context ends all its streams."""
+        """Connect to a node within `CALL_TIMEOUT_S`, or raise OSError. Leaving the context ends all its streams."""
         info = self._find_info(node)
         if info is None:
             raise ConnectionError("the relay is not known any more")
@@ -142,7 +142,7 @@ class Cluster:
 
 
 async def ask(cluster: Cluster, node: NodeId, question: pb.Question) -> pb.Answer | None:
-    """Ask another relay what it knows about a replicated queue and its owner.
+    """Ask another node what it knows about a replicated queue and its owner.
 
     Returns None if it does not answer in time.
     """
@@ -154,9 +154,9 @@ async def ask(cluster: Cluster, node: NodeId, question: pb.Question) -> pb.Answe
 
 
 async def ask_transfers(connection: Connection, transfers: pb.Transfers) -> pb.Received | None:
-    """Ask a relay which of the given messages it has received, taken over, or has newer copies of.
+    """Ask a node which of the given messages it has received, taken over, or has newer copies of.
 
-    Returns None if the relay does not answer in time.
+    Returns None if the node does not answer in time.
     """
     try:
         async with asyncio.timeout(CALL_TIMEOUT_S):
@@ -167,7 +167,7 @@ async def ask_transfers(connection: Connection, transfers: pb.Transfers) -> pb.R
 
 @asynccontextmanager
 async def connect_all(cluster: Cluster, nodes: Iterable[NodeId]) -> AsyncIterator[dict[NodeId, Connection]]:
-    """Connect to several relays at once, and leave out those that cannot be reached."""
+    """Connect to several nodes at once, and leave out those that cannot be reached."""
     async with AsyncExitStack() as stack:
 
         async def enter(node: NodeId) -> Connection:

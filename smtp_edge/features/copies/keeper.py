@@ -1,8 +1,8 @@
-"""Stores second copies of other relays' queued mail, and delivers that mail if its relay dies or loses its disk.
+"""Stores second copies of other nodes' queued mail, and delivers that mail if its node dies or loses its disk.
 
-Every relay runs such a *keeper*, whatever its own `queue.copies` setting. The copies of each other relay's queue have
+Every node runs such a *keeper*, whatever its own `queue.copies` setting. The copies of each other node's queue have
 their own file (kept_queue.py) and thread. `health` reports copies that should be taken over but cannot be. The same
-files hold what this relay knows as a witness of takeovers by others. This module does the I/O; the rules are in
+files hold what this node knows as a witness of takeovers by others. This module does the I/O; the rules are in
 states.py.
 """
 
@@ -59,22 +59,22 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 LOOK_S = 0.5
-"""The time between two checks whether the relays whose mail is copied here are still alive."""
+"""The time between two checks whether the nodes whose mail is copied here are still alive."""
 PAUSE_MAX_S = 10.0
-"""The longest pause between two rounds of asking other relays what to do with the copies of a queue."""
+"""The longest pause between two rounds of asking other nodes what to do with the copies of a queue."""
 QUIET_S = 30.0
-"""When a relay has sent no changes for this long, it is asked whether it still has the queue that was copied.
+"""When a node has sent no changes for this long, it is asked whether it still has the queue that was copied.
 
 Its disk may have been replaced.
 """
 ASK_BACK_S = 1.0
-"""How long a returning relay may take to say which mail it has taken back, while it waits for its session."""
+"""How long a returning node may take to say which mail it has taken back, while it waits for its session."""
 IDS_MAX = 50_000
-"""The most queue ids in one gRPC message that tells a relay which of its mail was taken over."""
+"""The most queue ids in one gRPC message that tells a node which of its mail was taken over."""
 RECORD_IDS_MAX = 10_000
 """The most queue ids that a witness of a takeover is sent in one call, and that are checked for that in a second."""
 RETIRED_COUNT_MAX = 64
-"""The most files that are kept after their copies were taken over or dropped, to answer other relays.
+"""The most files that are kept after their copies were taken over or dropped, to answer other nodes.
 
 While there are more, each periodic check deletes one.
 """
@@ -91,21 +91,21 @@ _WAITS_FOR = {
 
 
 class Heir(Protocol):
-    """The local relay as a `Keeper` of copies uses it: mainly its queue, which receives the mail of dead relays.
+    """The local node as a `Keeper` of copies uses it: mainly its queue, which receives the mail of dead nodes.
 
     Methods that use the queue raise StoreError.
     """
 
     def may_take_alone(self) -> bool:
-        """Return True if this relay may take over mail without a majority agreeing that its owner is dead."""
+        """Return True if this node may take over mail without a majority agreeing that its owner is dead."""
 
     def describe_queue(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
-        """Tell the relay `keeper` which queue this relay has now, and whether the copies at `keeper` are needed."""
+        """Tell the node `keeper` which queue this node has now, and whether the copies at `keeper` are needed."""
 
     async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], received: Mapping[str, str]) -> None:
-        """Add messages that are taken over from another relay to this relay's queue.
+        """Add messages that are taken over from another node to this node's queue.
 
-        `received` identifies the deliveries that the other relay had already passed on, and that must not be sent
+        `received` identifies the deliveries that the other node had already passed on, and that must not be sent
         again.
         """
 
@@ -116,14 +116,14 @@ class Heir(Protocol):
         """Return those of the messages that would survive the loss of this disk: they have ended, or have a copy."""
 
     def note_takeover(self, state: KeptState, count: int) -> None:
-        """Handle the news that this relay has finished taking over `count` messages of the relay named in `state`."""
+        """Handle the news that this node has finished taking over `count` messages of the node named in `state`."""
 
     def note_heir(self, owner: NodeId, heir: NodeId) -> None:
-        """Handle the news that the relay `heir`, which may be this one, has taken over the mail of `owner`."""
+        """Handle the news that the node `heir`, which may be this one, has taken over the mail of `owner`."""
 
 
 class _Shelf:
-    """The open file with the copies of one other relay's queue, its I/O thread, and related state in memory."""
+    """The open file with the copies of one other node's queue, its I/O thread, and related state in memory."""
 
     def __init__(self, kept: KeptQueue) -> None:
         self.kept = kept
@@ -140,17 +140,17 @@ class _Shelf:
         self.current = False
         """True if the copies are known to be up to date.
 
-        They were complete, and this relay has been in contact with the cluster ever since, so their owner cannot have
+        They were complete, and this node has been in contact with the cluster ever since, so their owner cannot have
         switched to another keeper unnoticed.
         """
         self.ask_at = 0.0
-        """When other relays are next asked about these copies."""
+        """When other nodes are next asked about these copies."""
         self.pause_s = 0.0
         """The last pause between two such rounds of questions. It grows with each round."""
         self.owner_has_queue = False
         """True if the owner has shown that it still has this queue, and has been reachable since."""
         self.machine: Sequence[str] = ()
-        """The ids of the workers of the owner's machine, if it has named them since this relay was started."""
+        """The ids of the workers of the owner's machine, if it has named them since this node was started."""
         self.unrecorded: dict[str, int] | None = None
         """The messages taken over here that no witness has recorded; None when the witnesses know everything."""
         self.inform_at = 0.0
@@ -175,9 +175,9 @@ class _Shelf:
 
 
 class Keeper:
-    """Stores copies of other relays' mail in `folder`, and takes the mail over when its owner dies or loses it.
+    """Stores copies of other nodes' mail in `folder`, and takes the mail over when its owner dies or loses it.
 
-    `name` is the name of this relay.
+    `name` is the name of this node.
     """
 
     def __init__(
@@ -201,24 +201,24 @@ class Keeper:
         self._past = OwnPast(folder)
         self._damaged = set(find_kept(folder, DAMAGED_SUFFIX))
         self.taken: dict[str, dict[str, int]] = {}
-        """For the name of each dead relay, which relays have taken over how many of its messages, which may be 0."""
+        """For the name of each dead node, which nodes have taken over how many of its messages, which may be 0."""
         self.changes_count = 0
         """How often copies or records of takeovers have changed, so that an earlier backup of them is out of date."""
         self._dead: set[NodeId] = set()
-        """The ids of the relays in `taken`."""
+        """The ids of the nodes in `taken`."""
         self._called = asyncio.Event()
-        """Set when another relay calls. A relay that nobody has asked to keep copies has nothing to check."""
+        """Set when another node calls. A node that nobody has asked to keep copies has nothing to check."""
 
     def owners(self) -> list[str]:
-        """Return the names of the relays whose mail this relay has copies of."""
+        """Return the names of the nodes whose mail this node has copies of."""
         states = (shelf.kept.state for shelf in self._shelves.values())
         return sorted(state.owner_name for state in states if state.owner and state.phase is KeeperState.KEEPING)
 
     async def count_needed(self) -> int:
-        """Count the messages of other relays for which this relay has to stay before it counts as empty.
+        """Count the messages of other nodes for which this node has to stay before it counts as empty.
 
         These are its copies, and the mail that it took over and no witness has recorded. Copies do not count while
-        their owner has the mail and no other relay could keep them, or one of two relays could never be drained.
+        their owner has the mail and no other node could keep them, or one of two nodes could never be drained.
         `health` shows the reasons for a while.
         """
         count = len(self._unopened)
@@ -264,10 +264,10 @@ class Keeper:
         for shelf in list(self._shelves.values()):
             await shelf.close()
 
-    # -- calls of other relays -----------------------------------------------------------------------------------------
+    # -- calls of other nodes ------------------------------------------------------------------------------------------
 
     async def keep(self, owner: NodeId, parts: AsyncIterator[pb.Part]) -> AsyncGenerator[pb.Receipt, None]:
-        """Receive and store the changes of the queue of the relay `owner`, and yield a confirmation for each batch.
+        """Receive and store the changes of the queue of the node `owner`, and yield a confirmation for each batch.
 
         The first receipts tell the owner which of its messages were taken over. Raises RefusedError.
         """
@@ -328,7 +328,7 @@ class Keeper:
         """Begin a session in which `owner` sends copies, after waiting for any takeover of its mail to finish.
 
         Returns the open file, and for each message that was taken over its queue id and its number of takeovers. A
-        relay with a new key has a new id, and gets the copies of its queue when the former id is away.
+        node with a new key has a new id, and gets the copies of its queue when the former id is away.
         """
         deadline = _now() + AWAY_S
         while is_dead(self._cluster.standing(), owner):  # the new copies would be taken over at once
@@ -371,7 +371,7 @@ class Keeper:
         return list((await shelf.run(shelf.kept.read_taken)).items())
 
     async def _report_taken(self, owner: NodeId, taken: Sequence[tuple[str, int]], heir: str) -> list[pb.Receipt]:
-        """Build the gRPC messages that tell a returning relay which messages this relay, or `heir`, has taken over."""
+        """Build the gRPC messages that tell a returning node which messages this node, or `heir`, has taken over."""
         if taken and not await self._is_taken_back(owner, taken):  # the mail would be on this disk only
             await self._heir.wait_copied(owner)
         pages = (dict(taken[start : start + IDS_MAX]) for start in range(0, len(taken), IDS_MAX))
@@ -380,7 +380,7 @@ class Keeper:
     async def _is_taken_back(self, owner: NodeId, taken: Sequence[tuple[str, int]]) -> bool:
         """Return True if `owner` has taken back all of `taken` that waits here, so that it will give up nothing.
 
-        It then accepts no copies from this relay until it has a keeper itself, so each would wait for the other.
+        It then accepts no copies from this node until it has a keeper itself, so each would wait for the other.
         """
         if len(taken) > IDS_MAX:
             return False
@@ -392,10 +392,10 @@ class Keeper:
         return False
 
     async def _rescue(self, shelf: _Shelf, owner: NodeId) -> None:
-        """Take over the copies of a relay that was restored from a backup, before its older queue overwrites them.
+        """Take over the copies of a node that was restored from a backup, before its older queue overwrites them.
 
-        Raises RefusedError if the takeover has to wait for answers of other relays. It needs a majority if `owner` is
-        a new id, because the relay with the former one may only be cut off.
+        Raises RefusedError if the takeover has to wait for answers of other nodes. It needs a majority if `owner` is
+        a new id, because the node with the former one may only be cut off.
         """
         verdict = await self._judge_orphans(shelf, abandoned=owner == shelf.kept.state.owner)
         await self._carry_out(shelf, verdict)
@@ -403,9 +403,9 @@ class Keeper:
             raise RefusedError("the keeper has mail that is newer than this queue, and has to take it over first")
 
     async def answer(self, asking: NodeId, question: pb.Question) -> pb.Answer:
-        """Tell another relay what this one knows of a queue, and whether it considers the owner dead.
+        """Tell another node what this one knows of a queue, and whether it considers the owner dead.
 
-        The owner of that queue may be this relay. News in the question, and the consent to a takeover, are on disk
+        The owner of that queue may be this node. News in the question, and the consent to a takeover, are on disk
         before the answer is given. Raises RefusedError.
         """
         owner = NodeId(question.owner)
@@ -435,7 +435,7 @@ class Keeper:
         return self._past.id
 
     async def _record_as_witness(self, asking: NodeId, question: pb.Question, *, agrees: bool) -> None:
-        """Store the news in a question, or else that `asking` may take over or has taken over a third relay's mail.
+        """Store the news in a question, or else that `asking` may take over or has taken over a third node's mail.
 
         `agrees` is True if the answer will consent to a takeover. Only a failure to store news is raised.
         """
@@ -449,7 +449,7 @@ class Keeper:
                 await self._lose_past()
 
     async def _find_earlier_queues(self, owner: NodeId, present_queue: str) -> list[str]:
-        """Return the ids of the other queues of `owner` of which this relay has copies, or knows of taken mail."""
+        """Return the ids of the other queues of `owner` of which this node has copies, or knows of taken mail."""
         earlier = []
         for queue, shelf in list(self._shelves.items()):
             kept = shelf.kept
@@ -487,9 +487,9 @@ class Keeper:
         return shelf.kept.is_ahead_of(question.opening) and await shelf.run(shelf.kept.count_copies) > 0
 
     async def find_transfers(self, request: pb.Transfers) -> pb.Received:
-        """Tell a relay that is taking over mail which of the messages it need not deliver. Raises RefusedError.
+        """Tell a node that is taking over mail which of the messages it need not deliver. Raises RefusedError.
 
-        These are the ones that this relay has received, has taken over itself, or has newer copies of.
+        These are the ones that this node has received, has taken over itself, or has newer copies of.
         """
         shelf = self._shelves.get(request.queue)
         mark = decode_mark(request.mark)
@@ -528,7 +528,7 @@ class Keeper:
             await asyncio.sleep(LOOK_S)
 
     def _note_presence(self, reachable: set[NodeId]) -> None:
-        """Update the state after relays have joined or left, so that the next check asks about their copies at once."""
+        """Update the state after nodes have joined or left, so that the next check asks about their copies at once."""
         for owner in self._dead & reachable:
             self._dead.discard(owner)
             self.taken.pop(self._cluster.name_of(owner), None)
@@ -541,7 +541,7 @@ class Keeper:
                 shelf.ask_at = 0.0
 
     async def _check_copies(self, shelf: _Shelf) -> None:
-        """Check the copies of one queue. If it is time, ask the owner or the other relays, and act on the verdict."""
+        """Check the copies of one queue. If it is time, ask the owner or the other nodes, and act on the verdict."""
         standing = self._cluster.standing()
         owner = shelf.kept.state.owner
         if _now() >= compute_sure_until(standing, alone=False):  # the owner may have replaced this keeper unnoticed
@@ -594,7 +594,7 @@ class Keeper:
         return Verdict.KEEP if answer.kept_by_you or question.unreported else Verdict.DROP
 
     async def _judge_orphans(self, shelf: _Shelf, *, abandoned: bool) -> Verdict:
-        """Ask the other relays, and decide whether to take over copies whose owner is dead or has lost the mail."""
+        """Ask the other nodes, and decide whether to take over copies whose owner is dead or has lost the mail."""
         state = shelf.kept.state
         if state.phase is not KeeperState.KEEPING:
             return Verdict.TAKE_OVER if state.phase is KeeperState.TAKING else Verdict.KEEP
@@ -616,7 +616,7 @@ class Keeper:
         return judge_orphans(orphans, votes, self._cluster.standing(), alone=alone)
 
     async def _read_excluded(self, shelf: _Shelf, nodes: Iterable[NodeId]) -> dict[NodeId, set[str]]:
-        """Return for each relay the ids of the messages in this file of which its tags allow it no copy.
+        """Return for each node the ids of the messages in this file of which its tags allow it no copy.
 
         The file is read once for each distinct list of tags.
         """
@@ -642,7 +642,7 @@ class Keeper:
             await self._take_over(shelf, hold=verdict is Verdict.HOLD)
         elif verdict is Verdict.DROP:
             state = kept.state
-            # Witnesses may name this relay as an heir. Without the file, the owner would suspect a lost disk.
+            # Witnesses may name this node as an heir. Without the file, the owner would suspect a lost disk.
             is_needed = not shelf.owner_has_queue or len(state.wholes) > 1 or state.heirs or state.outdated
             if is_needed or await shelf.run(kept.has_taken):
                 await shelf.run(kept.retire)
@@ -655,7 +655,7 @@ class Keeper:
     # -- taking over ---------------------------------------------------------------------------------------------------
 
     async def _take_over(self, shelf: _Shelf, *, hold: bool) -> None:
-        """Move the copies into this relay's queue in batches; as held mail if `hold` is set.
+        """Move the copies into this node's queue in batches; as held mail if `hold` is set.
 
         A call after an error or a restart continues where the last one stopped.
         """
@@ -695,7 +695,7 @@ class Keeper:
             await self._announce_takeover(shelf)
 
     async def _announce_takeover(self, shelf: _Shelf) -> None:
-        """Tell all relays how much mail was taken over, so that they no longer report it as waiting at its owner."""
+        """Tell all nodes how much mail was taken over, so that they no longer report it as waiting at its owner."""
         kept = shelf.kept
         total = await shelf.run(kept.count_taken)
         self._note_heir(kept.state.owner, self._name, total)
@@ -704,7 +704,7 @@ class Keeper:
         await asyncio.gather(*(ask(self._cluster, node, news) for node in self._cluster.standing().heard_at))
 
     async def _inform_witnesses(self, shelf: _Shelf) -> None:
-        """Have the other relays record what this relay has taken over, in case it is gone when the owner returns.
+        """Have the other nodes record what this node has taken over, in case it is gone when the owner returns.
 
         The owner gives mail up on the word of a witness, so witnesses learn only of mail that does not need this disk.
         """
@@ -740,10 +740,10 @@ class Keeper:
         others: dict[NodeId, Connection],
         excluded: Mapping[NodeId, set[str]],
     ) -> tuple[dict[str, str], set[str]]:
-        """Ask the other relays about these messages, and remove the relays that do not answer from `others`.
+        """Ask the other nodes about these messages, and remove the nodes that do not answer from `others`.
 
         Returns the transfers that they accepted before the owner died, and the ids of the messages that they have
-        taken over already, or of which they have newer copies because the owner was changing its keeper. A relay
+        taken over already, or of which they have newer copies because the owner was changing its keeper. A node
         cannot say that of the messages in `excluded`, which it was never given.
         """
         kept = shelf.kept
@@ -767,7 +767,7 @@ class Keeper:
         return received, newer
 
     def _note_heir(self, owner: NodeId, heir: str, count: int) -> None:
-        """Remember for `status` that the relay named `heir` has taken over `count` messages of an absent relay."""
+        """Remember for `status` that the node named `heir` has taken over `count` messages of an absent node."""
         if owner not in self._cluster.standing().heard_at and owner != self._cluster.node_id:
             self._dead.add(owner)
             self.taken.setdefault(self._cluster.name_of(owner), {})[heir] = count

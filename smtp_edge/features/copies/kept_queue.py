@@ -1,9 +1,9 @@
-"""The SQLite file in which this relay keeps second copies of one other relay's waiting mail. Its tables are:
+"""The SQLite file in which this node keeps second copies of one other node's waiting mail. Its tables are:
 
     state       whose queue it is, the session of its latest whole copy, and the `KeeperState`
-    fact        the other fields of `KeptState`, as JSON; earlier releases expect four columns in `state`
+    fact        the other fields of `KeptState`, as JSON; early 0.1.0 builds expect four columns in `state`
     message     the entry; once it is taken over its columns are empty, and its id remains for the returning owner
-    taken       the number of adoptions that a message got when this relay, or another one, took it over
+    taken       the number of adoptions that a message got when this node, or another one, took it over
     piece       the mail data, in pieces; those of a large message arrive before its row in `message`
     delivery    the deliveries
     history     the history
@@ -51,13 +51,13 @@ CREATE TABLE IF NOT EXISTS history (queue_id TEXT PRIMARY KEY, notes TEXT NOT NU
 CREATE TABLE IF NOT EXISTS ended (queue_id TEXT PRIMARY KEY, session INTEGER NOT NULL) WITHOUT ROWID
 """
 FOLDER = "copies"
-"""The folder in `node.data_dir` that holds the second copies of other relays' mail."""
+"""The folder in `node.data_dir` that holds the second copies of other nodes' mail."""
 SUFFIX = ".copies"
 """Follows the id of a queue in the name of the file with its copies."""
 DAMAGED_SUFFIX = ".damaged"
 """Takes the place of `SUFFIX` when a damaged file is set aside."""
 STEP_COUNT = 250
-"""The most messages that a takeover moves in one batch, which is one transaction of this relay's queue."""
+"""The most messages that a takeover moves in one batch, which is one transaction of this node's queue."""
 STEP_BYTES = 8 * 1024 * 1024
 """A batch of a takeover also ends after this much mail data, because a batch is held in memory."""
 LOG_BYTES_KEPT = 8 * 1024 * 1024
@@ -75,7 +75,7 @@ _FILE_SUFFIXES = ("", "-wal", "-shm")
 
 @dataclass(frozen=True, slots=True)
 class KeptState:
-    """The stored facts about the copies of another relay's queue: who owns the queue, and what became of the copies."""
+    """The stored facts about the copies of another node's queue: who owns the queue, and what became of the copies."""
 
     owner: NodeId
     owner_name: str
@@ -90,13 +90,13 @@ class KeptState:
     Each item has the number of the session that made the copy, and the owner's list of its starts at that time.
     """
     members: tuple[NodeId, ...] = ()
-    """The ids of the other relays at the time of the last session, sorted, except those removed by `node forget`."""
+    """The ids of the other nodes at the time of the last session, sorted, except those removed by `node forget`."""
     held: bool = False
     """True if mail from possibly outdated copies was put on hold, and the operator has not dealt with it yet."""
     heirs: tuple[NodeId, ...] = ()
-    """The other relays that may have taken over mail of the queue, and have not named all of it."""
+    """The other nodes that may have taken over mail of the queue, and have not named all of it."""
     heir_name: str = ""
-    """The name of the other relay that has last named mail which it took over."""
+    """The name of the other node that has last named mail which it took over."""
     outdated: int = 0
     """The owner has said that the copies up to this session are out of date; 0 if it has not."""
     restored: bool = False
@@ -114,7 +114,7 @@ class KeptState:
 
 @dataclass(frozen=True, slots=True)
 class KeptMessage:
-    """The copy of another relay's message, read for a takeover, in the form that `DatabaseStore.adopt` takes."""
+    """The copy of another node's message, read for a takeover, in the form that `DatabaseStore.adopt` takes."""
 
     message: Message
     header_bytes: int
@@ -124,7 +124,7 @@ class KeptMessage:
 
     @property
     def queue_id(self) -> str:
-        """The queue id that the message had at its original relay. It keeps this id when it is taken over."""
+        """The queue id that the message had at its original node. It keeps this id when it is taken over."""
         return str(self.message["entry"]["queue_id"])
 
 
@@ -138,11 +138,11 @@ class _MessageRow(NamedTuple):
 
 
 class SessionOverError(Exception):
-    """Changes arrived in a session that was ended by a newer session of the same relay, or by a takeover."""
+    """Changes arrived in a session that was ended by a newer session of the same node, or by a takeover."""
 
 
 class KeptQueue:
-    """The SQLite file in `folder` with the copies of one other relay's queue. It is created if it does not exist."""
+    """The SQLite file in `folder` with the copies of one other node's queue. It is created if it does not exist."""
 
     def __init__(self, folder: Path, queue: str) -> None:
         self.queue = queue
@@ -175,7 +175,8 @@ class KeptQueue:
             return KeptState(NodeId(""), "")
         owner, name, session, stored_phase, *_ = row
         phase = KeeperState(stored_phase)
-        if phase is KeeperState.TAKEN and self.count_copies():  # earlier releases stayed there after an empty takeover
+        # Early 0.1.0 builds stayed in TAKEN after an empty takeover.
+        if phase is KeeperState.TAKEN and self.count_copies():
             phase = KeeperState.KEEPING
         facts = {key: json.loads(value) for key, value in self._connection.execute("SELECT * FROM fact")}
         mark = Mark(*facts["mark"]) if facts.get("mark") else None
@@ -190,11 +191,11 @@ class KeptQueue:
         return max(latest or 0, self.state.session)
 
     def count_copies(self) -> int:
-        """Count the copies in this file that have not yet been moved into this relay's own queue."""
+        """Count the copies in this file that have not yet been moved into this node's own queue."""
         return int(self._connection.execute(_COUNT_COPIES).fetchone()[0])
 
     def read_taken(self, *, by_others: bool = True) -> dict[str, int]:
-        """Return the messages that this relay, or others, have taken over and whose owner has not acknowledged that.
+        """Return the messages that this node, or others, have taken over and whose owner has not acknowledged that.
 
         The result maps each queue id to the number of times that the message has been taken over.
         """
@@ -207,7 +208,7 @@ class KeptQueue:
         return bool(self._connection.execute("SELECT 1 FROM taken").fetchone() or self.count_taken())
 
     def count_taken(self) -> int:
-        """Count the messages that this relay has taken over and whose owner has not yet acknowledged that."""
+        """Count the messages that this node has taken over and whose owner has not yet acknowledged that."""
         return int(self._connection.execute("SELECT count(*) FROM message WHERE columns = ''").fetchone()[0])
 
     # -- sessions ------------------------------------------------------------------------------------------------------
@@ -221,7 +222,7 @@ class KeptQueue:
     def open(self, owner: NodeId, opening: pb.Opening) -> dict[str, int]:
         """Begin a session in which `owner` sends changes to the copies.
 
-        Returns the messages that this relay has taken over from it, as a map from queue id to number of takeovers.
+        Returns the messages that this node has taken over from it, as a map from queue id to number of takeovers.
         """
         self.end_session()
         state = self._advance(Event.SESSION_OPENED)
@@ -401,7 +402,7 @@ class KeptQueue:
         return sorted(key for key, session in sessions.items() if max(whole, known.get(key, 0)) > session)
 
     def find_excluded(self, tags: Sequence[str]) -> set[str]:
-        """Return the ids of the messages of which a relay with these tags may not have a copy."""
+        """Return the ids of the messages of which a node with these tags may not have a copy."""
         query = """SELECT queue_id, copy, columns FROM delivery WHERE json_extract(columns, '$.policy') != ''"""
         return find_excluded(self._connection.execute(query), tags)
 
@@ -416,10 +417,10 @@ class KeptQueue:
         return taken
 
     def finish_step(self, taken: Mapping[str, int], left: Sequence[str] = ()) -> None:
-        """Record that a batch of copies was moved into this relay's queue, and delete their content from this file.
+        """Record that a batch of copies was moved into this node's queue, and delete their content from this file.
 
         `taken` maps their queue ids to their numbers of takeovers. The messages in `left` were not moved, because
-        another relay has a newer version, and are deleted entirely.
+        another node has a newer version, and are deleted entirely.
         """
         with self._transaction(self.state):
             self._delete(left)
@@ -430,7 +431,7 @@ class KeptQueue:
                 self._connection.execute(f"UPDATE message SET columns = '' WHERE queue_id IN ({marks})", some)
 
     def retire(self) -> None:
-        """Delete all remaining copies, but keep the records of takeovers and sessions for other relays' questions."""
+        """Delete all remaining copies, but keep the records of takeovers and sessions for other nodes' questions."""
         self.end_session()
         with self._transaction(self._advance(Event.COPIES_GONE)):
             self._connection.execute("DELETE FROM message WHERE columns != ''")
@@ -495,7 +496,7 @@ class KeptQueue:
 
 
 def find_kept(folder: Path, suffix: str = SUFFIX) -> list[str]:
-    """Return the ids of the other relays' queues whose copies are in `folder`, in files with the given suffix."""
+    """Return the ids of the other nodes' queues whose copies are in `folder`, in files with the given suffix."""
     return sorted(path.name.removesuffix(suffix) for path in folder.glob(f"*{suffix}"))
 
 

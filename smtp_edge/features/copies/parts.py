@@ -1,4 +1,4 @@
-"""Encodes the changes of a queue as size-limited gRPC messages (parts) for the relay that keeps its second copies."""
+"""Encodes the changes of a queue as size-limited gRPC messages (parts) for the node that keeps its second copies."""
 
 from __future__ import annotations
 
@@ -62,12 +62,12 @@ def encode_mark(mark: Mark | None) -> pb.Mark:
 
 
 def decode_mark(mark: pb.Mark) -> Mark | None:
-    """Convert a point in the history of a queue from protobuf. Returns None if it is unset, as by earlier releases."""
+    """Convert a point in a queue's history from protobuf. Returns None if it is unset, as by early 0.1.0 builds."""
     return Mark(mark.start, mark.stored) if mark.start else None
 
 
 def decode_lineage(marks: Iterable[pb.Mark]) -> tuple[Mark, ...]:
-    """Convert the history of a queue, which has one item for each start of its relay, from protobuf."""
+    """Convert the history of a queue, which has one item for each start of its node, from protobuf."""
     return tuple(Mark(mark.start, mark.stored) for mark in marks)
 
 

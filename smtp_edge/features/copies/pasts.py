@@ -1,9 +1,9 @@
 """Lets an owner tell a witness that knows of no takeover from one that has forgotten it.
 
-Each relay names its *past*, the record of takeovers on its disk, with a random id. The id changes whenever that record
+Each node names its *past*, the record of takeovers on its disk, with a random id. The id changes whenever that record
 may have a gap: with a new disk, after a restore, or when something could not be written. While an owner is sure that
-nobody has taken over its mail, it notes the ids of all other relays. A relay that later answers with another id
-abstains. The methods block, and a failure of the disk only makes relays abstain.
+nobody has taken over its mail, it notes the ids of all other nodes. A node that later answers with another id
+abstains. The methods block, and a failure of the disk only makes nodes abstain.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from gossip.durable_file import create_folder, remove_file, replace_file
 from gossip.linkstate import NodeId
 
 OWN_FILE = "past"
-"""The file beside the copies that has the id of this relay's past."""
+"""The file beside the copies that has the id of this node's past."""
 OTHERS_FILE = "witnesses"
-"""The file beside the queue that has the ids of the other relays' pasts."""
+"""The file beside the queue that has the ids of the other nodes' pasts."""
 
 
 class OwnPast:
-    """The id of the past that this relay has recorded in `folder`."""
+    """The id of the past that this node has recorded in `folder`."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / OWN_FILE
@@ -45,7 +45,7 @@ class OwnPast:
 
 
 def load_pasts(directory: Path) -> dict[NodeId, str] | None:
-    """Return the ids that an owner has noted, or None if it has never noted any, as under an earlier release."""
+    """Return the ids that an owner has noted, or None if it has never noted any, as under a release before 0.4.0."""
     try:
         return msgspec.json.decode((directory / OTHERS_FILE).read_bytes(), type=dict[NodeId, str])
     except FileNotFoundError:
@@ -55,5 +55,5 @@ def load_pasts(directory: Path) -> dict[NodeId, str] | None:
 
 
 def save_pasts(directory: Path, pasts: Mapping[NodeId, str]) -> None:
-    """Store the ids of the other relays' pasts. Raises OSError."""
+    """Store the ids of the other nodes' pasts. Raises OSError."""
     replace_file(directory / OTHERS_FILE, json.dumps(pasts, sort_keys=True).encode(), mode=0o600)

@@ -1,4 +1,4 @@
-"""A small file beside the queue that holds the queue's id, and lists the relays that may have copies of its mail."""
+"""A small file beside the queue that holds the queue's id, and lists the nodes that may have copies of its mail."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ FILE = "copies"
 
 @dataclass(slots=True)
 class CopiesRecord:
-    """What a relay saves beside its queue about the second copies of its mail: mainly which relays may have some.
+    """What a node saves beside its queue about the second copies of its mail: mainly which nodes may have some.
 
-    It is saved before another relay gets its first copy.
+    It is saved before another node gets its first copy.
     """
 
     queue: str = field(default_factory=lambda: uuid.uuid4().hex)
     """A random id of the queue. It changes when the disk is replaced, which tells the keeper to take over the mail."""
     session: int = 0
-    """How many replication sessions this relay has opened. Copies from a later session are newer."""
+    """How many replication sessions this node has opened. Copies from a later session are newer."""
     keepers: Sequence[NodeId] = ()
 
     def save(self, directory: Path) -> None:

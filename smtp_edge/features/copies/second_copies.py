@@ -1,7 +1,7 @@
-"""Assembles queue replication for one relay: sending copies of its own mail, and keeping copies for other relays.
+"""Assembles queue replication for one node: sending copies of its own mail, and keeping copies for other nodes.
 
-Real nodes and simulated relays both use `SecondCopies`. For that reason the package takes its time from the running
-event loop, blocks only in the loop's executors, and reaches other relays only through `Cluster`.
+Real and simulated nodes both use `SecondCopies`. For that reason the package takes its time from the running
+event loop, blocks only in the loop's executors, and reaches other nodes only through `Cluster`.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ SortRestored = Callable[[Sequence[Recalled], Container[str]], Awaitable[Set[Key]
 
 
 class SecondCopies:
-    """Keeps copies of other relays' mail, and has this relay's mail copied. Build it before the store is opened.
+    """Keeps copies of other nodes' mail, and has this node's mail copied. Build it before the store is opened.
 
-    If this relay's mail has or had copies, `store` is a `CopiedStore` and `record` is required. `settings` returns the
+    If this node's mail has or had copies, `store` is a `CopiedStore` and `record` is required. `settings` returns the
     current settings, `routes` the current routes, and `clock` the time for lines of history. This class implements
     `Heir` for its `Keeper`.
     """
@@ -89,13 +89,13 @@ class SecondCopies:
         self._handover = asyncio.Lock()
         """Serializes taking over and giving up messages.
 
-        A message that comes back to this relay must not be added before its earlier delivery attempts are abandoned.
+        A message that comes back to this node must not be added before its earlier delivery attempts are abandoned.
         """
         self._adopted: set[str] = set()
         """The queue ids of the mail that was taken over while `awaits_memos`. It does not come from a backup."""
 
     def check_memos(self, sort: SortRestored) -> None:
-        """Pass the memos of the other relays to `sort` before older mail is sent. Call this before `start`."""
+        """Pass the memos of the other nodes to `sort` before older mail is sent. Call this before `start`."""
 
         async def on_memos(recalled: Sequence[Recalled]) -> None:
             async with self._handover:
@@ -107,7 +107,7 @@ class SecondCopies:
 
     @property
     def awaits_memos(self) -> bool:
-        """True while the other relays' memos of this queue are still needed, so that no new one may replace them."""
+        """True while the other nodes' memos of this queue are still needed, so that no new one may replace them."""
         return self.feed is not None and self.feed.on_memos is not None
 
     def start(self) -> None:
@@ -122,7 +122,7 @@ class SecondCopies:
                 self._tasks.start("copies.witnesses", self.feed.meet_witnesses)
 
     async def stop(self) -> None:
-        """Let the keeper of this relay confirm the last changes, and stop the background tasks."""
+        """Let the keeper of this node confirm the last changes, and stop the background tasks."""
         if self.feed is not None:
             await self.feed.drain()
         await self._tasks.stop()
@@ -130,7 +130,7 @@ class SecondCopies:
             self.feed.close()
 
     def status(self) -> CopiesStatus:
-        """Return which relay has copies of this relay's mail, and whose copies this relay has."""
+        """Return which node has copies of this node's mail, and whose copies this node has."""
         owners = tuple(self.keeper.owners())
         feed = self.feed
         if feed is None:
@@ -138,7 +138,7 @@ class SecondCopies:
         return CopiesStatus(feed.wanted, feed.keeper, feed.asks, owners)
 
     async def _give_up(self, adoptions: Mapping[str, int], relay: str) -> None:
-        """End the messages that another relay has taken over, except those that have come back here since."""
+        """End the messages that another node has taken over, except those that have come back here since."""
         note = HistoryNote(self._clock(), "moved", detail=f"{GONE[WaitReason.TAKEN_OVER]}{relay}")
         items = list(adoptions.items())
         lost: set[str] = set()
@@ -152,17 +152,17 @@ class SecondCopies:
     # -- for the keeper ------------------------------------------------------------------------------------------------
 
     def may_take_alone(self) -> bool:
-        """Return True if this relay may take over mail without a majority agreeing that its owner is dead."""
+        """Return True if this node may take over mail without a majority agreeing that its owner is dead."""
         return self._settings().copies_takeover == "alone"
 
     def describe_queue(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
-        """Tell the relay `keeper` which queue this relay has now, and whether the copies at `keeper` are needed."""
+        """Tell the node `keeper` which queue this node has now, and whether the copies at `keeper` are needed."""
         if self.feed is not None:
             return self.feed.answer(keeper, question)
         return pb.Answer(own_queue=self._record.queue if self._record is not None else "")
 
     async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], received: Mapping[str, str]) -> None:
-        """Add messages of another relay to the queue, and have them delivered unless they need a hold."""
+        """Add messages of another node to the queue, and have them delivered unless they need a hold."""
         detail = f"from {state.owner_name}{', and held: the copy may be out of date' if state.held else ''}"
         arrivals = [
             (
@@ -188,7 +188,7 @@ class SecondCopies:
         return {**row, "due_at": latest_us} if (row["due_at"] or 0) > latest_us else row
 
     def _hold(self, row: Mapping[str, Any], state: KeptState) -> Mapping[str, Any]:
-        """Return a delivery with the holds that it needs: its copy may be old, or its policy may exclude this relay."""
+        """Return a delivery with the holds that it needs: its copy may be old, or its policy may exclude this node."""
         if refusal := self._observer.refuse_mail(row["class_id"], row.get("policy")):
             row = add_hold(row, Hold(Holder.POLICY, words=f"taken over by a node that may not send it ({refusal})"))
         return add_hold(row, FROM_OLD_COPY) if state.held else row
@@ -209,11 +209,11 @@ class SecondCopies:
         return [queue_id for queue_id in queue_ids if queue_id not in waiting]
 
     def note_takeover(self, state: KeptState, count: int) -> None:
-        """Tell the observer that a takeover by this relay has ended."""
+        """Tell the observer that a takeover by this node has ended."""
         self._observer.taken_over(state.owner_name, count, done=True)
 
     def note_heir(self, owner: NodeId, heir: NodeId) -> None:
-        """Handle the news that the relay `heir` has taken over the mail of the dead relay `owner`.
+        """Handle the news that the node `heir` has taken over the mail of the dead node `owner`.
 
         The observer can now ask `heir` whether messages that were sent to `owner` without an answer had arrived.
         """

@@ -1,4 +1,4 @@
-"""The gRPC service through which other relays store copies of their mail here. `cluster.py` has the calling side."""
+"""The gRPC service through which other nodes store copies of their mail here. `cluster.py` has the calling side."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class CopiesService(pb_grpc.CopiesServicer):
-    """Passes the calls of other relays to the `Keeper`. It uses the listener and the certificates of gossip."""
+    """Passes the calls of other nodes to the `Keeper`. It uses the listener and the certificates of gossip."""
 
     def __init__(self, keeper: Keeper, gossip: Gossip) -> None:
         self._keeper = keeper
@@ -30,7 +30,7 @@ class CopiesService(pb_grpc.CopiesServicer):
         pb_grpc.add_CopiesServicer_to_server(self, server)
 
     async def Keep(self, request_iterator: AsyncIterator[pb.Part], context: Context) -> AsyncIterator[pb.Receipt]:
-        """Store the changes that another relay sends of its queue, and confirm each transaction."""
+        """Store the changes that another node sends of its queue, and confirm each transaction."""
         owner = await self._gossip.identify(context)
         try:
             async with aclosing(self._keeper.keep(owner, request_iterator)) as receipts:
@@ -40,7 +40,7 @@ class CopiesService(pb_grpc.CopiesServicer):
             await context.abort(grpc.StatusCode.ABORTED, str(error))
 
     async def Ask(self, request: pb.Question, context: Context) -> pb.Answer:
-        """Tell the caller whether this relay has copies of a given queue, and whether it considers the owner dead."""
+        """Tell the caller whether this node has copies of a given queue, and whether it considers the owner dead."""
         try:
             return await self._keeper.answer(await self._gossip.identify(context), request)
         except RefusedError as error:
@@ -48,7 +48,7 @@ class CopiesService(pb_grpc.CopiesServicer):
             raise
 
     async def FindTransfers(self, request: pb.Transfers, context: Context) -> pb.Received:
-        """Tell a relay which of the given messages this relay has received, taken over, or has newer copies of."""
+        """Tell a node which of the given messages this node has received, taken over, or has newer copies of."""
         await self._gossip.identify(context)
         try:
             return await self._keeper.find_transfers(request)

@@ -1,13 +1,13 @@
-"""Counts the votes on whether a relay is dead. This module does no I/O.
+"""Counts the votes on whether a node is dead. This module does no I/O.
 
 Each machine has one vote, however many workers it has, because workers share the fate of their machine. A machine
-votes against a relay if its workers miss that relay. Since they reach each other, they all miss it or none does. The
-relay's own machine never votes against it, and a machine whose workers were all stopped in an orderly way has no vote.
+votes against a node if its workers miss that node. Since they reach each other, they all miss it or none does. The
+node's own machine never votes against it, and a machine whose workers were all stopped in an orderly way has no vote.
 
 One rule follows from that: a keeper may take over if a majority votes against the owner, and the owner may send for as
 long as the machines that have heard from it leave no such majority.
 
-Relays of 0.5.0 and earlier count each worker. While one of them is a member, a relay counts in both ways, and acts only
+Nodes of 0.5.0 and earlier count each worker. While one of them is a member, a node counts in both ways, and acts only
 if both allow it. So any owner and any keeper have one way of counting in common, and never both send.
 """
 
@@ -24,22 +24,22 @@ from gossip.status import Standing
 
 @dataclass(frozen=True, slots=True)
 class _Count:
-    """One way to group relays into voters. A relay that is not in `groups` is a voter by itself."""
+    """One way to group nodes into voters. A node that is not in `groups` is a voter by itself."""
 
     own: str = ""
-    """The voter to which this relay belongs."""
+    """The voter to which this node belongs."""
     groups: Mapping[NodeId, str] = field(default_factory=dict)
 
     def find_voters(self, nodes: Iterable[NodeId]) -> set[str]:
-        """Return the voters to which these relays belong, except that of this relay."""
+        """Return the voters to which these nodes belong, except that of this node."""
         return {self.groups.get(node, node) for node in nodes} - {self.own}
 
     def find_witnesses(self, nodes: Iterable[NodeId], party: NodeId) -> set[str]:
-        """Return the voters to which these relays belong, except those of this relay and of `party`."""
+        """Return the voters to which these nodes belong, except those of this node and of `party`."""
         return self.find_voters(nodes) - self.find_voters([party])
 
     def list_heard_at(self, standing: Standing) -> list[float]:
-        """Return when each other voter has last heard from this relay, the latest first."""
+        """Return when each other voter has last heard from this node, the latest first."""
         heard_at: dict[str, float] = {}
         for node, at in standing.heard_at.items():
             for voter in self.find_voters([node]):
@@ -47,7 +47,7 @@ class _Count:
         return sorted(heard_at.values(), reverse=True)
 
     def find_backed_at(self, standing: Standing) -> float:
-        """Return when half of all voters, with this relay's own, have last heard from it."""
+        """Return when half of all voters, with this node's own, have last heard from it."""
         needed = len(self.find_voters(_list_running(standing))) // 2
         if not needed:
             return math.inf
@@ -57,7 +57,7 @@ class _Count:
 
 @dataclass(frozen=True, slots=True)
 class Electorate:
-    """The voters of a cluster, as one relay sees them. By default, each relay has a machine of its own."""
+    """The voters of a cluster, as one node sees them. By default, each node has a machine of its own."""
 
     machines: _Count = field(default_factory=_Count)
     counts_workers: bool = False
@@ -71,9 +71,9 @@ class Electorate:
         return (self.machines, _Count()) if self.counts_workers else (self.machines,)
 
     def has_majority(self, owner: NodeId, misses: Mapping[NodeId, bool], standing: Standing, more: Set[NodeId]) -> bool:
-        """Return True if a majority votes against `owner`, whom this relay misses.
+        """Return True if a majority votes against `owner`, whom this node misses.
 
-        `misses` has the answers of other relays. `more` are members that count although gossip has forgotten them.
+        `misses` has the answers of other nodes. `more` are members that count although gossip has forgotten them.
         """
         members = _list_running(standing) | more
         objecting = [node for node, is_missed in misses.items() if not is_missed]
@@ -84,18 +84,18 @@ class Electorate:
         return True
 
     def find_backed_at(self, standing: Standing) -> float:
-        """Return the latest time at which too many voters have heard from this relay to leave a majority against it.
+        """Return the latest time at which too many voters have heard from this node to leave a majority against it.
 
         It is infinite if there can be no such majority.
         """
         return min(count.find_backed_at(standing) for count in self._counts)
 
     def find_heard_at(self, standing: Standing) -> float:
-        """Return when any other machine has last heard from this relay. It is infinite if none is reachable."""
+        """Return when any other machine has last heard from this node. It is infinite if none is reachable."""
         return max(self.machines.list_heard_at(standing), default=math.inf)
 
     def rules_out(self, keeper: NodeId, denying: Set[NodeId], others: Set[NodeId]) -> bool:
-        """Return True if `keeper` has had no majority against this relay, since the `denying` relays know of none.
+        """Return True if `keeper` has had no majority against this node, since the `denying` nodes know of none.
 
         That is so if more witnesses deny it than are silent. Any one worker may have given its machine's vote, so a
         machine is silent until all its workers have answered.
@@ -107,7 +107,7 @@ class Electorate:
         return True
 
     def has_third_machine(self, nodes: Iterable[NodeId], party: NodeId) -> bool:
-        """Return True if one of these relays is neither on the machine of this relay nor on that of `party`."""
+        """Return True if one of these nodes is neither on the machine of this node nor on that of `party`."""
         return bool(self.machines.find_witnesses(nodes, party))
 
     def is_pair(self, others: Set[NodeId]) -> bool:

@@ -87,7 +87,7 @@ def list_events(claim: Claim, settlement: Settlement) -> Iterator[Event]:
 def _classify(state: DeliveryState, claim: Claim, settlement: Settlement, to_peer: bool) -> EventType | None:
     """Return the type of event for recipients that have reached `state`, or None if they cause no event.
 
-    A transfer to another relay has no event, because that relay reports how the mail ends. Only the first deferral of a
+    A transfer to another node has no event, because that node reports how the mail ends. Only the first deferral of a
     delivery has one.
     """
     delivery = claim.delivery
@@ -127,7 +127,7 @@ def encode_events(events: Iterable[Event], entry: QueueEntry, at: datetime, mess
 
 
 def _encode(event: Event, given: str, about: dict[str, str], origin: str, at: datetime) -> bytes:
-    """Return the JSON text of an event. Its first member, `id`, is the same on all relays and for all repeats."""
+    """Return the JSON text of an event. Its first member, `id`, is the same on all nodes and for all repeats."""
     parts = [origin, event.recipient, event.type]
     if given != event.recipient:
         parts.append(given)

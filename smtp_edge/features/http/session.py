@@ -256,7 +256,7 @@ class HttpSession(web.RequestHandler):
             if request.path.startswith(FEEDBACK_PATH):
                 return await self._take_reports(request)
             self.options.on_refusal(RefusedMail(self._client, "connect", None, (), DRAINED))
-        # A client that gets 503 for the repeat of an accepted request would send a duplicate through another relay.
+        # A client that gets 503 for the repeat of an accepted request would send a duplicate through another node.
         may_be_repeat = request.path == MESSAGES_PATH and KEY_HEADER in request.headers
         if self._refusal is not None and not may_be_repeat:
             raise Problem(503, self._refusal.line)

@@ -41,7 +41,7 @@ log = structlog.get_logger()
 RAW = "message/rfc822"
 """The media type of a request whose body is a complete message."""
 JSON = "application/json"
-"""The media type of a request from which the relay builds the message."""
+"""The media type of a request from which the node builds the message."""
 SMALL_BYTES = 64 * 1024
 """A body up to this size stays in memory and is parsed on the event loop. It is also the size of a chunk."""
 KEY_HEADER = "Idempotency-Key"
@@ -94,7 +94,7 @@ class Submission:
             if earlier is None and refusal is not None:
                 raise Problem(503, refusal.line)
             token, parsed = await self._read_message(file, key, earlier)
-            # With a key the Message-ID is the same at every relay, so that a recipient can recognise a second copy.
+            # With a key the Message-ID is the same at every node, so that a recipient can recognise a second copy.
             unique = hashlib.sha256(token.encode()).hexdigest()[:32] if key else secrets.token_hex(16)
             message_id = parsed.draft.complete(unique, self._options.hostname)
             if earlier is not None:
@@ -125,7 +125,7 @@ class Submission:
         """
         try:
             earlier = await self._shared.find_request(key)
-            if earlier is None and given.startswith('"'):  # earlier releases kept the quotes
+            if earlier is None and given.startswith('"'):  # releases before 0.2.0 kept the quotes
                 old_key = _digest_key(given, self._dialogue.state.client)
                 earlier = await self._shared.find_request(old_key)
                 if earlier:

@@ -1,1 +1,1 @@
-"""The queue in PostgreSQL, with leases and the takeover of mail from dead relays."""
+"""The queue in PostgreSQL, with leases and the takeover of mail from dead nodes."""

@@ -178,12 +178,12 @@ def find_user(url: str) -> str:
 
 
 def compute_lock_key(name: str) -> int:
-    """Return the key of the advisory lock that a relay holds on its queue for as long as it is connected."""
+    """Return the key of the advisory lock that a node holds on its queue for as long as it is connected."""
     return int.from_bytes(hashlib.sha256(f"smtpmesh {name}".encode()).digest()[:8], signed=True)
 
 
 def find_sessions(connection: PostgresConnection, name: str) -> list[int]:
-    """Return the ids of the server processes that hold the lock of a relay's queue."""
+    """Return the ids of the server processes that hold the lock of a node's queue."""
     return [pid for (pid,) in connection.execute(HOLDERS, (compute_lock_key(name),))]
 
 

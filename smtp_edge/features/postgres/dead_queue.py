@@ -1,4 +1,4 @@
-"""Counts the mail that is left in the PostgreSQL queue of a dead relay."""
+"""Counts the mail that is left in the PostgreSQL queue of a dead node."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from smtp_edge.features.postgres.tables import quote
 
 @dataclass(frozen=True, slots=True)
 class DeadQueue:
-    """One count of the queue of a dead relay."""
+    """One count of the queue of a dead node."""
 
     heartbeat: int
-    """The relay's heartbeat counter. Once that changes, the relay has come back, and the count is out of date."""
+    """The node's heartbeat counter. Once that changes, the node has come back, and the count is out of date."""
     messages_count: int
-    """The undelivered messages that the relay had when it died, including those that have been taken over."""
+    """The undelivered messages that the node had when it died, including those that have been taken over."""
     waiting: tuple[WaitingMail, ...]
     """The deliveries that were still in the queue, including held ones."""
 
@@ -27,7 +27,7 @@ class DeadQueue:
 
 
 def count_dead_queue(connection: Connection, relay: str) -> DeadQueue | None:
-    """Count the mail of a dead relay. Return None if the relay has come back."""
+    """Count the mail of a dead node. Return None if the node has come back."""
     schema = quote(relay)
     row = connection.execute(
         f"SELECT r.counter, (SELECT count(*) FROM {schema}.entry WHERE finished_at IS NULL)"

@@ -1,7 +1,7 @@
-"""SQL that moves the history of a relay which is gone into this relay's PostgreSQL queue.
+"""SQL that moves the history of a node which is gone into this node's PostgreSQL queue.
 
-The history is then searched, matched with providers' reports and pruned as this relay's own. Like a takeover, a step
-holds the row of the dead relay's writer, so nothing moves once that relay has come back.
+The history is then searched, matched with providers' reports and pruned as this node's own. Like a takeover, a step
+holds the row of the dead node's writer, so nothing moves once that node has come back.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ STEP_COUNT = 500
 
 @dataclass(frozen=True, slots=True)
 class Inherit(Change[int]):
-    """Move a part of the history of the dead relay `owner`. The result is the number of moved items."""
+    """Move a part of the history of the dead node `owner`. The result is the number of moved items."""
 
     owner: str
 
@@ -54,7 +54,7 @@ class Inherit(Change[int]):
         return count
 
     def _move_presence(self, cursor: Cursor, source: str) -> int:
-        """Record for which periods this relay now has the owner's history, so that searches report no gap."""
+        """Record for which periods this node now has the owner's history, so that searches report no gap."""
         return cursor.execute(
             f"""WITH moved AS (DELETE FROM {source}.presence
                 WHERE name = ANY(%(names)s) OR starts_with(node_id, %(mark)s) RETURNING *)
@@ -81,7 +81,7 @@ def _move_messages(connection: Connection, cursor: Cursor, source: str, totals: 
     new = sorted(set(queue_ids).difference(queue_id for (queue_id,) in known))
     is_new = "WHERE queue_id = ANY(%(new)s)"
     key = "CASE WHEN NOT EXISTS (SELECT 1 FROM entry e WHERE e.accept_key = m.accept_key) THEN accept_key END"
-    added = {  # the table of an earlier release lacks these columns
+    added = {  # the table of release 0.1.0 lacks these columns
         name: f"coalesce((to_jsonb(d) ->> '{name}')::{'text' if default == '' else 'int8'}, {default!r})"
         for name, default in DELIVERY_DEFAULTS.items()
     }
@@ -105,7 +105,7 @@ def _move_messages(connection: Connection, cursor: Cursor, source: str, totals: 
 
 
 def _move_counts(cursor: Cursor, source: str) -> int:
-    """Move the counts for reports. The logbook stays, because it says what the dead relay itself has seen."""
+    """Move the counts for reports. The logbook stays, because it says what the dead node itself has seen."""
     return _move_rows(cursor, source, "tally", f"NOT starts_with(part, '{LOGBOOK}')")
 
 

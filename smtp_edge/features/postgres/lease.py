@@ -1,11 +1,11 @@
-"""Keeps a relay's heartbeat going in a shared PostgreSQL database, and declares relays dead whose heartbeat stops.
+"""Keeps a node's heartbeat going in a shared PostgreSQL database, and declares nodes dead whose heartbeat stops.
 
-A relay is declared dead when its counter has stood still for `DEAD_S`; or at once if gossip has lost it and its session
+A node is declared dead when its counter has stood still for `DEAD_S`; or at once if gossip has lost it and its session
 with the database is over, too. Neither alone is enough for haste: after a failover of the database every session is
-over, and a broken network between two relays says nothing about their mail. The declaration sets `ended_by` in the
-relay's table `writer`, so that its next commit is refused.
+over, and a broken network between two nodes says nothing about their mail. The declaration sets `ended_by` in the
+node's table `writer`, so that its next commit is refused.
 
-If the declaration was wrong, nothing is lost: the relay notices at its next commit, and goes on with what is left.
+If the declaration was wrong, nothing is lost: the node notices at its next commit, and goes on with what is left.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from smtp_edge.features.postgres.tables import quote
 log = structlog.get_logger()
 
 SUSPECT_LOOK_S = 0.1
-"""The shortened pause between readings of the heartbeat counters while gossip reports a relay as unreachable."""
+"""The shortened pause between readings of the heartbeat counters while gossip reports a node as unreachable."""
 AGAIN_S = 10.0
-"""The time after which a dead relay's queue is checked for mail again, in case a takeover was left unfinished."""
+"""The time after which a dead node's queue is checked for mail again, in case a takeover was left unfinished."""
 STOP_S = 2.0
 """How long a stopping process waits for the heartbeat thread to finish its current query."""
 RECONNECT_S = 8.0
-"""After losing its connection, a relay declares nobody dead until it has had a new one for this long.
+"""After losing its connection, a node declares nobody dead until it has had a new one for this long.
 
 The others have probably lost theirs too, and may wait for a timeout of the former primary.
 """
@@ -44,10 +44,10 @@ READ = """SELECT r.name, r.counter, t.heir, t.messages FROM _smtpmesh.relay r
 
 
 class PostgresLease:
-    """A thread that increments this relay's heartbeat counter in the database, and watches those of the others.
+    """A thread that increments this node's heartbeat counter in the database, and watches those of the others.
 
-    `on_dead` is called on that thread with the name of a dead relay, and `on_error` after each failed round. The thread
-    ends when `has_failed` returns True, so that other relays take over the mail of a broken queue.
+    `on_dead` is called on that thread with the name of a dead node, and `on_error` after each failed round. The thread
+    ends when `has_failed` returns True, so that other nodes take over the mail of a broken queue.
     """
 
     def __init__(
@@ -72,9 +72,9 @@ class PostgresLease:
         """The time at which the last successful update of the heartbeat counter was sent to the server."""
         self._started_at = math.inf
         self._suspects: dict[str, float] = {}
-        """The relays that gossip reports as unreachable, each with the time until which it is checked more often."""
+        """The nodes that gossip reports as unreachable, each with the time until which it is checked more often."""
         self._reported_at: dict[str, float] = {}
-        """The dead relays, each with the time at which `on_dead` was last called for it."""
+        """The dead nodes, each with the time at which `on_dead` was last called for it."""
         self._patience_s = 0.0
         """How long after `_opened_at` nobody is declared dead. It is `RECONNECT_S` once a connection has been lost."""
         self._opened_at = 0.0
@@ -82,9 +82,9 @@ class PostgresLease:
         self._stopping = False
         self._thread = threading.Thread(target=self._run, name="queue-lease", daemon=True)
         self.heirs: Mapping[str, Mapping[str, int]] = {}
-        """For each dead relay, how many of its messages each other relay has taken over."""
+        """For each dead node, how many of its messages each other node has taken over."""
         self.counters: Mapping[str, int] = {}
-        """The heartbeat counter of each relay, as it was last read."""
+        """The heartbeat counter of each node, as it was last read."""
 
     def start(self) -> None:
         self._started_at = time.monotonic()
@@ -97,7 +97,7 @@ class PostgresLease:
         self._thread.join(STOP_S)
 
     def is_sure(self) -> bool:
-        """Return True if no other relay can have declared this relay dead yet."""
+        """Return True if no other node can have declared this node dead yet."""
         return time.monotonic() - self._confirmed_at < SURE_S
 
     def describe_lapse(self) -> str:
@@ -107,7 +107,7 @@ class PostgresLease:
         return "the queue's database confirms no heartbeat of this node, so stored mail is not sent"
 
     def suspect(self, name: str) -> None:
-        """Note that gossip reports a relay as unreachable, and check at once whether its database session has ended."""
+        """Note that gossip reports a node as unreachable, and check at once whether its database session has ended."""
         self._suspects[name] = time.monotonic() + DEAD_S
         self._wake.set()
 
@@ -152,7 +152,7 @@ class PostgresLease:
         return connection
 
     def _look(self) -> None:
-        """Make one round: raise this relay's counter, read those of all relays, and judge each other relay."""
+        """Make one round: raise this node's counter, read those of all nodes, and judge each other node."""
         if self._connection is None:
             self._connection = self._open()
             self._opened_at = time.monotonic()
@@ -180,9 +180,9 @@ class PostgresLease:
                 self._judge(connection, name, still_s, now)
 
     def _judge(self, connection: PostgresConnection, name: str, still_s: float, now: float) -> None:
-        """Declare a relay dead, and call `on_dead`, if its heartbeat has been unchanged for too long (`still_s`).
+        """Declare a node dead, and call `on_dead`, if its heartbeat has been unchanged for too long (`still_s`).
 
-        A relay that gossip cannot reach is declared dead at once if it has no database session either.
+        A node that gossip cannot reach is declared dead at once if it has no database session either.
         """
         if still_s < SUSPECT_LOOK_S:
             self._reported_at.pop(name, None)
@@ -196,9 +196,9 @@ class PostgresLease:
                 self._on_dead(name)
 
     def _declare_dead(self, connection: PostgresConnection, name: str) -> bool:
-        """Forbid all further commits of a relay. Return False if the relay has no queue any more.
+        """Forbid all further commits of a node. Return False if the node has no queue any more.
 
-        Nothing changes if the relay has just raised its counter. A frozen process may be in the middle of a transaction
+        Nothing changes if the node has just raised its counter. A frozen process may be in the middle of a transaction
         that locks its row, so its session is ended first.
         """
         if connection.execute("SELECT to_regclass(?)", (f"{quote(name)}.writer",)).fetchone()[0] is None:
@@ -220,7 +220,7 @@ class PostgresLease:
 
 
 def register(connection: PostgresConnection, name: str) -> None:
-    """Record that a relay has started or has come back, and reset the count of its messages that others took over."""
+    """Record that a node has started or has come back, and reset the count of its messages that others took over."""
     connection.execute(
         "INSERT INTO _smtpmesh.relay AS r VALUES (?, 1) ON CONFLICT (name) DO UPDATE SET counter = r.counter + 1",
         (name,),

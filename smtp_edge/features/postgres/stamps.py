@@ -1,7 +1,7 @@
 """Notices that a PostgreSQL database has lost commits which it had confirmed, as after a failover or a restore.
 
 Each commit writes a *stamp* into the table `writer`: its time in microseconds, and always above the previous stamp. The
-last confirmed stamp is also kept on the relay's own disk. If a new connection finds an earlier one, all commits since
+last confirmed stamp is also kept on the node's own disk. If a new connection finds an earlier one, all commits since
 that time are lost.
 
     confirmed       the last confirmed stamp; it is not synced, so a power cut can hide the loss of the last commits
@@ -25,7 +25,7 @@ from smtp_edge.core.queue.sql.rows import from_us
 log = structlog.get_logger()
 
 COUNTED_MAX = 10**12
-"""Earlier releases count their commits instead of stamping them, and stay below this number."""
+"""Early 0.1.0 builds count their commits instead of stamping them, and stay below this number."""
 SHOWN_US = 24 * 3600 * 10**6
 
 

@@ -1,17 +1,17 @@
 """Builds the SQL that creates or upgrades the tables of queues in PostgreSQL. This module does no I/O.
 
-A relay runs it on each new connection, and `smtpmesh queue schema` prints it for an administrator. Each step runs only
+A node runs it on each new connection, and `smtpmesh queue schema` prints it for an administrator. Each step runs only
 if its result is missing, so the SQL needs no privilege and locks no table once the tables are complete.
 
     NAME.entry, delivery, note    the tables of sql/rows.py, and those of sql/finding/tables.py
     NAME.writer                   one row: the process that owns the queue, and its last commit (writer.py)
     NAME.queue_version            the version of these tables
-    _smtpmesh.relay               the counter of each relay (heartbeats.py)
-    _smtpmesh.body, chunk         the mail data of all relays; large mail data is in chunks
-    _smtpmesh.takeover            how many messages of a relay others have taken over since it stopped
+    _smtpmesh.relay               the counter of each node (heartbeats.py)
+    _smtpmesh.body, chunk         the mail data of all nodes; large mail data is in chunks
+    _smtpmesh.takeover            how many messages of a node others have taken over since it stopped
     _smtpmesh.fact, fact_progress the suppression list and the other facts of feedback (facts.py)
-    _smtpmesh.standing_order      the orders that each relay knows, with a table of progress as for `fact`
-    _smtpmesh.quota               the use of quotas that each relay knows, likewise
+    _smtpmesh.standing_order      the orders that each node knows, with a table of progress as for `fact`
+    _smtpmesh.quota               the use of quotas that each node knows, likewise
 """
 
 from __future__ import annotations
@@ -60,13 +60,13 @@ def quote(name: str) -> str:
 
 def build_tables(names: Sequence[str]) -> str:
     """Build the SQL that completes the shared tables and those of the queues `names`, inside a transaction."""
-    turn = "DO $$ BEGIN PERFORM pg_advisory_xact_lock(hashtext('_smtpmesh.relay')); END $$;\n"  # relays start together
+    turn = "DO $$ BEGIN PERFORM pg_advisory_xact_lock(hashtext('_smtpmesh.relay')); END $$;\n"  # nodes start together
     shared = _build_block(SHARED, [("takeover", "name", SHARED_TABLES)])
     return "".join([turn, shared, *(_build_block(name, _list_steps()) for name in names)])
 
 
 def build_fact_tables(tables: Sequence[str] = FACT_TABLE_NAMES) -> str:
-    """Build the SQL that creates tables of facts. A relay that may not run it still starts."""
+    """Build the SQL that creates tables of facts. A node that may not run it still starts."""
     return _build_block(SHARED, [(f"{table}_progress", "name", FACT_TABLES.format(table=table)) for table in tables])
 
 

@@ -1,11 +1,11 @@
-"""SQL that moves a dead relay's mail into this relay's PostgreSQL queue.
+"""SQL that moves a dead node's mail into this node's PostgreSQL queue.
 
-The relays that are left share the mail: each takes the oldest messages that no other one is taking, some at a time. A
-message moves whole, with its deliveries and history, in one transaction of the relay that takes it. Its mail data stays
-where it is, in tables that all relays share, so that large messages take no longer. A relay leaves the
+The nodes that are left share the mail: each takes the oldest messages that no other one is taking, some at a time. A
+message moves whole, with its deliveries and history, in one transaction of the node that takes it. Its mail data stays
+where it is, in tables that all nodes share, so that large messages take no longer. A node leaves the
 messages whose policy excludes it.
 
-A delivery that the dead relay had claimed may have been sent. If it went to a relay with a queue in this database, that
+A delivery that the dead node had claimed may have been sent. If it went to a node with a queue in this database, that
 one has the token of the transfer, and the delivery ends here. Otherwise it is sent again, and its history says so.
 """
 
@@ -47,30 +47,30 @@ from smtp_edge.features.postgres.connection import PostgresConnection, compute_l
 from smtp_edge.features.postgres.tables import quote
 
 STEP_COUNT = 1000
-"""Most messages of a dead relay that are taken over in one transaction. New mail is committed in between."""
+"""Most messages of a dead node that are taken over in one transaction. New mail is committed in between."""
 QUEUES = """SELECT ARRAY(SELECT name FROM _smtpmesh.relay
  WHERE to_regclass(quote_ident(name) || '.entry') IS NOT NULL ORDER BY name)"""
-"""SQL that lists the names of the relays that have a queue in this database."""
+"""SQL that lists the names of the nodes that have a queue in this database."""
 DOUBTFUL = f"(state = '{CLAIMED}' OR in_doubt_hop != '')"
-"""An SQL condition for the deliveries that their relay may have sent already."""
+"""An SQL condition for the deliveries that their node may have sent already."""
 Cursor: TypeAlias = "psycopg.Cursor[tuple[Any, ...]]"
 
 
 @dataclass(frozen=True, slots=True)
 class TakenOver:
-    """The result of one transaction that moves a batch of a dead relay's messages into this relay's queue."""
+    """The result of one transaction that moves a batch of a dead node's messages into this node's queue."""
 
     count: int = 0
     """The number of messages that were moved."""
     last: str = ""
     """The queue id after which the next batch of the takeover begins; empty if there was no message left."""
     refusal: PolicyRefusal | None = None
-    """Why this relay has left a message of the batch, if it has."""
+    """Why this node has left a message of the batch, if it has."""
 
 
 @dataclass(frozen=True, slots=True)
 class TakeOver(Change[TakenOver]):
-    """Move some messages of the dead relay `owner` into the queue of `heir`. Nothing moves if `owner` has come back."""
+    """Move some messages of the dead node `owner` into the queue of `heir`. Nothing moves if `owner` has come back."""
 
     owner: str
     heir: str
@@ -82,7 +82,7 @@ class TakeOver(Change[TakenOver]):
     """The longest time until a moved delivery is due. The owner's clock may have been ahead."""
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> TakenOver:
-        """Move the next batch that this relay may send, and end its deliveries that a peer has already received."""
+        """Move the next batch that this node may send, and end its deliveries that a peer has already received."""
         assert isinstance(connection, PostgresConnection)
         source = quote(self.owner)
         cursor = psycopg.Cursor(connection.raw)
@@ -102,7 +102,7 @@ class TakeOver(Change[TakenOver]):
         if not sizes:
             return TakenOver(0, last, refusal)
         doubts = _find_doubts(cursor, source, list(sizes))
-        # The heir has the history of a message that it once exported. Only one relay can have the mail data.
+        # The heir has the history of a message that it once exported. Only one node can have the mail data.
         history = cursor.execute("SELECT queue_id FROM entry WHERE queue_id = ANY(%s)", (list(sizes),)).fetchall()
         for some in split_rows([queue_id for (queue_id,) in history]):
             forget(connection, totals, some)
@@ -119,7 +119,7 @@ class TakeOver(Change[TakenOver]):
         return TakenOver(len(sizes), last, refusal)
 
     def _find_refused(self, cursor: Cursor, source: str, queue_ids: list[str]) -> dict[str, PolicyRefusal]:
-        """Return the messages whose policy excludes the heir. The table of an earlier release lacks that column."""
+        """Return the messages whose policy excludes the heir. The table of release 0.1.0 lacks that column."""
         rows = cursor.execute(
             f"SELECT class_id, to_jsonb(d) ->> 'policy', array_agg(queue_id) FROM {source}.delivery d"
             " WHERE queue_id = ANY(%s) AND state != ALL(%s) GROUP BY 1, 2",
@@ -131,7 +131,7 @@ class TakeOver(Change[TakenOver]):
     def _move(self, cursor: Cursor, source: str, queue_ids: list[str]) -> None:
         """Move the messages with one statement, which returns the class, time and state of each delivery.
 
-        Claims are released as at the start of a relay. If this queue still has an entry with the same transfer key,
+        Claims are released as at the start of a node. If this queue still has an entry with the same transfer key,
         the moved entry loses its key.
         """
         known = "EXISTS (SELECT 1 FROM entry e WHERE e.accept_key = m.accept_key)"
@@ -144,7 +144,7 @@ class TakeOver(Change[TakenOver]):
             "token": "token + 1",
             "claimed_by": "''",
         }
-        delivery |= {  # the table of an earlier release lacks these columns
+        delivery |= {  # the table of release 0.1.0 lacks these columns
             name: f"coalesce((to_jsonb(deliveries) ->> '{name}')::{'text' if default == '' else 'int8'}, {default!r})"
             for name, default in DELIVERY_DEFAULTS.items()
         }
@@ -180,7 +180,7 @@ def build_insert(table: str, columns: str, source: str, **changed: str) -> str:
 
 
 def _pick(cursor: Cursor, source: str, after: str) -> dict[str, int]:
-    """Lock the oldest undelivered messages that no other relay is taking, and return their sizes by queue id."""
+    """Lock the oldest undelivered messages that no other node is taking, and return their sizes by queue id."""
     rows = cursor.execute(
         f"SELECT queue_id, size_bytes FROM {source}.entry WHERE finished_at IS NULL AND queue_id > %s"
         " ORDER BY queue_id LIMIT %s FOR UPDATE SKIP LOCKED",
@@ -206,10 +206,10 @@ def _find_doubts(cursor: Cursor, source: str, queue_ids: list[str]) -> dict[str,
 
 
 def _find_transferred(cursor: Cursor, doubts: Mapping[str, Key], relays: Sequence[str]) -> dict[Key, str]:
-    """Return the deliveries in `doubts` that another relay has received, each with a sentence that says where.
+    """Return the deliveries in `doubts` that another node has received, each with a sentence that says where.
 
-    Another relay's entry counts only if it has passed more relays than the dead relay's (see `sql.custody`). Otherwise
-    two relays could each drop the message in favour of the other.
+    Another node's entry counts only if it has passed more nodes than the dead node's (see `sql.custody`). Otherwise
+    two nodes could each drop the message in favour of the other.
     """
     transferred: dict[Key, str] = {}
     for name, queue_id, key, document in _find_accepted(cursor, relays, list(doubts)):
@@ -221,7 +221,7 @@ def _find_transferred(cursor: Cursor, doubts: Mapping[str, Key], relays: Sequenc
 
 
 def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[str, str]:
-    """Return those of the given transfers that any relay of this database has received, with their queue ids there.
+    """Return those of the given transfers that any node of this database has received, with their queue ids there.
 
     All queues are read in one statement, so that a message is not missed while it moves between them.
     """
@@ -235,7 +235,7 @@ def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[
 
 
 def _find_accepted(cursor: Cursor, relays: Sequence[str], keys: list[str]) -> list[tuple[Any, ...]]:
-    """Return the relay, queue id, key and document of each entry that has one of these transfer keys."""
+    """Return the node, queue id, key and document of each entry that has one of these transfer keys."""
     selects = [
         f"SELECT '{name}', queue_id, accept_key, document FROM {quote(name)}.entry WHERE accept_key = ANY(%(keys)s)"
         for name in relays
@@ -244,13 +244,13 @@ def _find_accepted(cursor: Cursor, relays: Sequence[str], keys: list[str]) -> li
 
 
 def find_request(connection: Connection, key_digest: str) -> KnownRequest | None:
-    """Return the HTTP request with this key from the queue of any relay, because a takeover moves the key."""
+    """Return the HTTP request with this key from the queue of any node, because a takeover moves the key."""
     tables = [f"{quote(name)}.entry" for name in connection.execute(QUEUES).fetchone()[0]]
     return requests.find_request(connection, key_digest, tables)
 
 
 def find_owner(connection: Connection, queue_id: str) -> str:
-    """Return the relay that has a message, given by queue id or origin, or an empty string if no relay has it."""
+    """Return the node that has a message, given by queue id or origin, or an empty string if no node has it."""
     for name in connection.execute(QUEUES).fetchone()[0]:
         where = f"FROM {quote(name)}.entry WHERE queue_id = ? OR origin = ?"
         if connection.execute(f"SELECT 1 {where}", (queue_id, queue_id)).fetchone():
@@ -259,7 +259,7 @@ def find_owner(connection: Connection, queue_id: str) -> str:
 
 
 def _end(connection: Connection, totals: TotalsChanges, key: Key, reason: str, at: datetime) -> None:
-    """End a delivery as relayed, because another relay has received it."""
+    """End a delivery as relayed, because another node has received it."""
     condition = "queue_id = ? AND copy = ?"
     class_id, received_us, state = connection.execute(
         f"SELECT class_id, received_at, state FROM delivery WHERE {condition}", key
@@ -278,9 +278,9 @@ def _end(connection: Connection, totals: TotalsChanges, key: Key, reason: str, a
 
 
 def hold_stopped(connection: Connection, _totals: TotalsChanges, own_name: str, note: HistoryNote) -> int:
-    """Hold the mail of all other relays that are not running, and return the number of deliveries.
+    """Hold the mail of all other nodes that are not running, and return the number of deliveries.
 
-    After a restore, the first relay that starts would otherwise take over the mail of the others and send it again.
+    After a restore, the first node that starts would otherwise take over the mail of the others and send it again.
     """
     count = 0
     try_lock = "SELECT pg_try_advisory_xact_lock(?)"
@@ -288,7 +288,7 @@ def hold_stopped(connection: Connection, _totals: TotalsChanges, own_name: str, 
         if name == own_name or not connection.execute(try_lock, (compute_lock_key(name),)).fetchone()[0]:
             continue
         schema = quote(name)
-        # If the relay has only lost its connection, this makes it read its queue again when it comes back.
+        # If the node has only lost its connection, this makes it read its queue again when it comes back.
         connection.execute(f"UPDATE {schema}.writer SET ended_by = ? WHERE ended_by = ''", (own_name,))
         count += connection.execute(
             f"""WITH held AS (UPDATE {schema}.delivery SET state = '{HELD}', token = token + 1, claimed_by = '',

@@ -121,7 +121,7 @@ class DatabaseWatch:
                     self._servers.hang_up()
 
     async def watch_peers(self) -> None:
-        """Leave a primary that other relays know to be replaced, well before this one could take over their mail."""
+        """Leave a primary that other nodes know to be replaced, well before this one could take over their mail."""
         while True:
             self._servers.note_peers(self._observer.exchange_timelines(self._servers.describe_timeline()))
             await asyncio.sleep(BEAT_S)

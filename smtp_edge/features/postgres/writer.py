@@ -5,7 +5,7 @@ questions:
 
     Was the batch committed?            After a lost connection nobody knows. The row has its stamp, or an earlier one,
                                         also on a standby that has been promoted since.
-    Is the queue still this process's?  A relay that declares this one dead marks the row (lease.py), and a process of
+    Is the queue still this process's?  A node that declares this one dead marks the row (lease.py), and a process of
                                         the same name that was started elsewhere replaces it.
 
 Whatever is unexpected about the row, the server's settings or the connection, the remedy is a new session (session.py).
@@ -223,7 +223,7 @@ class PostgresWriter(GroupCommitWriter):
     # -- the connection ------------------------------------------------------------------------------------------------
 
     def is_ready(self) -> bool:
-        """Return True if deliveries may be attempted: this relay still owns them, and can soon commit the outcomes.
+        """Return True if deliveries may be attempted: this node still owns them, and can soon commit the outcomes.
 
         Thread-safe.
         """

@@ -57,7 +57,7 @@ class _Exchange:
     sent: bool = False
     """Whether the last byte of a message has been handed to the connection."""
     withheld: bool = False
-    """Whether the last byte was withheld, because another relay has taken the message over."""
+    """Whether the last byte was withheld, because another node has taken the message over."""
     broken_off: str = ""
     """Why this node has ended the request, if it has."""
 

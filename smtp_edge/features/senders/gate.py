@@ -1,7 +1,7 @@
 """Decides whether a message may pass, or is held, deferred or refused because of its sender.
 
 The acceptor asks for every message, however it has arrived (the hook `admit`).
-Stops apply to all mail. Limits apply only at the relay that takes a message from its client, so that it is counted
+Stops apply to all mail. Limits apply only at the node that takes a message from its client, so that it is counted
 once, and also during a stop. A count is given back if the message is refused after all.
 Limits count the envelope as the client gave it. A stop may also name the sender that a sink has put in its place.
 """
@@ -30,7 +30,7 @@ from smtp_edge.features.senders.stops import Stops
 from smtp_edge.reply import Reply
 
 ASKS_MAX = 12
-"""How often the other relays are asked for quota for one message. If their wishes still collide, it is deferred."""
+"""How often the other nodes are asked for quota for one message. If their wishes still collide, it is deferred."""
 PAUSE_S = 0.01
 """The unit of the random pause after a collision of wishes. The longest pause doubles with each collision."""
 PAUSE_S_MAX = 0.5
@@ -138,7 +138,7 @@ class Gate:
         return partial(self._decide, wanted, ticket)
 
     async def take(self, demands: Sequence[Demand], ticket: Ticket) -> Answer:
-        """Count something in its limits if it fits them, and ask the other relays if that is needed to know."""
+        """Count something in its limits if it fits them, and ask the other nodes if that is needed to know."""
         ledger = self._ledger
         wishes = Counter({demand.key: demand.cost for demand in demands})
         answer = self._reserve(demands, ticket)
@@ -183,7 +183,7 @@ class Gate:
 
     def _give_back(self, demands: Sequence[Demand], taken_at: float) -> None:
         self._ledger.give_back(demands, taken_at, self._now(), self._wall())
-        self._exchange.send_news()  # the client may try another relay next
+        self._exchange.send_news()  # the client may try another node next
 
     def _list_largest_uses(self, count: int) -> Iterator[SenderUse]:
         """Yield for each limit at least the `count` covered senders that have used most of it, if there are as many."""

@@ -38,7 +38,7 @@ class MailCounts:
 
 
 class HeldMail:
-    """Brings the queue of one relay in line with the stops. All methods that wait may raise StoreError."""
+    """Brings the queue of one node in line with the stops. All methods that wait may raise StoreError."""
 
     def __init__(
         self, store: DatabaseStore, commands: QueueCommands, stops: Stops, removals: Removals | None = None

@@ -1,18 +1,18 @@
-"""Decides whether a sender's message fits its limits, which all relays keep together without a master.
+"""Decides whether a sender's message fits its limits, which all nodes keep together without a master.
 
-Each relay tells the others what it has taken. What it has taken and not all others have confirmed may be at most its
+Each node tells the others what it has taken. What it has taken and not all others have confirmed may be at most its
 equal share of the remaining quota, as with the quotas of exits. Nearly all mail fits that share, and is taken at once.
 
-For a message that does not fit the share, the relay first sends the others a *wish* for the amount that it needs. They
-leave that amount free and answer with their counts, so the decision is then exact. If the wishes of several relays
+For a message that does not fit the share, the node first sends the others a *wish* for the amount that it needs. They
+leave that amount free and answer with their counts, so the decision is then exact. If the wishes of several nodes
 collide, they are withdrawn and repeated.
 
-A relay that does not answer may be taking mail on the other side of a partition. Its equal share of the quota that was
+A node that does not answer may be taking mail on the other side of a partition. Its equal share of the quota that was
 free before it fell silent is set aside. Only a majority gets the remainder of that division, so that it is used once.
-A relay that has restarted since does not know what was free then, and sets aside a share of the whole limit.
+A node that has restarted since does not know what was free then, and sets aside a share of the whole limit.
 
 A message is counted before it is stored. If it is refused after all, the count is given back. Counts can only grow, so
-what is given back has counts of its own, which are subtracted. Earlier releases pass them on, but ignore them.
+what is given back has counts of its own, which are subtracted. Releases before 0.2.0 pass them on, but ignore them.
 
 This module does no I/O. `now` arguments are monotonic seconds, and `wall` arguments Unix seconds.
 """
@@ -31,11 +31,11 @@ from router.limits.sender_counts import SENDERS_MAX, Cell, SenderCounts
 RETURNED = "returned "
 """Marks the counts of mail that was refused after it had been counted."""
 TABLES_MAX = 200
-"""The most limits that are counted. Counts that other relays send for further ones are ignored."""
+"""The most limits that are counted. Counts that other nodes send for further ones are ignored."""
 SET_ASIDE_S = 3600.0
-"""For how long quota is set aside for a silent relay. After that it is considered dead rather than cut off."""
+"""For how long quota is set aside for a silent node. After that it is considered dead rather than cut off."""
 RECENT_S = 15.0
-"""A relay that is found to be silent may have missed the counts of this many seconds, or of twice as many."""
+"""A node that is found to be silent may have missed the counts of this many seconds, or of twice as many."""
 
 Key = tuple[str, str]
 """The name of a limit (see `name_limit`), and a sender."""
@@ -59,40 +59,40 @@ class Answer(enum.Enum):
     ABOVE = enum.auto()
     """The message would exceed a limit."""
     UNKNOWN = enum.auto()
-    """The message fits only if silent relays have not used their share."""
+    """The message fits only if silent nodes have not used their share."""
     ASK = enum.auto()
-    """The other relays must be asked first."""
+    """The other nodes must be asked first."""
 
 
 @dataclass(slots=True)
 class OtherRelay:
-    """What the ledger knows about another relay that counts senders."""
+    """What the ledger knows about another node that counts senders."""
 
     silent_since: float | None = None
     has_answered: bool = False
     """Whether this process has ever had its counts. If not, nothing tells what was free when it fell silent."""
     has_sent_all: bool = False
-    """Whether the relay has sent all its counts since contact began. Until then it is asked about each message."""
+    """Whether the node has sent all its counts since contact began. Until then it is asked about each message."""
     unconfirmed: Counter[Key] = field(default_factory=Counter)
-    """What this relay has taken, and the other relay has not confirmed yet."""
+    """What this node has taken, and the other node has not confirmed yet."""
     wishes: Counter[Key] = field(default_factory=Counter)
 
 
 def name_limit(scope: str, limit: Limit) -> str:
-    """Return the name under which relays share counts, such as `user recipients/day`. It omits the allowed count."""
+    """Return the name under which nodes share counts, such as `user recipients/day`. It omits the allowed count."""
     return f"{scope} {limit.measure}"
 
 
 class Ledger:
-    """One relay's knowledge of what all senders have sent. `run` is the name under which this relay counts."""
+    """One node's knowledge of what all senders have sent. `run` is the name under which this node counts."""
 
     def __init__(self, run: str) -> None:
         self.run = run
         self.tables: dict[str, SenderCounts] = {}
         self.others: dict[str, OtherRelay] = {}
-        """The relays that share the limits, by node id."""
+        """The nodes that share the limits, by node id."""
         self.wishes: Counter[Key] = Counter()
-        """The amounts for which this relay is asking the others."""
+        """The amounts for which this node is asking the others."""
         self.on_change: Callable[[Sequence[Row]], None] = lambda _: None
         """Called with counts that have grown."""
         self._recent: Counter[Key] = Counter()
@@ -101,7 +101,7 @@ class Ledger:
         """What was counted in the period before that."""
         self._recent_until = 0.0
         self._before_silence: dict[Key, int] = {}
-        """For each sender that was counted since a relay fell silent, what that relay is sure to know of."""
+        """For each sender that was counted since a node fell silent, what that node is sure to know of."""
 
     def find_table(self, name: str) -> SenderCounts | None:
         """Return the counts of a limit, and create them if needed. Return None for a bad name, or one too many."""
@@ -114,7 +114,7 @@ class Ledger:
         return self.tables.get(name)
 
     def find_used(self, key: Key, wall: float) -> int:
-        """Return what a sender is known to have sent through all relays."""
+        """Return what a sender is known to have sent through all nodes."""
         name, sender = key
         table = self.tables.get(name)
         returned = self.tables.get(RETURNED + name)
@@ -148,7 +148,7 @@ class Ledger:
     def take(self, demands: Sequence[Demand], now: float, wall: float, *, asked: bool = False) -> Answer:
         """Count a message in all its limits if it fits them all.
 
-        Set `asked` if the other relays have just answered a wish for these demands.
+        Set `asked` if the other nodes have just answered a wish for these demands.
         """
         talking = [other for other in self.others.values() if other.silent_since is None]
         uses = [self.find_used(demand.key, wall) for demand in demands]
@@ -161,7 +161,7 @@ class Ledger:
             if cost > free:
                 return Answer.UNKNOWN
             free -= sum(other.wishes[key] for other in talking)
-            if not asked:  # without asking, this relay may use only its equal share
+            if not asked:  # without asking, this node may use only its equal share
                 unconfirmed = max((other.unconfirmed[key] for other in talking), default=0)
                 free = (free - self.wishes[key] + unconfirmed) // (1 + len(talking)) - unconfirmed
             if cost > free:
@@ -175,7 +175,7 @@ class Ledger:
         self._record({(RETURNED + name, sender): cost for (name, sender), cost, _ in demands}, taken_at, now, wall)
 
     def merge(self, rows: Iterable[Row], now: float, wall: float) -> None:
-        """Take over the counts that another relay has sent."""
+        """Take over the counts that another node has sent."""
         grown = []
         for key, cells in rows:
             name, sender = key
@@ -188,7 +188,7 @@ class Ledger:
             self.on_change(grown)
 
     def note_silent(self, other: OtherRelay, since: float, wall: float) -> None:
-        """Begin to set quota aside for a relay that does not answer."""
+        """Begin to set quota aside for a node that does not answer."""
         if other.silent_since is None:
             if not self._list_silent(since):
                 missed = self._recent + self._less_recent if since < self._recent_until + RECENT_S else Counter()
@@ -199,7 +199,7 @@ class Ledger:
             other.wishes = Counter()
 
     def _record(self, costs: dict[Key, int], at: float, now: float, wall: float) -> None:
-        """Count amounts in the time slot of the Unix time `at`, as not yet confirmed by the relays that answer."""
+        """Count amounts in the time slot of the Unix time `at`, as not yet confirmed by the nodes that answer."""
         rows = []
         for key, cost in costs.items():
             name, sender = key
@@ -213,7 +213,7 @@ class Ledger:
         self.on_change(rows)
 
     def _note_growth(self, key: Key, added: int, now: float, wall: float) -> None:
-        """Remember that a count has just grown, because a relay that turns out to be silent may not know of that."""
+        """Remember that a count has just grown, because a node that turns out to be silent may not know of that."""
         if not self.others:
             return
         if now >= self._recent_until or len(self._recent) >= SENDERS_MAX:
@@ -225,12 +225,12 @@ class Ledger:
             self._before_silence[key] = max(0, self.find_used(key, wall) - added)
 
     def _list_silent(self, now: float) -> list[OtherRelay]:
-        """Return the relays that do not answer, except those that have been silent for `SET_ASIDE_S`."""
+        """Return the nodes that do not answer, except those that have been silent for `SET_ASIDE_S`."""
         others = self.others.values()
         return [other for other in others if other.silent_since is not None and now - other.silent_since < SET_ASIDE_S]
 
     def _compute_set_aside(self, key: Key, used: int, count_max: int, now: float) -> int:
-        """Return the part of a sender's limit that silent relays may be using, and this side must leave free."""
+        """Return the part of a sender's limit that silent nodes may be using, and this side must leave free."""
         silent = len(self._list_silent(now))
         if not silent:
             return 0

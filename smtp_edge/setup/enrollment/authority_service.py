@@ -1,6 +1,6 @@
 """The network service of the certificate authority, which admits invited nodes and renews members' certificates.
 
-The service runs only on the machine that has ca.key, in a process of its own. Relays never hold the key.
+The service runs only on the machine that has ca.key, in a process of its own. Nodes never hold the key.
 Each TLS connection carries one exchange of JSON lines:
 
     authority   {"authority": its certificate}

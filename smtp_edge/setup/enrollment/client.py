@@ -97,7 +97,7 @@ def is_answering(address: str, identity: Identity) -> bool:
             _read(stream)
     except UnansweredError:
         return False
-    except InvitationError:  # an earlier release refuses the request
+    except InvitationError:  # a release before 0.4.0 refuses the request
         return True
     return True
 
@@ -146,9 +146,9 @@ def _read_admission(answer: Mapping[str, Any], keys: Sequence[bytes], at: dateti
 
 
 def _read_inheritance(answer: Mapping[str, Any]) -> Inheritance:
-    """Return the settings in the authority's answer. After the answer of an older release, no client may relay."""
+    """Return the settings in the authority's answer. After the answer of an early 0.1.0 build, no client may relay."""
     if "left_out" in answer:
-        peers = answer["peers"] if answer.get("peers") in ("read", "change") else "none"  # older releases lack the key
+        peers = answer["peers"] if answer.get("peers") in ("read", "change") else "none"  # early 0.1.0 builds lack it
         copied = {key: answer[key] for key in ("clients", "shared", "listener", "left_out", "closed")}
         return Inheritance(**copied, peers=peers, files=answer.get("files", {}))
     reason = "the inviting node runs an older release, which does not say how it restricts its clients"

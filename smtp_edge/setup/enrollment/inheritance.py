@@ -127,7 +127,7 @@ def _select_exits(written: Mapping[str, Any]) -> dict[str, Any]:
         shared["smart_host"] = [_drop_machine_keys(host) for host in shared["smart_host"]]
     if "mx" in shared:
         shared["mx"] = _drop_machine_keys(shared["mx"])
-    if "route" in shared:  # nobody can log in at the new node, and mail of these routes never passes to other relays
+    if "route" in shared:  # nobody can log in at the new node, and mail of these routes never passes to other nodes
         shared["route"] = [route for route in shared["route"] if not route.get("users")]
     return shared
 

@@ -1,8 +1,8 @@
 """Selects the sections of node.toml that a new node copies from an existing one, in clusters without a shared file.
 
-The sections that decide routes must be equal on all relays, or mail waits needlessly. The password and CA files that
+The sections that decide routes must be equal on all nodes, or mail waits needlessly. The password and CA files that
 they name are not sent, and the operator is told which ones to copy. A sink or Unix socket exists on one machine only,
-so the new node knows it as an exit of other relays.
+so the new node knows it as an exit of other nodes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ LOCAL_KEYS = ("sink", "socket")
 
 
 def select_shared(raw: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the sections of a parsed node.toml that every relay of the cluster needs."""
+    """Return the sections of a parsed node.toml that every node of the cluster needs."""
     shared = {name: raw[name] for name in SECTIONS if name in raw}
     if "smart_host" in shared:
         shared["smart_host"] = [_share_host(host) for host in shared["smart_host"]]

@@ -4,7 +4,7 @@ The first node also gets a new certificate authority for the cluster (ca.crt and
 `--from FOLDER`, the folder that holds ca.key. They get a certificate from that authority and ports of their own, and
 are configured to join the first node.
 
-Existing files are never changed. ca.key is needed only to issue and revoke certificates, so keep it off the relays.
+Existing files are never changed. ca.key is needed only to issue and revoke certificates, so keep it off the nodes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Runs a handler class that was written for aiosmtpd as a sink.
 
 As in aiosmtpd, one handler object serves all clients, each connection has its own `Session`, and each transaction its
-own `Envelope`. The hooks are called after the relay's own checks have accepted a command. A 4yz or 5yz status becomes
-the client's reply; after a 2yz status the relay continues as usual. `docs/sinks.md` lists the differences.
+own `Envelope`. The hooks are called after the node's own checks have accepted a command. A 4yz or 5yz status becomes
+the client's reply; after a 2yz status the node continues as usual. `docs/sinks.md` lists the differences.
 
 The hooks are specified in the chapter "Handlers" of aiosmtpd's manual.
 """

@@ -32,7 +32,7 @@ ENTRY_POINTS = "smtpmesh.sinks"
 PACKAGE = "smtp_edge.features.applications."
 """The package of the built-in sinks."""
 FORMER_PACKAGE = "smtp_edge.applications."
-"""Where earlier releases had the built-in sinks. `use` may still name a class there."""
+"""Where releases before 0.2.0 had the built-in sinks. `use` may still name a class there."""
 BUILT_IN = {
     "aliases": "smtp_edge.features.applications.aliases.sink:Aliases",
     "applier": "smtp_edge.features.applications.replication.applier:Applier",
@@ -84,7 +84,7 @@ def load_bindings(sections: Sequence[SinkSettings]) -> list[Binding]:
 def digest_of(sections: Sequence[SinkSettings]) -> str:
     """Return 16 hexadecimal digits that identify the sinks, their rules and their order; empty without sinks.
 
-    Relays compare this digest. The sinks' settings are left out, because addresses and paths differ between machines.
+    Nodes compare this digest. The sinks' settings are left out, because addresses and paths differ between machines.
     """
     if not sections:
         return ""

@@ -223,7 +223,7 @@ class Binding:
 
     @property
     def expands_reports(self) -> bool:
-        """True if the sink expects this relay's bounces at `expand`. Another sink might answer them, and so loop."""
+        """True if the sink expects this node's bounces at `expand`. Another sink might answer them, and so loop."""
         return self.sink.takes_own_mail or bool(self.rule.recipients)
 
     def _on_blocked(self, took_s: float) -> None:

@@ -1,7 +1,7 @@
 """Handles the SMTP commands that sinks add to the server. This module validates their definitions when the sinks are
 loaded, and decides which clients may use each command:
 
-    `peers_only` verbs     for relays of the cluster, on the mesh listener
+    `peers_only` verbs     for nodes of the cluster, on the mesh listener
     other verbs            on the listeners for clients, for connections from their `origins`
 
 The sink's `rule` setting must also match. The EHLO reply lists a command under the same conditions. All other clients
@@ -77,7 +77,7 @@ def check_sole(bindings: Sequence[Binding]) -> None:
 class Commands:
     """Dispatches the SMTP commands that sinks have added, for one session. Call `close` when the session ends.
 
-    `peers` is True if the client is another relay of the cluster.
+    `peers` is True if the client is another node of the cluster.
     """
 
     def __init__(self, chain: SinkChain, *, peers: bool) -> None:

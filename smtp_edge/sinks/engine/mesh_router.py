@@ -76,7 +76,7 @@ class MeshRouter(Sink):
         """Choose a next hop synchronously, and return the answer with the number of deliveries that may share it.
 
         `count` is the number of waiting deliveries, including `delivery`, that have the same destination and have
-        passed through the same relays. The returned number is between 1 and `count`.
+        passed through the same nodes. The returned number is between 1 and `count`.
         """
         engine = self._engine
         now = self._now()

@@ -1,4 +1,4 @@
-"""Lets sinks edit mail that this relay creates itself, such as a bounce whose author is rewritten and then signed."""
+"""Lets sinks edit mail that this node creates itself, such as a bounce whose author is rewritten and then signed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from smtp_edge.sinks.message.new_body import Scratch
 log = structlog.get_logger()
 
 OWN_CLIENT = Client("127.0.0.1", helo="localhost", listener=SENDMAIL)
-"""The client that `data` sinks and their rules see for the relay's own mail, which counts as mail of this machine."""
+"""The client that `data` sinks and their rules see for the node's own mail, which counts as mail of this machine."""
 answered: ContextVar[int] = ContextVar("answered", default=0)
 """The `QueueEntry.generation` of the message about which the running task is asking a sink."""
 
@@ -42,7 +42,7 @@ async def edit_originated(
     *,
     stranger: bool = False,
 ) -> MailData:
-    """Call the `originate` sinks on a message that this relay has created, and return its edited mail data.
+    """Call the `originate` sinks on a message that this node has created, and return its edited mail data.
 
     The message is `content` with the header `fields`. A result in a spool file is always a new file from `begin_file`,
     which may be None if `content` is in memory. `stranger` becomes `Message.stranger`. Raises SinkFailure, StoreError

@@ -17,18 +17,18 @@ class Delivery:
 
     queue_id: str
     key: str
-    """Identifies the message: it is the same on every relay and for every attempt."""
+    """Identifies the message: it is the same on every node and for every attempt."""
     envelope: Envelope
     """The envelope with the recipients of this delivery."""
     received_at: datetime
-    """When the first relay received the message, as an aware UTC time."""
+    """When the first node received the message, as an aware UTC time."""
     attempts: int
     """The number of earlier attempts to deliver this message to these recipients."""
     client: str
     """Address, HELO name and user of the submitting client, separated by blanks."""
     _content: Content
     _received: bytes
-    """The Received header that this relay adds, in dot-stuffed form."""
+    """The Received header that this node adds, in dot-stuffed form."""
 
     @property
     def size_bytes(self) -> int:
@@ -37,7 +37,7 @@ class Delivery:
 
     @property
     def headers(self) -> Headers:
-        """The header of the message, without the Received field that this relay adds."""
+        """The header of the message, without the Received field that this node adds."""
         return Headers(self._content.header.fields)
 
     def key_of(self, recipient: Recipient) -> str:
@@ -45,7 +45,7 @@ class Delivery:
         return f"{self.key}/{recipient.address}"
 
     async def content(self) -> AsyncIterator[bytes]:
-        """Yield the whole message in chunks, with this relay's trace field first and without stuffed dots.
+        """Yield the whole message in chunks, with this node's trace field first and without stuffed dots.
 
         The sink has to add the Return-Path field (RFC 5321 section 4.4). Raises MailDataLost.
         """

@@ -5,7 +5,7 @@
         submit to cluster.submission_targets() ...
         cluster.kill("relay B"); cluster.restart("relay B")
 
-Processes are named for people: `relay A`, `smart host C`. Each relay knows every smart host, takes mail from loopback
+Processes are named for people: `relay A`, `smart host C`. Each node knows every smart host, takes mail from loopback
 and keeps its queue under `directory`.
 """
 
@@ -60,7 +60,7 @@ class HostPlan:
 
 
 class Cluster(LocalCluster):
-    """A cluster on loopback whose relays and smart hosts are named by letters."""
+    """A cluster on loopback whose nodes and smart hosts are named by letters."""
 
     def __init__(
         self,
@@ -94,14 +94,14 @@ class Cluster(LocalCluster):
     # -- building ------------------------------------------------------------------------------------------------------
 
     def add_relay(self, letter: str, authority: Authority | None = None) -> Relay:
-        """Create a relay's folder with key, certificate and configuration. `authority` replaces the cluster's CA."""
+        """Create a node's folder with key, certificate and configuration. `authority` replaces the cluster's CA."""
         hostname = f"{self._prefix}-{letter.lower()}.demo.test"
         relay = self.add_node(f"{self._prefix} {letter}", hostname, workers=self._workers, authority=authority)
         relay.config.write_text(self._configuration(relay), encoding="utf-8")
         return relay
 
     def _configuration(self, relay: Relay) -> str:
-        """Return the text of a relay's node.toml."""
+        """Return the text of a node's node.toml."""
         exits = {plan.letter.lower(): self.hosts[name].port for name, plan in self.plans.items()} | self._external
         parts = [
             CONFIGURATION.format(
@@ -131,13 +131,13 @@ class Cluster(LocalCluster):
         return page.tail(1)
 
     def kill(self, name: str) -> float:
-        """Kill a relay or smart host with SIGKILL, record that in `kills`, and return the Unix time of the kill."""
+        """Kill a node or smart host with SIGKILL, record that in `kills`, and return the Unix time of the kill."""
         at = super().kill(name)
         self.kills.append(Kill(name, at))
         return at
 
     def restart(self, name: str) -> None:
-        """Restart a killed relay or smart host, and record in `kills` when it accepted mail again."""
+        """Restart a killed node or smart host, and record in `kills` when it accepted mail again."""
         super().restart(name)
         last = max(index for index, kill in enumerate(self.kills) if kill.name == name)
         self.kills[last] = Kill(name, self.kills[last].at, time.time())
@@ -151,7 +151,7 @@ class Cluster(LocalCluster):
     # -- for submitters and ledgers ------------------------------------------------------------------------------------
 
     def submission_targets(self) -> dict[str, tuple[str, int]]:
-        """Return the SMTP host and port of each relay, by name."""
+        """Return the SMTP host and port of each node, by name."""
         return {name: relay.smtp for name, relay in self.relays.items()}
 
     def arrivals(self) -> list[Arrival]:
@@ -160,7 +160,7 @@ class Cluster(LocalCluster):
         return [arrival for name, host in self.hosts.items() for arrival in read_arrivals(host.ledger, name, names)]
 
     def logs(self) -> dict[str, Path]:
-        """Return the path of each relay's log, by name."""
+        """Return the path of each node's log, by name."""
         return {name: relay.server.log for name, relay in self.relays.items()}
 
 

@@ -111,7 +111,7 @@ class LivePage:
 
 
 def _read_counters(relay: str, status: pb.GetStatusResponse) -> dict[Key, int]:
-    """Return the counters in a relay's response to GetStatus."""
+    """Return the counters in a node's response to GetStatus."""
     counters = {Key(relay, item.class_id, item.hop, item.outcome): item.count for item in status.attempts}
     counters[Key.for_received(relay)] = status.accepted
     return counters

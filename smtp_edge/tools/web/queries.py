@@ -97,7 +97,7 @@ async def search_mail(live: LivePage, query: Query) -> Json:
 
 
 async def read_message(live: LivePage, query: Query) -> Json:
-    """Return a message's timeline over all relays, and why each relay that still has the message has not sent it."""
+    """Return a message's timeline over all nodes, and why each node that still has the message has not sent it."""
     findings = await asyncio.to_thread(find_timeline, live.nodes.cluster, query.get("id", ""))
     result = _convert_findings(findings)
     waiting = [
@@ -260,7 +260,7 @@ async def read_provider_links(live: LivePage, query: Query) -> Json:
 
 
 async def read_forecast(live: LivePage, query: Query) -> Json:
-    """Predict the rate of each exit, and the growth of the backlog, if the relay or smart host `down` failed."""
+    """Predict the rate of each exit, and the growth of the backlog, if the node or smart host `down` failed."""
     name = await live.choose_node()
     loads: dict[str, float] = defaultdict(float)
     for link in live.page["links"]:
@@ -369,7 +369,7 @@ def _convert_findings(findings: Findings) -> Json:
 
 
 def _list_names(live: LivePage) -> dict[str, str]:
-    """Return the names of the relays by their node ids."""
+    """Return the names of the nodes by their node ids."""
     return {relay["node_id"]: relay["name"] for relay in live.page.get("relays", ())}
 
 
@@ -379,7 +379,7 @@ def _reword(shown: Json, keys: Iterable[str], names: Mapping[str, str]) -> Json:
 
 
 def _convert_why(why: pb.WhyResponse, names: Mapping[str, str]) -> Json:
-    """Convert a relay's response to Why for the browser. `names` has the names of the relays by their node ids."""
+    """Convert a node's response to Why for the browser. `names` has the names of the nodes by their node ids."""
     converted = convert_message(why)
     for reason, shown in zip(why.deliveries, converted["deliveries"], strict=True):
         shown["answer"] = reword_routing(reason.answer, names)

@@ -1,4 +1,4 @@
-"""Computes messages per second for the console from the relays' cumulative delivery counters."""
+"""Computes messages per second for the console from the nodes' cumulative delivery counters."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ WINDOW_S = 10.0
 
 
 class Key(NamedTuple):
-    """Identifies a relay's counter of delivery attempts."""
+    """Identifies a node's counter of delivery attempts."""
 
     relay: str
-    """The name of the relay."""
+    """The name of the node."""
     class_id: str
     hop: str
     outcome: str
 
     @classmethod
     def for_received(cls, relay: str) -> Key:
-        """Return the key that counts all messages that a relay has accepted, also from other relays."""
+        """Return the key that counts all messages that a node has accepted, also from other nodes."""
         return cls(relay, "", "", "received")
 
 
@@ -41,10 +41,10 @@ class Rates:
         self._steps: deque[_Step] = deque()
         """The intervals that ended within the last `WINDOW_S`, oldest first."""
         self._last: dict[str, tuple[float, Mapping[Key, int]]] = {}
-        """For each relay, the time and counters of its latest sample."""
+        """For each node, the time and counters of its latest sample."""
 
     def record(self, at: float, counts: Mapping[str, Mapping[Key, int]]) -> None:
-        """Add a sample taken at `at`. `counts` has the counters since start-up of each relay that answered."""
+        """Add a sample taken at `at`. `counts` has the counters since start-up of each node that answered."""
         growth: dict[Key, int] = {}
         length_s = 0.0
         for relay, current in counts.items():

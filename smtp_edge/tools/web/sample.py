@@ -20,11 +20,11 @@ class Sample:
     at: float
     """The time of the sample in Unix seconds."""
     seen_by: str
-    """The name of the relay that supplied `nodes` and `links`."""
+    """The name of the node that supplied `nodes` and `links`."""
     nodes: Sequence[pb.Node]
     links: Sequence[pb.Link]
     relays: Mapping[str, NodeState]
-    """The answers of the relays that responded, by name."""
+    """The answers of the nodes that responded, by name."""
     missing: Sequence[Json] = ()
     findings: Sequence[Finding] = ()
     """The findings of `health`, worst first, followed by its notes."""

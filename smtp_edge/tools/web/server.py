@@ -10,7 +10,7 @@
     POST /act          changes the mail that was counted for a ticket
 
 Queries and orders answer with `{"result": ...}`, or with `{"error": TEXT}` for the operator. Nobody gets more rights
-than the user who runs the command, because relays check each order as they check commands.
+than the user who runs the command, because nodes check each order as they check commands.
 """
 
 from __future__ import annotations

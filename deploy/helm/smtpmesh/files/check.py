@@ -1,4 +1,4 @@
-"""The program of `helm test`: the Service accepts a connection, and all relays form one cluster without a warning."""
+"""The program of `helm test`: the Service accepts a connection, and all nodes form one cluster without a warning."""
 
 import re
 import socket
@@ -7,11 +7,11 @@ import time
 from http.client import HTTPConnection, HTTPException
 
 WAIT_S = 60.0
-"""How long relays that have just started may take to find each other."""
+"""How long nodes that have just started may take to find each other."""
 
 
 def find_faults(service: str, port: int) -> list[str]:
-    """Return what is wrong with the relays behind a Service."""
+    """Return what is wrong with the nodes behind a Service."""
     socket.create_connection((service, port), timeout=10).close()
     addresses = {str(found[4][0]) for found in socket.getaddrinfo(f"{service}-peers", None)}
     faults = []

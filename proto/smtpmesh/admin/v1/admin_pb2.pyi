@@ -435,7 +435,7 @@ Global___Problem: _TypeAlias = Problem  # noqa: Y015
 
 @_typing.final
 class SecondCopies(_message.Message):
-    """Waiting mail on the disks of two relays."""
+    """Waiting mail on the disks of two nodes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -683,15 +683,15 @@ class NextHop(_message.Message):
     """as in HostCondition, for the mail of this class"""
     cost: _builtins.int
     plan_share: _builtins.float
-    """share of the recent mail for this relay, or for all exits together, 0..1"""
+    """share of the recent mail for this node, or for all exits together, 0..1"""
     tier: _builtins.int
-    """of an exit, or the cheapest to which a relay leads; counts from 1; 0: none, or not told"""
+    """of an exit, or the cheapest to which a node leads; counts from 1; 0: none, or not told"""
     share_min: _builtins.float
     """smart_host.share: the part of the mail that the host gets at least, 0..1"""
     samples: _builtins.int
     """recent attempts behind availability and reliability; below 10, both are mostly assumed"""
     length: _builtins.float
-    """of the link, for shortest paths: 1 if it is healthy and near; 0 from earlier releases"""
+    """of the link, for shortest paths: 1 if it is healthy and near; 0 from releases before 0.5.0"""
     site: _builtins.str
     """of a domain: the MX hosts that it may share with others; empty: not looked up"""
     def __init__(
@@ -754,7 +754,7 @@ Global___NextHop: _TypeAlias = NextHop  # noqa: Y015
 
 @_typing.final
 class Tier(_message.Message):
-    """The exits of a class that have the same cost, at this relay and at others."""
+    """The exits of a class that have the same cost, at this node and at others."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -767,7 +767,7 @@ class Tier(_message.Message):
     state: _builtins.str
     """first (the cheapest that works), overflow, standby, out (takes no mail)"""
     wait_s: _builtins.float
-    """the longest wait of the mail at this relay, at the present pace, which includes overflow"""
+    """the longest wait of the mail at this node, at the present pace, which includes overflow"""
     @_builtins.property
     def exits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """hop ids"""
@@ -813,7 +813,7 @@ class RouteEntry(_message.Message):
     pinned_s: _builtins.float
     """remaining seconds of the pin"""
     cluster_backlog: _builtins.int
-    """messages of the class that all relays have ready to send"""
+    """messages of the class that all nodes have ready to send"""
     cluster_mps: _builtins.float
     """how many of them the exits accept in a second"""
     overflow_after_s: _builtins.float
@@ -826,11 +826,11 @@ class RouteEntry(_message.Message):
 
     @_builtins.property
     def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """hop ids of the exits, here or at other relays, for whose room new mail would wait"""
+        """hop ids of the exits, here or at other nodes, for whose room new mail would wait"""
 
     @_builtins.property
     def tiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tier]:
-        """the cheapest first; none from earlier releases"""
+        """the cheapest first; none from releases before 0.3.0"""
 
     def __init__(
         self,
@@ -949,12 +949,12 @@ class GetRoutesResponse(_message.Message):
     omitted_backlog: _builtins.int
     """their waiting mail"""
     position: _builtins.str
-    """for WatchEventsRequest.after, to get every change since this table; empty: an earlier release"""
+    """for WatchEventsRequest.after, to get every change since this table; empty: a release before 0.5.0"""
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteEntry]: ...
     @_builtins.property
     def plan(self) -> Global___Plan:
-        """set only by earlier releases"""
+        """set only by releases before 0.2.0"""
 
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExitLimit]:
@@ -962,7 +962,7 @@ class GetRoutesResponse(_message.Message):
 
     @_builtins.property
     def hosts(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostCondition]:
-        """every smart host of this node; earlier releases list none"""
+        """every smart host of this node; releases before 0.4.0 list none"""
 
     def __init__(
         self,
@@ -1061,7 +1061,7 @@ Global___ExitLimit: _TypeAlias = ExitLimit  # noqa: Y015
 
 @_typing.final
 class Plan(_message.Message):
-    """The common routing plan of earlier releases. Nodes with the same digest follow the same plan."""
+    """The common routing plan of releases before 0.2.0. Nodes with the same digest follow the same plan."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1295,7 +1295,7 @@ class WhatIfResponse(_message.Message):
     current_load: _builtins.bool
     """the load is what clients submit now"""
     period_s: _builtins.float
-    """as in the request; 0 from earlier releases, which ignore limits"""
+    """as in the request; 0 from releases before 0.5.0, which ignore limits"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassForecast]: ...
     def __init__(
@@ -2133,7 +2133,7 @@ class GetQueueResponse(_message.Message):
     """not all are listed: ask again with it; a page has at most some megabytes"""
     after_copy: _builtins.int
     moved: _builtins.int
-    """of messages that another relay took over, or that were exported; not in relayed, failed, expired"""
+    """of messages that another node took over, or that were exported; not in relayed, failed, expired"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassBacklog]: ...
     @_builtins.property
@@ -2682,7 +2682,7 @@ class MailFilter(_message.Message):
     until_unix_s: _builtins.float
     """arrived at the node before this time; 0: any"""
     slower_s: _builtins.float
-    """ended more than this long after the first relay accepted the message"""
+    """ended more than this long after the first node accepted the message"""
     failed_attempt: _builtins.bool
     """did not deliver the message; other exits may have been tried later"""
     @_builtins.property
@@ -2703,7 +2703,7 @@ class MailFilter(_message.Message):
 
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """queue ids at any relay, or origins"""
+        """queue ids at any node, or origins"""
 
     @_builtins.property
     def subjects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2817,7 +2817,7 @@ class SearchResponse(_message.Message):
     keeps_subjects: _builtins.bool
     """the setting queue.history_subjects"""
     knows_attempts: _builtins.bool
-    """false: an earlier release, which ignores the filter's fields about attempts"""
+    """false: a release before 0.3.0, which ignores the filter's fields about attempts"""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___MailRecord]: ...
     def __init__(
@@ -2864,11 +2864,11 @@ class MailRecord(_message.Message):
     node_name: _builtins.str
     queue_id: _builtins.str
     origin: _builtins.str
-    """the same at all relays; for a refusal, equal to `queue_id`"""
+    """the same at all nodes; for a refusal, equal to `queue_id`"""
     relays_before: _builtins.int
     """0: this node got it from the client, or wrote it"""
     received_at: _builtins.str
-    """RFC 3339, at the first relay"""
+    """RFC 3339, at the first node"""
     sender: _builtins.str
     recipient_count: _builtins.int
     message_id: _builtins.str
@@ -2952,7 +2952,7 @@ class MailOutcome(_message.Message):
     node_name: _builtins.str
     """where it happened, which after a takeover may be the former owner"""
     delay_s: _builtins.float
-    """of delivered mail: the time since the first relay accepted it"""
+    """of delivered mail: the time since the first node accepted it"""
     report: _builtins.str
     """with bounced-later and complained: the words of the report"""
     unverified: _builtins.bool
@@ -2961,7 +2961,7 @@ class MailOutcome(_message.Message):
     """the exit accepted the mail in a period in which it lost canaries"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """passed (to another relay), expanded (by a list or an alias)"""
+        """passed (to another node), expanded (by a list or an alias)"""
 
     def __init__(
         self,
@@ -3007,7 +3007,7 @@ class MailEvent(_message.Message):
     """where it happened"""
     queue_id: _builtins.str
     event: _builtins.str
-    """as in HistoryNote, or accepted (from a client), delivered, passed (to a relay), refused"""
+    """as in HistoryNote, or accepted (from a client), delivered, passed (to a node), refused"""
     next_hop: _builtins.str
     """the name of a node, smart host or domain"""
     reply: _builtins.str
@@ -3036,7 +3036,7 @@ Global___MailEvent: _TypeAlias = MailEvent  # noqa: Y015
 
 @_typing.final
 class FoundMessage(_message.Message):
-    """A message over all relays. No call returns it: clients merge the records of the nodes into it."""
+    """A message over all nodes. No call returns it: clients merge the records of the nodes into it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3062,7 +3062,7 @@ class FoundMessage(_message.Message):
 
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___MailRecord]:
-        """in the order of the relays"""
+        """in the order of the nodes"""
 
     @_builtins.property
     def outcome(self) -> Global___MailOutcome:
@@ -3306,7 +3306,7 @@ class GetReportResponse(_message.Message):
 
     @_builtins.property
     def delay_counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """delivered recipients, by the time since the first relay accepted the mail"""
+        """delivered recipients, by the time since the first node accepted the mail"""
 
     @_builtins.property
     def senders(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamedCount]:
@@ -3393,7 +3393,7 @@ Global___ReportPeriod: _TypeAlias = ReportPeriod  # noqa: Y015
 
 @_typing.final
 class Volumes(_message.Message):
-    """Transfers between relays are in none of these counts."""
+    """Transfers between nodes are in none of these counts."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3526,7 +3526,7 @@ class SeriesPoint(_message.Message):
     FAILED_ATTEMPTS_FIELD_NUMBER: _builtins.int
     BOUNCED_FIELD_NUMBER: _builtins.int
     provider: _builtins.str
-    """as in a report; empty for the mail that an earlier release has counted"""
+    """as in a report; empty for the mail that a release before 0.3.0 has counted"""
     period: _builtins.int
     """its number, beginning with 0"""
     failed_attempts: _builtins.int
@@ -3987,7 +3987,7 @@ class Sighting(_message.Message):
     own_since_unix_s: _builtins.float
     """from then on other nodes could use the provider; 0: none has said so"""
     is_compared: _builtins.bool
-    """the other nodes were asked for their successes; earlier releases do not ask"""
+    """the other nodes were asked for their successes; releases before 0.6.0 do not ask"""
     waiting_max: _builtins.int
     @_builtins.property
     def faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fault]: ...
@@ -4904,7 +4904,7 @@ class GetDrainResponse(_message.Message):
     sessions: _builtins.int
     """clients that have a transaction open"""
     copies: _builtins.int
-    """messages of other relays that still need this node as their keeper or heir"""
+    """messages of other nodes that still need this node as their keeper or heir"""
     @_builtins.property
     def drain(self) -> Global___Order:
         """absent: the node does not drain"""
@@ -5172,7 +5172,7 @@ class DrainHostResponse(_message.Message):
     node_name: _builtins.str
     changed: _builtins.bool
     passed_on: _builtins.bool
-    """the node passes the order on; earlier releases do not"""
+    """the node passes the order on; releases before 0.6.0 do not"""
     def __init__(
         self,
         *,
@@ -5225,7 +5225,7 @@ class UndrainHostResponse(_message.Message):
     node_name: _builtins.str
     changed: _builtins.bool
     passed_on: _builtins.bool
-    """the node passes the order on; earlier releases do not"""
+    """the node passes the order on; releases before 0.6.0 do not"""
     def __init__(
         self,
         *,
@@ -5285,7 +5285,7 @@ class PinResponse(_message.Message):
     PASSED_ON_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
     passed_on: _builtins.bool
-    """the node passes the order on; earlier releases do not"""
+    """the node passes the order on; releases before 0.6.0 do not"""
     @_builtins.property
     def pin(self) -> Global___PinnedClass: ...
     def __init__(
@@ -5340,7 +5340,7 @@ class UnpinResponse(_message.Message):
     node_name: _builtins.str
     changed: _builtins.bool
     passed_on: _builtins.bool
-    """the node passes the order on; earlier releases do not"""
+    """the node passes the order on; releases before 0.6.0 do not"""
     def __init__(
         self,
         *,

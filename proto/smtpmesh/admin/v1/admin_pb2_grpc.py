@@ -249,7 +249,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetGraph(self, request, context):
-        """The graph of the relays, the exits and the links that may carry mail now, as DOT, GraphML or JSON.
+        """The graph of the nodes, the exits and the links that may carry mail now, as DOT, GraphML or JSON.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -39,7 +39,7 @@ class AdminStub:
     GetRoutes: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetRoutesRequest, _admin_pb2.GetRoutesResponse]
     """The next hops of each destination class in order, with everything that their scores are made of."""
     GetGraph: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetGraphRequest, _admin_pb2.GetGraphResponse]
-    """The graph of the relays, the exits and the links that may carry mail now, as DOT, GraphML or JSON."""
+    """The graph of the nodes, the exits and the links that may carry mail now, as DOT, GraphML or JSON."""
     Explain: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ExplainRequest, _admin_pb2.ExplainResponse]
     """The next hops for one recipient address, and why each is used or not."""
     WhatIf: _grpc.UnaryUnaryMultiCallable[_admin_pb2.WhatIfRequest, _admin_pb2.WhatIfResponse]
@@ -120,7 +120,7 @@ class AdminAsyncStub(AdminStub):
     GetRoutes: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetRoutesRequest, _admin_pb2.GetRoutesResponse]  # type: ignore[assignment]
     """The next hops of each destination class in order, with everything that their scores are made of."""
     GetGraph: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetGraphRequest, _admin_pb2.GetGraphResponse]  # type: ignore[assignment]
-    """The graph of the relays, the exits and the links that may carry mail now, as DOT, GraphML or JSON."""
+    """The graph of the nodes, the exits and the links that may carry mail now, as DOT, GraphML or JSON."""
     Explain: _aio.UnaryUnaryMultiCallable[_admin_pb2.ExplainRequest, _admin_pb2.ExplainResponse]  # type: ignore[assignment]
     """The next hops for one recipient address, and why each is used or not."""
     WhatIf: _aio.UnaryUnaryMultiCallable[_admin_pb2.WhatIfRequest, _admin_pb2.WhatIfResponse]  # type: ignore[assignment]
@@ -216,7 +216,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.GetGraphRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetGraphResponse, _abc.Awaitable[_admin_pb2.GetGraphResponse]]:
-        """The graph of the relays, the exits and the links that may carry mail now, as DOT, GraphML or JSON."""
+        """The graph of the nodes, the exits and the links that may carry mail now, as DOT, GraphML or JSON."""
 
     @_abc_1.abstractmethod
     def Explain(

@@ -55,7 +55,7 @@ class CopiesServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Keep(self, request_iterator, context):
-        """The relay that owns the mail sends every change of its queue in the order of its commits; the keeper answers each
+        """The node that owns the mail sends every change of its queue in the order of its commits; the keeper answers each
         group once it is on disk.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -63,14 +63,14 @@ class CopiesServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Ask(self, request, context):
-        """What a relay knows about the owner of a queue, and about its mail.
+        """What a node knows about the owner of a queue, and about its mail.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindTransfers(self, request, context):
-        """Which mail of a dead owner the relay has received from it, or has newer copies of: that is not sent by the asking one.
+        """Which mail of a dead owner the node has received from it, or has newer copies of: that is not sent by the asking one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

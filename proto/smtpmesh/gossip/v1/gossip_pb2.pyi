@@ -789,7 +789,7 @@ class NodePayload(_message.Message):
     has_orders: _builtins.bool
     """its journal of orders is not empty"""
     counts_machines: _builtins.bool
-    """in a vote on a takeover it counts machines; earlier releases count workers"""
+    """in a vote on a takeover it counts machines; releases before 0.6.0 count workers"""
     shares_evidence: _builtins.bool
     """it answers the failures in LoadPayload.evidence with its successes"""
     @_builtins.property
@@ -1016,7 +1016,7 @@ Global___TakenConnectionsPayload: _TypeAlias = TakenConnectionsPayload  # noqa: 
 @_typing.final
 class RevealedLimitsPayload(_message.Message):
     """Limits that an exit has revealed by its replies; 0: none.
-    Fields 1 to 4 and 7 are set only by earlier releases, and are ignored.
+    Fields 1 to 4 and 7 are set only by early 0.1.0 builds, and are ignored.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1138,7 +1138,7 @@ class ClassLoadPayload(_message.Message):
     exit_mmps: _builtins.int
     """accepted by the origin's exits, messages in 1000 s"""
     onward_mmps: _builtins.int
-    """accepted by other relays from the origin"""
+    """accepted by other nodes from the origin"""
     waiting_count: _builtins.int
     """the part of the backlog that is not being sent"""
     line_ms: _builtins.int
@@ -1254,7 +1254,7 @@ Global___HostEvidencePayload: _TypeAlias = HostEvidencePayload  # noqa: Y015
 
 @_typing.final
 class LimitUsePayload(_message.Message):
-    """The origin's use of one sending limit that it shares with other relays. Each kind of limit sets its own fields."""
+    """The origin's use of one sending limit that it shares with other nodes. Each kind of limit sets its own fields."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1283,7 +1283,7 @@ class LimitUsePayload(_message.Message):
     """a quota: the origin stops, and sends nothing until it has heard of the others again"""
     @_builtins.property
     def counts(self) -> _containers.RepeatedCompositeFieldContainer[Global___RelayCountsPayload]:
-        """a quota: what each relay has used, as far as the origin knows"""
+        """a quota: what each node has used, as far as the origin knows"""
 
     @_builtins.property
     def refused_after(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:

@@ -50,14 +50,14 @@ class SendersServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Exchange(self, request, context):
-        """Tell a relay what is new. It answers with its own counts of the same senders.
+        """Tell a node what is new. It answers with its own counts of the same senders.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CountMail(self, request, context):
-        """Count the mail that stops and limits hold at a relay.
+        """Count the mail that stops and limits hold at a node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

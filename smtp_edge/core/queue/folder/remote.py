@@ -26,7 +26,7 @@ class RemoteQueue:
     url: str
     password_file: str
     name: str
-    """The name of the relay's schema."""
+    """The name of the node's schema."""
 
     def save(self, directory: Path) -> None:
         """Write this record to the queue directory, unless it is there already. Raises OSError."""

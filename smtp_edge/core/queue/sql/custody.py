@@ -1,12 +1,12 @@
-"""Decides which of two relays that both have a message may drop it, by counting the message's handovers.
+"""Decides which of two nodes that both have a message may drop it, by counting the message's handovers.
 
-A relay that has a message in its queue has *custody* of it. After a lost reply, a takeover or an import, several relays
+A node that has a message in its queue has *custody* of it. After a lost reply, a takeover or an import, several nodes
 may have custody of one message, and each may learn of the others at any later time. One rule decides who may let go:
 
-    A relay ends its custody only when the mail has left the mesh, or in favour of a custody with a higher number.
+    A node ends its custody only when the mail has left the mesh, or in favour of a custody with a higher number.
 
-The custody with the highest number therefore ends only when the mail leaves the mesh, and no two relays can each rely
-on the other. Where the numbers are equal or unknown, both relays keep the message and it may arrive twice.
+The custody with the highest number therefore ends only when the mail leaves the mesh, and no two nodes can each rely
+on the other. Where the numbers are equal or unknown, both nodes keep the message and it may arrive twice.
 
     handover                        number of the new custody       the old custody ends when
     transfer or drain to a peer     (relays + 1, 0)                 the peer answers 250
@@ -14,11 +14,11 @@ on the other. Where the numbers are equal or unknown, both relays keep the messa
     export and import               (relays, adoptions + 1)         the export file is on disk
     takeover in PostgreSQL          unchanged                       the rows move, in the same transaction
 
-Numbers are compared as pairs. Transfers count first, so that a peer which received a message from a dead relay outranks
-the heir of that relay, and recognises the heir's transfer as a repeat.
+Numbers are compared as pairs. Transfers count first, so that a peer which received a message from a dead node outranks
+the heir of that node, and recognises the heir's transfer as a repeat.
 
-Both parts are in the JSON document of an entry, which copies and export files carry unchanged. Earlier releases ignore
-`adoptions`, so the stored formats need no new version.
+Both parts are in the JSON document of an entry, which copies and export files carry unchanged. Early 0.1.0 builds
+ignore `adoptions`, so the stored formats need no new version.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ _UNREADABLE = (ValueError, KeyError, TypeError, RecursionError)
 
 
 class Custody(NamedTuple):
-    """The handover counts of a message, which decide which relay keeps it if several have it.
+    """The handover counts of a message, which decide which node keeps it if several have it.
 
-    The pair rises with each handover. A relay may drop its copy only in favour of a relay with a higher pair.
+    The pair rises with each handover. A node may drop its copy only in favour of a node with a higher pair.
     """
 
     relays: int = 0
-    """How many transfers between relays the message has behind it: the length of its trace."""
+    """How many transfers between nodes the message has behind it: the length of its trace."""
     adoptions: int = 0
-    """How often the message was taken over from a dead relay, or imported, since it was last sent between relays."""
+    """How often the message was taken over from a dead node, or imported, since it was last sent between nodes."""
 
 
 def read_custody(document: str) -> Custody:

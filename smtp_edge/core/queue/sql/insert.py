@@ -51,16 +51,16 @@ EXACT_ROWS_MAX = 16
 
 
 class KnownTransfer(NamedTuple):
-    """The queue entry, waiting or finished, that was stored when a peer transferred a message to this relay."""
+    """The queue entry, waiting or finished, that was stored when a peer transferred a message to this node."""
 
     queue_id: str
     relays: int
-    """The number of relays that the message had passed before this one."""
+    """The number of nodes that the message had passed before this one."""
 
     def covers(self, offered: QueueEntry) -> bool:
         """Return True if `offered` is a repeat of this transfer, so that it can be confirmed without being stored.
 
-        An offer with a longer trace is not a repeat. It may come from the very relay to which this one passed the
+        An offer with a longer trace is not a repeat. It may come from the very node to which this one passed the
         message, and confirming it without storing it would destroy the last copy.
         """
         return self.relays >= len(offered.trace)
@@ -96,7 +96,7 @@ def accept_key(accept_token: str, recipients: Sequence[Recipient]) -> str:
 
 
 def find_transfers(connection: Connection, keys: Sequence[str]) -> dict[str, KnownTransfer]:
-    """Return the transfers that this relay has received under these keys (`accept_key`)."""
+    """Return the transfers that this node has received under these keys (`accept_key`)."""
     rows = select_among(connection, "SELECT accept_key, queue_id, document FROM entry WHERE accept_key", keys)
     return {key: KnownTransfer(queue_id, read_custody(document).relays) for key, queue_id, document in rows}
 
@@ -112,7 +112,7 @@ def release_keys(connection: Connection, keys: Sequence[str]) -> None:
 def release_older_keys(connection: Connection, documents: Mapping[str, str]) -> None:
     """Free the transfer keys of entries that come from another queue, given with their documents, if they are newer.
 
-    This relay may have had such a message earlier on its way. Only the later entry can answer for the later transfer.
+    This node may have had such a message earlier on its way. Only the later entry can answer for the later transfer.
     """
     known = find_transfers(connection, list(documents))
     release_keys(connection, [key for key in known if known[key].relays < read_custody(documents[key]).relays])

@@ -93,15 +93,15 @@ ALTER TABLE delivery ADD COLUMN checksum INTEGER NOT NULL DEFAULT 0
 }
 """The statements that complete `SCHEMA`. Each group runs when a queue without the column in its key is opened.
 
-They need no new schema version, because earlier releases can still use the tables. In PostgreSQL a new version would
-keep relays of those releases from taking over this relay's mail.
+They need no new schema version, because releases before 0.2.0 can still use the tables. In PostgreSQL a new version
+would keep nodes of those releases from taking over this node's mail.
 """
 
 
 class DeliveryRow(msgspec.Struct, gc=False):
     """The columns of the table `delivery` in their order. Statements take their lists of columns from here.
 
-    Those with a default are missing in the tables, copies and export files of earlier releases.
+    Those with a default are missing in the tables, copies and export files of releases before 0.2.0.
     """
 
     queue_id: str

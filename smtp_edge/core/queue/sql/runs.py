@@ -58,7 +58,7 @@ class QueueRuns:
         return await self._ask(_has_mail)
 
     async def read(self) -> tuple[Run, ...]:
-        """Return the latest recorded starts of the node, oldest first. Older releases recorded none."""
+        """Return the latest recorded starts of the node, oldest first. Early 0.1.0 builds recorded none."""
         return await self._ask(_read_runs)
 
     async def begin(self, number: int, restored: RestoredMail | None = None) -> None:

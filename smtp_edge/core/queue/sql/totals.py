@@ -25,7 +25,7 @@ BACKLOG_STATES = frozenset({DeliveryState.QUEUED.value, DeliveryState.CLAIMED.va
 MOVING_STATES = frozenset({DeliveryState.QUEUED.value, DeliveryState.CLAIMED.value})
 """The states of mail that can be delivered now, which is the backlog that routing considers.
 
-Deferred mail must not influence routes, nor make a relay with many greylisted messages look full.
+Deferred mail must not influence routes, nor make a node with many greylisted messages look full.
 """
 MOVED = "moved"
 """What the deliveries of a message that is now in another queue count as, in place of their states (see `moved.py`)."""

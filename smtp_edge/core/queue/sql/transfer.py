@@ -112,7 +112,7 @@ def decode_data(message: Mapping[str, Any]) -> MailData:
 
 
 def count_adoptions(message: Mapping[str, Any]) -> int:
-    """Return how often a message was taken over or imported since it was last sent between relays."""
+    """Return how often a message was taken over or imported since it was last sent between nodes."""
     return read_custody(message["entry"]["document"]).adoptions
 
 
@@ -133,9 +133,9 @@ class AddMessages(Change[frozenset[str]]):
     """Each message with its mail data as it is to be stored."""
     note: HistoryNote
     received: Mapping[str, str] = field(default_factory=dict)
-    """The deliveries that other relays have already received, and that must not be sent again.
+    """The deliveries that other nodes have already received, and that must not be sent again.
 
-    It maps their transfer keys (see `list_transfers`) to their queue ids at those relays.
+    It maps their transfer keys (see `list_transfers`) to their queue ids at those nodes.
     """
     adds_mail: ClassVar[bool] = True
 
@@ -201,7 +201,7 @@ class AddMessages(Change[frozenset[str]]):
 
 
 def find_waiting(connection: Connection, queue_ids: Sequence[str]) -> set[str]:
-    """Return those of the given messages that have not ended. In PostgreSQL they may wait at any relay."""
+    """Return those of the given messages that have not ended. In PostgreSQL they may wait at any node."""
     return {row[0] for row in select_among(connection, "SELECT queue_id FROM body WHERE queue_id", queue_ids)}
 
 
@@ -219,7 +219,7 @@ def _build_adopted_row(message: Message, data: MailData, keys_in_use: Container[
 
 
 def _find_received_as(delivery: Mapping[str, Any], received: Mapping[str, str]) -> str | None:
-    """Return the queue id under which a relay has already received a delivery that has not ended, or None."""
+    """Return the queue id under which a node has already received a delivery that has not ended, or None."""
     if not received or delivery["state"] in FINAL_STATES:
         return None
     return received.get(_compute_key(delivery))
@@ -242,7 +242,7 @@ def _was_given_up(connection: Connection, queue_id: str) -> bool:
 def list_transfers(message: Mapping[str, Any]) -> dict[str, int]:
     """Return the keys under which a peer would have stored the open deliveries of a message, had it received them.
 
-    Each key maps to the number of relays that the message had passed before its current one.
+    Each key maps to the number of nodes that the message had passed before its current one.
     """
     relays = read_custody(message["entry"]["document"]).relays
     transfers: dict[str, int] = {}
@@ -261,9 +261,9 @@ def _compute_key(delivery: Mapping[str, Any]) -> str:
 
 
 def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[str, str]:
-    """Return the queue ids under which this relay has received any of `transfers` (see `list_transfers`).
+    """Return the queue ids under which this node has received any of `transfers` (see `list_transfers`).
 
-    An entry counts only if it has passed more relays than `transfers` says, so that it lies further along the path.
+    An entry counts only if it has passed more nodes than `transfers` says, so that it lies further along the path.
     """
     known = find_transfers(connection, list(transfers))
     return {key: item.queue_id for key, item in known.items() if item.relays > transfers[key]}
@@ -283,7 +283,7 @@ class GiveUp(Change[frozenset[str]]):
     """End the waiting messages that another queue has taken over or imported. The result is their ids.
 
     A message stays unless its count of takeovers is higher there than here. Otherwise the other side may be about to
-    drop it in favour of this relay.
+    drop it in favour of this node.
     """
 
     adoptions: Mapping[str, int]

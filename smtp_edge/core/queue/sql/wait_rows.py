@@ -4,10 +4,10 @@
     holds        its holds, as a JSON list
     wait         the rest of it, as a JSON object; empty once the delivery has ended
     stuck        derived from it, so that `health` can count without decoding
-    last_reply   derived from it, for searches and for earlier releases (`wait_text.py`)
+    last_reply   derived from it, for searches and for releases before 0.2.0 (`wait_text.py`)
     checksum     of `last_reply`
 
-An earlier release changes only `last_reply` and the state. The checksum then no longer fits, and the text decides.
+Release 0.1.0 changes only `last_reply` and the state. The checksum then no longer fits, and the text decides.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ def decode_wait(row: DeliveryRow) -> Wait:
     wait = NO_WAIT
     if row.wait:
         wait = msgspec.convert(json.loads(row.wait) | {"reason": row.reason}, Wait)
-    if wait.chosen_class and wait.chosen_class != row.class_id:  # its route was removed, or an earlier release moved it
+    if wait.chosen_class and wait.chosen_class != row.class_id:  # its route was removed, or release 0.1.0 moved it
         wait = replace(wait, chosen_class="")
     if row.checksum != _compute_checksum(row.last_reply):
         return parse_text(row.last_reply, row.class_id, held=held, before=replace(wait, holds=decode_holds(row.holds)))
@@ -161,7 +161,7 @@ def add_hold(columns: Mapping[str, Any], hold: Hold) -> Mapping[str, Any]:
 
 
 def upgrade_queue(connection: Connection) -> None:
-    """Fill in the columns of all waiting deliveries that an earlier release has changed, so that SQL can count them."""
+    """Fill in the columns of all waiting deliveries that release 0.1.0 has changed, so that SQL can count them."""
     changed = f"(length(last_reply) != (checksum & {LENGTHS - 1}) OR holds != '')"
     not_held = [f"state = '{state}' AND {changed}" for state in (QUEUED, DEFERRED, CLAIMED)]
     for condition in (f"state = '{HELD}'", *not_held):
@@ -169,12 +169,12 @@ def upgrade_queue(connection: Connection) -> None:
 
 
 def upgrade_messages(connection: Connection, queue_ids: Sequence[str]) -> None:
-    """Fill in the columns of messages that have come from another queue, which may be that of an earlier release."""
+    """Fill in the columns of messages that have come from another queue, which may be that of release 0.1.0."""
     _upgrade(connection, select_among(connection, f"SELECT {DELIVERY_NAMES} FROM delivery WHERE queue_id", queue_ids))
 
 
 def _upgrade(connection: Connection, rows: Iterable[Row]) -> None:
-    """Write the columns `WAIT_NAMES` again for the waiting deliveries among `rows` that an earlier release changed."""
+    """Write the columns `WAIT_NAMES` again for the waiting deliveries among `rows` that release 0.1.0 changed."""
     changes = []
     for row in (DeliveryRow(*columns) for columns in rows):
         try:

@@ -1,7 +1,7 @@
-"""Creates the tables of sql/rows.py, or completes those of an earlier release, in one transaction.
+"""Creates the tables of sql/rows.py, or completes those of a release before 0.3.0, in one transaction.
 
-A release refuses a database with a higher schema version than its own. All changes so far are ones that earlier
-releases can ignore, and were therefore made without a new version (`ADDITIONS`, `FINDING_TABLES`).
+A release refuses a database with a higher schema version than its own. All changes so far are ones that every release
+since 0.1.0 can ignore, and were therefore made without a new version (`ADDITIONS`, `FINDING_TABLES`).
 """
 
 from __future__ import annotations

@@ -283,7 +283,7 @@ class Salvage:
 
 
 def _select_column(old: sqlite3.Connection, name: str) -> str:
-    """Return SQL for a column of `delivery`, which is its default if the table is that of an earlier release."""
+    """Return SQL for a column of `delivery`, which is its default if the table is that of release 0.1.0."""
     try:
         old.execute(f"SELECT {name} FROM delivery LIMIT 0")
     except sqlite3.Error:

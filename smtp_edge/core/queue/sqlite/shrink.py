@@ -1,8 +1,8 @@
 """Gives the unused pages of the queue's database back to the file system after a backlog, on the writer's thread.
 
-A file is created with `auto_vacuum = INCREMENTAL`, and shrinks in short steps between commits. A file of an earlier
-release lacks that setting, and gets it by being rewritten once with VACUUM. Both are ordinary transactions, so a crash
-loses nothing.
+A file is created with `auto_vacuum = INCREMENTAL`, and shrinks in short steps between commits. A file of a release
+before 0.3.0 lacks that setting, and gets it by being rewritten once with VACUUM. Both are ordinary transactions, so a
+crash loses nothing.
 """
 
 from __future__ import annotations

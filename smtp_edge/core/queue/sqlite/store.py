@@ -96,7 +96,7 @@ class SQLiteStore(DatabaseStore):
         try:
             await self._read(self._reserve.acquire)
         except OSError as error:
-            if error.errno in FULL_ERRORS:  # the relay delivers its mail, but takes none until the space is reserved
+            if error.errno in FULL_ERRORS:  # the node delivers its mail, but takes none until the space is reserved
                 writer.note_error(error)
 
         def count() -> TotalsChanges:

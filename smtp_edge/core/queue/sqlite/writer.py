@@ -264,7 +264,7 @@ SHARE = 32
 class DiskReserve:
     """A file that reserves disk space for recording the outcomes of deliveries. Used on the writer's thread.
 
-    A relay with a full disk can refuse new mail, but it must record what a next hop has accepted, or the next start
+    A node with a full disk can refuse new mail, but it must record what a next hop has accepted, or the next start
     sends that mail again. The file is deleted when a commit finds no space, and new mail is refused until the file can
     be created again.
     """

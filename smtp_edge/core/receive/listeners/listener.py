@@ -54,10 +54,10 @@ MESH_LIMITS = LimitsSettings(
     refused_recipients_max=100_000,
     session_s_max=0,
 )
-"""The limits for sessions with other relays of the cluster.
+"""The limits for sessions with other nodes of the cluster.
 
-They are generous, because the first relay has checked the message already, and loops between relays are detected from
-the list of relays that it has visited.
+They are generous, because the first node has checked the message already, and loops between nodes are detected from
+the list of nodes that it has visited.
 """
 Protocols = Mapping[str, Callable[[ListenerSettings], Callable[..., Session]]]
 """The hook `listeners`: for each protocol other than SMTP, a function that returns what builds its sessions."""
@@ -208,7 +208,7 @@ class MeshListener(ListenerSocket):
             self.settings,
             MESH_LIMITS,
             shared.hostname,
-            RelayPolicy(self.settings),  # it lets peers send anywhere, since the first relay has checked their mail
+            RelayPolicy(self.settings),  # it lets peers send anywhere, since the first node has checked their mail
             MailDataOptions(size_bytes_max, shared.queue.inline_bytes_max, hops_max=MESH_LIMITS.hops_max),
             implicit_tls=self._context,
             mesh=True,

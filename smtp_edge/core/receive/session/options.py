@@ -92,7 +92,7 @@ class SessionOptions:
     sinks: SinkChain | None = None
     """The sinks (plug-ins) that may refuse SMTP commands, or add commands of their own.
 
-    In sessions with other relays of the cluster, they can only add commands.
+    In sessions with other nodes of the cluster, they can only add commands.
     """
     check_rate: Callable[[ClientEvent, str], Reply | None] = lambda _event, _address: None
     """Counts an event of a client, and returns the refusal if there were too many within a minute."""

@@ -1,4 +1,4 @@
-"""Receives the messages that another relay sends as binary frames over one connection, and replies to each.
+"""Receives the messages that another node sends as binary frames over one connection, and replies to each.
 
 `smtp_edge.base.smtp.peer_stream` describes the protocol. Each message is passed on to be queued as soon as it arrives.
 Replies that are ready in the same iteration of the event loop are written together. The session sends its closing reply
@@ -30,14 +30,14 @@ from smtp_edge.reply import LOCAL_ERROR, Goodbye, Reply
 log = structlog.get_logger()
 
 OPEN_COUNT_MAX = 1000
-"""Most messages of one stream from another relay that may wait for a reply. Further ones are declined."""
+"""Most messages of one stream from another node that may wait for a reply. Further ones are declined."""
 NO_FRAME = Reply(421, "that is no frame, closing", "4.5.0")
 
 
 class StreamReceiver:
-    """Receives the messages that another relay streams over one session, each as a binary frame.
+    """Receives the messages that another node streams over one session, each as a binary frame.
 
-    `send` writes replies to that relay.
+    `send` writes replies to that node.
     """
 
     def __init__(

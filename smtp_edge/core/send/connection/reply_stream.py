@@ -45,7 +45,7 @@ class ConnectionLost(Exception):
 
 
 class Withheld(ConnectionLost):
-    """The end of the message was not sent, because another relay may have taken the message over."""
+    """The end of the message was not sent, because another node may have taken the message over."""
 
 
 class ReplyStream(asyncio.Protocol):

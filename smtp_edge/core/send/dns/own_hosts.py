@@ -20,7 +20,7 @@ ANY_PORT = 0
 
 @dataclass(frozen=True, slots=True)
 class HostSet:
-    """The host names and the IP addresses, with their ports, at which some relays receive mail."""
+    """The host names and the IP addresses, with their ports, at which some nodes receive mail."""
 
     names: frozenset[str] = frozenset()
     endpoints: frozenset[tuple[str, int]] = frozenset()
@@ -30,7 +30,7 @@ class HostSet:
         return any(own in (port, ANY_PORT) for _, own in self.endpoints)
 
     def includes(self, host: str, addresses: Collection[str], port: int) -> bool:
-        """Return True if the MX host with this name and these addresses is one of the relays."""
+        """Return True if the MX host with this name and these addresses is one of the nodes."""
         endpoints = {(address, own) for address in addresses for own in (port, ANY_PORT)}
         return host in self.names or not endpoints.isdisjoint(self.endpoints)
 

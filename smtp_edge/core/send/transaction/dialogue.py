@@ -41,7 +41,7 @@ NOTHING = b""
 class MessageEnd(msgspec.Struct):
     """The last bytes of a message, after which the server may deliver it.
 
-    They must not be sent if another relay may have taken over the message, because it would then arrive twice.
+    They must not be sent if another node may have taken over the message, because it would then arrive twice.
     """
 
     wire: bytes

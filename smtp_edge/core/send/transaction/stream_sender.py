@@ -1,4 +1,4 @@
-"""Sends messages to another relay as binary frames on one connection, without an SMTP transaction for each.
+"""Sends messages to another node as binary frames on one connection, without an SMTP transaction for each.
 
 `smtp_edge.base.smtp.peer_stream` defines the format. A connection to a peer becomes such a stream when it has carried
 two messages in quick succession. The frames of one event loop iteration are sent in one write. From then until the
@@ -30,7 +30,7 @@ from smtp_edge.core.send.silence import UNWATCHED_S, SilenceWatch
 from smtp_edge.reply import Reply
 
 LIFETIME_S = 30.0
-"""A stream of messages to another relay is replaced by a new connection after this time.
+"""A stream of messages to another node is replaced by a new connection after this time.
 
 Certificates are checked only when a connection opens.
 """
@@ -41,14 +41,14 @@ It is then sent the next message whole, without first waiting for its reply to t
 """
 
 OnEnd = Callable[[AttemptResult | None], None]
-"""A callback for the result of a message that was sent on a stream to another relay.
+"""A callback for the result of a message that was sent on a stream to another node.
 
-It gets None if the relay declined the message, which must then be sent in an ordinary SMTP transaction.
+It gets None if the node declined the message, which must then be sent in an ordinary SMTP transaction.
 """
 
 
 class StreamedJob(msgspec.Struct, eq=False):
-    """A message that was sent on a stream to another relay, and is waiting for its reply."""
+    """A message that was sent on a stream to another node, and is waiting for its reply."""
 
     job: DeliveryJob
     on_end: OnEnd
@@ -57,7 +57,7 @@ class StreamedJob(msgspec.Struct, eq=False):
 
 
 class StreamSender:
-    """Sends messages to another relay over one connection, each as a binary frame and without waiting for replies.
+    """Sends messages to another node over one connection, each as a binary frame and without waiting for replies.
 
     `on_closed` is called when the stream has ended.
     """
@@ -199,7 +199,7 @@ class StreamSender:
 
 
 class PeerStreams:
-    """The connections on which this node streams messages to other relays, without an SMTP transaction for each."""
+    """The connections on which this node streams messages to other nodes, without an SMTP transaction for each."""
 
     def __init__(self) -> None:
         self._current: dict[str, StreamSender] = {}
@@ -239,7 +239,7 @@ class PeerStreams:
 
     @property
     def awaits_replies(self) -> bool:
-        """Whether any relay has been sent a message on a stream and has not yet replied to it."""
+        """Whether any node has been sent a message on a stream and has not yet replied to it."""
         return any(sender.open for sender in self.senders)
 
     def check_timeouts(self, now: float) -> None:

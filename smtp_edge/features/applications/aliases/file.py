@@ -5,7 +5,7 @@
 
 Names and targets are read as postalias(1) reads them. Comments in parentheses, display names and backslashes are
 dropped, and if several entries have the same name, the first one counts. Unlike in Postfix, a name may have a domain or
-be a pattern such as `@domain`. A target that is a program, a file or an included list is an error, because this relay
+be a pattern such as `@domain`. A target that is a program, a file or an included list is an error, because this node
 cannot deliver to it.
 """
 

@@ -54,11 +54,11 @@ class AuthenticationVerdict:
 
 
 class MessageVerifier:
-    """What the checks of all messages share: the relay's name and the public suffix list."""
+    """What the checks of all messages share: the node's name and the public suffix list."""
 
     def __init__(self, receiver: str) -> None:
         self.receiver = receiver
-        """This relay's host name, as SPF macros see it."""
+        """This node's host name, as SPF macros see it."""
         self._suffixes = PublicSuffixList()
 
     def organizational(self, domain: str) -> str:

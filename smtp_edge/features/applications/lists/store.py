@@ -65,7 +65,7 @@ class State:
     # -- members -------------------------------------------------------------------------------------------------------
 
     def find_key(self, address: str) -> str:
-        """Return the key under which an address is stored: its canonical form, or what an older release chose."""
+        """Return the key under which an address is stored: its canonical form, or what an early 0.1.0 build chose."""
         spellings = list_spellings(address)
         if len(spellings) > 1:
             for key in spellings:
@@ -192,7 +192,7 @@ class Store:
             self._migrate()
 
     def _migrate(self) -> None:
-        """Create the tables, or add those that an earlier release lacked.
+        """Create the tables, or add those that a file from before 0.1.0 lacks.
 
         Raises sqlite3.Error for a later release's.
         """

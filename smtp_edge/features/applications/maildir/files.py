@@ -33,7 +33,7 @@ def base_name(key: str, received_at: datetime) -> str:
 def digest_of(key: str) -> str:
     """Return the hash of a delivery's `key` that identifies the message in Maildir file names.
 
-    All relays compute the same hash, whereas the time in a file name may differ.
+    All nodes compute the same hash, whereas the time in a file name may differ.
     """
     return hashlib.sha256(key.encode("utf-8", "surrogateescape")).hexdigest()[:32]
 
@@ -162,7 +162,7 @@ class Incoming:
         try:
             os.link(self._tmp, target, follow_symlinks=False)
         except FileExistsError:
-            return  # another relay has delivered the same message
+            return  # another node has delivered the same message
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise

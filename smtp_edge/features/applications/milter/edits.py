@@ -24,7 +24,7 @@ from smtp_edge.sinks.message.mime import media_type_of
 from smtp_edge.sinks.message.protection import detect_type
 
 OWN_TRACE = Field(b"")
-"""A placeholder for this relay's Received header, which will later be added above all other fields.
+"""A placeholder for this node's Received header, which will later be added above all other fields.
 
 A milter never sees that header, but the index at which a milter inserts a field counts the header as present.
 """
@@ -80,7 +80,7 @@ def apply_to_fields(
 ) -> tuple[Field, ...]:
     """Return the header fields with a milter's changes applied.
 
-    As in Sendmail and Postfix, the index of an inserted field counts this relay's Received header, and the index of a
+    As in Sendmail and Postfix, the index of an inserted field counts this node's Received header, and the index of a
     changed or deleted field does not.
     """
     edited = [OWN_TRACE, *fields]

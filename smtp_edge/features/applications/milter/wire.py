@@ -165,7 +165,7 @@ class AddHeader:
 
 @dataclass(frozen=True, slots=True)
 class InsertHeader:
-    """A filter's request to insert a header field. Index 0 is above this relay's Received header, and 1 below it."""
+    """A filter's request to insert a header field. Index 0 is above this node's Received header, and 1 below it."""
 
     index: int
     name: bytes

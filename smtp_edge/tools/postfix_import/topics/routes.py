@@ -132,7 +132,7 @@ class Routes:
             listeners.setdefault(tuple(via), []).append(listener)
         for hosts, names in listeners.items():
             comment = "The content filter gets all mail of these listeners, and returns it through another one."
-            transit = None if hosts == (NOT_IMPORTED,) else False  # another relay would not take the mail for filtering
+            transit = None if hosts == (NOT_IMPORTED,) else False  # another node would not take the mail for filtering
             self._add_route("filter", comment, list(hosts), listeners=names, recipients=["*"], transit=transit)
 
     def _add_transport_routes(self) -> bool:

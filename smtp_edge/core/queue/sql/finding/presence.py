@@ -24,7 +24,8 @@ def save(
 ) -> None:
     """Record that the members in `names` are running, and delete the periods that ended before `kept_s`.
 
-    A queue that has finished mail but no such record yet comes from an earlier release, and is taken to be complete.
+    A queue that has finished mail but no such record yet comes from a release before 0.3.0, and is taken to be
+    complete.
     """
     is_old = not _has_rows(connection, "presence") and _has_rows(connection, "entry WHERE finished_at IS NOT NULL")
     extend = "UPDATE presence SET until_s = ? WHERE node_id = ? AND since_s <= ? AND until_s >= ?"

@@ -1,7 +1,8 @@
 """SQL that stores and reads the counts of each quarter of an hour (see `queue.tally`).
 
 Each process writes rows of its own, so a restarted node need not read the earlier counts. Reports add the rows up.
-The pages of `queue.logbook` are further rows, which earlier releases read as empty counts and prune with the others.
+The pages of `queue.logbook` are further rows, which releases before 0.5.0 read as empty counts and prune with the
+others.
 """
 
 from __future__ import annotations
