@@ -14,8 +14,7 @@
 within each round, and each starts cold. Both may open 20 connections to a destination and 200 in all. For Postfix a
 destination is a domain, and for smtpmesh it is all domains of an operator together. Postfix caches TLS sessions and
 reuses connections, but does not look for MTA-STS policies. With `--release`, an earlier commit takes part too.
-Both relays use the curve that the machine's TLS policy prefers. `--curve` gives Postfix another, such as X25519, which
-it would choose by itself. The table shows the curves that the hosts have seen.
+Each relay chooses its own curve for TLS, and the table shows the curves that the hosts have seen.
 
 `parts` divides the processor time of one worker and of Postfix between their own code, libraries, OpenSSL and the
 kernel. It needs perf and py-spy; `tests/bench/lab/relays/sampling.py` has the method.
@@ -122,12 +121,6 @@ def build_node(workers: int = 1, number: int = 0, more: str = "") -> Contender:
     return Contender("smtpmesh", str, prepare, listeners=workers)
 
 
-def build_postfix(curve: str) -> Contender:
-    """Return the tuned Postfix, which uses only this curve for key exchanges."""
-    settings = {**POSTFIX, "tls_eecdh_auto_curves": curve}
-    return Contender(RIVAL, postfix.missing, lambda where: postfix.prepare(where, settings), yardstick=True)
-
-
 async def measure(internet: Internet, relay: Relay, domains: Iterator[str], count: int) -> Figures:
     """Time some messages. Raises RelayError."""
     counts = internet.counts.copy()
@@ -138,9 +131,9 @@ async def measure(internet: Internet, relay: Relay, domains: Iterator[str], coun
     return Figures(rate, 1000 * (relay.spent_s() - spent_s) / count, internet.counts - counts)
 
 
-def list_relays(internet: Internet, workers: list[int], arguments: argparse.Namespace) -> list[Contender]:
+def list_relays(workers: list[int], arguments: argparse.Namespace) -> list[Contender]:
     """Return the nodes that take part, and then Postfix."""
-    rival = build_postfix(arguments.curve or internet.find_curve())
+    rival = Contender(RIVAL, postfix.missing, lambda where: postfix.prepare(where, POSTFIX), yardstick=True)
     return [*own.list_versions(build_node, workers, arguments.release), rival]
 
 
@@ -151,7 +144,7 @@ async def warm_up(internet: Internet, relay: Relay) -> None:
 
 async def compare(internet: Internet, place: Ground, arguments: argparse.Namespace) -> Bars:
     """Print a row for each case and relay. Its last column compares the rates within each round."""
-    relays = list_relays(internet, arguments.workers, arguments)
+    relays = list_relays(arguments.workers, arguments)
     runs: dict[tuple[str, str], list[Figures]] = {(case, it.name): [] for case in arguments.cases for it in relays}
     for _ in range(arguments.rounds):
         for case in arguments.cases:
@@ -186,7 +179,7 @@ async def divide_time(internet: Internet, place: Ground, arguments: argparse.Nam
     """Print in which code each relay spends the processor time of a message."""
     if reason := sampling.missing():
         raise RelayError(reason)
-    relays = list_relays(internet, [1], arguments)
+    relays = list_relays([1], arguments)
     runs = defaultdict(list)
     for _, case, contender in itertools.product(range(arguments.rounds), arguments.cases, relays):
         with Relay(contender, place.disk / "relay") as relay:
@@ -310,7 +303,6 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--workers", type=own.parse_workers, default=[1], help="such as 1,2")
     parser.add_argument("--release", metavar="COMMIT", help="run this commit too")
-    parser.add_argument("--curve", help="for the key exchanges of Postfix, such as X25519; by default that of smtpmesh")
     parser.add_argument("--rest", type=float, default=600, help="seconds")
     parser.add_argument("--minutes", type=float, default=20)
     parser.add_argument("--rate", type=float, default=40, help="messages a second, for both nodes together")
