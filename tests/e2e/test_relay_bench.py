@@ -135,12 +135,6 @@ def test_a_burst_and_password_resets_arrive_from_two_sites() -> None:
 
 @pytest.mark.peer("unshare")
 @LONG_FORM
-def test_a_dead_next_hop_costs_nothing_but_time() -> None:
-    assert "4 of 4 met" in run_bench("fault_trials.relay_dead_sink", "--messages", "1000", "--queue", "memory")
-
-
-@pytest.mark.peer("unshare")
-@LONG_FORM
 def test_a_steady_load_is_accounted_for() -> None:
     words = ["--minutes", "0.05", "--rate", "200", "--share", "0.5", "--queue", "memory"]
     shown = run_bench("release_checks.relay_soak", *words, allowed=1)  # a node that has just begun may still grow
@@ -153,16 +147,3 @@ def test_a_steady_load_is_accounted_for() -> None:
 def test_mail_goes_through_two_relays_of_which_the_first_has_no_exit() -> None:
     words = ["--hops", "2", "--rounds", "1", "--seconds", "0.5", "--queue", "memory"]
     assert re.search(r"^4k +2 +1 +\d+ ", run_bench("benchmarks.relay_mesh", *words), re.MULTILINE)
-
-
-@pytest.mark.peer("smtp-source", "unshare")
-@LONG_FORM
-def test_a_profile_says_what_a_message_calls() -> None:
-    shown = run_bench(
-        "benchmarks.relay_profile", "--count", "1000", "--top", "1000"
-    )  # all: their order is one of times
-    assert re.search(r"^event loop +\d+ +\d+ ", shown, re.MULTILINE)
-    assert re.search(r"^smtp_edge/core/dispatch/accept/acceptor\.py +[1-9]\d*\.\d ", shown, re.MULTILINE)
-    assert re.search(r"^_build \(smtp_edge/core/dispatch/accept/acceptor\.py:\d+\) +1\.0", shown, re.MULTILINE), (
-        "once for each message"
-    )

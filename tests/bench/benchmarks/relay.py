@@ -1,7 +1,7 @@
-"""smtpmesh beside other relays: messages per second, processor time, syncs; the generator and the sink are others'.
+"""smtpmesh beside Postfix: messages per second, processor time, syncs; the generator and the sink are others'.
 
     python3 deploy/run.py bench relay [--mix 4k,4k1,50k,512k] [--queue disk,memory] [--rounds 5] [--seconds 6]
-        [--relays smtpmesh,postfix,postfix-tuned,exim,opensmtpd,haraka,haraka-cluster] [--workers 1,2]
+        [--relays smtpmesh,postfix,postfix-tuned] [--workers 1,2]
         [--cut-through on,off] [--folder ON-THE-DISK] [--no-syncs] [--again 2] [--release [COMMIT]]
         [--keep FILE]
     python3 deploy/run.py bench relay --from FILE ...    the tables of what --keep kept, of several parts
@@ -13,8 +13,8 @@ a body of 4 KiB over lasting connections, `4k1` a connection for each message, `
 rotates; a run counts if all that was sent has arrived. Ratios are to the better Postfix of the same round, and shown
 with the smallest and the largest of all rounds. `CPU ms` is of all processes of the relay, for each message; `others`
 is how many cores somebody else used in the worst run: look at it before you believe a figure. Syncs are counted apart,
-under strace: who makes none says 250 for what a loss of power takes (OpenSMTPD, Haraka). The limits are what generator
-and sink do without a relay (`CPU ms` is theirs), and how often the disk can sync.
+under strace. The limits are what generator and sink do without a relay (`CPU ms` is theirs), and how often the disk
+can sync.
 """
 
 from __future__ import annotations
@@ -32,11 +32,8 @@ from tests.bench.lab.figures import percentile, table
 from tests.bench.lab.relays import ground, load, own
 from tests.bench.lab.relays.contender import Contender
 from tests.bench.lab.relays.disk import measure_syncs
-from tests.bench.lab.relays.exim import EXIM
 from tests.bench.lab.relays.ground import Ground, Queue
-from tests.bench.lab.relays.haraka import HARAKA, HARAKA_CLUSTER
 from tests.bench.lab.relays.load import Mix, parse_mix
-from tests.bench.lab.relays.opensmtpd import OPENSMTPD
 from tests.bench.lab.relays.postfix import DEFAULT_POSTFIX, TUNED_POSTFIX
 from tests.bench.lab.relays.scores import (
     Scores,
@@ -52,9 +49,7 @@ from tests.bench.lab.relays.trial import Score, Trial, count_syncs, measure_limi
 from tests.e2e.releases import RELEASES, unpack_release
 
 T = TypeVar("T")
-OTHERS = {
-    contender.name: contender for contender in (DEFAULT_POSTFIX, TUNED_POSTFIX, EXIM, OPENSMTPD, HARAKA, HARAKA_CLUSTER)
-}
+OTHERS = {contender.name: contender for contender in (DEFAULT_POSTFIX, TUNED_POSTFIX)}
 OWN = "smtpmesh"
 DEFAULT = ",".join((OWN, DEFAULT_POSTFIX.name, TUNED_POSTFIX.name))
 SYNC_THREADS = (1, 20)
@@ -149,14 +144,14 @@ def run(arguments: argparse.Namespace, contenders: list[Contender], place: Groun
     for number in range(arguments.rounds):
         for mix, queue in itertools.product(mixes, arguments.queue):
             turn = number % max(1, len(contenders))
-            for contender in able(contenders[turn:] + contenders[:turn], mix):
+            for contender in contenders[turn:] + contenders[:turn]:
                 trial = Trial(contender, mix, queue, arguments.seconds, arguments.quiet)
                 score = dataclasses.replace(play_quietly(trial, place, arguments.again), round=number)
                 print(say(score), flush=True)
                 yield score
     if not arguments.no_syncs:
         for mix in mixes:
-            for contender in able(contenders, mix):
+            for contender in contenders:
                 yield count_syncs(Trial(contender, mix, Queue.DISK, arguments.seconds), place)
 
 
@@ -168,11 +163,6 @@ def play_quietly(trial: Trial, place: Ground, again: int) -> Score:
         if scores[-1].disturbed_cores <= ground.QUIET_CORES:
             break
     return min(scores, key=lambda score: (not score.counts, score.disturbed_cores))
-
-
-def able(contenders: list[Contender], mix: Mix) -> list[Contender]:
-    """Those that can take such mail."""
-    return [contender for contender in contenders if contender.tls or not mix.tls]
 
 
 def say(score: Score) -> str:

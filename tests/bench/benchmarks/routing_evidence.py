@@ -10,7 +10,6 @@ silently, `gray` leaves it a fifth of its speed and breaks half of the connectio
 (the load or the linear program's bound, whichever is less), the median over the meshes with the worst in brackets.
 The hosts' reply times vary. With `limited` they defer mail beyond a number a second, which the relays must learn.
 Everything but the choice of the next hop is the same for all: queues, late binding, retries, breakers, gossip.
-`routing_hosts` does the same with smart hosts that refuse or are slow.
 
 Both failures of a mesh follow the same first 10 seconds. Delays are those of mail submitted before the
 failure; what has not arrived at the end is as late as it is old, so a strategy that leaves mail behind does not look

@@ -40,7 +40,3 @@ class Contender:
     """Others are measured by the best of these in the same round."""
     listeners: int = 1
     """Sockets that listen on its port once all of it is there."""
-    tls: bool = True
-    """It can offer STARTTLS."""
-    setuid: bool = False
-    """Some of its programs change users by being started: they cannot be traced cheaply."""

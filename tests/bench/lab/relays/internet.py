@@ -260,16 +260,6 @@ class Internet:
         await loop.create_datagram_endpoint(lambda: NameServer(self.counts), local_addr=("127.0.0.1", 53))
         await loop.create_server(lambda: MxSession(self.counts, self._context), "0.0.0.0", 25, backlog=1000)
 
-    def find_curve(self) -> str:
-        """Return the curve on which the hosts agree with a client that follows this machine's TLS policy."""
-        request = ssl.MemoryBIO()
-        response = ssl.MemoryBIO()
-        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(response, request, server_hostname="mx.test")
-        for side in (client, self._context.wrap_bio(request, response, server_side=True)):
-            with contextlib.suppress(ssl.SSLWantReadError):
-                side.do_handshake()
-        return read_server_hello(response.read()).curve
-
     async def send(self, ports: Sequence[int], domains: Iterator[str], count: int, rate: float = math.inf) -> None:
         """Submit a message for each of the next domains, and wait until the hosts have them all. Raises RelayError."""
         began = time.monotonic()

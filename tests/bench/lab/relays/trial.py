@@ -146,8 +146,7 @@ def measure(mix: Mix, seconds: float, end: Sink, spent_s: Callable[[], float]) -
 def count_syncs(trial: Trial, ground: Ground) -> Score:
     """Sync calls of all processes of a contender, for each message, under strace(1): rates mean nothing then."""
     calls = ground.memory / "syncs"
-    quick = [] if trial.contender.setuid else ["--seccomp-bpf"]
-    tracer = ["strace", "-f", *quick, "-qq", "-o", str(calls), "-e", f"trace={','.join(SYNC_CALLS)}"]
+    tracer = ["strace", "-f", "--seccomp-bpf", "-qq", "-o", str(calls), "-e", f"trace={','.join(SYNC_CALLS)}"]
     name, mix, queue = trial.contender.name, trial.mix, trial.queue.value
     if shutil.which("strace") is None:
         return Score(name, mix.name, queue, error="needs strace to count syncs")
