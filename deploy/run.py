@@ -248,7 +248,7 @@ def locate_tests(file):
     if any(map(file.is_relative_to, TEST_FOLDERS)):
         is_test_module = file.match("test_*.py") and os.path.exists(os.path.join(ROOT, file))
         return [file if is_test_module else find_existing_folder(file)]
-    if str(file.parent) == "tests":  # conftest.py, and the modules that all tests share
+    if str(file.parent) == "tests" or file.is_relative_to("tests/support"):  # what all tests share
         return [PurePosixPath(folder) for folder in TEST_FOLDERS]
     return [PurePosixPath("tests/repository")]
 

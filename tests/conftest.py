@@ -27,7 +27,7 @@ from tests import steady_loop
 from tests.long_form import FULL
 
 # A failed assertion in a support module shows its values, as one in a test module does.
-pytest.register_assert_rewrite("tests.e2e", "tests.unit")
+pytest.register_assert_rewrite("tests.e2e", "tests.support", "tests.unit")
 # No deadline, which a busy machine would miss. The examples are the same in each run unless you ask for new ones.
 settings.register_profile("explore", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile(

@@ -30,7 +30,7 @@ from smtp_edge.envelope import ReceivedMessage
 from smtp_edge.reply import Reply
 from tests.dialogs.script import Act, Check, Hear, Script, Send
 from tests.steady_loop import SteadyLoop
-from tests.unit.smtp_edge.core.receive.listening import (
+from tests.support.parts.listening import (
     HOSTNAME,
     QUEUE,
     Remembering,

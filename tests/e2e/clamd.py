@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.conftest import find_command
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 MALWARE = b"smtpmesh-test-malware-3141592653589793"
 SIGNATURE = "Smtpmesh.Test:0:*:" + MALWARE.hex()

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.testing.process import ChildProcess
-from tests.e2e import forked
-from tests.e2e.complaints import WARNINGS, Complaints
+from tests.support.processes import forked
+from tests.support.processes.complaints import WARNINGS, Complaints
 
 HERE = Path(__file__).parent
 

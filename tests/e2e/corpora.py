@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import IO
 
 from tests.conftest import PEERS
-from tests.e2e.keeper import Keeper
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
+from tests.support.servers.keeper import Keeper
 
 TIMEOUT_S = 60.0
 ENMIME = "golang-github-jhillyerd-enmime-dev/usr/share/gocode/src/github.com/jhillyerd/enmime"

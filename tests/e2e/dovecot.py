@@ -11,7 +11,7 @@ from pathlib import Path
 
 from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 DOVECOT = """\
 base_dir = {folder}/run

@@ -10,7 +10,7 @@ from typing import Any
 
 from smtp_edge.testing.ports import find_port
 from smtp_edge.testing.process import SOURCE_ROOT
-from tests.e2e.scene import records, wait_until
+from tests.support.processes.scene import records, wait_until
 
 
 class Endpoint:

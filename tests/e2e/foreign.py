@@ -17,7 +17,7 @@ from types import TracebackType
 
 from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 START_TIMEOUT_S = 15.0
 FIRST_ID = 64_990

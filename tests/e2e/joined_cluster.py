@@ -12,7 +12,7 @@ from smtp_edge.config.load import load_configuration
 from smtp_edge.testing.forks import Fork
 from smtp_edge.testing.ports import find_port
 from tests.e2e.machines import Machines
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 NAMES = ("mx1", "mx2", "mx3")
 

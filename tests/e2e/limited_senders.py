@@ -16,9 +16,9 @@ from smtp_edge.auth.users import hash_password
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from smtpmesh.admin.v1 import admin_pb2 as pb
-from tests.bench.lab.host import DOT, Host, Mail, listening
-from tests.e2e.scene import admin_calls, wait_members
-from tests.unit.smtp_edge.core.send.certificates import issue
+from tests.support.processes.scene import admin_calls, wait_members
+from tests.support.servers.certificates import issue
+from tests.support.servers.host import DOT, Host, Mail, listening
 
 LIMIT = '[[sender_limit]]\nlimits = ["1000 recipients/day"]\naction = "hold"\n'
 LOGINS = 'tls = "starttls"\ncertificate = "../tls.pem"\nauth_users = "../users"\n'

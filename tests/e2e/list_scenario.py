@@ -18,7 +18,7 @@ import re
 from dataclasses import dataclass
 from typing import Protocol
 
-from tests.e2e.keeper import Kept
+from tests.support.servers.keeper import Kept
 
 OWNER, ANN, BOB, EVE = "owner@people.test", "ann@people.test", "bob@people.test", "eve@people.test"
 FIELDS = ("List-Id", "List-Post", "List-Help", "List-Subscribe", "List-Unsubscribe", "List-Owner", "Precedence")

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from smtp_edge.testing.forks import Fork
-from tests.e2e.forked import run_command, start_fork
+from tests.support.processes.forked import run_command, start_fork
 
 NETWORK = f"127.{79 + os.getpid() // 250 // 250 % 40}.{os.getpid() // 250 % 250}"
 """Addresses of this process alone, so that the usual ports are free on them."""

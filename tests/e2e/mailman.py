@@ -19,8 +19,8 @@ from typing import Any
 
 from smtp_edge.testing.ports import find_port
 from tests.conftest import PEERS
-from tests.e2e.keeper import Keeper, Kept
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
+from tests.support.servers.keeper import Keeper, Kept
 
 COMMAND = PEERS / "mailman" / "bin" / "mailman"
 RUNNERS = ("archive", "digest", "nntp", "task", "bounces", "retry")

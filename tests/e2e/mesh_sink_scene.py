@@ -12,8 +12,8 @@ import pytest
 
 from smtp_edge.testing.admin_calls import AdminCalls
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.keeper import Keeper
-from tests.e2e.scene import wait_empty, wait_until
+from tests.support.processes.scene import wait_empty, wait_until
+from tests.support.servers.keeper import Keeper
 
 SINKS = """\
 [[sink]]

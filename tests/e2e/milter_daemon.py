@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Sequence
 
 from tests.conftest import find_command
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 
 class Filter:

@@ -21,7 +21,7 @@ import dns.rcode
 
 from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 ZONES = ("signed.test", "broken.test", "plain.test")
 START_TIMEOUT_S = 15.0

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import SMART_HOST, Cluster
-from tests.bench.lab.namespaces import Row
-from tests.e2e.keeper import Kept
+from tests.support.processes.namespaces import Row
+from tests.support.servers.keeper import Kept
 
 VISITED = re.compile(rb"\r\n\tby (relay-[abc])\.demo\.test \(smtpmesh\)")
 

@@ -16,11 +16,11 @@ from smtp_edge.testing.cluster import Relay
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.api_provider import Call, Fault, Provider
-from tests.e2e.keeper import Keeper
-from tests.e2e.one_relay import send, wait_kept
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.releases import from_release, unpack_release
-from tests.e2e.scene import admin_calls, events, wait_members, wait_until
+from tests.support.processes.one_relay import send, wait_kept
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.releases import from_release, unpack_release
+from tests.support.processes.scene import admin_calls, events, wait_members, wait_until
+from tests.support.servers.keeper import Keeper
 
 QUICK = "[queue]\nretry_first_s = 1\nretry_max_s = 2\n"
 PROBES = "[router]\nprobe_interval_s = 1\n"

@@ -19,11 +19,11 @@ import pytest
 from smtp_edge.features.applications.replication.table_changes import build_message
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.keeper import Keeper
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.postgresql import PostgreSQL, postgresql
-from tests.e2e.scene import admin_calls, wait_until
 from tests.long_form import FULL
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import admin_calls, wait_until
+from tests.support.servers.keeper import Keeper
+from tests.support.servers.postgresql import PostgreSQL, postgresql
 
 pytestmark = pytest.mark.peer("initdb")
 

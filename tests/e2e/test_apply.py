@@ -17,9 +17,9 @@ from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.submit import Submitter
 from tests.conftest import find_command
-from tests.e2e.forked import run_command
-from tests.e2e.releases import from_release, unpack_release
-from tests.e2e.scene import account, admin_calls, drain, events, wait_members, wait_until
+from tests.support.processes.forked import run_command
+from tests.support.processes.releases import from_release, unpack_release
+from tests.support.processes.scene import account, admin_calls, drain, events, wait_members, wait_until
 
 SERVER = """ListenAddress 127.0.0.1:{port}
 HostKey {folder}/host

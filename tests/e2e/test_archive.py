@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.one_relay import POLICIES, check_policy, one_relay, send, wait_kept
-from tests.e2e.scene import wait_until
 from tests.e2e.small_disk import fill, small_disk
+from tests.support.processes.one_relay import POLICIES, check_policy, one_relay, send, wait_kept
+from tests.support.processes.scene import wait_until
 
 BLIND = """
 [[sink]]

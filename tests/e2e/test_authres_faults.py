@@ -26,7 +26,7 @@ from smtp_edge.features.applications.dkim import DKIM
 from smtp_edge.sinks.testing import Outcome, ask
 from tests.e2e import nameservers
 from tests.e2e.nameservers import Nameservers
-from tests.e2e.one_relay import POLICIES, check_policy, one_relay, send, wait_kept
+from tests.support.processes.one_relay import POLICIES, check_policy, one_relay, send, wait_kept
 
 pytestmark = [
     pytest.mark.peer("knotd", "unbound"),

@@ -14,10 +14,10 @@ from pathlib import Path
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.keeper import Keeper
-from tests.e2e.scene import admin_calls, wait_members, wait_until
 from tests.long_form import FULL
-from tests.unit.smtp_edge.core.send.names import Server, Table
+from tests.support.processes.scene import admin_calls, wait_members, wait_until
+from tests.support.servers.keeper import Keeper
+from tests.support.servers.names import Server, Table
 from tests.unit.smtp_edge.core.send.servers import smtp_server
 
 PRIMARY, ADDRESSES = "127.0.0.9", ("127.0.0.2", "127.0.0.3", "127.0.0.4")

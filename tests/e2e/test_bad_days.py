@@ -13,10 +13,10 @@ from pathlib import Path
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.closed_port import closed_port
-from tests.e2e.keeper import Keeper
-from tests.e2e.one_relay import send
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import admin_calls, wait_members, wait_no_way, wait_until
+from tests.support.processes.one_relay import send
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import admin_calls, wait_members, wait_no_way, wait_until
+from tests.support.servers.keeper import Keeper
 
 DESCRIPTORS = 400
 """That the system allows a process; more than a node needs for itself."""

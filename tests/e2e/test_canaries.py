@@ -22,8 +22,8 @@ from smtp_edge.features.canary.record import Canary
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.dovecot import dovecot, make_mailbox
-from tests.e2e.forked import run_command
-from tests.e2e.scene import admin_calls, events, wait_members, wait_until
+from tests.support.processes.forked import run_command
+from tests.support.processes.scene import admin_calls, events, wait_members, wait_until
 
 TO = "canary@box.test"
 CANARY = f'[canary]\nto = "{TO}"\nfrom = "canary@demo.test"\ninterval_s = 1\ntimeout_s = 2\n'

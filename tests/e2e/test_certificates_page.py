@@ -15,7 +15,7 @@ import pytest
 from gossip.pki.identity import Authority, TrustBundle, certificate_der
 from smtp_edge.testing.admin_calls import AdminCalls
 from smtp_edge.testing.ports import find_port
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "certificates.md").read_text("utf-8").partition("\n## Certificates from certbot\n")[0]

@@ -24,7 +24,7 @@ from smtp_edge.sinks.testing import CLIENT, ask
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.conftest import find_command
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 
 SECRET, MAIL = "0123456789abcdefghijklmn", b"Subject: x\r\n\r\nhello\r\n"

@@ -27,10 +27,10 @@ from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.closed_port import closed_port
 from tests.e2e.clamd import LIMITS, MALWARE, clamd, lie
-from tests.e2e.keeper import Keeper
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import admin_calls, wait_members, wait_until
 from tests.repository.pages import BLOCKS, CLAMD_CONF
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import admin_calls, wait_members, wait_until
+from tests.support.servers.keeper import Keeper
 
 pytestmark = pytest.mark.peer("clamd")
 

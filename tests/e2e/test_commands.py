@@ -14,10 +14,10 @@ import pytest
 
 from smtp_edge.testing.admin_calls import AdminCalls
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.e2e import postfix
-from tests.e2e.keeper import Keeper
-from tests.e2e.postfix import Postfix
-from tests.e2e.scene import admin_calls, wait_until
+from tests.support.processes.scene import admin_calls, wait_until
+from tests.support.servers import postfix
+from tests.support.servers.keeper import Keeper
+from tests.support.servers.postfix import Postfix
 
 SINKS = """\
 [[sink]]

@@ -16,10 +16,10 @@ import pytest
 from smtp_edge.testing.ports import find_port
 from tests.e2e.clamd import MALWARE, clamd
 from tests.e2e.endpoint_process import Endpoint
-from tests.e2e.keeper import Keeper
 from tests.e2e.machines import SMTPMESH, Machines
-from tests.e2e.scene import wait_until
 from tests.repository.pages import ROOT
+from tests.support.processes.scene import wait_until
+from tests.support.servers.keeper import Keeper
 from tests.unit.smtp_edge.sinks.signatures import dkim_key, verifies
 
 __all__ = ["dkim_key"]

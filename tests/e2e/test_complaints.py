@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.complaints import Complaints
-from tests.e2e.one_relay import one_relay, send
+from tests.support.processes.complaints import Complaints
+from tests.support.processes.one_relay import one_relay, send
 
 
 @pytest.mark.parametrize(

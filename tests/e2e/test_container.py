@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.testing.ports import find_port
-from tests.e2e.keeper import Keeper
-from tests.e2e.one_relay import wait_kept
-from tests.e2e.scene import wait_until
+from tests.support.processes.one_relay import wait_kept
+from tests.support.processes.scene import wait_until
+from tests.support.servers.keeper import Keeper
 
 COMMAND = [sys.executable, "-m", "smtp_edge.cli"]
 MAIL = b"Subject: hello\r\n\r\nhello\r\n"

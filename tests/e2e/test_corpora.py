@@ -29,7 +29,7 @@ from tests.e2e.corpora import (
     files_of,
     with_crlf,
 )
-from tests.e2e.keeper import Keeper
+from tests.support.servers.keeper import Keeper
 
 
 @pytest.fixture(scope="module")

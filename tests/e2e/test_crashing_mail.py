@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.keeper import Keeper
-from tests.e2e.one_relay import send
-from tests.e2e.operator_commands import list_deliveries, smtpmesh
-from tests.e2e.scene import wait_until
+from tests.support.processes.one_relay import send
+from tests.support.processes.operator_commands import list_deliveries, smtpmesh
+from tests.support.processes.scene import wait_until
+from tests.support.servers.keeper import Keeper
 
 EXIT = """
 [[sink]]

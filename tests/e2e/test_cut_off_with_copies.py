@@ -18,10 +18,10 @@ import pytest
 
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.bench.lab.namespaces import Halves, call_inside, ip, unavailable
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import admin_calls, events, wait_members, wait_until
 from tests.long_form import FULL
+from tests.support.processes.namespaces import Halves, call_inside, ip, unavailable
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import admin_calls, events, wait_members, wait_until
 
 pytestmark = [pytest.mark.peer("ip"), pytest.mark.skipif(not FULL, reason="the long form only")]
 MAIL = b"Subject: %d\r\nMessage-ID: <%d@demo.test>\r\n\r\nhello\r\n"

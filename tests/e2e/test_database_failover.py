@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.bench.lab.namespaces import unavailable
 from tests.long_form import FULL
+from tests.support.processes.namespaces import unavailable
 
 pytestmark = [pytest.mark.peer("initdb"), pytest.mark.peer("ip")]
 SHORT = "--failovers 1 --primary kill --standby lagging --former writable --relays kill"

@@ -25,8 +25,8 @@ from smtp_edge.base.tables.database import Database
 from smtp_edge.sinks.api import LookupFailed, Tables
 from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
-from tests.e2e.postgresql import postgresql
-from tests.e2e.table_servers import PASSWORD, ROWS, Server, start_mariadb, start_slapd, write_certificates
+from tests.support.servers.postgresql import postgresql
+from tests.support.servers.table_servers import PASSWORD, ROWS, Server, start_mariadb, start_slapd, write_certificates
 
 pytestmark = [
     pytest.mark.peer("postmap", "slapd", "mariadbd", "pg_ctlcluster", "openssl"),

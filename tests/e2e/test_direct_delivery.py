@@ -19,11 +19,12 @@ import pytest
 
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.e2e import nameservers, postfix
+from tests.e2e import nameservers
 from tests.e2e.nameservers import Nameservers
-from tests.e2e.postfix import Postfix
-from tests.e2e.scene import events, records, wait_until
-from tests.unit.smtp_edge.core.send.certificates import issue, row, tlsa
+from tests.support.processes.scene import events, records, wait_until
+from tests.support.servers import postfix
+from tests.support.servers.certificates import issue, row, tlsa
+from tests.support.servers.postfix import Postfix
 
 pytestmark = [
     pytest.mark.peer("postfix", "knotd", "unbound"),

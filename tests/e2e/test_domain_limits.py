@@ -6,11 +6,11 @@ import asyncio
 from pathlib import Path
 
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.bench.fault_trials.dead_hops import DIRECT, name_server
-from tests.bench.fault_trials.deferred import connect, submit, until
-from tests.bench.lab.host import Host, listening
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import admin_calls, wait_members, wait_until
+from tests.support.processes.submitting import connect, submit, until
+from tests.support.servers.every_name import DIRECT, name_server
+from tests.support.servers.host import Host, listening
 
 LIMITS = """
 [[domain]]

@@ -12,8 +12,8 @@ from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.submit import Submitter
-from tests.e2e.operator_commands import list_deliveries, smtpmesh
-from tests.e2e.scene import account, admin_calls, drain, events, wait_members, wait_until
+from tests.support.processes.operator_commands import list_deliveries, smtpmesh
+from tests.support.processes.scene import account, admin_calls, drain, events, wait_members, wait_until
 
 LATER = "later@example.test"
 SETTINGS = "[queue]\nretry_first_s = 25\nretry_factor = 1\nretry_max_s = 25\n"

@@ -5,7 +5,7 @@ import smtplib
 import pytest
 
 from smtp_edge.testing import HostReply
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 SENDER = "sender@example.test"
 pytestmark = pytest.mark.smtp_cluster(nodes=1)

@@ -10,11 +10,11 @@ import pytest
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.closed_port import closed_port
-from tests.e2e.one_relay import send
-from tests.e2e.operator_commands import list_deliveries, smtpmesh
-from tests.e2e.postgresql import postgresql
-from tests.e2e.releases import from_release, unpack_release
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.support.processes.one_relay import send
+from tests.support.processes.operator_commands import list_deliveries, smtpmesh
+from tests.support.processes.releases import from_release, unpack_release
+from tests.support.processes.scene import admin_calls, wait_members, wait_until
+from tests.support.servers.postgresql import postgresql
 
 MAIL = b"Subject: hello\r\n\r\nhello\r\n"
 HOLDS = {

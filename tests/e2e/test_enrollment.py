@@ -12,7 +12,7 @@ import pytest
 from gossip.pki.identity import certificate_der
 from smtp_edge.setup.new_node.certificates import load_authority
 from tests.e2e.machines import Machines
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.e2e.event_endpoint import LIBRARY, EventEndpoint
-from tests.e2e.one_relay import send
-from tests.e2e.operator_commands import list_deliveries, smtpmesh
-from tests.e2e.scene import wait_until
+from tests.support.processes.one_relay import send
+from tests.support.processes.operator_commands import list_deliveries, smtpmesh
+from tests.support.processes.scene import wait_until
+from tests.support.servers.event_endpoint import LIBRARY, EventEndpoint
 
 pytestmark = pytest.mark.skipif(not LIBRARY.exists(), reason="needs standardwebhooks (deploy/run.py installs it)")
 

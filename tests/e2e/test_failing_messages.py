@@ -8,10 +8,10 @@ import sqlite3
 import pytest
 
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.keeper import Keeper
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import wait_until
 from tests.e2e.sink_servers import Application, Filter, Scanner, serve
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import wait_until
+from tests.support.servers.keeper import Keeper
 
 ODD_COUNT = 8
 GOOD_COUNT = 32

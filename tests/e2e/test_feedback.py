@@ -16,14 +16,14 @@ import pytest
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.event_endpoint import EventEndpoint
-from tests.e2e.keeper import Keeper
-from tests.e2e.operator_commands import edit, smtpmesh
-from tests.e2e.postgresql import postgresql
-from tests.e2e.releases import from_release, unpack_release
-from tests.e2e.scene import admin_calls, wait_members, wait_until
-from tests.unit.smtp_edge.features.feedback import samples
-from tests.unit.smtp_edge.features.feedback.samples import ANN, MESSAGE_ID, NO_USER, REQUESTS, bounce_mail
+from tests.support.parts import samples
+from tests.support.parts.samples import ANN, MESSAGE_ID, NO_USER, REQUESTS, bounce_mail
+from tests.support.processes.operator_commands import edit, smtpmesh
+from tests.support.processes.releases import from_release, unpack_release
+from tests.support.processes.scene import admin_calls, wait_members, wait_until
+from tests.support.servers.event_endpoint import EventEndpoint
+from tests.support.servers.keeper import Keeper
+from tests.support.servers.postgresql import postgresql
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "feedback.md").read_text()
 SECRET = "0123456789abcdef"

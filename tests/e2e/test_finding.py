@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.tools.demo.cluster import SMART_HOST, Cluster
-from tests.e2e.keeper import Keeper
-from tests.e2e.one_relay import send, wait_kept
-from tests.e2e.operator_commands import ask, edit
-from tests.e2e.releases import from_release, unpack_release
-from tests.e2e.scene import admin_calls, wait_empty, wait_members, wait_until
+from tests.support.processes.one_relay import send, wait_kept
+from tests.support.processes.operator_commands import ask, edit
+from tests.support.processes.releases import from_release, unpack_release
+from tests.support.processes.scene import admin_calls, wait_empty, wait_members, wait_until
+from tests.support.servers.keeper import Keeper
 
 MAIL = b"Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?= <b>\r\nMessage-ID: <crossing@demo.test>\r\n\r\nhello\r\n"
 

@@ -26,13 +26,13 @@ from smtp_edge.auth.users import hash_password
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.conftest import PEERS, find_command
-from tests.e2e import postfix
 from tests.e2e.foreign import PASSWORD, USER, Foreign, missing
-from tests.e2e.keeper import Keeper, Kept
-from tests.e2e.postfix import Postfix
-from tests.e2e.scene import events, wait_until
 from tests.long_form import FULL
-from tests.unit.smtp_edge.core.send.certificates import issue
+from tests.support.processes.scene import events, wait_until
+from tests.support.servers import postfix
+from tests.support.servers.certificates import issue
+from tests.support.servers.keeper import Keeper, Kept
+from tests.support.servers.postfix import Postfix
 
 TIMEOUT_S = 120.0 if FULL else 30.0
 LARGE_BYTES = 30_000_000 if FULL else 3_000_000

@@ -14,7 +14,7 @@ from smtp_edge.testing.cluster import CLUSTER_NAME, Relay
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
-from tests.e2e.scene import admin_calls, events, wait_members, wait_until
+from tests.support.processes.scene import admin_calls, events, wait_members, wait_until
 
 LATER = Version(2**40, 1)
 """Newer than anything that the victim has said."""

@@ -15,9 +15,9 @@ from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.relay_watch import read_attempts
 from smtp_edge.tools.demo.submit import Submitter
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import CALL_MAX_S, account, admin_calls, drain, events, wait_members, wait_until
 from tests.e2e.small_disk import fill, small_disk
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import CALL_MAX_S, account, admin_calls, drain, events, wait_members, wait_until
 
 SETTINGS = "[queue]\nfree_bytes_min = 4194304\n"
 HOSTS = (HostPlan("A", 40), HostPlan("B", 40))

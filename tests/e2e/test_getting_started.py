@@ -24,9 +24,9 @@ import pytest
 from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
-from tests.bench.lab.namespaces import Halves, call_inside, ip, unavailable
 from tests.e2e.dkim_verifiers import ask_dkimpy
-from tests.e2e.scene import wait_until
+from tests.support.processes.namespaces import Halves, call_inside, ip, unavailable
+from tests.support.processes.scene import wait_until
 
 pytestmark = pytest.mark.peer("ip", "unshare", "nsenter", "setpriv", "openssl", "dkimverify")
 ROOT = Path(__file__).resolve().parents[2]

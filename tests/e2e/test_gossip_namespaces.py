@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from gossip.settings import GossipSettings
-from tests.bench.lab.cluster import GossipCluster, Process
-from tests.bench.lab.namespaces import Halves, unavailable
-from tests.e2e.scene import wait_until
 from tests.long_form import FULL
+from tests.support.processes.cluster import GossipCluster, Process
+from tests.support.processes.namespaces import Halves, unavailable
+from tests.support.processes.scene import wait_until
 
 pytestmark = pytest.mark.peer("ip")
 COUNT = 10

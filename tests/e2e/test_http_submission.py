@@ -22,10 +22,10 @@ from smtp_edge.auth.users import hash_password
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.fuzzers.http_schema import LISTENER
-from tests.e2e.event_endpoint import EventEndpoint
-from tests.e2e.keeper import Keeper
-from tests.e2e.one_relay import wait_kept
-from tests.e2e.scene import wait_until
+from tests.support.processes.one_relay import wait_kept
+from tests.support.processes.scene import wait_until
+from tests.support.servers.event_endpoint import EventEndpoint
+from tests.support.servers.keeper import Keeper
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "http-submission.md").read_text()

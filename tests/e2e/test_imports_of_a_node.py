@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.keeper import Keeper
-from tests.e2e.one_relay import send, wait_kept
-from tests.e2e.operator_commands import smtpmesh
+from tests.support.processes.one_relay import send, wait_kept
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.servers.keeper import Keeper
 
 UNUSED = {
     *("aiohttp", "asyncpg", "ctypes", "dns", "greenlet._greenlet", "numpy"),

@@ -16,11 +16,11 @@ from smtp_edge.features.applications.lists.store import Store
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e import list_scenario as story
 from tests.e2e import mailman
-from tests.e2e.keeper import Keeper, Kept
 from tests.e2e.list_scenario import ANN, BOB, EVE, FIELDS, LIST, OWNER, Copy
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import admin_calls, wait_until
 from tests.long_form import FULL
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import admin_calls, wait_until
+from tests.support.servers.keeper import Keeper, Kept
 from tests.unit.smtp_edge.features.applications.lists.members import add_members
 
 SETTINGS = """\

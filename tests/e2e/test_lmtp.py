@@ -17,7 +17,7 @@ import pytest
 
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.conftest import find_command
-from tests.e2e.scene import admin_calls, events, records, wait_until
+from tests.support.processes.scene import admin_calls, events, records, wait_until
 
 pytestmark = [
     pytest.mark.peer("dovecot", "lmtp"),

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.e2e.one_relay import send
-from tests.e2e.operator_commands import list_deliveries, smtpmesh
-from tests.e2e.scene import admin_calls, events, wait_members, wait_until
+from tests.support.processes.one_relay import send
+from tests.support.processes.operator_commands import list_deliveries, smtpmesh
+from tests.support.processes.scene import admin_calls, events, wait_members, wait_until
 
 MAIL = b"Subject: %d\r\nMessage-ID: <%d@demo.test>\r\n\r\nhello\r\n"
 LIMIT_S = 60

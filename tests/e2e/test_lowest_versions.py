@@ -17,9 +17,9 @@ import pytest
 from smtp_edge.testing.process import SOURCE_ROOT
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.closed_port import closed_port
-from tests.e2e.one_relay import send
-from tests.e2e.scene import admin_calls, wait_members, wait_until
-from tests.unit.smtp_edge.core.receive.listening import write_certificate
+from tests.support.parts.listening import write_certificate
+from tests.support.processes.one_relay import send
+from tests.support.processes.scene import admin_calls, wait_members, wait_until
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 
 LOGIN = 'tls = "encrypted"\nuser = "relay"\npassword_file = "password"'

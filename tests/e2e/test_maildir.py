@@ -15,7 +15,7 @@ import pytest
 
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.dovecot import dovecot, make_mailbox
-from tests.e2e.scene import admin_calls, wait_until
+from tests.support.processes.scene import admin_calls, wait_until
 
 pytestmark = [
     pytest.mark.peer("dovecot", "imap"),

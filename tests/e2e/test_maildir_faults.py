@@ -14,9 +14,9 @@ from pathlib import Path
 
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.scene import admin_calls, wait_until
 from tests.e2e.small_disk import fill, small_disk
 from tests.long_form import FULL
+from tests.support.processes.scene import admin_calls, wait_until
 
 KILLS = 10 if FULL else 3
 MESSAGES_PER_KILL = 40

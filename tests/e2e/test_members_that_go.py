@@ -14,8 +14,8 @@ import pytest
 from smtp_edge.testing.ports import find_port
 from smtp_edge.testing.process import ChildProcess
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.e2e.forked import run_command
-from tests.e2e.scene import admin_calls, cut_off, events, wait_members, wait_no_way, wait_until
+from tests.support.processes.forked import run_command
+from tests.support.processes.scene import admin_calls, cut_off, events, wait_members, wait_no_way, wait_until
 
 WAIT_S = 30.0
 

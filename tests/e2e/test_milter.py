@@ -26,10 +26,10 @@ from smtp_edge.testing.cluster import Relay
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.clamd import MALWARE, clamd, lie
-from tests.e2e.keeper import Keeper
 from tests.e2e.milter_daemon import Filter
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import wait_until
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import wait_until
+from tests.support.servers.keeper import Keeper
 from tests.unit.smtp_edge.features.applications.dkim_keys import verifies, write
 from tests.unit.smtp_edge.features.applications.milter.builders import milter, packet
 

@@ -17,8 +17,8 @@ import pytest
 
 from smtp_edge.testing.ports import find_port
 from smtp_edge.testing.process import SOURCE_ROOT
-from tests.e2e.one_relay import POLICIES, check_policy, one_relay, send, wait_kept
-from tests.e2e.scene import records, wait_until
+from tests.support.processes.one_relay import POLICIES, check_policy, one_relay, send, wait_kept
+from tests.support.processes.scene import records, wait_until
 
 SINK = """
 [[sink]]

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.unit.smtp_edge.core.receive.listening import RawClient
+from tests.support.parts.listening import RawClient
 from tests.unit.smtp_edge.core.send.servers import Script, SmtpServer, smtp_server
 
 WIDE = """\

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e import odd_sessions
-from tests.e2e.postfix import missing
 from tests.long_form import FULL
+from tests.support.processes import odd_sessions
+from tests.support.servers.postfix import missing
 
 
 @pytest.mark.peer("postfix")

@@ -21,11 +21,11 @@ from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.closed_port import closed_port
-from tests.e2e.one_relay import send
-from tests.e2e.operator_commands import ask, edit
-from tests.e2e.postgresql import postgresql
-from tests.e2e.releases import from_release, unpack_release
-from tests.e2e.scene import CALL_MAX_S, admin_calls, wait_members, wait_no_way, wait_until
+from tests.support.processes.one_relay import send
+from tests.support.processes.operator_commands import ask, edit
+from tests.support.processes.releases import from_release, unpack_release
+from tests.support.processes.scene import CALL_MAX_S, admin_calls, wait_members, wait_no_way, wait_until
+from tests.support.servers.postgresql import postgresql
 from tests.unit.smtp_edge.admin.views import make_identity
 
 MAIL = b"Subject: waits\r\n\r\nhello\r\n"

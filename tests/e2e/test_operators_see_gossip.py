@@ -18,8 +18,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.testing.process import SOURCE_ROOT
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.e2e.forked import run_command
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.support.processes.forked import run_command
+from tests.support.processes.scene import admin_calls, wait_members, wait_until
 
 METRICS = '[metrics]\nlisten = "127.0.0.1:0"\n'
 ENVIRONMENT = dict(os.environ, PYTHONPATH=f"{SOURCE_ROOT}{os.pathsep}{SOURCE_ROOT / 'proto'}")

@@ -9,12 +9,12 @@ import pytest
 
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.keeper import Keeper
-from tests.e2e.one_relay import send
-from tests.e2e.operator_commands import ask, edit, smtpmesh, stop
-from tests.e2e.postgresql import postgresql
-from tests.e2e.releases import from_release, unpack_release
-from tests.e2e.scene import admin_calls, wait_empty, wait_members, wait_until
+from tests.support.processes.one_relay import send
+from tests.support.processes.operator_commands import ask, edit, smtpmesh, stop
+from tests.support.processes.releases import from_release, unpack_release
+from tests.support.processes.scene import admin_calls, wait_empty, wait_members, wait_until
+from tests.support.servers.keeper import Keeper
+from tests.support.servers.postgresql import postgresql
 
 MAIL = b"Subject: hello\r\n\r\nhello\r\n"
 ALL = {"drain", "pin", "stop"}

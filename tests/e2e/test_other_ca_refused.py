@@ -10,7 +10,7 @@ from gossip.pki.identity import Authority
 from smtp_edge.testing.cluster import CLUSTER_NAME, Relay
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.outsiders import call
-from tests.e2e.scene import admin_calls, events, wait_members, wait_until
+from tests.support.processes.scene import admin_calls, events, wait_members, wait_until
 
 REFUSALS = ("gossip.handshake_refused", "gossip.peer_refused")
 REFUSED_WITHIN_S = 60.0

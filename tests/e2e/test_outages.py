@@ -4,8 +4,8 @@ import grpc
 
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1.admin_pb2_grpc import AdminStub
-from tests.e2e.provider_faults import send
-from tests.e2e.scene import wait_until
+from tests.support.processes.provider_faults import send
+from tests.support.processes.scene import wait_until
 
 
 def list_outages(cluster):

@@ -14,8 +14,8 @@ import pytest
 
 from smtp_edge.testing.process import SOURCE_ROOT
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.keeper import Keeper
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
+from tests.support.servers.keeper import Keeper
 from tests.unit.smtp_edge.sinks.page import block
 
 PROJECT = """\

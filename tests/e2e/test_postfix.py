@@ -17,9 +17,9 @@ from smtp_edge.testing.records import ID_HEADER
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.submit import Submitter
-from tests.e2e.postfix import Postfix, missing
-from tests.e2e.scene import account, records, wait_until
 from tests.long_form import FULL
+from tests.support.processes.scene import account, records, wait_until
+from tests.support.servers.postfix import Postfix, missing
 
 MESSAGE_COUNT = int(os.environ.get("SMTPMESH_E2E_MESSAGES", "1000" if FULL else "60"))
 SIZE_BYTES_MIN, SIZE_BYTES_MAX = 1024, 10 * 1024 * 1024

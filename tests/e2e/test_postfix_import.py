@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.postfix_sites import SITES
-from tests.e2e.postfix_trial import find_faults, run_trials, unavailable
+from tests.support.processes.postfix_sites import SITES
+from tests.support.processes.postfix_trial import find_faults, run_trials, unavailable
 
 NAMES = ("provider", "gateway", "sanity", "forwarder", "own-mail", "untranslatable", "m365-connector", "mailboxes")
 

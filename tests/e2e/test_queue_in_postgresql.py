@@ -14,11 +14,11 @@ import pytest
 
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.closed_port import closed_port
-from tests.e2e.keeper import Keeper
-from tests.e2e.one_relay import send
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.postgresql import PostgreSQL, postgresql
-from tests.e2e.scene import admin_calls, wait_empty, wait_until
+from tests.support.processes.one_relay import send
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import admin_calls, wait_empty, wait_until
+from tests.support.servers.keeper import Keeper
+from tests.support.servers.postgresql import PostgreSQL, postgresql
 
 pytest.importorskip("psycopg")
 MAIL = b"Subject: %d\r\n\r\nhello\r\n"

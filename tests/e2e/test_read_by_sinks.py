@@ -20,7 +20,7 @@ from smtp_edge.sinks.testing import ask
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.corpora import FOLDERS, SETTINGS, TAKEN, Scene, Sender, files_of, with_crlf
-from tests.e2e.keeper import Keeper
+from tests.support.servers.keeper import Keeper
 
 MESSAGES_MIN = 200
 SINKS = """

@@ -17,7 +17,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.testing.process import SOURCE_ROOT
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.support.processes.scene import admin_calls, wait_members, wait_until
 
 SERVICE = "smtpmesh.admin.v1.Admin"
 VOLATILE = {

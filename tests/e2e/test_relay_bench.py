@@ -14,7 +14,6 @@ import pytest
 from smtp_edge.testing.ports import find_port
 from smtp_edge.testing.process import SOURCE_ROOT
 from smtp_edge.tools.demo.ledger import Kill
-from tests.bench.lab.namespaces import unavailable
 from tests.bench.lab.relays.accounting import RELAY, Sent, classes_of_doubles, draw_up, receiving, sending
 from tests.bench.lab.relays.load import Mix, Pulse, parse_mix
 from tests.bench.lab.relays.scores import Scores, build_bars, find_failures
@@ -22,6 +21,7 @@ from tests.bench.lab.relays.sender import Plan
 from tests.bench.lab.relays.trial import Score
 from tests.bench.lab.wire import TUN
 from tests.long_form import FULL
+from tests.support.processes.namespaces import unavailable
 
 LONG_FORM = pytest.mark.skipif(not FULL, reason="the long form only")
 """Marks tests that show only that a benchmark still runs. Other tests show the same of the relay."""

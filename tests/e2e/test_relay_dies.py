@@ -8,8 +8,8 @@ from pathlib import Path
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.submit import Submitter
-from tests.e2e.scene import account, admin_calls, drain, wait_members, wait_until
 from tests.long_form import FULL
+from tests.support.processes.scene import account, admin_calls, drain, wait_members, wait_until
 
 KILL_COUNT = int(os.environ.get("SMTPMESH_E2E_KILLS", "10" if FULL else "3"))
 RATE_MPS = 50.0

@@ -25,8 +25,8 @@ from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.submit import Connections, Submitter
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import account, admin_calls, drain, events, wait_until
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import account, admin_calls, drain, events, wait_until
 
 STATIC = "tests.unit.smtp_edge.sinks.example_sinks:Static"
 

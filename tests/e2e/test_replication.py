@@ -10,9 +10,9 @@ import pytest
 from smtp_edge.tools.demo.cluster import Cluster
 from smtp_edge.tools.demo.replication import BETWEEN, Scene, mesh
 from smtp_edge.tools.demo.screen import PlainScreen
-from tests.e2e.postgresql import postgresql
-from tests.e2e.scene import admin_calls, wait_members, wait_until
 from tests.long_form import FULL
+from tests.support.processes.scene import admin_calls, wait_members, wait_until
+from tests.support.servers.postgresql import postgresql
 
 CHANGES = 10_000 if FULL else 2000
 TABLE = "CREATE TABLE parts (id bigint PRIMARY KEY, name text NOT NULL, price numeric, made timestamptz DEFAULT now())"

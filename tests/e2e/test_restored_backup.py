@@ -14,10 +14,10 @@ from gossip.pki.identity import Identity
 from gossip.transport.recall import recall
 from smtp_edge.core.queue.sql.queue_memo import decode_memo
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.keeper import Keeper
-from tests.e2e.one_relay import send
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import admin_calls, wait_members, wait_no_way, wait_until
+from tests.support.processes.one_relay import send
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import admin_calls, wait_members, wait_no_way, wait_until
+from tests.support.servers.keeper import Keeper
 
 MAIL = b"Subject: %d\r\n\r\nhello\r\n"
 SLOW = """

@@ -13,7 +13,7 @@ from gossip.pki.identity import certificate_der, node_id_of
 from gossip.pki.revocation_files import build_text
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.e2e.scene import admin_calls, events, wait_members, wait_until
+from tests.support.processes.scene import admin_calls, events, wait_members, wait_until
 
 
 @pytest.fixture

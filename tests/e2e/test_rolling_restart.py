@@ -15,11 +15,11 @@ import pytest
 
 from smtp_edge.tools.demo.cluster import Cluster
 from smtp_edge.tools.demo.submit import Submitter
-from tests.e2e.keeper import Keeper
-from tests.e2e.operator_commands import stop
-from tests.e2e.releases import RELEASES, from_release, unpack_release
-from tests.e2e.scene import admin_calls, wait_empty, wait_members, wait_until
 from tests.long_form import FULL
+from tests.support.processes.operator_commands import stop
+from tests.support.processes.releases import RELEASES, from_release, unpack_release
+from tests.support.processes.scene import admin_calls, wait_empty, wait_members, wait_until
+from tests.support.servers.keeper import Keeper
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "upgrade.md").read_text("utf-8")

@@ -16,8 +16,8 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from smtp_edge.cli import cli
-from tests.e2e.provider_faults import list_processes_in, send
-from tests.e2e.scene import wait_until
+from tests.support.processes.provider_faults import list_processes_in, send
+from tests.support.processes.scene import wait_until
 
 SANDBOX = [sys.executable, "-m", "smtp_edge.cli", "sandbox"]
 

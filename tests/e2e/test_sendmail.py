@@ -19,8 +19,8 @@ from smtp_edge.base.smtp.drop_folder import prepare_folder
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.conftest import find_command
-from tests.e2e.keeper import Keeper, Kept
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
+from tests.support.servers.keeper import Keeper, Kept
 
 PROGRAM = Path(sys.executable).with_name("smtpmesh")
 SETTINGS = """

@@ -22,11 +22,11 @@ from smtp_edge.features.applications.milter.sink import Milter
 from smtp_edge.sinks.testing import ask
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.bench.lab.namespaces import Row, call_inside, unavailable
 from tests.e2e.dkim_verifiers import ask_dkimpy, opendkim
-from tests.e2e.keeper import Keeper
 from tests.e2e.relay_row import settle_in, visited
-from tests.e2e.scene import admin_calls, wait_until
+from tests.support.processes.namespaces import Row, call_inside, unavailable
+from tests.support.processes.scene import admin_calls, wait_until
+from tests.support.servers.keeper import Keeper
 from tests.unit.smtp_edge.features.applications.dkim_keys import record_of, write
 from tests.unit.smtp_edge.features.applications.lists.members import add_members
 

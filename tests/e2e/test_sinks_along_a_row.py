@@ -21,11 +21,11 @@ import pytest
 
 from smtp_edge.features.applications.lists.store import Store
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.bench.lab.namespaces import Row, call_inside, unavailable
-from tests.e2e.keeper import Keeper
 from tests.e2e.mesh_sink_scene import MEMBERS, SINKS, Scene, expanded, kill_at_the_question, kill_at_the_scan
 from tests.e2e.relay_row import settle_in, visited
-from tests.e2e.scene import admin_calls, wait_empty, wait_until
+from tests.support.processes.namespaces import Row, call_inside, unavailable
+from tests.support.processes.scene import admin_calls, wait_empty, wait_until
+from tests.support.servers.keeper import Keeper
 from tests.unit.smtp_edge.features.applications.lists.members import add_members
 
 pytestmark = pytest.mark.peer("ip")

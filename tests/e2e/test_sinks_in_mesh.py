@@ -15,7 +15,6 @@ import pytest
 
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.closed_port import closed_port
-from tests.e2e.keeper import Keeper
 from tests.e2e.mesh_sink_scene import (
     MEMBERS,
     SINKS,
@@ -24,7 +23,8 @@ from tests.e2e.mesh_sink_scene import (
     kill_at_the_question,
     kill_at_the_scan,
 )
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.support.processes.scene import admin_calls, wait_members, wait_until
+from tests.support.servers.keeper import Keeper
 
 
 @pytest.fixture

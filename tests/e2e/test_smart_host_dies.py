@@ -10,7 +10,7 @@ from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.relay_watch import DownWatch, measure_reroute, read_attempts
 from smtp_edge.tools.demo.submit import Submitter
-from tests.e2e.scene import account, admin_calls, drain, wait_members, wait_until
+from tests.support.processes.scene import account, admin_calls, drain, wait_members, wait_until
 
 HOSTS = (HostPlan("A", 60), HostPlan("B", 60))
 

@@ -10,12 +10,12 @@ import pytest
 
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.keeper import Keeper
-from tests.e2e.one_relay import send
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.postfix import Postfix, missing
-from tests.e2e.scene import wait_until
-from tests.unit.smtp_edge.core.send.certificates import issue
+from tests.support.processes.one_relay import send
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import wait_until
+from tests.support.servers.certificates import issue
+from tests.support.servers.keeper import Keeper
+from tests.support.servers.postfix import Postfix, missing
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 
 MAIL = b"Subject: hello\r\n\r\nhello\r\n"

@@ -13,8 +13,8 @@ import aiosmtplib
 import pytest
 
 from smtp_edge.testing import ClusterError
-from tests.e2e.provider_faults import FAULTS, list_processes_in, send
-from tests.e2e.scene import wait_until
+from tests.support.processes.provider_faults import FAULTS, list_processes_in, send
+from tests.support.processes.scene import wait_until
 
 EVERYTHING = Path(__file__).parents[1] / "unit" / "smtp_edge" / "testing" / "everything.toml"
 PYTEST = [sys.executable, "-B", "-m", "pytest", "-qs", "-p", "no:asyncio", "-p", "no:cacheprovider"]

@@ -24,9 +24,9 @@ import pytest
 from smtp_edge.testing.ports import find_port
 from smtp_edge.testing.records import ID_HEADER
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.e2e.postfix import Postfix, missing
-from tests.e2e.scene import records, wait_until
 from tests.long_form import FULL
+from tests.support.processes.scene import records, wait_until
+from tests.support.servers.postfix import Postfix, missing
 
 REPAIRING = """\
 [[listener]]

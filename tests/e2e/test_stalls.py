@@ -16,8 +16,8 @@ from pathlib import Path
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.dovecot import listens
-from tests.e2e.one_relay import one_relay, send, wait_kept
-from tests.e2e.scene import admin_calls, wait_until
+from tests.support.processes.one_relay import one_relay, send, wait_kept
+from tests.support.processes.scene import admin_calls, wait_until
 
 CLIENTS = 150
 ENDLESS_LINE = b"x" * 1_000_000

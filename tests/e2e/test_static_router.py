@@ -5,7 +5,7 @@ import smtplib
 
 import pytest
 
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 SINK = """\
 [[sink]]

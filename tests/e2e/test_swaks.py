@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.e2e.scene import records, wait_until
+from tests.support.processes.scene import records, wait_until
 
 pytestmark = [
     pytest.mark.peer("swaks"),

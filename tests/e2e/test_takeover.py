@@ -13,10 +13,10 @@ import pytest
 
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.e2e.one_relay import send
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.postgresql import PostgreSQL, postgresql
-from tests.e2e.scene import admin_calls, events, wait_empty, wait_members, wait_no_way, wait_until
+from tests.support.processes.one_relay import send
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import admin_calls, events, wait_empty, wait_members, wait_no_way, wait_until
+from tests.support.servers.postgresql import PostgreSQL, postgresql
 
 pytest.importorskip("psycopg")
 pytestmark = pytest.mark.peer("initdb")

@@ -8,9 +8,9 @@ import pytest
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.submit import Submitter
-from tests.e2e.operator_commands import stop
-from tests.e2e.scene import account, admin_calls, cut_off, drain, events, wait_members, wait_until
 from tests.long_form import FULL
+from tests.support.processes.operator_commands import stop
+from tests.support.processes.scene import account, admin_calls, cut_off, drain, events, wait_members, wait_until
 
 KILLS = 10 if FULL else 3
 RATE_MPS = 60.0

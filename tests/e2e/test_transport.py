@@ -6,9 +6,9 @@ import json
 import smtplib
 from pathlib import Path
 
-from tests.e2e.one_relay import one_relay, wait_kept
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import wait_until
+from tests.support.processes.one_relay import one_relay, wait_kept
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import wait_until
 
 SINKS = """
 [[sink]]

@@ -11,7 +11,7 @@ from smtp_edge.testing.cluster import Relay
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.outsiders import call
-from tests.e2e.scene import CALL_MAX_S, events, wait_until
+from tests.support.processes.scene import CALL_MAX_S, events, wait_until
 
 REFUSED_WITHIN_S = 10.0
 

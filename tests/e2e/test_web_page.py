@@ -15,9 +15,9 @@ from smtp_edge.config.load import load_configuration
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.web.charts import build_charts
 from smtpmesh.admin.v1 import admin_pb2 as pb
-from tests.bench.lab.browser import CHROMIUM, launch, list_overlaps
 from tests.e2e.joined_cluster import NAMES, JoinedCluster
-from tests.e2e.scene import wait_until
+from tests.support.processes.browser import CHROMIUM, launch, list_overlaps
+from tests.support.processes.scene import wait_until
 
 PATIENCE_MS = 30_000
 TABS_MAX = 80

@@ -19,9 +19,9 @@ from typing import Any
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.endpoint_process import Endpoint
-from tests.e2e.keeper import Keeper
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import admin_calls, wait_until
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import admin_calls, wait_until
+from tests.support.servers.keeper import Keeper
 
 SETTINGS = """\
 [queue]

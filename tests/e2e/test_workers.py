@@ -20,9 +20,9 @@ from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import Kill, Ledger, to_text
 from smtp_edge.tools.demo.submit import Connections, Submitter
-from tests.bench.lab.account import is_alive
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import CALL_MAX_S, account, cut_off, events, wait_empty, wait_no_way, wait_until
+from tests.support.processes.account import is_alive
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import CALL_MAX_S, account, cut_off, events, wait_empty, wait_no_way, wait_until
 
 WORKERS = 2
 HOST = HostPlan("A")

@@ -18,7 +18,7 @@ from smtp_edge.core.queue.sql.transfer import count_adoptions
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.envelope import MailData
 from smtp_edge.features.copies.store import CopiedStore
-from tests.e2e.postgresql import PostgreSQL
+from tests.support.servers.postgresql import PostgreSQL
 from tests.unit.smtp_edge.core.queue.builders import AT, build_note
 from tests.unit.smtp_edge.features.copies.stand_in_keeper import Keeper
 

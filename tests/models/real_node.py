@@ -33,7 +33,7 @@ from smtp_edge.testing.ports import find_port
 from smtpmesh.feedback.v1.feedback_pb2 import ListFactsRequest
 from tests.models.configurations import ADDRESSES, CALLERS, DOORS, SERVERS, Question, answer, build_files, build_toml
 from tests.models.node_model import Configuration
-from tests.unit.smtp_edge.core.send.certificates import issue, server_context
+from tests.support.servers.certificates import issue, server_context
 from tests.unit.smtp_edge.node.worlds import FREE_BYTES
 
 LIMIT_S = 60

@@ -20,7 +20,7 @@ from smtp_edge.envelope import Client
 from smtp_edge.simulation import Mesh
 from tests.models.histories import Dice, histories
 from tests.models.limits_model import Logins, Mail, Quota, SenderLimit, judge_sender
-from tests.unit.router.example_meshes import CLASS, build_engine, host
+from tests.support.simulation.example_meshes import CLASS, build_engine, host
 
 DAY_S = 86_400
 UNITS = ("messages", "recipients")

@@ -26,10 +26,10 @@ from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.envelope import MailData, Recipient
-from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.models.histories import Dice, histories
 from tests.models.queue_backends import SETTINGS, InPostgreSQL, InSQLite, WithCopies
 from tests.models.queue_model import Delivery, Key, QueueModel
+from tests.support.servers.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import HEADER, build_new, build_note
 from tests.unit.smtp_edge.node.worlds import NodeWithFakes, build_world
 

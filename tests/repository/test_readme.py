@@ -18,8 +18,8 @@ import pytest
 
 from smtp_edge.setup.new_node.provision import PORT_STEP
 from smtp_edge.testing.ports import PORT_TRIES_MAX, _reserve, find_port
-from tests.e2e.scene import wait_until
 from tests.repository.pages import ROOT, list_blocks
+from tests.support.processes.scene import wait_until
 
 README = (ROOT / "README.md").read_text("utf-8")
 BLOCKS = [block.text for block in list_blocks(ROOT / "README.md")]

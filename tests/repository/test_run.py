@@ -60,7 +60,7 @@ def test_every_bench_has_one_kind_and_a_name_of_its_own() -> None:
         (["smtp_edge/cli/mail/send.py", "gossip/new.py"], ["tests/unit/gossip", "tests/unit/smtp_edge/cli/mail"]),
         (["smtp_edge/tools/web/static/views/nodes.js"], ["tests/unit/smtp_edge/tools/web"]),
         (["tests/unit/router/test_engine.py"], ["tests/unit/router/test_engine.py"]),
-        (["tests/unit/router/example_meshes.py"], ["tests/unit/router"]),
+        (["tests/unit/router/__init__.py"], ["tests/unit/router"]),
         (["tests/unit/router/removed/test_removed.py"], ["tests/unit/router"]),
         (["tests/conftest.py"], ["tests/dialogs", "tests/repository", "tests/smoke", "tests/unit"]),
         (["README.md", "docs/routing.md", "tests/manual/keys.py"], ["tests/repository"]),

@@ -5,9 +5,11 @@ The examples have `MODULE` in place of a test module's name, because the check r
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
-from tests.repository.support_imports import find_imports
+from tests.repository.support_imports import ROOT, find_imports
 
 
 @pytest.mark.parametrize(
@@ -39,3 +41,9 @@ def test_an_import_of_a_test_module_is_found_and_that_of_a_support_module_is_not
 )
 def test_other_names_that_begin_with_test_are_allowed(source: str) -> None:
     assert find_imports(source.replace("MODULE", "test_drain")) == []
+
+
+@pytest.mark.parametrize(("importer", "barred"), [("support", "bench|e2e|unit"), ("bench", "e2e|unit")])
+def test_imports_go_one_way(importer: str, barred: str) -> None:
+    paths = (ROOT / "tests" / importer).rglob("*.py")
+    assert [path.name for path in paths if re.search(rf"\btests\.({barred})\b", path.read_text())] == []

@@ -6,7 +6,7 @@ from pathlib import Path
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.submit import Submitter
-from tests.e2e.scene import account, admin_calls, drain, wait_members, wait_until
+from tests.support.processes.scene import account, admin_calls, drain, wait_members, wait_until
 
 LIMIT_S = 90.0
 

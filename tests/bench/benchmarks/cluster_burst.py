@@ -36,14 +36,14 @@ from pathlib import Path
 
 from tests.bench.benchmarks.providers import CLIENTS, CONNECTIONS_DEFAULT, Connect, build_postfix, submit
 from tests.bench.lab.figures import percentile, spread, table
-from tests.bench.lab.namespaces import Names, call_inside, ip
 from tests.bench.lab.relays import ground, own, postfix
 from tests.bench.lab.relays.contender import Contender, Place, RelayError
 from tests.bench.lab.relays.process import PORT, SINK_PORT, START_S, Relay, write_pem
 from tests.bench.lab.relays.provider import Provider
 from tests.bench.lab.wire import TUN, delaying_wire
-from tests.e2e.releases import from_release
-from tests.unit.smtp_edge.core.send.certificates import server_context
+from tests.support.processes.namespaces import Names, call_inside, ip
+from tests.support.processes.releases import from_release
+from tests.support.servers.certificates import server_context
 
 SITES = {"a": 1, "b": 1, "c": 2, "d": 2}
 WORKERS = {"a": 6, "b": 3, "c": 12, "d": 5}

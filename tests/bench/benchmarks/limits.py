@@ -32,7 +32,7 @@ from router.reading import About, Reading, Stage
 from router.settings import RouterSettings
 from smtp_edge.simulation import Mesh
 from tests.bench.lab.bars import Row, bar, exit_code, show
-from tests.unit.router.example_meshes import pick_hop
+from tests.support.simulation.example_meshes import pick_hop
 
 USED_SET, USED_LEARNED, REFUSED_SET = 0.9, 0.75, 0.01
 """The bars. The host refuses every message beyond a limit, so few refusals also mean that it was hardly exceeded."""

@@ -66,7 +66,7 @@ from tests.bench.lab.relays.ground import Ground
 from tests.bench.lab.relays.load import KIB, LoadError, Mix, Sink
 from tests.bench.lab.relays.process import PORT, SINK_PORT, Relay
 from tests.conftest import find_command
-from tests.e2e.releases import RELEASES
+from tests.support.processes.releases import RELEASES
 
 MILTER_PORT, ENDPOINT_PORT, DEAD_PORT = 2527, 2528, 2529
 USER, PASSWORD = "app", "bench"

@@ -37,7 +37,7 @@ from tests.bench.lab.relays import ground, own, postfix
 from tests.bench.lab.relays.contender import HOSTNAME, Contender, Place
 from tests.bench.lab.relays.process import PORT, SINK_PORT, Relay, write_pem
 from tests.bench.lab.relays.provider import Provider
-from tests.unit.smtp_edge.core.send.certificates import server_context
+from tests.support.servers.certificates import server_context
 
 ROUND_TRIPS_S = {"127.0.0.11": 0.02, "127.0.0.12": 0.08, "127.0.0.13": 0.15}
 POOL = "providers.example.org"

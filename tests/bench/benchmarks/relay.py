@@ -46,7 +46,7 @@ from tests.bench.lab.relays.scores import (
     show_syncs,
 )
 from tests.bench.lab.relays.trial import Score, Trial, count_syncs, measure_limit, play
-from tests.e2e.releases import RELEASES, unpack_release
+from tests.support.processes.releases import RELEASES, unpack_release
 
 T = TypeVar("T")
 OTHERS = {contender.name: contender for contender in (DEFAULT_POSTFIX, TUNED_POSTFIX)}

@@ -33,14 +33,14 @@ from pathlib import Path
 
 from smtp_edge.simulation.faults.history import Trouble
 from tests.bench.lab import testbed, traffic
-from tests.bench.lab.cluster import LabError
 from tests.bench.lab.duplicates import report_duplicates, show_time
-from tests.bench.lab.namespaces import Halves, enter
 from tests.bench.lab.testbed import DATABASE, OUTSIDE, START_MAX_S, Relay, Testbed, run_in_folder, send_signal, wait_for
 from tests.bench.lab.traffic import RECIPIENT, Ledger, build_mail, submit
-from tests.e2e.event_endpoint import EventEndpoint
-from tests.e2e.postgresql import postgresql
-from tests.e2e.releases import RELEASES, unpack_release
+from tests.support.processes.cluster import LabError
+from tests.support.processes.namespaces import Halves, enter
+from tests.support.processes.releases import RELEASES, unpack_release
+from tests.support.servers.event_endpoint import EventEndpoint
+from tests.support.servers.postgresql import postgresql
 
 WEIGHTS = {"kill": 4, "freeze": 2, "stop": 2, "cut_one_way": 2, "cut": 2, "isolate": 1, "lose_replies": 3}
 WEIGHTS |= {"drain": 2, "reload": 1, "move_queue": 1}

@@ -42,10 +42,10 @@ from smtp_edge.testing.fixture.values import DEFAULT_FILE, Request
 from smtp_edge.testing.process import SOURCE_ROOT
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1.admin_pb2_grpc import AdminStub
-from tests.bench.lab.browser import launch, list_overlaps
-from tests.bench.lab.mirror import Mirror, read_states
-from tests.e2e.provider_faults import send
-from tests.e2e.releases import RELEASES, from_release, unpack_release
+from tests.support.processes.browser import launch, list_overlaps
+from tests.support.processes.provider_faults import send
+from tests.support.processes.releases import RELEASES, from_release, unpack_release
+from tests.support.simulation.mirror import Mirror, read_states
 
 SETTINGS = """
 smart_host = [{ name = "backup", host = "smtp.c.example", cost = 20 }]

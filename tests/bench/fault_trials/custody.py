@@ -34,7 +34,7 @@ from smtp_edge.simulation.mesh.running import WARM_UP_S
 from smtp_edge.simulation.search import Trial, describe_failure
 from tests.bench.lab.patches import check_fit
 from tests.bench.lab.planted import BUGS, plant
-from tests.bench.lab.random_mesh import COMMAND, plan_experiment
+from tests.support.simulation.random_mesh import COMMAND, plan_experiment
 
 BATCH = 4
 """Seeds for each process between two looks at the clock."""

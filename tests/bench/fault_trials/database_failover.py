@@ -36,16 +36,16 @@ from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.simulation.faults.history import Trouble
 from smtp_edge.testing.process import ChildProcess
 from tests.bench.lab.bars import Row, bar, exit_code, show
-from tests.bench.lab.cluster import LabError
 from tests.bench.lab.duplicates import report_duplicates, show_time
 from tests.bench.lab.figures import spread
-from tests.bench.lab.namespaces import Halves, enter
 from tests.bench.lab.testbed import DATABASE, OUTSIDE, SMTP_PORT, Relay, Testbed, run_in_folder, wait_for
 from tests.bench.lab.traffic import DOMAINS, SENDER, Ledger, build_mail, submit
-from tests.e2e import forked
-from tests.e2e.pgbouncer import pgbouncer
-from tests.e2e.postgresql import PostgreSQL, postgresql
-from tests.e2e.scene import wait_until
+from tests.support.processes import forked
+from tests.support.processes.cluster import LabError
+from tests.support.processes.namespaces import Halves, enter
+from tests.support.processes.scene import wait_until
+from tests.support.servers.pgbouncer import pgbouncer
+from tests.support.servers.postgresql import PostgreSQL, postgresql
 
 CHOICES = {
     "primary": ("kill", "stop", "kill", "freeze", "cut"),

@@ -21,17 +21,16 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.bench.fault_trials.deferred import connect, submit
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.figures import percentile
-from tests.bench.lab.host import Host, listening
-from tests.unit.smtp_edge.core.send.names import Server, Table
+from tests.support.processes.submitting import connect, submit
+from tests.support.servers.every_name import DIRECT, name_server
+from tests.support.servers.host import Host, listening
 
 REST_MAX, LATER_MAX, HEALTH_MAX_S = 0.05, 1.5, 1.0
 PROBES = 60
@@ -48,44 +47,8 @@ name = "dead{number}"
 domains = ["dead{number}.test"]
 via = ["dead{number}"]
 """
-DIRECT = """
-[[route]]
-name = "direct"
-domains = ["*.test"]
-via = ["mx"]
-
-[[route]]
-name = "live"
-domains = ["live.test"]
-via = ["live"]
-
-[dns]
-servers = ["127.0.0.1:{names}"]
-
-[mx]
-port = {port}
-refuse_networks = []
-"""
 OLD_MAIL = "[queue]\nretry_first_s = 3600\n"
 """Young mail for thousands of domains is due all the time, which is no rest: it gets the pauses of old mail."""
-
-
-@dataclass
-class EveryName(Table):
-    """Each name has an exchanger and an address, which is this machine's."""
-
-    def find(self, name: str, kind: str) -> Sequence[str] | None:
-        self.asked.clear()
-        return {"MX": ["10 mx." + name + "."], "A": ["127.0.0.1"]}.get(kind, [])
-
-
-@contextlib.asynccontextmanager
-async def name_server() -> AsyncIterator[int]:
-    """The port of a DNS server with `EveryName`."""
-    loop = asyncio.get_running_loop()
-    names, _ = await loop.create_datagram_endpoint(lambda: Server(EveryName({})), local_addr=("127.0.0.1", 0))
-    with contextlib.closing(names):
-        yield names.get_extra_info("sockname")[1]
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,11 +31,11 @@ from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.figures import percentile, spread
-from tests.bench.lab.host import DOT, MAIL, RCPT, Host, Mail, listening
+from tests.support.processes.submitting import SESSIONS, connect, submit, until
+from tests.support.servers.host import DOT, MAIL, RCPT, Host, Mail, listening
 
 BAR = 1.2
 LATENCY_S = 0.05
-SESSIONS = 20
 LATE = "late@demo.test"
 """The sender or recipient whose mail is deferred."""
 ARRIVAL_S = 30.0
@@ -73,31 +73,6 @@ class OtherMail:
     rounds: int
     seconds: float
     rate: float
-
-
-def connect(relay: Relay) -> aiosmtplib.SMTP:
-    """A client that is to be connected."""
-    return aiosmtplib.SMTP(hostname=relay.smtp[0], port=relay.smtp[1], timeout=60)
-
-
-async def until(condition: Callable[[], bool], limit_s: float) -> bool:
-    """Wait until a condition holds, for at most `limit_s`. Return whether it holds."""
-    limit = time.monotonic() + limit_s
-    while not condition() and time.monotonic() < limit:  # noqa: ASYNC110  (it depends on a server's sessions)
-        await asyncio.sleep(0.1)
-    return condition()
-
-
-async def submit(relay: Relay, pairs: Sequence[tuple[str, str]], sessions: int = SESSIONS) -> None:
-    """Send a message for each (sender, recipient)."""
-    left = iter(pairs)
-
-    async def session() -> None:
-        async with connect(relay) as client:
-            for sender, recipient in left:
-                await client.sendmail(sender, recipient, "Subject: x\r\n\r\nhello\r\n")
-
-    await asyncio.gather(*(session() for _ in range(sessions)))
 
 
 async def measure(relay: Relay, host: PartialHost, name: str, seconds: float, rate: float) -> list[float]:

@@ -16,10 +16,10 @@ import argparse
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
-from tests.bench.lab.lasting_faults import Fault, Kind, draw_plan
 from tests.bench.lab.patches import check_fit
 from tests.bench.lab.planted import JUDGE_BUGS, plant
-from tests.bench.lab.truth import HELD_S, check, describe
+from tests.support.simulation.lasting_faults import Fault, Kind, draw_plan
+from tests.support.simulation.truth import HELD_S, check, describe
 
 FINDINGS_MAX, FEW_SHARE_MIN = 2, 0.95
 

@@ -28,7 +28,7 @@ from smtp_edge.testing.fixture.values import DEFAULT_FILE, Request
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.figures import spread
-from tests.e2e.provider_faults import FAULTS, send
+from tests.support.processes.provider_faults import FAULTS, send
 
 OUTAGE_S = 40
 LOAD_MPS = 3

@@ -31,11 +31,11 @@ import aiosmtplib
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.stand_ins import StandIns
-from tests.e2e import forked
-from tests.e2e.event_endpoint import SECRET
-from tests.e2e.postgresql import postgresql
-from tests.e2e.table_servers import PASSWORD, start_mariadb, start_slapd, write_certificates
-from tests.unit.smtp_edge.core.receive.listening import write_certificate
+from tests.support.parts.listening import write_certificate
+from tests.support.processes import forked
+from tests.support.servers.event_endpoint import SECRET
+from tests.support.servers.postgresql import postgresql
+from tests.support.servers.table_servers import PASSWORD, start_mariadb, start_slapd, write_certificates
 
 DATABASES = ("pgsql", "mysql", "ldap")
 KINDS = (

@@ -20,8 +20,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.bench.lab import trials
-from tests.bench.lab.cluster import GossipCluster, LabError, Usage
 from tests.bench.lab.figures import percentile, spread, table
+from tests.support.processes.cluster import GossipCluster, LabError, Usage
 
 KINDS = ("crash", "silence", "pause", "restart", "spread", "cost")
 COST_S = 15.0

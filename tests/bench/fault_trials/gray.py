@@ -38,7 +38,7 @@ from tests.bench.lab.gray.provider import HEALTHY, Behaviour
 from tests.bench.lab.gray.site import POSTFIX_PORT, Site, open_site
 from tests.bench.lab.relays import ground
 from tests.bench.lab.relays.contender import RelayError
-from tests.unit.smtp_edge.core.send.names import NXDOMAIN, SILENT
+from tests.support.servers.names import NXDOMAIN, SILENT
 
 WARM_S = 12.0
 FLAP_S = 20.0

@@ -16,12 +16,12 @@ import multiprocessing
 
 import pytest
 
-from tests.bench.lab.lasting_faults import draw_plan
 from tests.bench.lab.patches import check_fit
 from tests.bench.lab.planted import BUGS, FAILING_TESTS, JUDGE_BUGS, plant
-from tests.bench.lab.planted_seeds import FOUND_BY, JUDGE_FOUND_BY
-from tests.bench.lab.random_mesh import plan_experiment
-from tests.bench.lab.truth import check
+from tests.support.simulation.lasting_faults import draw_plan
+from tests.support.simulation.planted_seeds import FOUND_BY, JUDGE_FOUND_BY
+from tests.support.simulation.random_mesh import plan_experiment
+from tests.support.simulation.truth import check
 
 
 def try_bug(name: str) -> str:

@@ -23,10 +23,10 @@ from pathlib import Path
 
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.bench.fault_trials.deferred import SESSIONS, connect, submit, until
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.figures import percentile
-from tests.bench.lab.host import STAGES, Host, Mail, listening
+from tests.support.processes.submitting import SESSIONS, connect, submit, until
+from tests.support.servers.host import STAGES, Host, Mail, listening
 
 DELIVERED_MIN = 0.98
 BURST, RATE = 300, 20.0

@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from smtp_edge.tools.demo.ledger import Kill, Ledger
-from tests.bench.lab.account import is_alive
 from tests.bench.lab.bars import exit_code, show
 from tests.bench.lab.figures import spread
 from tests.bench.lab.relays import accounting, ground, own
@@ -28,6 +27,7 @@ from tests.bench.lab.relays.accounting import add_options, describe_doubles, dra
 from tests.bench.lab.relays.contender import RelayError
 from tests.bench.lab.relays.process import PORT, Relay
 from tests.bench.lab.relays.sender import ACCEPTED, Plan
+from tests.support.processes.account import is_alive
 
 VICTIMS = ("all", "supervisor", "worker")
 WARM_UP_S = 2.0

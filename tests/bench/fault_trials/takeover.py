@@ -35,9 +35,9 @@ from smtp_edge.tools.demo.submit import Submitter
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.doubles import open_place, tell_doubles
 from tests.bench.lab.figures import spread
-from tests.e2e import forked
-from tests.e2e.postgresql import PostgreSQL, postgresql
-from tests.e2e.scene import account, admin_calls, drain, wait_members, wait_until
+from tests.support.processes import forked
+from tests.support.processes.scene import account, admin_calls, drain, wait_members, wait_until
+from tests.support.servers.postgresql import PostgreSQL, postgresql
 
 BARS_S = {"killed": 1.0, "frozen": 5.0, "cut-off": 5.0}
 """Until all mail has a new owner."""

@@ -24,7 +24,7 @@ LOOP_S_MAX = 0.05
 @functools.cache
 def prepare() -> tuple[asyncio.AbstractEventLoop, Any]:
     """Return an event loop, and an authority with an open invitation."""
-    from tests.unit.smtp_edge.setup.enrollment.served_authority import Serving, invitation
+    from tests.support.parts.served_authority import Serving, invitation
 
     with tempfile.TemporaryDirectory() as folder:  # a stranger makes it read and write nothing
         return asyncio.new_event_loop(), Serving(Path(folder), invitation()).service

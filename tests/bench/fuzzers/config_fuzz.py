@@ -29,7 +29,7 @@ def one_input(data: bytes) -> None:
     from smtp_edge.config.toml_file import parse_toml
     from smtp_edge.config.values.section import salvage_section
     from smtp_edge.sinks.engine.bindings import BUILT_IN
-    from tests.unit.smtp_edge.sinks.settings_errors import check_is_explained
+    from tests.support.parts.settings_errors import check_is_explained
 
     try:
         table = parse_toml(data.decode())

@@ -21,7 +21,7 @@ WORDS = ("<", ">", '"', "(", ")", "\\", "@", ":", ";", ",", "\t", "\r\r\n", "\n.
 
 def one_input(data: bytes) -> None:
     """Play the input as the session of a device. Its first byte chooses the other settings."""
-    from tests.unit.smtp_edge.core.receive.fuzz_harness import DEVICE, PEER
+    from tests.support.parts.session_harness import DEVICE, PEER
 
     if data:
         session_fuzz.one_input(bytes([data[0] & ~PEER | DEVICE]) + data[1:])
@@ -29,7 +29,7 @@ def one_input(data: bytes) -> None:
 
 def seeds(folder: Path) -> int:
     """Write generated sessions."""
-    from tests.e2e.odd_sessions import generate
+    from tests.support.processes.odd_sessions import generate
 
     for number in range(SEEDS_COUNT):
         session = generate(1, number)

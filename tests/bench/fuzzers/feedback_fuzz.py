@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.bench.fuzzers.conversion_fuzz import WORDS, stretch
 from tests.bench.lab.fuzzing import Target, main
-from tests.unit.smtp_edge.features.feedback import samples
+from tests.support.parts import samples
 
 
 def one_input(data: bytes) -> None:

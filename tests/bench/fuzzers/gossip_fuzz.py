@@ -25,7 +25,7 @@ def one_input(data: bytes) -> None:
     from gossip.wire.codec import decode_frame, decode_record, encode_frame
     from gossip.wire.payloads import WireError
     from smtpmesh.gossip.v1 import gossip_pb2 as pb
-    from tests.unit.gossip.fuzz_harness import Ordeal
+    from tests.support.parts.gossip_harness import Ordeal
 
     if not data:
         return
@@ -46,7 +46,7 @@ def one_input(data: bytes) -> None:
 
 def seeds(folder: Path) -> int:
     """A corpus to begin with: frames that machines really send, and random lives."""
-    from tests.unit.gossip.fuzz_harness import Ordeal
+    from tests.support.parts.gossip_harness import Ordeal
 
     rng, number = random.Random(1), 0
     ordeal = Ordeal()
@@ -66,7 +66,7 @@ TARGET = Target(
     one_input=one_input,
     seeds=seeds,
     instrumented=("gossip",),
-    modules=("gossip.protocol.machine", "gossip.wire.codec", "tests.unit.gossip.fuzz_harness"),
+    modules=("gossip.protocol.machine", "gossip.wire.codec", "tests.support.parts.gossip_harness"),
     bytes_max=BYTES_MAX,
     holds="no exception left the decoder or the machine",
 )

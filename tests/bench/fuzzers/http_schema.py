@@ -16,7 +16,7 @@ import tempfile
 from pathlib import Path
 
 from smtp_edge.testing.ports import find_port
-from tests.e2e.one_relay import one_relay
+from tests.support.processes.one_relay import one_relay
 
 REQUIREMENT = "schemathesis>=4,<5"
 ENVIRONMENT = Path(sys.prefix) / "schemathesis"

@@ -12,8 +12,8 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from tests.e2e.odd_sessions import compare
-from tests.e2e.postfix import missing
+from tests.support.processes.odd_sessions import compare
+from tests.support.servers.postfix import missing
 
 
 def main() -> None:

@@ -45,7 +45,7 @@ def one_input(data: bytes) -> None:
 
 def seeds(folder: Path) -> int:
     """Write the configurations of the differential test, with their tables inline."""
-    from tests.e2e.postfix_sites import SITES
+    from tests.support.processes.postfix_sites import SITES
 
     for name, site in SITES.items():
         text = site.main + DIVIDER + site.master

@@ -49,7 +49,7 @@ def loop() -> asyncio.AbstractEventLoop:
 
 def one_input(data: bytes) -> None:
     """What is to hold for any bytes."""
-    from tests.unit.smtp_edge.core.receive.fuzz_harness import run
+    from tests.support.parts.session_harness import run
 
     run(loop(), data)
 
@@ -57,7 +57,7 @@ def one_input(data: bytes) -> None:
 def seeds(folder: Path) -> int:
     """What clients say in the dialogues, once in a plain session and once in one with everything."""
     from tests.dialogs.script import Act, Send, read_script
-    from tests.unit.smtp_edge.core.receive.fuzz_harness import CUT, LENIENT, TLS, TRUSTED
+    from tests.support.parts.session_harness import CUT, LENIENT, TLS, TRUSTED
 
     number = 0
     for path in sorted(DIALOGS.rglob("*.dialog")):
@@ -82,7 +82,7 @@ TARGET = Target(
     modules=(
         "smtp_edge.core.receive.session.session",
         "smtp_edge.core.receive.listeners.listener",
-        "tests.unit.smtp_edge.core.receive.fuzz_harness",
+        "tests.support.parts.session_harness",
     ),
     bytes_max=BYTES_MAX,
     holds="no bug, no hang, no text that is not ours, nothing accepted against the rules, nothing left behind",

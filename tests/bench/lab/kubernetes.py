@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.bench.lab.namespaces import ip
+from tests.support.processes.namespaces import ip
 
 PROGRAMS = {
     "conda-forge": "helm kubectl kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubelet etcd coredns",

@@ -35,11 +35,11 @@ from smtp_edge.testing.admin_calls import AdminCalls
 from smtp_edge.testing.cluster import issue_identity
 from smtp_edge.testing.log_reader import LogReader
 from smtp_edge.testing.process import SOURCE_ROOT, ChildProcess
-from tests.bench.lab.account import descendants, is_alive
-from tests.bench.lab.cluster import LabError
-from tests.bench.lab.namespaces import Halves, call_inside, unavailable
 from tests.bench.lab.traffic import Exit, Ledger
-from tests.e2e.releases import from_release
+from tests.support.processes.account import descendants, is_alive
+from tests.support.processes.cluster import LabError
+from tests.support.processes.namespaces import Halves, call_inside, unavailable
+from tests.support.processes.releases import from_release
 
 OUTSIDE, DATABASE = "outside", "database"
 """The members of the network that are not relays."""

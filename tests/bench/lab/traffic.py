@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 import aiosmtplib
 
 from smtp_edge.core.queue.queue_ids import read_time
-from tests.bench.lab.host import DOT, RCPT, Host, Mail
+from tests.support.servers.host import DOT, RCPT, Host, Mail
 
 DOMAINS = ("everywhere.test", "gate.test")
 """Every relay has an exit for the first. Only one has an exit for the second, so its mail is transferred."""

@@ -10,7 +10,7 @@ import signal
 import time
 from dataclasses import dataclass, field
 
-from tests.bench.lab.cluster import Cluster, Loss
+from tests.support.processes.cluster import Cluster, Loss
 
 VERDICT_S = 2.0
 DETECTION_MAX_S = 60.0

@@ -14,7 +14,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from tests.bench.lab.namespaces import call_inside, ip
+from tests.support.processes.namespaces import call_inside, ip
 
 TUN = Path("/dev/net/tun")
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000

@@ -36,9 +36,9 @@ from smtp_edge.simulation.smtp.client import ModelledClient
 from smtp_edge.sinks.api import Route
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from smtpmesh.admin.v1 import admin_pb2 as pb
-from tests.bench.lab.random_mesh import TIERS_FROM, plan_experiment
 from tests.bench.lab.recorded_clusters import CLUSTERS, DURATION_S
-from tests.e2e.releases import unpack_release
+from tests.support.processes.releases import unpack_release
+from tests.support.simulation.random_mesh import TIERS_FROM, plan_experiment
 
 ROOT = Path(__file__).resolve().parents[3]
 RECORDS = ROOT / "build" / "decisions"
@@ -163,7 +163,11 @@ def describe_difference(before: Path, after: Path) -> str:
 
 def _hash_clusters() -> str:
     """Return a hash of the files that define the record, so that a stored record is not reused after they change."""
-    files = [Path(__file__), *sorted((ROOT / "tests" / "bench" / "lab").glob("*.py"))]
+    files = [
+        Path(__file__),
+        *sorted(ROOT.glob("tests/bench/lab/*.py")),
+        *sorted(ROOT.glob("tests/support/simulation/*.py")),
+    ]
     return hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()[:8]
 
 

@@ -5,7 +5,7 @@
 It needs root and Postfix. The exit code is 1 if the two differ in a way that the import has not named.
 
 A FOLDER has a main.cf of your own, its tables as `$config_directory/NAME`, and perhaps a master.cf without chroot. It
-gets everyday mail, in the closed network that `tests/e2e/postfix_trial.py` describes. If its import exits with 1, the
+gets everyday mail, in the closed network that `postfix_trial.py` describes. If its import exits with 1, the
 differences are printed below what was not taken, and you have to judge whether that explains them.
 """
 
@@ -16,8 +16,8 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from tests.e2e.postfix_sites import SITES, find_site
-from tests.e2e.postfix_trial import find_faults, run_trials, summarise, unavailable
+from tests.support.processes.postfix_sites import SITES, find_site
+from tests.support.processes.postfix_trial import find_faults, run_trials, summarise, unavailable
 
 
 def main() -> None:

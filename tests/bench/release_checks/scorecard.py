@@ -29,8 +29,8 @@ from deploy.version import ROOT, git
 from tests.bench.lab import rule_figures, rule_scenarios, scorecard_rows
 from tests.bench.lab.figures import spread, table
 from tests.bench.lab.scorecard_changes import Loss, find_change, find_reason, parse_losses
-from tests.e2e.releases import RELEASES, from_release, unpack_release
 from tests.laws import playing, setups
+from tests.support.processes.releases import RELEASES, from_release, unpack_release
 
 SEEDS = (1, 2, 3)
 FIRST_FIGURES = Path(__file__).with_name("scorecard_first.json")

@@ -38,7 +38,7 @@ from deploy.release import PARTS, Build
 from tests.bench.lab import kubernetes
 from tests.bench.lab.kubernetes import WAIT_S, TrialError, run, wait_for
 from tests.bench.release_checks.upgrade import APT, VENV, WAYS, Machine, make_machine
-from tests.e2e.releases import RELEASES
+from tests.support.processes.releases import RELEASES
 
 CONSOLE = "http://127.0.0.1:8025/"
 SMART_HOST = "127.0.0.1:2600"

@@ -30,8 +30,8 @@ from deploy.version import find_version
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.submit import Submitter
-from tests.e2e.releases import RELEASES
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.support.processes.releases import RELEASES
+from tests.support.processes.scene import admin_calls, wait_members, wait_until
 
 HELD_COUNT = 10
 """The number of messages that each node holds while its program is replaced."""

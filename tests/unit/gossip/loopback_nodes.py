@@ -12,7 +12,7 @@ from gossip.linkstate import NodeId, NodeInfo
 from gossip.pki.identity import Authority, Identity
 from gossip.settings import GossipSettings
 from gossip.transport.service import GossipService
-from tests.unit.gossip.timed_service import TimedService
+from tests.support.parts.timed_service import TimedService
 
 
 class Node:

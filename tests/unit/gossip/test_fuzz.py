@@ -17,7 +17,7 @@ from gossip.wire.payloads import WireError
 from smtp_edge.simulation.gossip.cheap_identity import certificate_of, member_of, node_id_of, sign_as
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from tests.long_form import FULL
-from tests.unit.gossip.fuzz_harness import Ordeal
+from tests.support.parts.gossip_harness import Ordeal
 
 ORIGINS = [node_id_of(index) for index in range(3)]
 

@@ -25,7 +25,7 @@ from router.decision import AttemptOutcome, Hop, HopKind, OutcomeKind, RouteQuer
 from router.engine import RoutingEngine
 from router.explain.reports import Decision
 from router.waiting import NoHop
-from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, peer, record
+from tests.support.simulation.example_meshes import CLASS, build_engine, host, link, node_id, peer, record
 
 RELAYS = (3, 9)
 WALKS = 4

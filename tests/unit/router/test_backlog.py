@@ -11,7 +11,7 @@ import pytest
 
 from gossip.linkstate import ClassLoad, Load
 from router.choice.backlog import Backlogs
-from tests.unit.router.example_meshes import node_id, record
+from tests.support.simulation.example_meshes import node_id, record
 
 
 def test_the_total_of_a_class_adds_the_latest_loads_of_the_relays_that_are_left() -> None:

@@ -10,7 +10,7 @@ from router.policy import RouteRule
 from router.settings import BACKUP_COST
 from router.terms import Terms
 from router.waiting import NoHop, Obstacle
-from tests.unit.router.example_meshes import (
+from tests.support.simulation.example_meshes import (
     CLASS,
     build,
     build_engine,

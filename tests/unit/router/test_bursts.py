@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from router.decision import AttemptOutcome, ExitHop, OutcomeKind, Pick, RouteQuery, Rule
 from router.engine import RoutingEngine
 from router.policy import RouteRule
-from tests.unit.router.example_meshes import CLASS, build_engine, fail, host, succeed
+from tests.support.simulation.example_meshes import CLASS, build_engine, fail, host, succeed
 
 A, B = host("a"), host("b")
 RULES = [RouteRule(CLASS, ("*",), ("a", "b"))]

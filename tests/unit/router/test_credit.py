@@ -9,7 +9,7 @@ import pytest
 from gossip.linkstate import ClassLoad, Load, Snapshot
 from router.choice.traffic import Rate
 from router.decision import AttemptOutcome, CandidateVerdict, Credit, OutcomeKind, RouteQuery, Source
-from tests.unit.router.example_meshes import (
+from tests.support.simulation.example_meshes import (
     CLASS,
     host,
     link,

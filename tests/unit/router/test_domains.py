@@ -10,7 +10,7 @@ from router.decision import AttemptOutcome, Hop, HopState, OutcomeKind, RouteQue
 from router.engine import RoutingEngine
 from router.links import advertisement
 from router.reading import About, Reading, Stage
-from tests.unit.router.example_meshes import build_engine, fail, host, link, pick_hop, record
+from tests.support.simulation.example_meshes import build_engine, fail, host, link, pick_hop, record
 
 DAY_S = 86_400.0
 

@@ -12,7 +12,7 @@ from gossip.linkstate import ClassLoad, LinkStatus, Load, Snapshot
 from router.decision import AttemptOutcome, CandidateVerdict, Hop, HopState, OutcomeKind, RouteQuery
 from router.explain.reports import Decision
 from router.waiting import NoHop
-from tests.unit.router.example_meshes import (
+from tests.support.simulation.example_meshes import (
     CLASS,
     build_engine,
     fail,

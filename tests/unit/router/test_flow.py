@@ -14,7 +14,7 @@ from router.decision import Hop, HopKind
 from router.planning.flow import Bound, compute_bound, compute_joint_bound, find_paths
 from router.planning.topology import Arc, Topology, by_ends
 from router.policy import DestinationClass
-from tests.unit.router.example_meshes import CLASS, host, link, node_id, peer, record
+from tests.support.simulation.example_meshes import CLASS, host, link, node_id, peer, record
 
 A = DestinationClass(CLASS, ("host:a",))
 

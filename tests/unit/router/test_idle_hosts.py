@@ -8,7 +8,17 @@ import pytest
 
 from gossip.linkstate import LinkStatus, Snapshot
 from router.decision import AttemptOutcome, ExitHop, HopState, OutcomeKind, RouteQuery
-from tests.unit.router.example_meshes import CLASS, build, build_engine, host, link, peer, pick_hop, record, succeed
+from tests.support.simulation.example_meshes import (
+    CLASS,
+    build,
+    build_engine,
+    host,
+    link,
+    peer,
+    pick_hop,
+    record,
+    succeed,
+)
 
 SPAN_S = 1800
 REPORT_S = 10.0

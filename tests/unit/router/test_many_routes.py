@@ -12,7 +12,7 @@ from router.decision import AttemptOutcome, CandidateVerdict, ExitHop, OutcomeKi
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
-from tests.unit.router.example_meshes import host, link, node_id, peer, pick_hop, record, refuse
+from tests.support.simulation.example_meshes import host, link, node_id, peer, pick_hop, record, refuse
 
 
 def build(count: int) -> RoutingEngine:

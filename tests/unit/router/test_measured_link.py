@@ -16,7 +16,7 @@ from router.links.measured_link import MeasuredLink, build_link
 from router.policy import RouteRule, RouteTable
 from router.reading import Step
 from router.settings import RouterSettings
-from tests.unit.router.example_meshes import CLASS, peer, record, with_peers
+from tests.support.simulation.example_meshes import CLASS, peer, record, with_peers
 
 A = Hop(HopKind.SMART_HOST, "a")
 OK, REFUSED, TIMEOUT = OutcomeKind.ACCEPTED, OutcomeKind.CONNECT_FAILED, OutcomeKind.TIMEOUT

@@ -28,7 +28,7 @@ from router.settings import RouterSettings
 from router.waiting import NoHop
 from smtp_edge.simulation.recording import Origin, Recorder, replay
 from tests.long_form import FULL
-from tests.unit.router.example_meshes import (
+from tests.support.simulation.example_meshes import (
     CLASS,
     build_engine,
     fail,

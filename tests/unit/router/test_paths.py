@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from gossip.linkstate import Load, Snapshot
 from router.decision import RouteQuery
-from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, peer, pick_hop, record
+from tests.support.simulation.example_meshes import CLASS, build_engine, host, link, node_id, peer, pick_hop, record
 
 CLIQUE = {one: [other for other in range(1, 5) if other != one] for one in range(1, 5)}
 

@@ -12,7 +12,7 @@ from router.policy import RouteRule
 from router.settings import RouterSettings
 from router.terms import Terms
 from smtp_edge.simulation.recording import Origin, Recorder, replay
-from tests.unit.router.example_meshes import CLASS, build_engine, host, pick_hop
+from tests.support.simulation.example_meshes import CLASS, build_engine, host, pick_hop
 
 A, B, C = host("a"), host("b"), host("c")
 MX = Hop(HopKind.MX, "example.org")

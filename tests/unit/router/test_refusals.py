@@ -13,7 +13,7 @@ from router.reading import About, Reading, Stage
 from router.refusals.runs import SENDERS_MAX, ExitRecord, Refusal
 from router.refusals.suspensions import Addressing, Suspensions
 from router.refusals.table import DOUBT_S, Evidence, Step, decide, decide_at_mx
-from tests.unit.router.example_meshes import CLASS, build_engine, host, link, pick_hop, record, refuse
+from tests.support.simulation.example_meshes import CLASS, build_engine, host, link, pick_hop, record, refuse
 
 A = host("a")
 BOUNCE, STAY, WAIT, ELSEWHERE = Step.BOUNCE, Step.STAY, Step.WAIT, Step.ELSEWHERE

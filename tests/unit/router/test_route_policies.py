@@ -15,7 +15,7 @@ from router.explain.whatif import Hypothesis
 from router.policy import DestinationClass, PolicyRefusal, RoutePolicy, RouteRule, RouteTable
 from router.settings import RouterSettings
 from router.terms import NO_TERMS, Terms
-from tests.unit.router.example_meshes import CLASS, fail, host, link, node_id, peer
+from tests.support.simulation.example_meshes import CLASS, fail, host, link, node_id, peer
 
 EU, US = Terms(("eu",)), Terms(("us",))
 MIB = 1024 * 1024

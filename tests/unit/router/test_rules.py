@@ -15,7 +15,7 @@ from router.decision import AttemptOutcome, CandidateVerdict, Hop, HopState, Out
 from router.engine import RoutingEngine
 from router.explain.reports import Candidate, Decision
 from router.settings import RouterSettings
-from tests.unit.router.example_meshes import (
+from tests.support.simulation.example_meshes import (
     CLASS,
     build_engine,
     fail,

@@ -16,7 +16,7 @@ from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, 
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
-from tests.unit.router.example_meshes import CLASS, build_engine, fail, host, pick_hop, succeed
+from tests.support.simulation.example_meshes import CLASS, build_engine, fail, host, pick_hop, succeed
 
 QUICK_S = 0.05
 SPELL_S = (10.0, 25.0)

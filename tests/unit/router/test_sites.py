@@ -16,7 +16,7 @@ from router.reading import About, Reading, Stage
 from router.settings import RouterSettings
 from router.sites.naming import SitePolicy, SiteRule
 from router.sites.sites import DOMAIN_KEPT_S, LOOKUP_KEPT_S, Sites
-from tests.unit.router.example_meshes import pick_hop
+from tests.support.simulation.example_meshes import pick_hop
 
 ONE, TWO, THREE = (Hop.parse(f"mx:{name}.test") for name in ("one", "two", "three"))
 RULES = (SiteRule("hoster", ("mx.hoster.test",)), SiteRule("google", ("psmtp.test",)))

@@ -20,7 +20,7 @@ from router.priority import Priority
 from router.settings import BACKUP_COST, RouterSettings
 from router.terms import Terms
 from router.waiting import NoHop, Obstacle
-from tests.unit.router.example_meshes import CLASS, fail, host, link, node_id, peer, pick_hop, record, succeed
+from tests.support.simulation.example_meshes import CLASS, fail, host, link, node_id, peer, pick_hop, record, succeed
 
 A, B, C = host("a"), host("b"), host("c")
 CHEAP = ExitHop(A, "a", window_max=1)

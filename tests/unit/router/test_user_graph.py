@@ -17,7 +17,7 @@ from router.decision import AttemptOutcome, Hop, OutcomeKind
 from router.engine import RoutingEngine
 from router.planning.graph_copy import format_dot, format_graphml, format_json
 from router.policy import RoutePolicy, RouteRule
-from tests.unit.router.example_meshes import CLASS, build_engine, host, link, peer, record
+from tests.support.simulation.example_meshes import CLASS, build_engine, host, link, peer, record
 
 ONE, TWO, THREE = (peer(number).id for number in (1, 2, 3))
 AWKWARD = 'a"];<b>&amp;\\N é\\'

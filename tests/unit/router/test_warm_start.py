@@ -14,7 +14,7 @@ from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, Out
 from router.engine import RoutingEngine
 from router.links.warm_start import recall
 from router.reading import About, Reading, Stage
-from tests.unit.router.example_meshes import CLASS, build, host, link, pick_hop, record
+from tests.support.simulation.example_meshes import CLASS, build, host, link, pick_hop, record
 
 A = host("a")
 DAY_S = 86_400

@@ -6,7 +6,7 @@ import pytest
 
 from router.decision import HopState, RouteQuery
 from tests.long_form import FULL
-from tests.unit.router.example_meshes import CLASS, World
+from tests.support.simulation.example_meshes import CLASS, World
 
 RATES = {"a": 20.0, "b": 40.0, "c": 80.0}
 ALL = ("a", "b", "c")

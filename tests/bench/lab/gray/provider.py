@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from tests.unit.smtp_edge.core.send.names import Table
+from tests.support.servers.names import Table
 
 PORT = 2587
 HICCUP_S = 5.0

@@ -21,8 +21,8 @@ from tests.bench.lab.relays import postfix
 from tests.bench.lab.relays.contender import Contender, Place, RelayError
 from tests.bench.lab.relays.own import environment
 from tests.bench.lab.relays.process import Relay, write_pem
-from tests.unit.smtp_edge.core.send.certificates import server_context
-from tests.unit.smtp_edge.core.send.names import Server, Table
+from tests.support.servers.certificates import server_context
+from tests.support.servers.names import Server, Table
 
 PROGRAM = str(Path(sys.executable).with_name("smtpmesh"))
 POSTFIX_PORT = 2525

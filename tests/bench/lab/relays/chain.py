@@ -13,11 +13,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.bench.lab.namespaces import Names, ip
 from tests.bench.lab.relays.contender import Contender, Place
 from tests.bench.lab.relays.load import Sink, sink
 from tests.bench.lab.relays.own import init, run_command
 from tests.bench.lab.relays.process import SINK_PORT, Relay
+from tests.support.processes.namespaces import Names, ip
 
 CONFIGURATION = """\
 [node]

@@ -18,9 +18,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.bench.lab.account import own_s
 from tests.bench.lab.relays.own import environment
 from tests.conftest import find_command
+from tests.support.processes.account import own_s
 
 SESSIONS = 20
 BACKLOG = 500

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tests.bench.lab.relays.contender import HOSTNAME, Contender, Place, RelayError
-from tests.e2e.releases import from_release, unpack_release
+from tests.support.processes.releases import from_release, unpack_release
 
 ROOT = Path(__file__).resolve().parents[4]
 COMMAND = (sys.executable, "-m", "smtp_edge.cli")

@@ -14,10 +14,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from tests.bench.lab.account import descendants, open_account
 from tests.bench.lab.relays.contender import Contender, Place, RelayError
 from tests.bench.lab.relays.own import environment
-from tests.unit.smtp_edge.core.send.certificates import issue
+from tests.support.processes.account import descendants, open_account
+from tests.support.servers.certificates import issue
 
 PORT, SINK_PORT = 2525, 2600
 """Of a loopback that nobody else is on (ground.py)."""

@@ -11,7 +11,7 @@ from router.limits.limit import parse_limit
 from router.reading import About, Reading, Stage
 from router.settings import BACKUP_COST
 from router.terms import Terms
-from tests.unit.router.example_meshes import CLASS, host, link, record
+from tests.support.simulation.example_meshes import CLASS, host, link, record
 
 A, B = host("a"), host("b")
 TOO_FAST = Reading(About.RATE, Stage.MAIL)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from router.decision import AttemptOutcome, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
 from router.limits.limit import parse_limit
-from tests.unit.router.example_meshes import CLASS, build, pick_hop, succeed
+from tests.support.simulation.example_meshes import CLASS, build, pick_hop, succeed
 from tests.unit.router.limits.limited_hosts import BACKUP, TOO_FAST, A, B, limited
 
 

@@ -11,7 +11,7 @@ from router.decision import AttemptOutcome, HopState, OutcomeKind, RouteQuery
 from router.policy import RouteRule
 from router.reading import About, Reading, Stage
 from router.waiting import NoHop, Obstacle
-from tests.unit.router.example_meshes import CLASS, build, link, pick_hop, record, succeed
+from tests.support.simulation.example_meshes import CLASS, build, link, pick_hop, record, succeed
 from tests.unit.router.limits.limited_hosts import BACKUP, A, B, limited, receive_uses, send_to, throttle
 
 

@@ -8,7 +8,7 @@ from gossip.linkstate import LimitUse
 from router.limits.learned import DOUBLING_MIN_S, LearnedRate
 from router.limits.limiter import Ending, Limiter
 from router.limits.scope import SPANS, RateScope
-from tests.unit.router.example_meshes import build, succeed
+from tests.support.simulation.example_meshes import build, succeed
 from tests.unit.router.limits.limited_hosts import A, limited, receive_uses, throttle
 
 NOW = 100.0

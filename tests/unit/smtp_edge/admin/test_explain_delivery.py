@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from router.decision import CandidateVerdict, RouteQuery
 from smtp_edge.admin.responses.explain_delivery import NEEDS, describe_need
-from tests.unit.router.example_meshes import CLASS, build_engine, refuse
+from tests.support.simulation.example_meshes import CLASS, build_engine, refuse
 
 
 def test_each_verdict_says_what_the_hop_would_need() -> None:

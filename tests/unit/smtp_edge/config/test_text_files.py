@@ -17,7 +17,7 @@ from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.tables import TableError, load_table
 from smtp_edge.config.text_files import TextFileError, decode_text, explain_blanks, explain_pem, read_password
 from smtp_edge.features.applications.aliases.sink import Aliases
-from tests.unit.smtp_edge.core.receive.listening import write_certificate
+from tests.support.parts.listening import write_certificate
 
 SAVED = {
     "byte-order mark": lambda text: b"\xef\xbb\xbf" + text.encode(),

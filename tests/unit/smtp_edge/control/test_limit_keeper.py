@@ -19,7 +19,7 @@ from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.control.limit_keeper import LimitKeeper
 from smtp_edge.core.send.transaction.result import find_recipients_max
 from smtp_edge.reply import Reply
-from tests.unit.router.example_meshes import CLASS, build, host, pick_hop, succeed
+from tests.support.simulation.example_meshes import CLASS, build, host, pick_hop, succeed
 from tests.unit.router.limits.limited_hosts import receive_uses, send_to, throttle
 
 OK, MANY, FULL = Reply(250, "ok", "2.1.5"), Reply(452, "too many recipients", "4.5.3"), Reply(452, "later", "")

@@ -24,7 +24,7 @@ from smtp_edge.envelope import Client
 from smtp_edge.features.applications.mtahooks import MTAHooks
 from smtp_edge.setup.file_watcher import FileWatcher
 from smtp_edge.sinks.api import Tables
-from tests.unit.smtp_edge.core.send.certificates import DAY, NOW, Pair, issue
+from tests.support.servers.certificates import DAY, NOW, Pair, issue
 
 
 async def settle(*owners: Any) -> list[str]:

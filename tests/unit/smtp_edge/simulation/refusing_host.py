@@ -1,4 +1,4 @@
-"""How soon a smart host that refuses all mail must be reported and used again. A test and a benchmark share this."""
+"""How soon a smart host that refuses all mail must be reported and used again."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from smtp_edge.simulation import GossipWorld, SimulatedGossip, WorldClock, run
 from smtp_edge.simulation.machine.loop import NothingDueError
 from smtp_edge.sinks.engine.chain import SinkChain
 from smtp_edge.sinks.engine.reports import Reports
-from tests.unit.router.example_meshes import list_rows
+from tests.support.simulation.example_meshes import list_rows
 
 EXIT = Hop(HopKind.SMART_HOST, "s1")
 

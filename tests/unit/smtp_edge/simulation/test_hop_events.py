@@ -8,8 +8,8 @@ from router.decision import HopState
 from smtp_edge.admin.client.answers import CallError
 from smtp_edge.admin.responses.convert import convert_event
 from smtpmesh.admin.v1 import admin_pb2 as pb
-from tests.bench.lab.mirror import Mirror, read_states
 from tests.long_form import FULL
+from tests.support.simulation.mirror import Mirror, read_states
 from tests.unit.smtp_edge.simulation.outage_records import PAUSED, ask
 
 FAULTS = {

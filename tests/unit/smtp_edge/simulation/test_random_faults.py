@@ -17,9 +17,16 @@ from smtp_edge.simulation.faults.excuses import Ending, Excuse
 from smtp_edge.simulation.faults.schedule import FaultKind
 from smtp_edge.simulation.search import Experiment, describe_failure
 from smtp_edge.simulation.smtp.message import Parcel
-from tests.bench.lab.planted_seeds import FOUND_BY
-from tests.bench.lab.random_mesh import COMMAND, DENSE, DENSE_THEMES, TIERS_FROM, UNHEALED_FROM, plan_experiment
 from tests.long_form import FULL
+from tests.support.simulation.planted_seeds import FOUND_BY
+from tests.support.simulation.random_mesh import (
+    COMMAND,
+    DENSE,
+    DENSE_THEMES,
+    TIERS_FROM,
+    UNHEALED_FROM,
+    plan_experiment,
+)
 
 SEEDS = sorted(
     {
@@ -57,7 +64,7 @@ RARE_FAULTS = {
 REPEATED_SEEDS = ["1", "2", "3"] if FULL else ["5", "6"]
 DIGEST = """
 import hashlib, sys
-from tests.bench.lab.random_mesh import plan_experiment
+from tests.support.simulation.random_mesh import plan_experiment
 for seed in map(int, sys.argv[1:]):
     plan_experiment(seed).run(show=lambda mesh: print(hashlib.sha256(repr(
         (mesh.events, mesh.ledger.by_host, mesh.ledger.arrived, mesh.ledger.attempts, mesh.now)

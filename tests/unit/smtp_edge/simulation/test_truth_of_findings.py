@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.bench.lab.lasting_faults import Fault, Kind, Plan, draw_plan
-from tests.bench.lab.truth import check, describe
+from tests.support.simulation.lasting_faults import Fault, Kind, Plan, draw_plan
+from tests.support.simulation.truth import check, describe
 
 SEEDS = {
     5: "a blocked takeover",

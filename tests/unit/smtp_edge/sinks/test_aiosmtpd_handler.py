@@ -21,7 +21,7 @@ from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.bindings import check_exits, load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkError
 from smtp_edge.sinks.testing import ask, deliver, running
-from tests.unit.smtp_edge.core.receive.listening import HOSTNAME, QUEUE, RawClient, chain_of, open_listener
+from tests.support.parts.listening import HOSTNAME, QUEUE, RawClient, chain_of, open_listener
 
 MAIL = b"Subject: x\r\n\r\n..dot\r\n"
 MESSAGE = MAIL + b"."

@@ -21,8 +21,7 @@ from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkChain, SinkError
 from smtp_edge.sinks.engine.commands import BUILT_IN_KEYWORDS, BUILT_IN_VERBS
 from smtp_edge.sinks.engine.explain import explain, parse_facts
-from tests.unit.smtp_edge.core.receive.fuzz_harness import TLS, SessionOrdeal
-from tests.unit.smtp_edge.core.receive.listening import (
+from tests.support.parts.listening import (
     HOSTNAME,
     QUEUE,
     SharedListenerOptions,
@@ -31,6 +30,7 @@ from tests.unit.smtp_edge.core.receive.listening import (
     open_listener,
     open_peer_listener,
 )
+from tests.support.parts.session_harness import TLS, SessionOrdeal
 
 HERE = __name__
 FREE = {"EXPN", "TURN", "ETRN", "SEND", "SOML", "SAML", "XCLIENT", "XFORWARD"}

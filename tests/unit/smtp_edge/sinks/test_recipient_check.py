@@ -14,7 +14,7 @@ from smtp_edge.features.applications.rewrite import Rewrite
 from smtp_edge.sinks.api import Reject, Sink
 from smtp_edge.sinks.engine.chain import Binding
 from smtp_edge.sinks.testing import ask
-from tests.e2e.postfix import Postfix, missing
+from tests.support.servers.postfix import Postfix, missing
 
 TABLES = {
     "virtual": "sales@a.test ann@a.test\nbanned@a.test ann@a.test\naway@a.test cy@out.test\n@all.test ann@a.test\n",

@@ -31,9 +31,8 @@ from smtp_edge.sinks.engine.chain import BREAK_AFTER, Binding, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.testing import ask
-from tests.unit.smtp_edge.core.dispatch.fakes import message as received_message
-from tests.unit.smtp_edge.core.receive import fuzz_harness
-from tests.unit.smtp_edge.core.receive.listening import (
+from tests.support.parts import session_harness
+from tests.support.parts.listening import (
     HOSTNAME,
     INLINE_BYTES_MAX,
     QUEUE,
@@ -42,6 +41,7 @@ from tests.unit.smtp_edge.core.receive.listening import (
     chain_of,
     open_listener,
 )
+from tests.unit.smtp_edge.core.dispatch.fakes import message as received_message
 
 ANN, BOB = "ann@example.org", "bob@example.com"
 MAIL = b"Subject: hi\r\n\r\nbody\r\n"
@@ -433,11 +433,11 @@ class Spoken:
     """A session without a socket; `said` is what it has replied so far."""
 
     def __init__(self, *bindings: Binding) -> None:
-        options = replace(fuzz_harness.build_options(0), sinks=SinkChain(bindings))
+        options = replace(session_harness.build_options(0), sinks=SinkChain(bindings))
         self.session = SmtpSession(
-            options, fuzz_harness._Acceptor(0), fuzz_harness._Registry(), loop=asyncio.get_running_loop()
+            options, session_harness._Acceptor(0), session_harness._Registry(), loop=asyncio.get_running_loop()
         )
-        self.transport = fuzz_harness.Transport(False)
+        self.transport = session_harness.Transport(False)
         self.transport.session = self.session
 
     async def begin(self) -> None:

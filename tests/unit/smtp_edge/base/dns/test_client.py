@@ -25,8 +25,8 @@ from smtp_edge.base.dns.resolv_conf import NameServers, parse_resolv_conf
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime import outside_server
 from smtp_edge.config.values.endpoints import Endpoint
+from tests.support.servers.names import SERVFAIL, Server, Table
 from tests.unit.smtp_edge.core.dispatch.fakes import until
-from tests.unit.smtp_edge.core.send.names import SERVFAIL, Server, Table
 
 RECORDS = {"good.test MX": ["10 mx.test."], "alias.test CNAME": ["good.test."], "broken.test": SERVFAIL}
 MX = (MxRecord(10, "mx.test."),)

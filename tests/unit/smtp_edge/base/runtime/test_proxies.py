@@ -27,7 +27,7 @@ from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.tls.mta_sts import FetchFailed
 from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher
 from smtp_edge.features.applications.webhook import Webhook
-from tests.unit.smtp_edge.core.send.names import Table, names
+from tests.support.servers.names import Table, names
 
 LOGIN = b64encode(b"ann:MARK/#@1").decode()
 PROXY = "ann:MARK/#%401@127.0.0.1:{}"

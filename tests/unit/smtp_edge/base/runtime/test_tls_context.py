@@ -18,7 +18,7 @@ from smtp_edge.features.applications.dkim import load_key
 from smtp_edge.features.applications.mtahooks import MTAHooks
 from smtp_edge.sinks.message.smime import SmimeIdentity
 from tests.repository.monitoring_files import ROOT
-from tests.unit.smtp_edge.core.send.certificates import issue, server_context
+from tests.support.servers.certificates import issue, server_context
 
 
 @pytest.mark.parametrize(("trusted", "accepted"), [("root", True), ("issuing", True), ("other", False)])

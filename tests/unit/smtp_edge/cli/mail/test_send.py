@@ -20,9 +20,9 @@ from smtp_edge.cli import cli
 from smtp_edge.cli.mail.submit import build_message
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote
 from tests.steady_loop import TidyLoop
+from tests.support.parts.listening import write_certificate
 from tests.unit.smtp_edge.admin.views import Served
 from tests.unit.smtp_edge.core.queue.builders import build_end, build_new
-from tests.unit.smtp_edge.core.receive.listening import write_certificate
 from tests.unit.smtp_edge.core.send.servers import Script, SmtpServer, smtp_server
 
 

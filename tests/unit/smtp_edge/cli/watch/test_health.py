@@ -19,7 +19,7 @@ from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import RestoredMail
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from tests.unit.router.example_meshes import refuse
+from tests.support.simulation.example_meshes import refuse
 from tests.unit.smtp_edge.admin import views
 from tests.unit.smtp_edge.admin.views import PEER, Served
 from tests.unit.smtp_edge.cli.invocations import ask, cells, show

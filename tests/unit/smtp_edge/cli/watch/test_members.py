@@ -14,7 +14,7 @@ from gossip.linkstate import NodeId, NodeInfo
 from gossip.pki.identity import Authority, Identity
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
-from tests.unit.gossip.timed_service import TimedService
+from tests.support.parts.timed_service import TimedService
 
 WAIT_S = 20.0
 

@@ -24,8 +24,8 @@ from smtp_edge.core.dispatch.settle import settlement
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.testing.ports import find_port
+from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
-from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.servers import (
     DROP,
     ENDLESS,

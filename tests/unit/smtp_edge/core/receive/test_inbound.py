@@ -18,7 +18,7 @@ from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.receive.inbound import Inbound
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
 from smtp_edge.envelope import Client
-from tests.unit.smtp_edge.core.receive.listening import (
+from tests.support.parts.listening import (
     HOSTNAME,
     RawClient,
     Remembering,

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.smtp_edge.core.receive.listening import write_certificate
-from tests.unit.smtp_edge.core.send import certificates
+from tests.support.parts.listening import write_certificate
+from tests.support.servers import certificates
 from tests.unit.smtp_edge.core.send.mx_lab import Keys
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from router.decision import Hop
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.envelope import Envelope, MailData, Recipient
-from tests.unit.smtp_edge.core.send.clients import build_target
+from tests.support.parts.clients import build_target
 from tests.unit.smtp_edge.core.send.servers import SmtpServer
 
 ANN, BOB = Recipient("ann@example.org"), Recipient("bob@example.org")

@@ -23,10 +23,10 @@ from smtp_edge.core.send.dns.own_hosts import NO_OWN_HOSTS, OwnHosts
 from smtp_edge.core.send.dns.resolver import Resolver
 from smtp_edge.core.send.tls.mta_sts import MtaStsPolicy
 from smtp_edge.core.send.tls.policy import Level
-from tests.unit.smtp_edge.core.send.certificates import Pair
-from tests.unit.smtp_edge.core.send.clients import build_settings
+from tests.support.parts.clients import build_settings
+from tests.support.servers.certificates import Pair
+from tests.support.servers.names import Table, names
 from tests.unit.smtp_edge.core.send.jobs import job
-from tests.unit.smtp_edge.core.send.names import Table, names
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import KEYWORDS, Script, SmtpServer
 

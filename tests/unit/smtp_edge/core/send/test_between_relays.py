@@ -12,8 +12,8 @@ from gossip.pki.identity import Authority
 from router.decision import Hop, OutcomeKind
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.envelope import BodyType, Envelope, Notify, Recipient, Transfer
-from tests.unit.smtp_edge.core.receive.listening import build_identity, open_peer_listener
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.support.parts.clients import build_client
+from tests.support.parts.listening import build_identity, open_peer_listener
 from tests.unit.smtp_edge.core.send.jobs import PREFIX, job
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 

@@ -18,8 +18,8 @@ from smtp_edge.core.send.connection.handshake import Handshake
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, MailData, Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
-from tests.unit.smtp_edge.core.receive.listening import build_identity
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.support.parts.clients import build_client
+from tests.support.parts.listening import build_identity
 from tests.unit.smtp_edge.core.send.jobs import ANN, BOB, BODY, EIGHT_BIT, HOST, PREFIX, codes, job, some, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, HANG, KEYWORDS, Script, smtp_server

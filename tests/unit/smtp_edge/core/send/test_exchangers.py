@@ -24,7 +24,8 @@ from smtp_edge.core.send.connection.addresses import SHUN_S, FailedAddresses, co
 from smtp_edge.core.send.tls.mta_sts import Mode, MtaStsPolicy
 from smtp_edge.core.send.tls.policy import Level
 from smtp_edge.envelope import BodyType, MailData
-from tests.unit.smtp_edge.core.send.certificates import issue, row, server_context, tlsa
+from tests.support.servers.certificates import issue, row, server_context, tlsa
+from tests.support.servers.names import SERVFAIL
 from tests.unit.smtp_edge.core.send.jobs import EIGHT_BIT, PREFIX, job
 from tests.unit.smtp_edge.core.send.mx_lab import (
     ACCEPTED,
@@ -36,7 +37,6 @@ from tests.unit.smtp_edge.core.send.mx_lab import (
     bodies,
     lab,
 )
-from tests.unit.smtp_edge.core.send.names import SERVFAIL
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, HANG, KEYWORDS, Script, SmtpServer, smtp_server, smtp_servers
 

@@ -20,8 +20,8 @@ from smtp_edge.core.send.outbound import Outbound
 from smtp_edge.core.send.tls.mta_sts import CachedPolicy, Mode, MtaStsPolicy, pack
 from smtp_edge.core.send.tls.mta_sts_cache import FILE
 from smtp_edge.envelope import Envelope, MailData, Recipient
-from tests.unit.smtp_edge.core.receive.listening import build_identity
-from tests.unit.smtp_edge.core.send.clients import build_target
+from tests.support.parts.clients import build_target
+from tests.support.parts.listening import build_identity
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, SmtpServer, smtp_server
 

@@ -16,7 +16,7 @@ from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.patience import VERDICT_STEPS, Patience
 from smtp_edge.core.send.silence import SilenceWatch
 from smtp_edge.core.send.transaction import driver
-from tests.unit.smtp_edge.core.send.clients import build_client, build_target
+from tests.support.parts.clients import build_client, build_target
 from tests.unit.smtp_edge.core.send.jobs import BODY, HOST, codes, job, target
 from tests.unit.smtp_edge.core.send.mx_lab import DOMAIN, TWO, bodies, lab
 from tests.unit.smtp_edge.core.send.sending import send_and_wait

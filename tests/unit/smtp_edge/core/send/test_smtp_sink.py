@@ -12,7 +12,7 @@ from router.decision import Hop, OutcomeKind
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import ANN, BOB, codes, job
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 

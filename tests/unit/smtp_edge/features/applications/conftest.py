@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import find_command
-from tests.e2e.postgresql import PostgreSQL, postgresql
+from tests.support.servers.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.features.applications.places import Place, make_postgresql, make_sqlite
 
 

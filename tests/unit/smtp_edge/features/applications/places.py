@@ -11,8 +11,8 @@ from pathlib import Path
 import psycopg
 
 from smtp_edge.features.applications.replication.applier import Applier
-from tests.e2e.postgresql import PostgreSQL
 from tests.sqlite_files import connect_sqlite
+from tests.support.servers.postgresql import PostgreSQL
 
 MADE = """
 CREATE TABLE kinds (name TEXT PRIMARY KEY);

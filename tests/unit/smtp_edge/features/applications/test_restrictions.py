@@ -21,8 +21,8 @@ from smtp_edge.features.applications.restrictions.sink import Restrictions
 from smtp_edge.sinks.api import Accept, Client, Envelope, Recipient, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.testing import CLIENT, Outcome, ask, running
-from tests.unit.smtp_edge.core.receive.listening import HOSTNAME, QUEUE, chain_of, open_listener
-from tests.unit.smtp_edge.core.send.names import SERVFAIL, SILENT, Server, Table
+from tests.support.parts.listening import HOSTNAME, QUEUE, chain_of, open_listener
+from tests.support.servers.names import SERVFAIL, SILENT, Server, Table
 
 MAIL = b"Subject: x\r\n\r\nhello\r\n"
 PTR, LISTED = "1.2.0.192.in-addr.arpa PTR", "1.2.0.192.list.test"

@@ -8,7 +8,7 @@ from smtp_edge.config.sections.feedback import FeedbackSettings
 from smtp_edge.features.feedback.outages import Denial, get_domain
 from smtp_edge.features.feedback.traffic import Traffic
 from smtp_edge.features.feedback.verdicts import Sign, Verdicts
-from tests.unit.smtp_edge.features.feedback.samples import NO_USER
+from tests.support.parts.samples import NO_USER
 
 HOUR_S = 3600
 DAY_S = 86400

@@ -7,7 +7,7 @@ from smtp_edge.core.queue.late_outcomes import Later
 from smtp_edge.features.feedback import inbox, journal, suppression
 from smtp_edge.features.feedback.report import Fit, Report
 from smtp_edge.simulation import HostReply, Mesh
-from tests.unit.smtp_edge.features.feedback.samples import ANN, BLOCKED, NO_USER
+from tests.support.parts.samples import ANN, BLOCKED, NO_USER
 
 APP = "app@example.org"
 PEOPLE = [f"user{number}@big.test" for number in range(12)]

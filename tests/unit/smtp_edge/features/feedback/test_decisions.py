@@ -10,7 +10,7 @@ from smtp_edge.base.replies.failures import read_failure
 from smtp_edge.features.feedback.steering import KnownBlock, Steering
 from smtp_edge.features.feedback.traffic import Traffic
 from tests.long_form import FULL
-from tests.unit.smtp_edge.features.feedback.samples import ANN, BLOCKED, NO_USER
+from tests.support.parts.samples import ANN, BLOCKED, NO_USER
 
 WEEK_S = 7 * 86400
 HOST = "host:a"

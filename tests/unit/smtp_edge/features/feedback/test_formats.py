@@ -14,8 +14,8 @@ from smtp_edge.features.applications.lists.bounces import read_bounce
 from smtp_edge.features.feedback.formats import FormatError, Json, parse_json, read_reports
 from smtp_edge.features.feedback.marks import build_mark
 from smtp_edge.features.feedback.report import Fit, Report, is_usable, list_mailed_reports
-from tests.unit.smtp_edge.features.feedback import samples
-from tests.unit.smtp_edge.features.feedback.samples import ANN, BLOCKED, MESSAGE_ID, NO_USER, REQUESTS
+from tests.support.parts import samples
+from tests.support.parts.samples import ANN, BLOCKED, MESSAGE_ID, NO_USER, REQUESTS
 
 SOFT, HARD, COMPLAINT = (Later.BOUNCED, False), (Later.BOUNCED, True), (Later.COMPLAINED, False)
 

@@ -9,8 +9,8 @@ import pytest
 
 from smtp_edge.features.feedback.verdicts import Sign
 from tests.long_form import FULL
+from tests.support.parts.samples import WORDINGS
 from tests.unit.smtp_edge.features.feedback.deciders import DAY_S, HOUR_S, START_S, Deciders
-from tests.unit.smtp_edge.features.feedback.samples import WORDINGS
 
 MONTH_S = 30 * DAY_S
 

@@ -5,8 +5,8 @@ import pytest
 from smtp_edge.base.replies.failures import join_failure, read_failure
 from smtp_edge.features.feedback.suppression import Entry, Origin
 from smtp_edge.features.feedback.verdicts import Sign
+from tests.support.parts.samples import ANN, WORDINGS
 from tests.unit.smtp_edge.features.feedback.deciders import DAY_S, HOUR_S, Deciders
-from tests.unit.smtp_edge.features.feedback.samples import ANN, WORDINGS
 
 PEOPLE = [f"user{number}@big.test" for number in range(40)]
 

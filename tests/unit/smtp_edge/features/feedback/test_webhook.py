@@ -19,7 +19,7 @@ from smtp_edge.features.feedback.webhook import (
     ProviderWebhook,
     WebhookFileError,
 )
-from tests.unit.smtp_edge.features.feedback.samples import REQUESTS
+from tests.support.parts.samples import REQUESTS
 
 SECRET = "0123456789abcdef+/"
 

@@ -38,7 +38,7 @@ from smtp_edge.features.http.session import build_sessions
 from smtp_edge.reply import NO_SPACE
 from smtp_edge.sinks.api import Reject, Sink
 from tests.bench.fuzzers import http_fuzz
-from tests.unit.smtp_edge.core.receive.listening import (
+from tests.support.parts.listening import (
     HOSTNAME,
     QUEUE,
     OpenListener,

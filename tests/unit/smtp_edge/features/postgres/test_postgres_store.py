@@ -31,7 +31,7 @@ from smtp_edge.envelope import MailData
 from smtp_edge.features.postgres.connection import connect
 from smtp_edge.node.stores import create_store
 from smtp_edge.setup.retired_workers import count_mail
-from tests.e2e.postgresql import PostgreSQL, postgresql
+from tests.support.servers.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import (
     AT,
     HEADER,

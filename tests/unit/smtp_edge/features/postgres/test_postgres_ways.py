@@ -18,8 +18,8 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from tests.e2e.pgbouncer import pgbouncer
-from tests.e2e.postgresql import PostgreSQL, postgresql
+from tests.support.servers.pgbouncer import pgbouncer
+from tests.support.servers.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.stores import open_local, read_all, spooled
 from tests.unit.smtp_edge.features.postgres.waiting import until

@@ -26,7 +26,7 @@ from smtp_edge.core.queue.sql.totals import Totals
 from smtp_edge.core.queue.sql.wait_rows import decode_policy
 from smtp_edge.core.queue.wait import NO_WAIT
 from smtp_edge.features.postgres.heartbeats import DEAD_S, GAP_S, Heartbeats
-from tests.e2e.postgresql import PostgreSQL, postgresql
+from tests.support.servers.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new
 from tests.unit.smtp_edge.core.queue.custody_contract import build_transfer
 from tests.unit.smtp_edge.core.queue.sqlite.stores import spooled

@@ -32,7 +32,7 @@ from smtp_edge.setup.enrollment.invitation import InvitationError, Token
 from smtp_edge.setup.enrollment.names import NodeNames
 from smtp_edge.setup.enrollment.renewal import CertificateRenewal, find_end, is_due
 from smtp_edge.setup.enrollment.renewal_check import RenewalCheck
-from tests.unit.smtp_edge.setup.enrollment.served_authority import (
+from tests.support.parts.served_authority import (
     AUTHORITY,
     NOW,
     PART,

@@ -20,7 +20,7 @@ from smtp_edge.setup.enrollment.authority_service import NODE, WORKERS_MAX, Auth
 from smtp_edge.setup.enrollment.bounded_server import BoundedServer
 from smtp_edge.setup.enrollment.invitation import build_proof
 from smtp_edge.setup.enrollment.names import REPLACED_FILE, NodeNames
-from tests.unit.smtp_edge.setup.enrollment.served_authority import AUTHORITY, NOW, PART, SECRET, Serving, invitation
+from tests.support.parts.served_authority import AUTHORITY, NOW, PART, SECRET, Serving, invitation
 
 KEY = new_key()[1].decode()
 MEMBER = Identity(AUTHORITY.certificate_pem, *AUTHORITY.issue("mx2", at=NOW))

@@ -22,8 +22,8 @@ from smtp_edge.setup.file_watcher import FileWatcher
 from smtp_edge.setup.new_node.container import find_misspelt, write_configuration
 from smtp_edge.setup.new_node.node_plan import ProvisionError
 from smtp_edge.testing.ports import find_port
+from tests.support.servers.certificates import issue
 from tests.unit.smtp_edge.core.dispatch.fakes import until
-from tests.unit.smtp_edge.core.send.certificates import issue
 
 
 def configure(folder: Path, **variables: str) -> Settings:

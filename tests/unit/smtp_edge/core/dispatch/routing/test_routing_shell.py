@@ -16,7 +16,7 @@ from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, QueueKey, QueueKind
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
-from tests.unit.router.example_meshes import CLASS, build_engine, host
+from tests.support.simulation.example_meshes import CLASS, build_engine, host
 
 
 async def test_a_burst_between_two_ticks_is_not_advertised_for_ever() -> None:

@@ -12,8 +12,8 @@ from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.simulation import Mesh
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from tests.long_form import FULL
+from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
-from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.slow_servers import Slow, slow_server
 
 SLOW_S, QUICK_S = 30.0, 0.5

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.smtp_edge.core.receive.listening import open_listener
+from tests.support.parts.listening import open_listener
 
 
 @pytest.mark.parametrize(

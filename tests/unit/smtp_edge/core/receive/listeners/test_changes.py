@@ -21,8 +21,7 @@ from smtp_edge.core.receive.inbound import Inbound
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
 from smtp_edge.core.receive.listeners.listener import Listener
 from smtp_edge.testing.ports import find_port
-from tests.unit.smtp_edge.core.dispatch.fakes import until
-from tests.unit.smtp_edge.core.receive.listening import (
+from tests.support.parts.listening import (
     HOSTNAME,
     QUEUE,
     RawClient,
@@ -32,6 +31,7 @@ from tests.unit.smtp_edge.core.receive.listening import (
     open_listener,
     write_certificate,
 )
+from tests.unit.smtp_edge.core.dispatch.fakes import until
 
 DEFAULT_LIMITS = LimitsSettings()
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.smtp_edge.core.receive.listening import open_listener
+from tests.support.parts.listening import open_listener
 
 DRAINED = "421 4.3.2 this relay is being drained, try another"
 CLOSING = "421 4.3.2 relay.test is closing"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.smtp_edge.core.receive.listening import open_listener, write_certificate
+from tests.support.parts.listening import open_listener, write_certificate
 
 
 def build_old_client(trust: ssl.SSLContext) -> ssl.SSLContext:

@@ -7,8 +7,8 @@ import struct
 import pytest
 import uvloop
 
+from tests.support.parts.listening import open_listener
 from tests.unit.smtp_edge.core.dispatch.fakes import until
-from tests.unit.smtp_edge.core.receive.listening import open_listener
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])

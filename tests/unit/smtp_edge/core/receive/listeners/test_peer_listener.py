@@ -22,7 +22,7 @@ from smtp_edge.base.smtp.peer_extension import (
     parse_transfer,
 )
 from smtp_edge.envelope import Transfer
-from tests.unit.smtp_edge.core.receive.listening import build_identity, open_peer_listener
+from tests.support.parts.listening import build_identity, open_peer_listener
 
 NODE = "ab" * 16
 

@@ -19,9 +19,9 @@ from structlog.testing import capture_logs
 
 from router.decision import Hop, OutcomeKind
 from tests.conftest import find_command
-from tests.unit.smtp_edge.core.receive.listening import OpenListener, open_listener, write_certificate
-from tests.unit.smtp_edge.core.send.certificates import DAY, NOW, Pair, issue
-from tests.unit.smtp_edge.core.send.clients import build_client, build_target
+from tests.support.parts.clients import build_client, build_target
+from tests.support.parts.listening import OpenListener, open_listener, write_certificate
+from tests.support.servers.certificates import DAY, NOW, Pair, issue
 from tests.unit.smtp_edge.core.send.jobs import job
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 

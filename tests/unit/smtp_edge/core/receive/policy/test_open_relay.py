@@ -15,7 +15,7 @@ import pytest
 from gossip.pki.identity import Authority
 from smtp_edge.auth.users import hash_password
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
-from tests.unit.smtp_edge.core.receive.listening import (
+from tests.support.parts.listening import (
     HOSTNAME,
     QUEUE,
     OpenListener,

@@ -10,7 +10,7 @@ from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.receive.policy.relay_policy import NO_RELAY, RelayPolicy
 from smtp_edge.envelope import Client, Recipient
-from tests.unit.smtp_edge.core.receive.listening import open_listener
+from tests.support.parts.listening import open_listener
 
 STRANGER = Client("203.0.113.9")
 

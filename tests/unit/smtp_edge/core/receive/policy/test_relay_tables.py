@@ -12,7 +12,7 @@ from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.setup.enrollment.inheritance import plan_inheritance
-from tests.unit.smtp_edge.core.receive.listening import HOSTNAME, QUEUE, open_listener
+from tests.support.parts.listening import HOSTNAME, QUEUE, open_listener
 
 ENVELOPE = b"MAIL FROM:<s@x.example>\r\n" + b"".join(
     b"RCPT TO:<a@%s.example>\r\n" % name for name in (b"ours", b"sub.ours", b"x")

@@ -20,7 +20,7 @@ from structlog.testing import capture_logs
 from smtp_edge.core.receive.data.writer import MailDataOptions
 from smtp_edge.core.receive.session.proxy_protocol import _ExactReader
 from smtp_edge.core.receive.session.session import SmtpSession
-from tests.unit.smtp_edge.core.receive import fuzz_harness
+from tests.support.parts import session_harness
 
 MAIL, RCPT, DATA = b"MAIL FROM:<sue@example.net>\r\n", b"RCPT TO:<ann@here.test>\r\n", b"DATA\r\n"
 
@@ -40,13 +40,15 @@ def build_theirs():
 
 
 def build_ours():
-    options = replace(fuzz_harness.build_options(0), mail_data=MailDataOptions(1_000_000, 100_000))
-    return SmtpSession(options, fuzz_harness._Acceptor(0), fuzz_harness._Registry(), loop=asyncio.get_running_loop())
+    options = replace(session_harness.build_options(0), mail_data=MailDataOptions(1_000_000, 100_000))
+    return SmtpSession(
+        options, session_harness._Acceptor(0), session_harness._Registry(), loop=asyncio.get_running_loop()
+    )
 
 
 async def talk(build, *segments):
     """Return the last line that a new session writes after EHLO and the segments."""
-    transport = fuzz_harness.Transport(tls=False)
+    transport = session_harness.Transport(tls=False)
     transport.session = build()
     transport.session.connection_made(transport)
     for segment in (b"", b"EHLO client.test\r\n", *segments):

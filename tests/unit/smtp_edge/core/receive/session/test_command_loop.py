@@ -10,8 +10,8 @@ from smtp_edge.core.receive.data.writer import MailDataOptions
 from smtp_edge.core.receive.session.data_commands import DataReceiver
 from smtp_edge.core.receive.session.session import OVERLONG_BYTES_MAX, PAUSE_BYTES, TURN_BYTES, SmtpSession
 from smtp_edge.reply import Reply
-from tests.unit.smtp_edge.core.receive import fuzz_harness
-from tests.unit.smtp_edge.core.receive.listening import open_listener
+from tests.support.parts import session_harness
+from tests.support.parts.listening import open_listener
 
 
 async def test_a_plain_session_never_has_a_task(tmp_path):
@@ -51,15 +51,15 @@ async def test_a_client_that_leaves_without_a_word_is_no_longer_counted(tmp_path
         assert door.listener.session_count == 0
 
 
-class Wire(fuzz_harness.Transport):
+class Wire(session_harness.Transport):
     """A session on a transport without a socket, and an acceptor that replies only when the test calls `on_reply`."""
 
     def __init__(self):
         super().__init__(tls=False)
         self.paused = False
-        acceptor, self.registry = fuzz_harness._Acceptor(0), fuzz_harness._Registry()
+        acceptor, self.registry = session_harness._Acceptor(0), session_harness._Registry()
         acceptor.receive = lambda _message, on_reply: setattr(self, "on_reply", on_reply)
-        options = replace(fuzz_harness.build_options(0), mail_data=MailDataOptions(10_000_000, 1000))
+        options = replace(session_harness.build_options(0), mail_data=MailDataOptions(10_000_000, 1000))
         self.session = SmtpSession(options, acceptor, self.registry, loop=asyncio.get_running_loop())
         self.session.connection_made(self)
 

@@ -6,7 +6,7 @@ import pytest
 
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
 from smtp_edge.sinks.api import Message, Reject, Sink, Verdict
-from tests.unit.smtp_edge.core.receive.listening import (
+from tests.support.parts.listening import (
     HOSTNAME,
     INLINE_BYTES_MAX,
     QUEUE,

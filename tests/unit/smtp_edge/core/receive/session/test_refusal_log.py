@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
 from smtp_edge.envelope import RefusedMail
 from smtp_edge.reply import Reply
-from tests.unit.smtp_edge.core.receive.listening import HOSTNAME, QUEUE, chain_of, open_listener
+from tests.support.parts.listening import HOSTNAME, QUEUE, chain_of, open_listener
 
 
 async def test_refusals_of_the_syntax_check_of_sinks_and_of_the_queue_name_the_mail(tmp_path: Path) -> None:

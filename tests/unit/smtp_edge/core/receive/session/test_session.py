@@ -14,8 +14,8 @@ from structlog.testing import capture_logs
 from smtp_edge.auth.users import hash_password
 from smtp_edge.envelope import BodyType, Notify
 from smtp_edge.reply import Reply
-from tests.unit.smtp_edge.core.receive.fuzz_harness import SessionOrdeal
-from tests.unit.smtp_edge.core.receive.listening import RawClient, open_listener, write_certificate
+from tests.support.parts.listening import RawClient, open_listener, write_certificate
+from tests.support.parts.session_harness import SessionOrdeal
 
 BODY = b"Subject: x\r\n\r\nhello\r\n"
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from tests.long_form import FULL
-from tests.unit.smtp_edge.core.receive.fuzz_harness import CANARY, CUT, REPAIR, TLS, SessionOrdeal, run
+from tests.support.parts.session_harness import CANARY, CUT, REPAIR, TLS, SessionOrdeal, run
 
 
 @pytest.fixture

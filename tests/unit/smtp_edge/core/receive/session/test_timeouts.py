@@ -17,7 +17,7 @@ from smtp_edge.core.receive.session.timeouts import (
     SlowClientWatch,
     compute_check_interval_s,
 )
-from tests.unit.smtp_edge.core.receive.fuzz_harness import REPAIR, TLS, SessionOrdeal
+from tests.support.parts.session_harness import REPAIR, TLS, SessionOrdeal
 
 SETTINGS = ListenerSettings(idle_timeout_s=300)
 LIMITS = LimitsSettings(session_s_max=7200, data_bytes_per_s_min=100, data_window_s=60)

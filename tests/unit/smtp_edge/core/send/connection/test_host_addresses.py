@@ -14,11 +14,11 @@ from router.decision import OutcomeKind
 from smtp_edge.core.send.connection import sockets
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.testing.ports import find_port
-from tests.unit.smtp_edge.core.send.certificates import issue, server_context
-from tests.unit.smtp_edge.core.send.clients import build_client, build_target
+from tests.support.parts.clients import build_client, build_target
+from tests.support.servers.certificates import issue, server_context
+from tests.support.servers.names import SERVFAIL
 from tests.unit.smtp_edge.core.send.jobs import HOST, codes, job, target
 from tests.unit.smtp_edge.core.send.mx_lab import DOMAIN, TWO, bodies, lab
-from tests.unit.smtp_edge.core.send.names import SERVFAIL
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, HANG, RESET, Script, smtp_server, smtp_servers
 from tests.unit.smtp_edge.core.send.silences import shorten_patience

@@ -16,8 +16,8 @@ from router.decision import Hop, OutcomeKind
 from smtp_edge.config.settings import OAuthSettings
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.core.send.connection.access_tokens import RETRY_S, AccessTokens, TokenFault
-from tests.unit.smtp_edge.core.receive.listening import write_certificate
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.support.parts.clients import build_client
+from tests.support.parts.listening import write_certificate
 from tests.unit.smtp_edge.core.send.connection.token_endpoint import SECRET, Clock, Endpoint, open_endpoint
 from tests.unit.smtp_edge.core.send.jobs import job
 from tests.unit.smtp_edge.core.send.sending import send_and_wait

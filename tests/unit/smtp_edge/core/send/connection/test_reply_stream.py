@@ -11,7 +11,7 @@ from smtp_edge.base.replies.parsing import build_reply
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import Notify, Recipient
 from smtp_edge.reply import Reply
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import codes, job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server

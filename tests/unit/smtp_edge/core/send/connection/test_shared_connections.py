@@ -16,8 +16,8 @@ from smtp_edge.config.settings import MxSettings, TlsSettings
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.core.send.connection import pool, reply_stream
 from smtp_edge.core.send.tls.mta_sts import Mode, MtaStsPolicy
+from tests.support.servers.certificates import issue, row, server_context, tlsa
 from tests.unit.smtp_edge.core.dispatch.fakes import until
-from tests.unit.smtp_edge.core.send.certificates import issue, row, server_context, tlsa
 from tests.unit.smtp_edge.core.send.jobs import job
 from tests.unit.smtp_edge.core.send.mx_lab import ACCEPTED, PROMISES, Keys, Lab, Policies, bodies, lab
 from tests.unit.smtp_edge.core.send.sending import send_and_wait

@@ -11,8 +11,8 @@ from smtp_edge.base.dns.answer import LookupFailed
 from smtp_edge.config.settings import DnsSettings, MxSettings
 from smtp_edge.core.send.dns.mx import HOSTS_MAX, NoExchanger, find_exchangers, order_exchangers, parse_literal
 from smtp_edge.core.send.dns.resolver import Resolver, interleave
-from tests.unit.smtp_edge.core.send.clients import ANYWHERE
-from tests.unit.smtp_edge.core.send.names import BARE_NXDOMAIN, NXDOMAIN, SERVFAIL, SILENT, Table, names
+from tests.support.parts.clients import ANYWHERE
+from tests.support.servers.names import BARE_NXDOMAIN, NXDOMAIN, SERVFAIL, SILENT, Table, names
 
 RNG = random.Random(1)
 

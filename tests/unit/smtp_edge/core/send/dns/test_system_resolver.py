@@ -10,7 +10,7 @@ import uvloop
 
 from router.decision import OutcomeKind
 from smtp_edge.core.send.dns.system_resolver import STALE_MAX_S, SystemResolver
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import smtp_server

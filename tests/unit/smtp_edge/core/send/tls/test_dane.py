@@ -20,7 +20,7 @@ from smtp_edge.core.send.tls.dane import (
     name_matches,
     verify_chain,
 )
-from tests.unit.smtp_edge.core.send.certificates import DAY, NOW, issue, tlsa
+from tests.support.servers.certificates import DAY, NOW, issue, tlsa
 
 ROOT = issue("root", ca=True)
 MIDDLE = issue("middle", ROOT, ca=True)

@@ -10,8 +10,8 @@ import pytest
 
 from router.decision import OutcomeKind
 from smtp_edge.core.send.delivery_client import DeliveryClient
-from tests.unit.smtp_edge.core.send.certificates import issue, server_context
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.support.parts.clients import build_client
+from tests.support.servers.certificates import issue, server_context
 from tests.unit.smtp_edge.core.send.jobs import ANN, BOB, codes, job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, Script, smtp_server

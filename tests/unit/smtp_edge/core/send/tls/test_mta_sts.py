@@ -29,7 +29,7 @@ from smtp_edge.core.send.tls.mta_sts import (
     unpack,
 )
 from smtp_edge.core.send.tls.mta_sts_cache import MtaStsCache
-from tests.unit.smtp_edge.core.send.names import SERVFAIL, Table, names
+from tests.support.servers.names import SERVFAIL, Table, names
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 DAY_S = 86_400

@@ -13,8 +13,8 @@ from smtp_edge.config.settings import MtaStsSettings
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.tls.mta_sts import FetchFailed
 from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher
-from tests.unit.smtp_edge.core.send.certificates import DAY, NOW, issue, server_context
-from tests.unit.smtp_edge.core.send.names import SERVFAIL, Table, names
+from tests.support.servers.certificates import DAY, NOW, issue, server_context
+from tests.support.servers.names import SERVFAIL, Table, names
 
 BODY = b"version: STSv1\nmode: none\nmax_age: 86400\n"
 RECORDS = {"mta-sts.example.test A": ["127.0.0.1"], "elsewhere.test A": ["127.0.0.1"]}

@@ -13,9 +13,9 @@ from smtp_edge.core.send.connection.connector import ConnectFailed, ServerAddres
 from smtp_edge.core.send.tls import sessions as tls_sessions
 from smtp_edge.core.send.tls.policy import CLEAR, Level, TlsDemand
 from smtp_edge.core.send.tls.sessions import LIFETIME_S, TlsEndpoint, TlsSessions
-from tests.unit.smtp_edge.core.receive.listening import open_listener
-from tests.unit.smtp_edge.core.send.certificates import issue, server_context, tlsa
-from tests.unit.smtp_edge.core.send.clients import build_connector
+from tests.support.parts.clients import build_connector
+from tests.support.parts.listening import open_listener
+from tests.support.servers.certificates import issue, server_context, tlsa
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 
 AUTHORITY = issue("authority", ca=True)

@@ -14,7 +14,7 @@ from router.decision import OutcomeKind
 from router.reading import Stage
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.core.send.connection.reply_stream import ReplyStream
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import HOST, job
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 

@@ -11,7 +11,7 @@ from smtp_edge.core.send.connection import connector
 from smtp_edge.core.send.connection.connector import ConnectTimeouts
 from smtp_edge.core.send.transaction.result import judge_refusal
 from smtp_edge.reply import Reply
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server

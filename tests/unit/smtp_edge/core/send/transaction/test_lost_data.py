@@ -11,7 +11,7 @@ import pytest
 from smtp_edge.base.storage.spool import MailDataLost
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, MailData
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import KEYWORDS, Script, smtp_server

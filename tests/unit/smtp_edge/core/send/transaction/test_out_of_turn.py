@@ -20,7 +20,7 @@ from smtp_edge.core.receive.data.parser import DataReader
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import MailData
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import ANN, BOB, BODY, PREFIX, codes, job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import KEYWORDS, Script, smtp_server

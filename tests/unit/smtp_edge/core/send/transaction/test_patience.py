@@ -13,7 +13,7 @@ from router.decision import OutcomeKind
 from router.reading import About
 from smtp_edge.core.send.connection.connector import ServerAddress
 from smtp_edge.core.send.delivery_client import DeliveryClient
-from tests.unit.smtp_edge.core.send.clients import build_client, build_connector
+from tests.support.parts.clients import build_client, build_connector
 from tests.unit.smtp_edge.core.send.jobs import ANN, BOB, job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import Script, SmtpServer, smtp_server

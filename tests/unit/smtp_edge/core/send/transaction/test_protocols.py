@@ -17,8 +17,8 @@ from smtp_edge.core.send.connection.limits_extension import PeerLimits, choose_r
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.transaction.mail_data import CHUNK_BYTES
 from smtp_edge.envelope import BodyType, MailData, Recipient
-from tests.unit.smtp_edge.core.send.certificates import issue, server_context
-from tests.unit.smtp_edge.core.send.clients import build_client, build_target
+from tests.support.parts.clients import build_client, build_target
+from tests.support.servers.certificates import issue, server_context
 from tests.unit.smtp_edge.core.send.jobs import ANN, BOB, BODY, HOST, PREFIX, codes, job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, KEYWORDS, Script, smtp_server

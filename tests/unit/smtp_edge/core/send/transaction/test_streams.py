@@ -21,9 +21,9 @@ from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarg
 from smtp_edge.core.send.transaction import stream_sender
 from smtp_edge.envelope import Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
+from tests.support.parts.clients import build_client
+from tests.support.parts.listening import OpenListener, RawClient, build_identity, open_peer_listener
 from tests.unit.smtp_edge.core.dispatch.fakes import until
-from tests.unit.smtp_edge.core.receive.listening import OpenListener, RawClient, build_identity, open_peer_listener
-from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import BODY, PREFIX, job
 from tests.unit.smtp_edge.core.send.silences import Listener, shorten_patience
 

@@ -15,7 +15,7 @@ from smtp_edge.features.applications.replication.applier import APPLIED, LATER, 
 from smtp_edge.features.applications.replication.table_changes import build_message
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Quarantine
-from tests.e2e.postgresql import PostgreSQL
+from tests.support.servers.postgresql import PostgreSQL
 from tests.unit.smtp_edge.features.applications.deliveries import build_delivery
 from tests.unit.smtp_edge.features.applications.places import TABLES, Place, make_postgresql
 from tests.unit.smtp_edge.features.applications.replication.change_mail import apply, part

@@ -14,8 +14,8 @@ from smtp_edge.features.applications.replication.databases import Unavailable
 from smtp_edge.features.applications.replication.replicate import Replicate
 from smtp_edge.features.applications.sql import STORED, Sql
 from smtp_edge.sinks.testing import FakeNode
-from tests.e2e.pgbouncer import pgbouncer
-from tests.e2e.postgresql import PostgreSQL
+from tests.support.servers.pgbouncer import pgbouncer
+from tests.support.servers.postgresql import PostgreSQL
 from tests.unit.smtp_edge.features.applications.places import TABLES, Place, make_postgresql
 from tests.unit.smtp_edge.features.applications.replication.change_mail import apply, part
 from tests.unit.smtp_edge.features.applications.storing.store_contract import delivery_of

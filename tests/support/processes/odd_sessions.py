@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.postfix import Postfix
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
+from tests.support.servers.postfix import Postfix
 
 TIMEOUT_S = 120
 LISTENER = """\

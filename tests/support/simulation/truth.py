@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from smtp_edge.base.monitoring.findings import Cause, Finding, merge_findings
-from tests.bench.lab.lasting_faults import (
+from tests.support.simulation.lasting_faults import (
     OF_DISKS,
     OF_HOSTS,
     OF_MESSAGES,

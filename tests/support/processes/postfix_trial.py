@@ -45,8 +45,8 @@ from aiosmtpd.smtp import SMTP, AuthResult
 
 from smtp_edge.base.smtp.drop_folder import prepare_folder
 from tests.conftest import find_command
-from tests.e2e.postfix import MASTER, missing
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
+from tests.support.servers.postfix import MASTER, missing
 
 RELAY = "192.0.2.1"
 INSIDE, STRANGER = "10.1.0.5", "203.0.113.9"
@@ -139,7 +139,7 @@ def unavailable() -> str:
 def run_trials(names: Sequence[str], folder: Path) -> dict[str, Any]:
     """Try sites of `postfix_sites.py`, or folders. Return the report and both relays' results for each."""
     command = ["unshare", "--net", "--mount", "--propagation", "private", sys.executable, "-m", __name__]
-    root = Path(__file__).resolve().parents[2]
+    root = Path(__file__).resolve().parents[3]
     done = subprocess.run([*command, str(folder), *names], cwd=root, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-4000:]
     return dict(json.loads(done.stdout))
@@ -448,7 +448,7 @@ def enter_world(folder: Path) -> World:
 
 
 def _main(folder: Path, names: Sequence[str]) -> None:
-    from tests.e2e.postfix_sites import find_site
+    from tests.support.processes.postfix_sites import find_site
 
     assert not Path("/proc/net/route").read_text().splitlines()[1:], "this must run in a new network namespace"
     world = enter_world(folder)

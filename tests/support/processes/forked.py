@@ -17,8 +17,8 @@ from pathlib import Path
 from smtp_edge.testing import forks
 from smtp_edge.testing.forks import FORKS, Fork
 from smtp_edge.testing.process import SOURCE_ROOT, ChildProcess
-from tests.bench.lab.namespaces import enter
-from tests.e2e.complaints import WARNINGS
+from tests.support.processes.complaints import WARNINGS
+from tests.support.processes.namespaces import enter
 
 PYTHONPATH = os.environ.get("PYTHONPATH")
 
@@ -27,7 +27,7 @@ _spawn_ordinarily = ChildProcess.spawn
 
 def preload(*modules: str) -> None:
     """Name further modules that the forks need. Call this before the first fork."""
-    FORKS.set_forkserver_preload(["tests.e2e.preloaded", __name__, *modules])
+    FORKS.set_forkserver_preload(["tests.support.processes.preloaded", __name__, *modules])
 
 
 preload()

@@ -16,7 +16,7 @@ from typing import Any
 
 from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 USERS = ("postgres", "nobody")
 """The user who runs the server: it refuses root."""

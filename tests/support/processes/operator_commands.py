@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 
 from smtp_edge.cli import cli
 from smtp_edge.testing.cluster import Relay
-from tests.e2e.forked import run_command
+from tests.support.processes.forked import run_command
 
 
 def smtpmesh(relay: Relay, *words: str, timeout_s: float = 60, config: bool = True) -> subprocess.CompletedProcess[str]:

@@ -11,8 +11,8 @@ from urllib.parse import quote
 
 from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
-from tests.e2e.scene import wait_until
-from tests.unit.smtp_edge.core.send.certificates import issue
+from tests.support.processes.scene import wait_until
+from tests.support.servers.certificates import issue
 
 PASSWORD = "pä$s #wörd€"
 SLAPD_CONF = """\

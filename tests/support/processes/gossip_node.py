@@ -1,8 +1,8 @@
 """One gossip process and nothing else of a relay: what the gossip benchmarks and namespace tests start many times.
 
-    python -m tests.bench.fault_trials.gossip_node FOLDER HOST:PORT [SEED ...]
+    python -m tests.support.processes.gossip_node FOLDER HOST:PORT [SEED ...]
 
-FOLDER holds ca.crt, node.crt and node.key (`tests.bench.lab.cluster` issues them) and keeps the state file. It writes
+FOLDER holds ca.crt, node.crt and node.key (`cluster.py` issues them) and keeps the state file. It writes
 one JSON object a line on stdout, each with `at`, seconds of CLOCK_MONOTONIC, which processes of one machine share:
 
     ready    node_id, address
@@ -45,7 +45,7 @@ from gossip.pki.identity import Identity
 from gossip.settings import GossipSettings
 from gossip.status import MemberState
 from gossip.transport.service import GossipService
-from tests.unit.gossip.timed_service import TimedService
+from tests.support.parts.timed_service import TimedService
 
 POLL_S = 0.05
 """Verdicts that come from a timer are seen this much late; those that come with a frame or a session at once."""

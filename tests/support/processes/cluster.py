@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, Self
 
 from gossip.pki.identity import Authority, write_new
 from smtp_edge.testing.ports import find_port
-from tests.bench.lab.account import own_s
+from tests.support.processes.account import own_s
 
 ROOT = Path(__file__).resolve().parents[3]
 POLL_S = 0.01
@@ -281,7 +281,7 @@ class Cluster:
 
 
 class GossipCluster(Cluster):
-    """Processes of `bench gossip_node`. `host_of` gives each its address, by default on loopback."""
+    """Processes of `gossip_node.py`. `host_of` gives each its address, by default on loopback."""
 
     product = "smtpmesh"
 
@@ -314,7 +314,7 @@ class GossipCluster(Cluster):
             "-X",
             "faulthandler",
             "-m",
-            "tests.bench.fault_trials.gossip_node",
+            "tests.support.processes.gossip_node",
             folder,
             address,
             *seeds,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from tests.e2e.postfix_trial import INSIDE, RELAY, SENDMAIL, STRANGER, Probe, Site
+from tests.support.processes.postfix_trial import INSIDE, RELAY, SENDMAIL, STRANGER, Probe, Site
 
 LOCAL = "127.0.0.1"
 RELAY_ONLY = "compatibility_level = 3.6\nmydestination =\nmynetworks = 127.0.0.0/8, 10.1.0.0/16\n"

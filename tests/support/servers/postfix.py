@@ -13,7 +13,7 @@ from pathlib import Path
 from types import TracebackType
 
 from smtp_edge.testing.ports import find_port
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
 
 SIZE_BYTES_MAX = 30 * 1024 * 1024
 START_TIMEOUT_S = 20.0

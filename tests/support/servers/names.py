@@ -22,7 +22,7 @@ import dns.rrset
 
 from smtp_edge.config.settings import DnsSettings
 from smtp_edge.core.send.dns.resolver import Resolver
-from tests.unit.smtp_edge.core.send.clients import ANYWHERE
+from tests.support.parts.clients import ANYWHERE
 
 NXDOMAIN, BARE_NXDOMAIN, SERVFAIL, SILENT = ("NXDOMAIN",), ("BARE",), ("SERVFAIL",), ("SILENT",)
 """BARE: without the SOA that a real resolver shows beside it."""

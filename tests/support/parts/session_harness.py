@@ -41,7 +41,7 @@ from smtp_edge.envelope import BodyType, Client, MailData, ReceivedMessage, Reci
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.engine.chain import SinkChain
 from smtp_edge.sinks.message.fields import split_header
-from tests.unit.smtp_edge.core.receive.listening import chain_of
+from tests.support.parts.listening import chain_of
 
 HOSTNAME = "relay.test"
 OURS, NOWHERE = "here.test", "nowhere.test"

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from smtp_edge.testing.ports import find_port
 from tests.conftest import find_command
-from tests.e2e.postgresql import PostgreSQL
-from tests.e2e.scene import wait_until
+from tests.support.processes.scene import wait_until
+from tests.support.servers.postgresql import PostgreSQL
 
 SETTINGS = """
 [databases]

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.keeper import Keeper, Kept
-from tests.e2e.operator_commands import smtpmesh
-from tests.e2e.scene import wait_until
+from tests.support.processes.operator_commands import smtpmesh
+from tests.support.processes.scene import wait_until
+from tests.support.servers.keeper import Keeper, Kept
 
 FAILED = (451, "4.3.0 local error in processing")
 POLICIES = ("tempfail", "accept", "quarantine")

@@ -1,4 +1,4 @@
-"""Imports what relays and commands need, in the process of which `tests.e2e.forked` makes its forks."""
+"""Imports what relays and commands need, in the process of which `tests.support.processes.forked` makes its forks."""
 
 import gc
 from importlib import import_module

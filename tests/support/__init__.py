@@ -1,0 +1,1 @@
+"""Set-up that tests and benches share. It imports neither of them."""

@@ -1,0 +1,1 @@
+"""Runs nodes, commands and other programs as real processes."""

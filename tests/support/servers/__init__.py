@@ -1,0 +1,1 @@
+"""Servers on loopback with which a node talks, and their certificates."""

@@ -1,0 +1,1 @@
+"""Clusters in virtual time, and the checks of what they report."""
