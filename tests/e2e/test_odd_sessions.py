@@ -17,9 +17,9 @@ def test_a_node_delivers_what_postfix_delivers(folder: Path) -> None:
     assert sum(outcome.node is not None for outcome in outcomes) > len(outcomes) / 2
 
 
-def test_the_manual_lists_each_difference() -> None:
-    manual = (Path(__file__).parents[2] / "docs/old-devices.md").read_text()
+def test_the_table_lists_each_difference() -> None:
+    page = Path(__file__).with_name("odd_sessions.md").read_text()
     tables = [table for table in vars(odd_sessions).values() if isinstance(table, tuple)]
     rows = [choice.row for table in tables for choice in table if isinstance(choice, odd_sessions.Odd)]
     rows.append(odd_sessions.CONTINUED.row)
-    assert [row for row in rows if f"\n| {row}" not in manual] == []
+    assert [row for row in rows if f"\n| {row}" not in page] == []

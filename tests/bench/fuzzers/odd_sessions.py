@@ -2,7 +2,7 @@
 
     python3 deploy/run.py bench odd_sessions [--count 2000] [--seed 1]
 
-It needs root and Postfix. The exit code is 1 if the two differ in a way that docs/old-devices.md does not list.
+It needs root and Postfix. The exit code is 1 if the two differ in a way that odd_sessions.md does not list.
 """
 
 from __future__ import annotations

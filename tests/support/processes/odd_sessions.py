@@ -1,7 +1,7 @@
 """Sends generated odd sessions of a trusted device to a real Postfix and to a node, and compares what arrives.
 
 Both relays pass their mail to a server that records it. A session is put together from one choice of each table. A
-choice with which the relays differ on purpose names its row in `docs/old-devices.md`, and the aspects that may differ.
+choice with which the relays differ on purpose names its row in `odd_sessions.md`, and the aspects that may differ.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The steps in docs/queue-internals.md are those of the code: each is tried in every state."""
+"""The steps in steps.md are those of the code: each is tried in every state."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.unit.smtp_edge.core.queue.builders import (
 )
 from tests.unit.smtp_edge.core.queue.sqlite.stores import build_store
 
-PAGE = Path(__file__).parents[5] / "docs" / "queue-internals.md"
+PAGE = Path(__file__).with_name("steps.md")
 ROW = re.compile(r"^\| (?!before)([a-z, -]+) \| ([a-z ]+) \| ([a-z, -]+) \|[^|]*\|$", re.MULTILINE)
 NONE = "-"
 EARLY = "claimed early"
