@@ -1,8 +1,7 @@
 """The immutable types that describe queued mail: entries, deliveries, claims, outcomes of attempts, and history.
 
 An entry is one accepted message. It has one or more deliveries: the recipients that share a destination class and are
-sent together. Deliveries are what is claimed, attempted and settled. docs/queue-internals.md lists their states and
-all steps between them.
+sent together. Deliveries are what is claimed, attempted and settled. docs/queue-internals.md lists their states.
 
 A settlement names the fencing token of its claim. If that is no longer current nothing changes, so an attempt that ends
 late does no harm."""
