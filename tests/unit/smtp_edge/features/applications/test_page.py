@@ -7,11 +7,13 @@ import inspect
 import re
 import shlex
 import tomllib
+from pathlib import Path
 
 import click
 import pytest
 
 from smtp_edge.cli import cli
+from smtp_edge.config.named_files import list_named_files
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.sinks.engine.bindings import BUILT_IN
@@ -54,6 +56,15 @@ def read_default(words: str) -> object:
     if words == "optional":
         return None
     return tomllib.loads(f"default = {words.split('`')[1]}")["default"]
+
+
+@pytest.mark.parametrize("name", BUILT_IN)
+def test_the_tables_of_a_sink_are_found_beside_the_configuration(name: str) -> None:
+    tables = {key: [f"hash:{key}"] for key in settings_of(name) if key.endswith("tables")}
+    if name in ("applier", "replicate"):  # their tables are those of a database
+        tables = {}
+    files = list_named_files({"sink": [{"use": name, "with": tables}]}, Path("/etc/smtpmesh"))
+    assert [file.name for file in files] == list(tables)
 
 
 def test_every_sink_has_a_section() -> None:
