@@ -1,4 +1,4 @@
-"""Decides which domains a relay remembers, and which of their links it advertises.
+"""Decides which domains a node remembers, and which of their links it advertises.
 
     a domain                                                   is remembered
     has an attempt under way, or is pinned                     always
@@ -6,7 +6,7 @@
     has failed                                                 for `FAILED_KEPT_S`, among the `DOMAINS_MAX` last used
     works, and is idle                                         for `IDLE_KEPT_S`, among `IDLE_MAX`
 
-Other relays assume that a relay reaches every domain, so a link is advertised only if it tells them something else.
+Other nodes assume that a node reaches every domain, so a link is advertised only if it tells them something else.
 """
 
 from __future__ import annotations
@@ -86,13 +86,13 @@ class Domains:
         return set(idle), [link.hop for link in (*expired, *idle[IDLE_MAX:], *needed[DOMAINS_MAX:])]
 
     def _is_limited(self, link: MeasuredLink) -> bool:
-        """Return True if a domain has revealed a limit, or its site refuses this relay's address."""
+        """Return True if a domain has revealed a limit, or its site refuses this node's address."""
         domain = self._sites.get(link.hop)
         is_refused = domain is not None and domain.site.refusal is not None
         return is_refused or link.limiter is not None or link.revealed.recipients_max > 0
 
     def _helps_peers(self, link: MeasuredLink) -> bool:
-        """Return True if a link differs from what other relays assume of it, or from an outage that they report."""
+        """Return True if a link differs from what other nodes assume of it, or from an outage that they report."""
         is_unusual = _has_failed(link) or link.breaker.outages > 0 or self._is_limited(link)
         return is_unusual or _is_measured(link) or self._adjacency.reports.is_down_elsewhere(link.hop)
 

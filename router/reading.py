@@ -23,7 +23,7 @@ class About(enum.StrEnum):
     ACCOUNT = "account"
     """Our account at a provider: it is paused, is not logged in, or has used up its quota for a day or longer."""
     ADDRESS = "address"
-    """The network address or name of this relay, such as its entry in a blocklist."""
+    """The network address or name of this node, such as its entry in a blocklist."""
     RATE = "rate"
     """Too much mail in a period."""
     CONNECTIONS = "connections"
@@ -37,9 +37,9 @@ class About(enum.StrEnum):
 ABOUT_THE_MESSAGE = frozenset({About.RECIPIENT, About.CONTENT, About.SIZE})
 """The readings that blame the message itself, so that another provider would not help."""
 ABOUT_THE_EXIT = frozenset({About.ACCOUNT, About.ADDRESS, About.HOST})
-"""The readings that concern all mail which this relay sends to a host."""
+"""The readings that concern all mail which this node sends to a host."""
 ABOUT_A_LIMIT = frozenset({About.RATE, About.CONNECTIONS})
-"""The readings that ask this relay to slow down."""
+"""The readings that ask this node to slow down."""
 
 
 class Stage(enum.StrEnum):
@@ -144,7 +144,7 @@ class Reading:
 
 
 def blames_address(reading: Reading | None) -> bool:
-    """Return True if a reply of an MX host is, or may well be, about the address from which this relay connects.
+    """Return True if a reply of an MX host is, or may well be, about the address from which this node connects.
 
     An unexplained 4yz reply to MAIL does not count, because that is how some hosts greylist.
     """

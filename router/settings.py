@@ -25,7 +25,7 @@ class RouterSettings:
     beta_messages: float = 12
     """It has no effect, and remains because configurations may set it."""
     hops_max: int = 25
-    """Most transfers between relays for one message. In a small cluster the limit is about twice its size."""
+    """Most transfers between nodes for one message. In a small cluster the limit is about twice its size."""
     window_max: int = 100
     """Most transactions in flight on a link to a peer. Exits have their own bound.
 
@@ -42,7 +42,7 @@ class RouterSettings:
     queued: float = 2
     """How many messages should wait at a busy next hop, so that it is never idle (`links.congestion_window`)."""
     clock_offset_s: float = 0.0
-    """The wall-clock time minus `now`. Relays use the wall clock to measure a shared host at the same instants."""
+    """The wall-clock time minus `now`. Nodes use the wall clock to measure a shared host at the same instants."""
     latency_floor_s: float = 0.02
     """Latencies below this are no sign of congestion, so that the jitter of a fast host does not throttle it."""
     suspect_after: int = 3
@@ -55,7 +55,7 @@ class RouterSettings:
     """Longest pause before a dead hop is tried again. Short, because a trial is one connection and mail is waiting."""
     retry_smart_host_max_s: float = 0.8
     """The longest pause before a dead smart host is tried again. No gossip session shows that it is back, and mail
-    should leave within a second. A shorter pause would be quicker, but a hundred relays already try a dead host 125
+    should leave within a second. A shorter pause would be quicker, but a hundred nodes already try a dead host 125
     times a second."""
     refused_first_s: float = 5
     """The first pause before a smart host that refuses sessions is retried. Each session costs the host something."""
@@ -70,7 +70,7 @@ class RouterSettings:
     login_max_s: float = 3600
     """The longest such pause."""
     retry_jitter: float = 0.2
-    """The share by which a pause varies at random, so that relays do not retry in step."""
+    """The share by which a pause varies at random, so that nodes do not retry in step."""
     trial_successes: int = 3
     """How many probes or deliveries must succeed before a link that was down counts as up again."""
     probe_interval_s: float = 60

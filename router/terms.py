@@ -1,7 +1,7 @@
 """Defines `Terms`, which the operator sets for an exit, and converts them to and from an advertised link.
 
 The terms travel as one value from the configuration to the link, its arcs and the routes' policies. A new term needs a
-field here. If other relays must know it, it also needs a line in each conversion and a field of `LinkState`.
+field here. If other nodes must know it, it also needs a line in each conversion and a field of `LinkState`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ NO_TERMS = Terms()
 
 
 def read_terms(link: LinkState) -> Terms:
-    """Return the terms that a relay advertises for a link."""
+    """Return the terms that a node advertises for a link."""
     return Terms(
         tags=link.tags,
         tls=link.tls,

@@ -34,7 +34,7 @@ class WaitReason(enum.StrEnum):
     SITE_THROTTLED = "site throttled"
     ADDRESS_BLOCKED = "address blocked"
     POLICY = "policy"
-    """The message carries a policy from another relay that no exit of its route here meets."""
+    """The message carries a policy from another node that no exit of its route here meets."""
     NO_HOP = "no hop"
     """There is no next hop for a reason that changes nothing about how the delivery waits."""
 

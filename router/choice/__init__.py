@@ -3,8 +3,8 @@
 What the choice is made from:
 
     class_views, view_builder   one `class_view` for each class: its links, grouped into a `tier` for each cost
-    peer_network                the links to other relays, and the paths through them
-    backlog, traffic            how much mail of each class waits and moves, here and at the other relays
+    peer_network                the links to other nodes, and the paths through them
+    backlog, traffic            how much mail of each class waits and moves, here and at the other nodes
     case                        one message, with what is known about it so far
     gate, bars                  whether the message may use a hop now, whoever chooses it
     detectors                   what the gate has against this message in particular
@@ -13,7 +13,7 @@ What the choice is made from:
 The parts of the choice:
 
     exits                       which of this node's exits is next in turn, within its `inflight_limit`
-    peers                       which other relay leads to an exit, within the `credit` that it has granted
+    peers                       which other node leads to an exit, within the `credit` that it has granted
     overflow                    when mail stops waiting for a tier, and uses a more expensive one
     standby                     which links rest, because other members use their hosts
     shares                      how much mail is owed to hosts with a promised share

@@ -1,6 +1,6 @@
 """Keeps count of the undelivered mail (the backlog) of each class, on this node and on the others.
 
-The others advertise their backlogs by gossip, with the rates at which the mail leaves them. A class that a relay does
+The others advertise their backlogs by gossip, with the rates at which the mail leaves them. A class that a node does
 not list has no mail there. Together the figures tell how long the cluster needs for the mail of a class.
 """
 
@@ -24,7 +24,7 @@ INGRESS_MIN_MPS = 0.4
 Otherwise every single message would cause a new advertisement.
 """
 DOMAIN_BACKLOG_MIN = 5
-"""The least backlog of a domain that is advertised. Less mail decides nothing at other relays."""
+"""The least backlog of a domain that is advertised. Less mail decides nothing at other nodes."""
 DOMAINS_ADVERTISED_MAX = 100
 """Most domains whose backlogs are advertised. Those with the most mail are chosen."""
 DIVERTED_S = 2.0
@@ -34,14 +34,14 @@ NO_TRAFFIC = Traffic()
 
 
 class Total(NamedTuple):
-    """The backlog of a class at several relays, and the messages a second that their exits accept."""
+    """The backlog of a class at several nodes, and the messages a second that their exits accept."""
 
     backlog: int
     exit_mps: float
 
 
 class PeerLoad(NamedTuple):
-    """The load that another relay has last advertised, with its classes by id."""
+    """The load that another node has last advertised, with its classes by id."""
 
     load: Load
     classes: Mapping[str, ClassLoad]
@@ -60,9 +60,9 @@ class Backlogs:
         self._ingress_at: float | None = None
         self._ingress_watched_s = 0.0
         self._peers: dict[str, PeerLoad] = {}
-        """The loads of the other relays, by node id."""
+        """The loads of the other nodes, by node id."""
         self._peer_totals: dict[str, Total] = {}
-        """A cache of the totals of the other relays, by class id."""
+        """A cache of the totals of the other nodes, by class id."""
 
     # -- this node -----------------------------------------------------------------------------------------------------
 
@@ -148,7 +148,7 @@ class Backlogs:
     # -- the cluster ---------------------------------------------------------------------------------------------------
 
     def update_peers(self, others: Iterable[NodeRecord]) -> None:
-        """Replace the loads of all other relays."""
+        """Replace the loads of all other nodes."""
         before = self._peers
         self._peers = {}
         self._peer_totals = {}
@@ -159,16 +159,16 @@ class Backlogs:
             self._peers[node.node_id] = peer
 
     def there(self, node_id: str, class_id: str) -> ClassLoad:
-        """Return what another relay has last advertised about a class."""
+        """Return what another node has last advertised about a class."""
         peer = self._peers.get(node_id)
         return peer.classes.get(class_id, NO_LOAD) if peer is not None else NO_LOAD
 
     def list_active(self) -> set[str]:
-        """Return the ids of the classes that have had mail lately, here or at another relay."""
+        """Return the ids of the classes that have had mail lately, here or at another node."""
         return {*self._own, *self._traffic}.union(*(peer.classes for peer in self._peers.values()))
 
     def get_age_elsewhere_s(self, class_id: str) -> float:
-        """Return the longest time for which mail of a class has waited for its turn at another relay."""
+        """Return the longest time for which mail of a class has waited for its turn at another node."""
         return max((self.there(node_id, class_id).line_ms for node_id in self._peers), default=0) / 1000
 
     def sum_here(self, class_id: str, now: float) -> Total:

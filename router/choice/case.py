@@ -43,11 +43,11 @@ class Case:
     bars: dict[Hop, list[Bar]] = field(default_factory=dict)
     """What the detectors have found. `gate.check` has the whole answer about a hop, and `ways` that about a path."""
     futile: tuple[Hop, ...] = ()
-    """The exits to which it is of no use to send the message through another relay."""
+    """The exits to which it is of no use to send the message through another node."""
     may_transfer: bool = True
-    """False if the message has made all the transfers between relays that it may."""
+    """False if the message has made all the transfers between nodes that it may."""
     is_sent_to_backup: bool = False
-    """True if the previous relay has found no regular exit for the message, and has sent it here for a backup."""
+    """True if the previous node has found no regular exit for the message, and has sent it here for a backup."""
 
     # -- the hops that the message could have used, had they not been busy --
     tried_tiers: list[Tier] = field(default_factory=list)
@@ -57,7 +57,7 @@ class Case:
     awaits_tier: bool = False
     """True if this message may wait for one of the tried tiers, so that it uses a further one only as overflow."""
     awaits_gossip: bool = False
-    """True if the relay has just started, and gossip may yet report a cheaper exit. The message waits for that too."""
+    """True if the node has just started, and gossip may yet report a cheaper exit. The message waits for that too."""
 
     @property
     def may_wait(self) -> bool:
@@ -71,7 +71,7 @@ class Case:
 
     @property
     def must_hand_over(self) -> bool:
-        """Whether this relay wants to get rid of the message, so that it does not wait for its own exits."""
+        """Whether this node wants to get rid of the message, so that it does not wait for its own exits."""
         return self.query.peers_only or self.view.draining
 
     @property

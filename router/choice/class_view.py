@@ -20,15 +20,15 @@ class ClassView:
     exits: tuple[MeasuredLink, ...]
     """This node's links to the exits of the class, sorted by hop id."""
     peers: tuple[MeasuredLink, ...]
-    """The links to the relays that accept mail of the class, sorted by hop id. Some may lead to no exit."""
+    """The links to the nodes that accept mail of the class, sorted by hop id. Some may lead to no exit."""
     tiers: tuple[Tier, ...]
-    """The exits of the class, here and at other relays, grouped by their cost. The cheapest come first."""
+    """The exits of the class, here and at other nodes, grouped by their cost. The cheapest come first."""
     fallbacks: tuple[MeasuredLink, ...]
     """The smart hosts that take mail for direct delivery when its MX hosts cannot (`router.choice.direct`)."""
     remote_exits: Mapping[str, frozenset[Hop]]
-    """The usable exits to which each other relay has a direct link, by the relay's node id."""
+    """The usable exits to which each other node has a direct link, by the node's node id."""
     shares: Mapping[Hop, float]
-    """The fraction of the mail that is promised to each smart host to which some relay has a usable link."""
+    """The fraction of the mail that is promised to each smart host to which some node has a usable link."""
     compute_ranks: Callable[[], Mapping[str, float]]
     """Returns the distance of each peer from an exit without this node, by node id. It can take milliseconds."""
 
@@ -40,7 +40,7 @@ class ClassView:
     ejected: tuple[MeasuredLink, ...]
     """The links among `exits` and `peers` on which mail hangs. They stay in their tiers, as a last resort."""
     hanging: Mapping[Hop, str]
-    """The exits that hang for every relay which reaches them, each with the step."""
+    """The exits that hang for every node which reaches them, each with the step."""
 
     # -- an operator's orders --
     pin: Pin | None
@@ -69,7 +69,7 @@ class ClassView:
         return [hop for hop, bar in self.bars.items() if bar.reason in reasons]
 
     def list_paths(self) -> Sequence[PeerPath]:
-        """Return the paths to all tiers for a message that has not been at another relay."""
+        """Return the paths to all tiers for a message that has not been at another node."""
         return [path for tier in self.tiers for path in tier.list_paths(())]
 
     def has_path(self) -> bool:
@@ -77,7 +77,7 @@ class ClassView:
         return any(path.link.in_service for path in self.list_paths())
 
     def has_unknown_exit(self) -> bool:
-        """Return True if some exits have a cost, and the route names one that no relay is known to reach."""
+        """Return True if some exits have a cost, and the route names one that no node is known to reach."""
         if not self.tiers or not self.tiers[-1].cost:  # the last tier is the dearest
             return False
         known = set(self.bars).union(*(tier.hops for tier in self.tiers))

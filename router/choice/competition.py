@@ -22,7 +22,7 @@ from router.policy import DestinationClass
 from router.priority import NORMAL
 
 DEMANDS_KEPT_S = 0.5
-"""Demands are computed again after this time, which is also the interval at which relays advertise their backlogs."""
+"""Demands are computed again after this time, which is also the interval at which nodes advertise their backlogs."""
 GAIN_MIN = 0.05
 """Mail that has waited does not give way if that brings the competitor's end nearer by less than this fraction.
 
@@ -37,7 +37,7 @@ class Demand:
     class_id: str
     exits: frozenset[Hop]
     waits_elsewhere: bool
-    """Whether the competitor has a backlog at another relay that has lasted long enough for gossip to be true of it."""
+    """Whether the competitor has a backlog at another node that has lasted long enough for gossip to be true of it."""
     is_slight: bool
     """Whether the competitor gains less than `GAIN_MIN`."""
 
@@ -132,7 +132,7 @@ class Competition:
         )
 
     def _list_exits_in_use(self, query: RouteQuery, view: ClassView, now: float) -> frozenset[Hop]:
-        """Return the exits, here and at other relays, that a message may use in the tiers which are in use."""
+        """Return the exits, here and at other nodes, that a message may use in the tiers which are in use."""
         tiers = view.list_tiers_in_use(self._overflow.compute_cost_max(query, view, now))
         own = [link for tier in tiers for link in tier.exits if link.usable]
         remote = [path.exits for tier in tiers for path in tier.list_paths(query.trace)]

@@ -1,7 +1,7 @@
-"""Controls the flow of mail between relays by credit: a relay tells each peer how much more mail it may send.
+"""Controls the flow of mail between nodes by credit: a node tells each peer how much more mail it may send.
 
-A relay lets about as much of a peer's mail wait as it passes on in `HORIZON_S`. It says in its reply to each transfer
-how much more that allows, or when it will allow more. So a backlog stays at its first relay, where every exit can still
+A node lets about as much of a peer's mail wait as it passes on in `HORIZON_S`. It says in its reply to each transfer
+how much more that allows, or when it will allow more. So a backlog stays at its first node, where every exit can still
 get it, and senders do not depend on the speed of gossip.
 
 Urgent mail has credit of its own. So has *diverted* mail, which some exit refuses, because it waits for other exits
@@ -26,13 +26,13 @@ from router.settings import BACKUP_COST
 HORIZON_S = 1.0
 """A peer's credit is `BASE_CREDIT + rate at which its mail is passed on * HORIZON_S - its waiting mail`.
 
-The waiting mail keeps a relay busy while its reply travels to the peer and more mail comes back. With a higher value,
-more mail is caught at a relay whose exits slow down.
+The waiting mail keeps a node busy while its reply travels to the peer and more mail comes back. With a higher value,
+more mail is caught at a node whose exits slow down.
 """
 BASE_CREDIT = 1.5
 """The credit of a peer none of whose mail has been passed on lately. It is above 1, so that the rate can grow."""
 PAUSE_MAX_S = 10.0
-"""The longest pause of a peer without credit. With a higher value, it notices later that the relay has recovered."""
+"""The longest pause of a peer without credit. With a higher value, it notices later that the node has recovered."""
 PAUSE_RATE_MIN_MPS = 0.5
 """The pause is `missing credit / rate`, with at least this rate. With a higher value, peers ask again sooner."""
 BUSY_S = 5.0
@@ -47,7 +47,7 @@ class Allowance(NamedTuple):
 
 
 class Credits:
-    """The credit that one relay grants to its peers, and the credit that it has at them."""
+    """The credit that one node grants to its peers, and the credit that it has at them."""
 
     def __init__(self, backlogs: Backlogs, topology: Topology) -> None:
         self._backlogs = backlogs
@@ -87,9 +87,9 @@ class Credits:
         return traffic.read_credit(link.hop.name, query.urgent, diverted).count_left(now)
 
     def _would_only_swap(self, link: MeasuredLink, class_id: str, now: float) -> bool:
-        """Return True if a peer has a backlog of its own, and this relay is more than half as quick.
+        """Return True if a peer has a backlog of its own, and this node is more than half as quick.
 
-        Two such relays would only exchange their mail. Their deliveries are compared, and then their deliveries plus
+        Two such nodes would only exchange their mail. Their deliveries are compared, and then their deliveries plus
         transfers. If only the peer's transfers counted, the exchange itself would make each seem quicker to the other.
         """
         there = self._backlogs.there(link.hop.name, class_id)
@@ -148,9 +148,9 @@ class Credits:
             heapq.heappush(self._pause_ends, credit.resumes_at)
 
     def _estimate_allowance(self, hop: Hop, class_id: str, backlog: int, accepted_mps: float, now: float) -> Allowance:
-        """Return the credit that a relay of an earlier release would grant, which replies only with its backlog.
+        """Return the credit that a node of 0.1.0 would grant, which replies only with its backlog.
 
-        The rate at which it has accepted this relay's mail counts too, because its advertised rate lags behind.
+        The rate at which it has accepted this node's mail counts too, because its advertised rate lags behind.
         """
         mps, latency_s = self._topology.estimate_speed(hop.name, class_id)
         horizon_s = min(HORIZON_S + latency_s, inflight_limit.estimate_time_left_s(self._backlogs, class_id, now))
@@ -174,7 +174,7 @@ class Credits:
 def _keeps_up(own_mps: float, peer_mps: float) -> bool:
     """Return True if mail moves here at over half a peer's rate.
 
-    This relay counts one message more than it has measured, because a low rate swings by that much between messages.
+    This node counts one message more than it has measured, because a low rate swings by that much between messages.
     """
     return own_mps > 0 and 2 * (own_mps + 1 / RATE_TAU_S) > peer_mps
 

@@ -3,12 +3,12 @@
     the MX hosts                     the mail
     have not been looked up yet      waits for the look-up
     have no connection to spare      waits for its domain's turn; of a large backlog, peers get some
-    throttle this relay              waits for its turn, and goes to no other relay
-    refuse this relay's address      goes to a fallback host of the route, else to the partner relay, or waits
+    throttle this node               waits for its turn, and goes to no other node
+    refuse this node's address       goes to a fallback host of the route, else to the partner node, or waits
     cannot be reached                goes to a fallback host of the route, else like any other mail
     fail the domain's TLS policy     goes like any other mail, and never to a fallback host
 
-A relay's *partner* is the next relay, in the order of node ids, that delivers directly from another address. Mail goes
+A node's *partner* is the next node, in the order of node ids, that delivers directly from another address. Mail goes
 to a partner only once. Trying one address after another is what spammers do, and would get all addresses blocked.
 """
 
@@ -55,10 +55,10 @@ class DirectDelivery:
             return NoHop(Obstacle.SITE_EXHAUSTED)
         return NoHop(Obstacle.SITE_THROTTLED if is_throttled(link, domain) else Obstacle.SITE_BUSY)
 
-    # -- sites that block this relay or cannot be reached --------------------------------------------------------------
+    # -- sites that block this node or cannot be reached ---------------------------------------------------------------
 
     def bypass_mx_hosts(self, case: Case, heed_objection: Callable[[Case], Choice | None]) -> Choice | None:
-        """Send a message whose MX hosts block this relay or cannot be reached to a fallback host or to the partner.
+        """Send a message whose MX hosts block this node or cannot be reached to a fallback host or to the partner.
 
         `heed_objection` answers for a message to which one of the fallback hosts has objected.
         """
@@ -88,7 +88,7 @@ class DirectDelivery:
         return bool(case.view.fallbacks) and _choose_fallback(self.open_fallback_case(case)) is not None
 
     def has_partner(self, case: Case) -> bool:
-        """Return True if the partner relay can take a message that the MX hosts have refused."""
+        """Return True if the partner node can take a message that the MX hosts have refused."""
         return self._find_partner_link(case) is not None
 
     def _is_unreachable(self, case: Case, link: MeasuredLink) -> bool:
@@ -99,7 +99,7 @@ class DirectDelivery:
         return domain.site.is_paused_by_fault(case.now) or not link.in_service or link.hop in case.query.avoid
 
     def _find_partner_link(self, case: Case) -> MeasuredLink | None:
-        """Return the link to this relay's partner, or None if it is of no use or the message was moved before."""
+        """Return the link to this node's partner, or None if it is of no use or the message was moved before."""
         query = case.query
         view = case.view
         if not (self._sites.policy.move_when_blocked and case.may_transfer):
@@ -117,7 +117,7 @@ class DirectDelivery:
 
 
 def find_partner(node_id: str, nodes: Sequence[NodeRecord], policy: RoutePolicy) -> str:
-    """Return the id of the relay that takes the mail which MX hosts refuse from `node_id`, or an empty string."""
+    """Return the id of the node that takes the mail which MX hosts refuse from `node_id`, or an empty string."""
     delivering = {str(node.node_id): node.info for node in nodes if node.info.direct_mx}
     if node_id not in delivering:
         return ""
@@ -135,7 +135,7 @@ def _takes_transfers(info: NodeInfo, policy: RoutePolicy) -> bool:
 
 
 def _list_sources(info: NodeInfo) -> set[str]:
-    """Return what tells a relay's outgoing addresses from those of others: `mx.source`, or else its machine."""
+    """Return what tells a node's outgoing addresses from those of others: `mx.source`, or else its machine."""
     machine, _, _ = info.mesh_address.rpartition(":")
     return set(info.mx_sources) or {machine}
 

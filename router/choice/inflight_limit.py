@@ -22,7 +22,7 @@ HORIZON_USUAL_MAX_S = 3.0
 HORIZON_LATENCIES = 2.0
 """A host's horizon is at least `HORIZON_LATENCIES * least latency`, so that its window can double in each round.
 
-A higher value lets much mail wait inside a host that several relays share, where even the least latency has a wait.
+A higher value lets much mail wait inside a host that several nodes share, where even the least latency has a wait.
 """
 HORIZON_MAX_S = 3600.0
 """The horizon while nothing is known: of a host that has not replied, or of a class that is not being delivered."""
@@ -65,7 +65,7 @@ def _is_limited(link: MeasuredLink, view: ClassView) -> bool:
 def would_finish_last(link: MeasuredLink, view: ClassView, backlogs: Backlogs, now: float) -> bool:
     """Return True if a message would wait inside a host for longer than the cluster needs for its backlog.
 
-    The host's replies show that wait, which includes the mail of all other relays. If it has left mail unanswered, the
+    The host's replies show that wait, which includes the mail of all other nodes. If it has left mail unanswered, the
     wait is longer than any reply has shown.
     """
     wait_s = WAIT_GROWTH * link.latency.last_s

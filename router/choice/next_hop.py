@@ -26,7 +26,7 @@ from router.settings import BACKUP_COST
 from router.waiting import NoHop, Obstacle
 
 LISTEN_S = 5.0
-"""For this long after its start, a relay assumes that the exits of which it has not heard yet are cheap and work.
+"""For this long after its start, a node assumes that the exits of which it has not heard yet are cheap and work.
 
 With a higher value, mail waits longer after a start if such an exit does not exist. With a lower one, a restart sends
 mail to expensive hosts before gossip has reported the cheap ones.
@@ -116,7 +116,7 @@ class NextHopChooser:
         return Selected(link, Rule.IN_DOUBT)
 
     def _follow_pin(self, case: Case) -> Choice | None:
-        """Send the mail of a pinned class to the pinned hop or let it wait, but never send it to a relay twice."""
+        """Send the mail of a pinned class to the pinned hop or let it wait, but never send it to a node twice."""
         pin = case.view.pin
         if pin is None or case.now >= pin.until:
             return None
@@ -211,19 +211,19 @@ class NextHopChooser:
         return Selected(own_exit, Rule.NEXT_IN_TURN) if own_exit is not None else None
 
     def _is_overflow(self, case: Case, tier: Tier) -> bool:
-        """Return True if a message uses a tier although a cheaper one works, as found here or by its previous relay."""
+        """Return True if a message uses a tier although a cheaper one works, as found here or by its previous node."""
         if not tier.cost or (tier.is_backup and case.is_sent_to_backup):
             return False
         if case.may_wait:
             return True
-        # The cheaper tier may be out of this message's reach, because it lies behind the relay that has sent it.
+        # The cheaper tier may be out of this message's reach, because it lies behind the node that has sent it.
         is_allowed_by_peer = tier.cost <= self._overflow.get_hinted_cost_max(case.query)
         return is_allowed_by_peer and tier not in case.view.list_working_tiers()[:1]
 
     # -- steps for mail that the tiers in use have not taken -----------------------------------------------------------
 
     def _hand_over(self, case: Case) -> Selected | None:
-        """Send a message that this relay must get rid of towards a more expensive tier, if no peer has a cheap one."""
+        """Send a message that this node must get rid of towards a more expensive tier, if no peer has a cheap one."""
         if not case.must_hand_over:
             return None
         for tier in case.view.tiers[len(case.tried_tiers) :]:

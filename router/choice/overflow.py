@@ -4,7 +4,7 @@ A backlog is *late* if some of its mail will have waited longer than the route's
 which the backlog has moved since its oldest message joined it. Mail overflows only while the backlog is late. That
 raises the pace, so the more expensive tier gets just enough for the last message to leave in time.
 
-A relay lets only about a second's worth of a peer's mail wait, so that mail is never late there. The peer therefore
+A node lets only about a second's worth of a peer's mail wait, so that mail is never late there. The peer therefore
 sends a `RoutingHint` with each transfer, which says how far its own backlog overflows.
 """
 
@@ -51,7 +51,7 @@ class Cohort:
 
 @dataclass(slots=True)
 class TrackedBacklog:
-    """The backlog of one class at this relay, which is taken to leave in the order in which it has come."""
+    """The backlog of one class at this node, which is taken to leave in the order in which it has come."""
 
     cohorts: deque[Cohort] = field(default_factory=deque)
     left_count: int = 0
@@ -123,7 +123,7 @@ class HintedMail:
 
 
 class OverflowDetector:
-    """The backlogs of all classes at one relay, and the mail that has overflowed to it from its peers."""
+    """The backlogs of all classes at one node, and the mail that has overflowed to it from its peers."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, TrackedBacklog] = {}
@@ -151,7 +151,7 @@ class OverflowDetector:
             if hinted.count <= 0:
                 del self._hinted[class_id, source]
 
-    # -- this relay's backlogs -----------------------------------------------------------------------------------------
+    # -- this node's backlogs ------------------------------------------------------------------------------------------
 
     def note_waiting(self, view: ClassView, count: int, now: float) -> None:
         """Record that `count` messages of a class wait for their turn at next hops that work."""
@@ -184,6 +184,6 @@ class OverflowDetector:
             hinted.count = max(hinted.count, waiting)
 
     def get_hinted_cost_max(self, query: RouteQuery) -> int:
-        """Return the highest cost that the previous relay has allowed a message, or 0."""
+        """Return the highest cost that the previous node has allowed a message, or 0."""
         hinted = self._hinted.get((query.class_id, query.source))
         return hinted.cost_max if hinted is not None else 0

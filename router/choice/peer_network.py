@@ -1,4 +1,4 @@
-"""Holds this node's links to the other relays, and searches the paths through them when a message needs them."""
+"""Holds this node's links to the other nodes, and searches the paths through them when a message needs them."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ class PlanningCounts:
 
 
 class PeerNetwork:
-    """The other relays as this node reaches them. It is valid for as long as the graph does not change."""
+    """The other nodes as this node reaches them. It is valid for as long as the graph does not change."""
 
     def __init__(
         self, node_id: str, topology: Topology, links: Iterable[MeasuredLink], counts: PlanningCounts, now: float
     ) -> None:
-        """Take the present weights of `links`, which are this node's links to other relays."""
+        """Take the present weights of `links`, which are this node's links to other nodes."""
         self.node_id = node_id
         self.topology = topology
         self.links = {link.hop.name: link for link in sorted(links, key=lambda link: link.hop.id)}
-        """The links to all other relays, sorted by node id."""
+        """The links to all other nodes, sorted by node id."""
         self.arcs = list_measured_arcs(node_id, self.links.values(), now)
         """The usable links, with their weights."""
         self._counts = counts
         self._searches: dict[frozenset[str], PathSearch] = {}
 
     def search(self, avoided: frozenset[str]) -> PathSearch:
-        """Return the paths from this node to the other relays that enter none of the `avoided` ones."""
+        """Return the paths from this node to the other nodes that enter none of the `avoided` ones."""
         if avoided not in self._searches:
             if len(self._searches) >= SEARCHES_MAX:
                 self._searches.clear()

@@ -1,7 +1,7 @@
-"""Chooses the other relay through which a message goes to an exit, if that is better than this node's own exits.
+"""Chooses the other node through which a message goes to an exit, if that is better than this node's own exits.
 
 A message usually takes the shortest path whose first peer has granted credit. At a dead end it takes a detour around
-the relays that it has visited. If there is none it goes back, but it never makes the same transfer twice. A message
+the nodes that it has visited. If there is none it goes back, but it never makes the same transfer twice. A message
 that has waited here for too long may take any of these paths.
 """
 
@@ -28,9 +28,9 @@ WAIT_UNIT_S = 0.25
 With a higher value, mail keeps to the shortest path even if it waits longer there.
 """
 STAY_MAX_S = 0.5
-"""Mail waits for this relay's busy exits as long as a transfer would cost, but at most for this time."""
+"""Mail waits for this node's busy exits as long as a transfer would cost, but at most for this time."""
 DIRECT_WAITING_MAX = 16
-"""This many messages may wait for a connection to a domain's MX hosts before other relays get any.
+"""This many messages may wait for a connection to a domain's MX hosts before other nodes get any.
 
 With a higher value a backlog leaves from fewer addresses, and more slowly.
 """
@@ -51,7 +51,7 @@ class PeerChooser:
         self.hops_max = min(self._settings.hops_max, 2 * max(2, node_count))
 
     def may_transfer(self, trace: Sequence[str]) -> bool:
-        """Return True if a message that has visited these relays may go to a further one."""
+        """Return True if a message that has visited these nodes may go to a further one."""
         return len(trace) < self.hops_max
 
     def choose(self, case: Case, tier: Tier, own_exit: MeasuredLink | None) -> Selected | None:
@@ -74,7 +74,7 @@ class PeerChooser:
         return None
 
     def choose_towards(self, case: Case, exit_hop: Hop) -> MeasuredLink | None:
-        """Return the best peer that leads to one particular exit, unless the message has been at this relay before."""
+        """Return the best peer that leads to one particular exit, unless the message has been at this node before."""
         if self._node_id in case.query.trace:
             return None
         paths = [way for way in ways.list_ways(case, [Rule.DETOUR]) if way.exit == exit_hop and not way.is_futile]
@@ -83,7 +83,7 @@ class PeerChooser:
     def count_allowed(
         self, link: MeasuredLink, query: RouteQuery, view: ClassView, now: float, *, diverted: bool = False
     ) -> float:
-        """Return how many more messages a peer may get. A draining relay does not wait for credit."""
+        """Return how many more messages a peer may get. A draining node does not wait for credit."""
         return math.inf if view.draining else self._credits.count_left(link, query, now, diverted=diverted)
 
     def _has_credit(self, case: Case, link: MeasuredLink) -> bool:
@@ -115,7 +115,7 @@ class PeerChooser:
         return best
 
     def _compute_length_to_beat(self, case: Case, tier: Tier, own_exit: MeasuredLink | None) -> float:
-        """Return the length below which a path is better than this relay's own exits.
+        """Return the length below which a path is better than this node's own exits.
 
         That is the length of `own_exit`, if one is free. Otherwise it is the wait for the busy exits, in which each
         `DISTANCE_UNIT_S` counts as one transfer.
@@ -159,7 +159,7 @@ class PeerChooser:
         has_exit = _has_own_exit(case, tier)
         has_returned = self._node_id in trace
         has_gone_back = has_returned or len(set(trace)) < len(trace)
-        # With an exit here, an overdue message goes back only once. Otherwise two slow relays could pass it to and fro.
+        # With an exit here, an overdue message goes back only once. Otherwise two slow nodes could pass it to and fro.
         if query.overdue and not (has_exit and has_gone_back):
             yield Rule.OVERDUE
         if not has_returned:
@@ -187,7 +187,7 @@ def _has_own_exit(case: Case, tier: Tier) -> bool:
     """Return True if a message can wait for an exit of this node instead of taking a detour to a tier.
 
     An exit of a more expensive tier counts too, unless it is a backup for which the message was not sent here. The
-    previous relay may know of a fault that gossip has not brought yet.
+    previous node may know of a fault that gossip has not brought yet.
     """
     if case.must_hand_over:
         return False

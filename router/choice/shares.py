@@ -1,7 +1,7 @@
-"""Counts how much mail of each class a relay owes to the smart hosts that have a `share`.
+"""Counts how much mail of each class a node owes to the smart hosts that have a `share`.
 
-Each message of the relay's own clients adds the share to the debt, and each message that the host gets pays off one. A
-host that is owed mail comes before all tiers, but no mail waits for it. A relay without a link to the host hands a
+Each message of the node's own clients adds the share to the debt, and each message that the host gets pays off one. A
+host that is owed mail comes before all tiers, but no mail waits for it. A node without a link to the host hands a
 message to a peer together with the debt for it.
 """
 
@@ -17,7 +17,7 @@ DEBT_MIN = -1.0
 
 
 class Shares:
-    """The debts of one relay, in messages, by class id and smart host."""
+    """The debts of one node, in messages, by class id and smart host."""
 
     def __init__(self) -> None:
         self._debts: dict[tuple[str, Hop], float] = {}

@@ -233,5 +233,5 @@ def needs_own_link(case: Case, link: MeasuredLink, reason: WaitReason) -> bool:
 
 
 def _takes_mail(report: LinkState) -> bool:
-    """Return True if a host has answered the relay that advertises this link, and has some quota left."""
+    """Return True if a host has answered the node that advertises this link, and has some quota left."""
     return report.status in PROVEN and report.capacity_mmps > 0

@@ -1,8 +1,8 @@
 """Defines a tier, which is the exits of a class that have the same cost, and finds the paths to them.
 
-Each result is computed when a message first needs it. A relay whose own exit is free needs none.
+Each result is computed when a message first needs it. A node whose own exit is free needs none.
 
-A relay *feeds* an exit if it has a link to the exit that is not full. Mail that has come from such a relay is not sent
+A node *feeds* an exit if it has a link to the exit that is not full. Mail that has come from such a node is not sent
 to the same exit by a longer path, because that would add a transfer and no throughput.
 """
 
@@ -25,7 +25,7 @@ from router.settings import BACKUP_COST
 from router.value import value
 
 Trace = tuple[str, ...]
-"""The node ids of the relays that a message has visited, oldest first."""
+"""The node ids of the nodes that a message has visited, oldest first."""
 TRACES_MAX = 256
 """Most traces whose paths are cached for one tier. The cache is cleared when it is full."""
 
@@ -75,18 +75,18 @@ class Tier:
 
     cost: int
     hops: frozenset[Hop]
-    """The exits of the tier that this relay knows of, including those that refuse the class."""
+    """The exits of the tier that this node knows of, including those that refuse the class."""
     exits: tuple[MeasuredLink, ...]
-    """This relay's links to the exits of the tier, sorted by hop id."""
+    """This node's links to the exits of the tier, sorted by hop id."""
     own_arcs: Sequence[Arc]
     """The usable links among `exits`, with their weights."""
     remote_arcs: Sequence[Arc]
-    """The usable links of other relays to the exits of the tier."""
+    """The usable links of other nodes to the exits of the tier."""
     network: PeerNetwork
     excluded_relays: frozenset[str]
-    """The relays that take no mail of the class from their peers."""
+    """The nodes that take no mail of the class from their peers."""
     draining: bool
-    """Whether this relay is being emptied, and so uses the exits of all other relays beside its own."""
+    """Whether this node is being emptied, and so uses the exits of all other nodes beside its own."""
     _paths: dict[tuple[Trace, bool], Sequence[PeerPath]] = field(default_factory=dict)
     """A cache of the paths by trace, and by whether they are detours."""
     _ways: dict[tuple[Rule, Trace], Sequence[Way]] = field(default_factory=dict)
@@ -105,14 +105,14 @@ class Tier:
         return all(arc.hang for arc in (*self.own_arcs, *self.remote_arcs))
 
     def works(self) -> bool:
-        """Return True if an exit of the tier takes ordinary mail, here or at a relay that this one reaches."""
+        """Return True if an exit of the tier takes ordinary mail, here or at a node that this one reaches."""
         return any(link.usable and not link.is_out_of_quota for link in self.exits) or bool(self.list_paths(()))
 
     def estimate_latency_s(self) -> float:
         """Return the latency that the quickest usable exit has without a queue; 0 if that is not known.
 
         The wait inside a host that has too much mail must not count, or the host would be given still more. For an
-        exit that only other relays reach, their typical latency is all that is known, and it includes that wait.
+        exit that only other nodes reach, their typical latency is all that is known, and it includes that wait.
         """
         own_s = {link.hop: _estimate_unqueued_latency_s(link) for link in self.exits if link.usable}
         remote_s = [self.network.topology.get_latency_s(arc) for arc in self.remote_arcs if arc.hop not in own_s]
@@ -121,9 +121,9 @@ class Tier:
     # -- paths ---------------------------------------------------------------------------------------------------------
 
     def list_paths(self, trace: Trace, *, detours: bool = False) -> Sequence[PeerPath]:
-        """Return the paths for a message that has visited the relays in `trace`, the shortest first.
+        """Return the paths for a message that has visited the nodes in `trace`, the shortest first.
 
-        What those relays could have reached themselves is left out, unless `detours` are wanted.
+        What those nodes could have reached themselves is left out, unless `detours` are wanted.
         """
         key = trace, detours and bool(trace)
         if key not in self._paths:
@@ -163,7 +163,7 @@ class Tier:
                 return self.list_paths(trace)
 
     def _search_paths(self, avoided: frozenset[str], feeders: frozenset[str]) -> Sequence[PeerPath]:
-        """Return the paths that enter no `avoided` relay, to the exits that none of the `feeders` feeds."""
+        """Return the paths that enter no `avoided` node, to the exits that none of the `feeders` feeds."""
         arcs_by_exit = self._group_arcs(feeders)
         if not (arcs_by_exit and self.remote_arcs):
             return ()
@@ -180,9 +180,9 @@ class Tier:
         return sorted(paths, key=lambda path: (path.length, path.link.hop.id))
 
     def _group_arcs(self, feeders: frozenset[str]) -> dict[Hop, list[Arc]]:
-        """Return the links of all relays by the exit to which they lead, without the exits that `feeders` feed.
+        """Return the links of all nodes by the exit to which they lead, without the exits that `feeders` feed.
 
-        Each relay has its own connections to MX hosts, so one relay's link to them makes no other one needless. Mail
+        Each node has its own connections to MX hosts, so one node's link to them makes no other one needless. Mail
         for an exit on standby is spread over all its direct users, because each of them has a part of its limits.
         """
         fed = {arc.hop for arc in self.remote_arcs if arc.origin in feeders and not arc.full}
@@ -199,7 +199,7 @@ class Tier:
     # -- exits for the mail of peers -----------------------------------------------------------------------------------
 
     def list_exits(self, trace: Trace, *, overflowed: bool = False) -> tuple[MeasuredLink, ...]:
-        """Return the exits for which a message has come here: those that its last relay does not feed in another way.
+        """Return the exits for which a message has come here: those that its last node does not feed in another way.
 
         If none of these is usable, all exits are returned, unless the message has `overflowed` from this tier.
         """
@@ -212,9 +212,9 @@ class Tier:
         return unfed if overflowed or any(link.usable for link in unfed) else self.exits
 
     def _list_unfed_exits(self, previous: str) -> tuple[MeasuredLink, ...]:
-        """Return this relay's exits without those to which the relay `previous` has a shorter path.
+        """Return this node's exits without those to which the node `previous` has a shorter path.
 
-        Of two equal paths, the one through the relay with the lower node id counts as shorter, so that both agree.
+        Of two equal paths, the one through the node with the lower node id counts as shorter, so that both agree.
         """
         node_id = self.network.node_id
         lengths = measure_next_lengths(self.network.topology, previous, self.excluded_relays)

@@ -1,4 +1,4 @@
-"""Measures how the mail of one class moves through a relay, and keeps the credit that its peers have granted."""
+"""Measures how the mail of one class moves through a node, and keeps the credit that its peers have granted."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Rate:
 
 @dataclass(slots=True)
 class PeerCredit:
-    """The credit that a peer has granted this relay for mail of one class, and how much of it is in use."""
+    """The credit that a peer has granted this node for mail of one class, and how much of it is in use."""
 
     count: int = FIRST_CREDIT
     """How many messages may be in flight to the peer."""
@@ -51,7 +51,7 @@ class PeerCredit:
     granted_at: float = -math.inf
     inflight: int = 0
     accepted: Rate = field(default_factory=Rate)
-    """The rate at which the peer accepts this relay's mail."""
+    """The rate at which the peer accepts this node's mail."""
 
     def count_left(self, now: float) -> int:
         """Return how many more messages may be sent now."""
@@ -66,27 +66,27 @@ class PeerCredit:
 
 @dataclass(slots=True)
 class Traffic:
-    """The movement of one class of mail through this relay."""
+    """The movement of one class of mail through this node."""
 
     inflight: int = 0
     """The attempts that are under way, at all hops together."""
     diverted_at: float = -math.inf
     """When a message that some exit refuses has last waited for its turn at the other exits."""
     delivered: Rate = field(default_factory=Rate)
-    """The rate at which this relay's exits accept the mail."""
+    """The rate at which this node's exits accept the mail."""
     forwarded: Rate = field(default_factory=Rate)
-    """The rate at which other relays accept it."""
+    """The rate at which other nodes accept it."""
     passed_on: defaultdict[Source, Rate] = field(default_factory=lambda: defaultdict(Rate))
     """The rate at which attempts begin for the mail that has come from each peer."""
     credits: defaultdict[tuple[str, bool, bool], PeerCredit] = field(default_factory=lambda: defaultdict(PeerCredit))
-    """This relay's credit at each peer, by its node id, and by whether the mail is urgent and is diverted."""
+    """This node's credit at each peer, by its node id, and by whether the mail is urgent and is diverted."""
 
     def read_credit(self, node_id: str, urgent: bool, diverted: bool = False) -> PeerCredit:
-        """Return this relay's credit at a peer, to be read only."""
+        """Return this node's credit at a peer, to be read only."""
         return self.credits.get((node_id, urgent, diverted), _UNUSED_CREDIT)
 
     def leaving_mps(self, now: float) -> float:
-        """Return the rate at which the mail leaves this relay, by any hop."""
+        """Return the rate at which the mail leaves this node, by any hop."""
         return self.delivered.read(now) + self.forwarded.read(now)
 
     def is_idle(self, now: float) -> bool:

@@ -39,7 +39,7 @@ class Candidates:
     backlogs: Backlogs
     suspensions: Suspensions
     relays: Mapping[str, NodeRecord]
-    """What each relay has advertised, by node id."""
+    """What each node has advertised, by node id."""
 
     def describe(self, links: Iterable[MeasuredLink]) -> list[Candidate]:
         """Return a candidate for each link: the chosen one first, then the allowed ones, then the excluded ones.

@@ -210,7 +210,7 @@ class Explanations:
         """Return a function, for any thread, that forecasts where each class goes now and under a hypothesis.
 
         `load_mps` is the load of each class, or None for as much as can be delivered now. It is spread evenly over the
-        node ids in `at`, by default over all relays that are not draining. `offered_mps` replaces both for the classes
+        node ids in `at`, by default over all nodes that are not draining. `offered_mps` replaces both for the classes
         that it has, with the messages a second by node id. The results are means over `period_s`, in which quotas may
         run out. Classes of single domains are left out.
         """
@@ -265,15 +265,15 @@ class Explanations:
                 yield link.hop, account
 
     def _list_no_transit(self, class_id: str) -> frozenset[str]:
-        """Return the other relays that take no mail of a class from their peers."""
+        """Return the other nodes that take no mail of a class from their peers."""
         return self.views.list_excluded_relays(self.views.get_class(class_id).policy)
 
     def _list_names(self) -> dict[str, str]:
-        """Return the names of all relays by node id."""
+        """Return the names of all nodes by node id."""
         return {**{node.node_id: node.info.name for node in self.views.snapshot.nodes}, self.node_id: self.node_name}
 
     def _list_draining(self) -> set[str]:
-        """Return the relays that are draining, and so get no mail from clients."""
+        """Return the nodes that are draining, and so get no mail from clients."""
         others = {str(node.node_id) for node in self.views.snapshot.nodes if node.info.draining} - {self.node_id}
         return others | {self.node_id} if self.views.draining else others
 
@@ -288,12 +288,12 @@ def _judge_tiers(working: Sequence[Tier], cost_max: int, *, was_late: bool) -> d
 
 
 def _list_awaited(decided: DecidedCase) -> tuple[Hop, ...]:
-    """Return the exits, here and at other relays, by which a waiting message can leave, sorted by hop id."""
+    """Return the exits, here and at other nodes, by which a waiting message can leave, sorted by hop id."""
     own = [link for tier in decided.tiers_in_use for link in tier.exits]
     exits = {link.hop for link in own if link.in_service and link.capacity_mps(decided.case.now)}
     return tuple(sorted(exits.union(*decided.paths.values()), key=lambda hop: hop.id))
 
 
 def _spread(load_mps: float, relays: Sequence[str]) -> dict[str, float]:
-    """Divide a load evenly among some relays."""
+    """Divide a load evenly among some nodes."""
     return {relay: load_mps / len(relays) for relay in relays}

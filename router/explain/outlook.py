@@ -76,9 +76,9 @@ def forecast_period(
 
 
 def estimate_capacities(arcs: Sequence[Arc], accounts: Mapping[Hop, Account]) -> dict[Hop, float]:
-    """Return the messages a second that each exit can take from all relays together.
+    """Return the messages a second that each exit can take from all nodes together.
 
-    Limits keep an account from being measured at its full speed, so the relays' estimates count for it as well. An
+    Limits keep an account from being measured at its full speed, so the nodes' estimates count for it as well. An
     account that has had no mail is assumed to take its whole rate.
     """
     capacities = exit_capacities(arcs)
@@ -92,7 +92,7 @@ def estimate_capacities(arcs: Sequence[Arc], accounts: Mapping[Hop, Account]) ->
 
 
 def _replace_users(arcs: Iterable[Arc], accounts: Mapping[Hop, Account], down: frozenset[str]) -> list[Arc]:
-    """Return the links, with those from a failed relay to an account moved to the next member on standby."""
+    """Return the links, with those from a failed node to an account moved to the next member on standby."""
     heirs = {hop: [node for node in account.standby if node not in down] for hop, account in accounts.items()}
     moved = []
     for arc in arcs:

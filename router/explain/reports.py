@@ -71,18 +71,18 @@ class TierState(enum.StrEnum):
     STANDBY = "standby"
     """It is not needed, and gets only the shares of its hosts."""
     OUT = "out"
-    """None of its exits takes the mail, at any relay."""
+    """None of its exits takes the mail, at any node."""
 
 
 @dataclass(frozen=True, slots=True)
 class TierRow:
-    """The exits of a class that have the same cost, here and at other relays, as they are shown to operators."""
+    """The exits of a class that have the same cost, here and at other nodes, as they are shown to operators."""
 
     cost: int
     exits: tuple[Hop, ...]
     state: TierState
     wait_s: float = 0.0
-    """The longest time that the class's mail at this relay will have waited, at its present pace. It is not by tier."""
+    """The longest time that the class's mail at this node will have waited, at its present pace. It is not by tier."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class Decision:
     """The operator's order to send all mail of the class to one hop, if one was in force for this decision."""
     cluster_backlog: int = 0
     cluster_mps: float = 0.0
-    """How many messages of the class all relays have, and how many their exits accept in a second."""
+    """How many messages of the class all nodes have, and how many their exits accept in a second."""
     awaited: tuple[Hop, ...] = ()
     """If the message or a backlog waits only for its turn, the exits by which it can leave."""
     tiers: tuple[TierRow, ...] = ()

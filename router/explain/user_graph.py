@@ -1,6 +1,6 @@
 """Builds the read-only routing graph that sinks and operators get, with the links that a route's policy allows.
 
-This node's links appear as it has measured them, and those of other relays as they were advertised.
+This node's links appear as it has measured them, and those of other nodes as they were advertised.
 
 Nodes are named by hop ids, so a sink can answer with a node of a path. Only links that may carry mail now are edges.
 """
@@ -92,7 +92,7 @@ class UserGraphs:
         return build_read_only(nodes, edges, attributes)
 
     def _list_advertised_edges(self, destination: DestinationClass | None, excluded: frozenset[str]) -> Edges:
-        """Return the links of the other relays. The graph of all classes also has this node's link to any domain."""
+        """Return the links of the other nodes. The graph of all classes also has this node's link to any domain."""
         edges: Edges = {}
         for (relay, head), edge in self._views.topology.view(destination, excluded).edges.items():
             is_any_domain = head == ANY_DOMAIN
@@ -113,7 +113,7 @@ class UserGraphs:
         return {"name": hop.name, "kind": hop.kind.value, "state": state.value}
 
     def _list_smart_hosts(self) -> list[str]:
-        """Return the hop ids of all smart hosts that any relay names, also of those that are down."""
+        """Return the hop ids of all smart hosts that any node names, also of those that are down."""
         known = [*self._views.topology.graph, *(link.hop.id for link in self._adjacency.all())]
         return [vertex for vertex in known if vertex.startswith(f"{HopKind.SMART_HOST}:")]
 

@@ -37,7 +37,7 @@ class DecidedCase:
     paths: Mapping[Hop, set[Hop]]
     """The exits that the message may reach through each peer."""
     no_transit: frozenset[str]
-    """The relays that take no mail from their peers."""
+    """The nodes that take no mail from their peers."""
     hops_max: int
 
 

@@ -1,15 +1,15 @@
-"""Forecasts where mail would go if relays or exits failed or slowed down, for `smtpmesh what-if`.
+"""Forecasts where mail would go if nodes or exits failed or slowed down, for `smtpmesh what-if`.
 
 Mail is modelled as a fluid that follows the router's choice:
 
     demand ──> local exits, by their capacities ──> full? ──> peers, by the free capacity of their exits ──> exits
 
 That is what `router.choice` does with single messages: exits first, by their weights; peers only when those are full.
-Promised shares are served first, and then one tier after another. A joint optimum would move more mail between relays
+Promised shares are served first, and then one tier after another. A joint optimum would move more mail between nodes
 than the router does.
 
-A relay measures only its own part of an exit's capacity. When other relays fail it gets theirs, so an exit's capacity
-is the sum over all relays, before any change. Peer links have no limit here: it is seldom known, as a link is measured
+A node measures only its own part of an exit's capacity. When other nodes fail it gets theirs, so an exit's capacity
+is the sum over all nodes, before any change. Peer links have no limit here: it is seldom known, as a link is measured
 by the mail that it was given.
 
 The capacity is the measured rate (`LinkState.sustained_mmps`), not the estimate, which is higher while a link is not
@@ -28,7 +28,7 @@ from router.settings import BACKUP_COST
 
 UNLIMITED_MMPS = 10**9
 ROUNDS_MAX = 50
-"""Most times that mail moves from relays to their peers in one tier."""
+"""Most times that mail moves from nodes to their peers in one tier."""
 NEGLIGIBLE_MPS = 0.001
 """A smaller flow counts as none, so that the rounds end."""
 
@@ -38,7 +38,7 @@ class Hypothesis:
     """The failures and slowdowns that a forecast assumes."""
 
     relays_down: frozenset[str] = frozenset()
-    """The node ids of the relays that fail."""
+    """The node ids of the nodes that fail."""
     exits_down: frozenset[Hop] = frozenset()
     factors: Mapping[Hop, float] = field(default_factory=dict)
     """For each slowed exit, the factor on its capacity."""
@@ -62,12 +62,12 @@ class Forecast:
     offered_mps: float
     delivered_mps: float
     bound_mps: float
-    """The most messages a second that the relays which get mail from clients could deliver together (maximum flow)."""
+    """The most messages a second that the nodes which get mail from clients could deliver together (maximum flow)."""
     exits: tuple[ExitForecast, ...]
     transfers: tuple[tuple[str, str, float], ...]
-    """The mail that would pass between relays, as (sending node id, receiving node id, messages a second)."""
+    """The mail that would pass between nodes, as (sending node id, receiving node id, messages a second)."""
     stranded: tuple[str, ...]
-    """The node ids of the relays that get mail from clients but would have no path to an exit."""
+    """The node ids of the nodes that get mail from clients but would have no path to an exit."""
 
     def get_delivered_mps(self, hop: Hop) -> float:
         """Return the messages a second that leave by a hop."""
@@ -99,7 +99,7 @@ def forecast(
 ) -> Forecast:
     """Forecast one class. `arcs` are its current links, and `demand_mps` is what clients submit, by node id.
 
-    The clients of relays that fail turn in equal parts to the remaining `relays`, by default those in `demand_mps`.
+    The clients of nodes that fail turn in equal parts to the remaining `relays`, by default those in `demand_mps`.
     `capacities_mps` replaces the exits' measured capacities, and `limits_mps` is the most that the class gets of some.
     """
     remaining = [arc for arc in arcs if _survives(arc, hypothesis)]
@@ -119,7 +119,7 @@ def forecast(
 
 
 def exit_capacities(arcs: Iterable[Arc]) -> dict[Hop, float]:
-    """Return the messages a second that each exit took from all relays together; an estimate if it was not used yet."""
+    """Return the messages a second that each exit took from all nodes together; an estimate if it was not used yet."""
     capacities: dict[Hop, float] = {}
     for arc in arcs:
         if arc.hop.kind is not PEER:
@@ -148,7 +148,7 @@ def _serve(fluid: _Fluid, exits: Sequence[Arc], demand: Mapping[str, float], cap
 
 
 def _list_stranded(arcs: Sequence[Arc], demand: Mapping[str, float], no_transit: frozenset[str]) -> tuple[str, ...]:
-    """Return the relays with mail that have no exit, and no link to a relay which has one and takes their mail."""
+    """Return the nodes with mail that have no exit, and no link to a node which has one and takes their mail."""
     with_exit = {arc.origin for arc in arcs if arc.hop.kind is not PEER}
     carriers = with_exit - no_transit
     with_carrier = {arc.origin for arc in arcs if arc.hop.kind is PEER and arc.hop.name in carriers}
@@ -156,7 +156,7 @@ def _list_stranded(arcs: Sequence[Arc], demand: Mapping[str, float], no_transit:
 
 
 def _move_clients(demand_mps: Mapping[str, float], relays: Collection[str], down: frozenset[str]) -> dict[str, float]:
-    """Return the demand after the clients of the relays that are `down` have turned to the other `relays`."""
+    """Return the demand after the clients of the nodes that are `down` have turned to the other `relays`."""
     demand = {relay: mps for relay, mps in demand_mps.items() if relay not in down}
     moving_mps = sum(mps for relay, mps in demand_mps.items() if relay in down)
     others = set(relays) - down if moving_mps else set()
@@ -173,7 +173,7 @@ def _survives(arc: Arc, hypothesis: Hypothesis) -> bool:
 def _compute_bound(
     arcs: Sequence[Arc], demand: Mapping[str, float], capacities: Mapping[Hop, float], no_transit: frozenset[str]
 ) -> float:
-    """Compute the maximum flow in messages a second, with each exit's limit applied to all relays together."""
+    """Compute the maximum flow in messages a second, with each exit's limit applied to all nodes together."""
     open_arcs = [
         Arc(arc.origin, arc.hop, arc.weight, UNLIMITED_MMPS)
         for arc in arcs
@@ -184,19 +184,19 @@ def _compute_bound(
 
 
 class _Fluid:
-    """A model of mail flow in which each relay fills its own exits first, and passes the rest to its peers."""
+    """A model of mail flow in which each node fills its own exits first, and passes the rest to its peers."""
 
     def __init__(
         self, arcs: Sequence[Arc], demand: Mapping[str, float], free: dict[Hop, float], no_transit: frozenset[str]
     ) -> None:
         self._left = dict(demand)
-        """The mail at each relay that no exit has taken yet."""
+        """The mail at each node that no exit has taken yet."""
         self._free = free
         """What each exit can still take."""
         self._waiting: dict[str, float] = {}
         """The part of `_left` that is being offered to `_exits`."""
         self._exits: dict[str, list[Arc]] = {}
-        """The links that are being filled, by relay."""
+        """The links that are being filled, by node."""
         self._peers: dict[str, list[str]] = {}
         for arc in arcs:
             if arc.hop.kind is PEER and arc.hop.name not in no_transit:
@@ -205,7 +205,7 @@ class _Fluid:
         self.moved: dict[tuple[str, str], float] = {}
 
     def settle(self, exits: Sequence[Arc], limits_mps: Mapping[str, float]) -> None:
-        """Let some exits take what they can of the remaining mail, but at most `limits_mps` from the relays in it."""
+        """Let some exits take what they can of the remaining mail, but at most `limits_mps` from the nodes in it."""
         self._exits = {}
         for arc in exits:
             self._exits.setdefault(arc.origin, []).append(arc)
@@ -219,7 +219,7 @@ class _Fluid:
         self._left = {relay: mps + kept.get(relay, 0.0) for relay, mps in self._waiting.items()}
 
     def _pour(self) -> bool:
-        """Divide each relay's waiting mail among its free exits by their capacities. Return True if any mail moved."""
+        """Divide each node's waiting mail among its free exits by their capacities. Return True if any mail moved."""
         wanted: dict[tuple[str, Hop], float] = {}
         for relay, mps in self._waiting.items():
             exits = [arc for arc in self._exits.get(relay, ()) if self._free.get(arc.hop, 0.0) >= NEGLIGIBLE_MPS]

@@ -2,14 +2,14 @@
 
     limit      the notation of one limit, such as `14/second`
     pace       enforces a limit of a minute or less by even gaps between messages
-    quota      enforces a longer limit by counting what all relays have sent
+    quota      enforces a longer limit by counting what all nodes have sent
     learned    finds a host's rate and connection limits from its refusals
-    scope      finds whether a learned rate is for the whole account or for each relay's address
+    scope      finds whether a learned rate is for the whole account or for each node's address
     limiter    combines these for one next hop
 
     presence       how much of a limit may be used while members are absent
     direct_users   which members connect to an account, if its limits are too small for all
 
-`router.links.cluster_limits` connects the limiters with the links of a relay and with gossip. Nothing in this package
+`router.links.cluster_limits` connects the limiters with the links of a node and with gossip. Nothing in this package
 does I/O. `docs/limits.md` describes the behaviour for operators.
 """

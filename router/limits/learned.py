@@ -2,7 +2,7 @@
 
 A refusal about the rate begins a *pause*, in which single messages test the host at growing intervals. The pause ends
 when one is accepted. One pause teaches nothing, because a passing fault looks the same. If others follow while mail
-keeps waiting, the relay sends at the rate that the host was seen to accept, pause included. That needs no guess of the
+keeps waiting, the node sends at the rate that the host was seen to accept, pause included. That needs no guess of the
 period over which the host counts.
 
 The rate then grows with the cube of the time since the last pause, as in TCP CUBIC (RFC 9438). It stays just under the
@@ -31,15 +31,15 @@ TRIAL_MAX_S = 600.0
 LONG_PAUSE_S = 90.0
 """A host that refuses mail for longer has no rate to be learned: its quota is used up, or it is out of order."""
 CROWDED_S = 8.0
-"""While other relays have all connections of a host, a pause counts as at most this long, so tests are 2 s apart."""
+"""While other nodes have all connections of a host, a pause counts as at most this long, so tests are 2 s apart."""
 DECREASE = 0.985
 """Each pause multiplies a learned rate by this factor. With a higher value, more refusals are needed to slow down.
 
-The step is small, because many refusals only mean that several relays have sent at once. The mean since the last pause
-would be too low, because the relay has been below the limit for most of that time.
+The step is small, because many refusals only mean that several nodes have sent at once. The mean since the last pause
+would be too low, because the node has been below the limit for most of that time.
 """
 RESTART_MPS = 6.0
-"""After a pause, a relay that has no rate yet begins at this one. Messages that begin together are refused together."""
+"""After a pause, a node that has no rate yet begins at this one. Messages that begin together are refused together."""
 RESTART_DOUBLING_S = 0.25
 """That rate doubles in this time, as in the slow start of TCP, until a measurement can have ended."""
 MEASURE_S = 1.5
@@ -56,7 +56,7 @@ HEADROOM = 1.5
 DOUBLING_MIN_S = 12.0
 """The shortest time after a pause in which a learned rate doubles. A higher value corrects a low estimate later."""
 DOUBLING_MESSAGES_MIN = 24
-"""At a low rate, the shortest such time is that of this many messages for each relay, since many relays collide."""
+"""At a low rate, the shortest such time is that of this many messages for each node, since many nodes collide."""
 DOUBLING_MAX_S = 330.0
 """The longest such time. With a higher value the host refuses less often, and a raised limit is noticed later."""
 DOUBLING_SPANS = 4
@@ -71,7 +71,7 @@ TESTED_DOUBLINGS = 0.03
 DOUBLINGS_MAX = 6.0
 """A learned rate is dropped when it has doubled this often without a pause."""
 HEARD_S = 1.0
-"""The other relays hear of a lowered rate within this time. Until then, the mean with theirs must not raise it."""
+"""The other nodes hear of a lowered rate within this time. Until then, the mean with theirs must not raise it."""
 IDLE_S = 0.3
 """If nothing was under way for this long, the time says nothing about the host's rate."""
 GROW_FIRST_S = 1.0
@@ -83,11 +83,11 @@ TEST_TIMEOUTS = 3
 
 
 class LearnedRate:
-    """Pauses and paces one relay's messages to a host that refuses mail because of its rate."""
+    """Pauses and paces one node's messages to a host that refuses mail because of its rate."""
 
     def __init__(self) -> None:
         self.rate = math.inf
-        """The messages a second that this relay sends at most."""
+        """The messages a second that this node sends at most."""
         self.settled = 0.0
         """The messages a second that the host was last seen to accept; 0 if there is no learned rate."""
         self.next_at = -math.inf
@@ -95,7 +95,7 @@ class LearnedRate:
         self._began_at = -math.inf
         """When the last message began."""
         self._relays = 1
-        """How many relays, with this one, have a backlog for the host."""
+        """How many nodes, with this one, have a backlog for the host."""
 
         # -- the pause --
         self.paused_at: float | None = None
@@ -104,7 +104,7 @@ class LearnedRate:
         """The end of the wait that the host has asked for. No message tests the host before then."""
         self._refusing_since = -math.inf
         self._refusing_s = 0.0
-        """For how long the host has refused the mail of all relays, at the last refusal."""
+        """For how long the host has refused the mail of all nodes, at the last refusal."""
         self._only_sender: str | None = None
         """The sender of all messages that were refused in this pause; None if they had several."""
         self._suspect: str | None = None
@@ -176,7 +176,7 @@ class LearnedRate:
     def refuse(self, began: float, now: float, sender: str, *, long: bool, crowded: bool = False) -> None:
         """Record a refusal about the rate. `long` says that the reply names a period of an hour or more.
 
-        `crowded` says that the host has no connection for this relay, although it has none open.
+        `crowded` says that the host has no connection for this node, although it has none open.
         """
         if began < self._resume_seen_at:
             return  # the message was already under way when the last pause ended
@@ -244,17 +244,17 @@ class LearnedRate:
         self._disturbed_until = after
 
     def merge_reports(self, others: Sequence[LimitUse], now: float, *, is_of_account: bool = False) -> None:
-        """Agree on one rate with the other relays that have a backlog for the host, and share the tests of a pause.
+        """Agree on one rate with the other nodes that have a backlog for the host, and share the tests of a pause.
 
-        Relays that send at different rates keep colliding at a host with a low limit. At equal rates they fall into
-        step, because a refused relay tries again until it finds a gap.
+        Nodes that send at different rates keep colliding at a host with a low limit. At equal rates they fall into
+        step, because a refused node tries again until it finds a gap.
         """
         before = self._relays
         self._relays = 1 + len(others)
         if is_of_account and self._relays < before:  # take over the parts of those that have finished
             self.rate *= before / self._relays
         rates = [use.rate_micro / MICRO for use in others if use.rate_micro and not use.paused]
-        if rates and self.rate < math.inf and self.paused_at is None:  # the rate of a paused relay is about to fall
+        if rates and self.rate < math.inf and self.paused_at is None:  # the rate of a paused node is about to fall
             mean = (self.rate + sum(rates)) / (1 + len(rates))
             self.rate = min(self.rate, mean) if now < self._resumed_at + HEARD_S else mean
         takes_their_mail = not all(use.paused for use in others)
@@ -265,7 +265,7 @@ class LearnedRate:
             self.next_at = min(self.next_at, now + max(self._compute_trial_gap_s(), 1 / self.rate))
 
     def advertise(self, key: str) -> LimitUse:
-        """Return the rate and the state of the pause, for the other relays."""
+        """Return the rate and the state of the pause, for the other nodes."""
         rate_micro = round(self.rate * MICRO) if self.rate < math.inf else 0
         return LimitUse(key, rate_micro=rate_micro, paused=self.paused_at is not None)
 
@@ -313,7 +313,7 @@ class LearnedRate:
         self._was_far_below = far_below
 
     def _compute_trial_gap_s(self) -> float:
-        """Return the time between two test messages. It grows with the pause, and with the relays that test too."""
+        """Return the time between two test messages. It grows with the pause, and with the nodes that test too."""
         usual_s = 1 / (self.rate * self._relays)
         shortest_s = max(TRIAL_MIN_S, usual_s * math.sqrt(self._relays) / 4)
         if not self._is_for_one_sender:  # the mail of other senders would wait for nothing
@@ -323,7 +323,7 @@ class LearnedRate:
 
 
 class LearnedConnections:
-    """Keeps one relay to the number of connections that a host accepts, and tests from time to time for more.
+    """Keeps one node to the number of connections that a host accepts, and tests from time to time for more.
 
     Tests that succeed follow each other every second and double the step, so a single refusal costs a few seconds.
     """

@@ -79,7 +79,7 @@ class Limit:
     def counted_slots(self, wall: float) -> range:
         """Return the time slots whose messages count at the Unix time `wall`.
 
-        Some future slots are included, because another relay's clock may be ahead or this one's may have been set back.
+        Some future slots are included, because another node's clock may be ahead or this one's may have been set back.
         """
         slot = self.slot(wall)
         return range(slot, slot + 2) if self.calendar else range(slot - SLOTS, slot + SLOTS)

@@ -1,4 +1,4 @@
-"""Decides when one relay may begin another message at one next hop, under all configured and learned limits.
+"""Decides when one node may begin another message at one next hop, under all configured and learned limits.
 
     limiter = Limiter("host:ses", [Pace("host:ses 14/second", parse_limit("14/second"))])
     if limiter.free_slots(now) > 0:
@@ -6,7 +6,7 @@
         ...
         limiter.end(Ending.ACCEPTED, began, now)
 
-A limiter works for a single relay as it is. `router.links.cluster_limits` connects the limiters of several relays.
+A limiter works for a single node as it is. `router.links.cluster_limits` connects the limiters of several nodes.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ THROTTLED = frozenset({Ending.RATE, Ending.QUOTA, Ending.CONNECTIONS})
 
 
 class Limiter:
-    """All limits of one next hop. `name` identifies the hop among the relays.
+    """All limits of one next hop. `name` identifies the hop among the nodes.
 
     `open_count` is the number of attempts that are under way already.
     """
@@ -109,7 +109,7 @@ class Limiter:
 
     @property
     def is_of_account(self) -> bool:
-        """Whether the host was found to limit the rate of all relays together."""
+        """Whether the host was found to limit the rate of all nodes together."""
         return self.scope is not None and self.scope.is_account
 
     @property
@@ -119,7 +119,7 @@ class Limiter:
 
     @property
     def limits_this_relay(self) -> bool:
-        """Whether a learned limit applies that may be for this relay's address, so that others could send more."""
+        """Whether a learned limit applies that may be for this node's address, so that others could send more."""
         return bool(self.connections.most) or (self.rate.active and not (self.paces or self.is_of_account))
 
     def free_slots(self, now: float) -> int:
@@ -146,7 +146,7 @@ class Limiter:
         return (self.rate.is_exhausted and now < self.rate.next_at) or self._exceeds_quota(recipients, urgent)
 
     def is_used_by_turns(self, recipients: int, *, urgent: bool = False) -> bool:
-        """Return True if so little of a quota is left that the relays take turns at it."""
+        """Return True if so little of a quota is left that the nodes take turns at it."""
         most = self.recipients_max
         return any(quota.is_used_by_turns(quota.limit.cost(recipients, most), urgent=urgent) for quota in self.quotas)
 

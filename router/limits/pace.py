@@ -1,11 +1,11 @@
-"""Keeps all relays together within a limit of a minute or less, by spacing their messages evenly.
+"""Keeps all nodes together within a limit of a minute or less, by spacing their messages evenly.
 
-Each relay sends at its own part of the limit, and advertises that part and its demand. From the demands, every relay
-computes the same max-min fair division. A relay lowers its part at once, but raises it only by what the others
+Each node sends at its own part of the limit, and advertises that part and its demand. From the demands, every node
+computes the same max-min fair division. A node lowers its part at once, but raises it only by what the others
 have given up, so the parts never add up to more than the limit while they move. Parts are whole numbers,
 because fractions could put one message too many into a period.
 
-A relay that does not advertise the limit keeps an equal part. It may run an earlier release.
+A node that does not advertise the limit keeps an equal part. It may run an early 0.1.0 build.
 """
 
 from __future__ import annotations
@@ -29,42 +29,42 @@ MARGIN_SHARE = 0.015
 SLACK_S = 0.025
 """A message that begins up to this late does not delay the next one. It is more than a timer's usual lateness."""
 HANDOVER_S = 1.1
-"""A larger part does not shorten the running gap below this time, because another relay may just have used that part.
+"""A larger part does not shorten the running gap below this time, because another node may just have used that part.
 
 With a higher value, single messages wait longer for a part of a low rate.
 """
 USE_TAU_S = 1.0
-"""The time constant with which a relay measures its use of the limit. With a higher value, parts move more slowly."""
+"""The time constant with which a node measures its use of the limit. With a higher value, parts move more slowly."""
 USE_TAU_GAPS = 4
 """That average spans at least this many gaps between messages, or a single message would claim all of a low limit."""
 BUSY_MESSAGES = 5
 """Relays at which at least this many messages wait, and more than the limit allows, report the same demand."""
 TURN_PERIODS = 20
-"""If a limit cannot be divided evenly, the remainder moves on to other relays after this many periods."""
+"""If a limit cannot be divided evenly, the remainder moves on to other nodes after this many periods."""
 
 
 class Pace:
-    """One relay's token bucket for a short limit. `key` identifies the limit among the relays, whatever it is for."""
+    """One node's token bucket for a short limit. `key` identifies the limit among the nodes, whatever it is for."""
 
     def __init__(self, key: str, limit: Limit) -> None:
         self.key = key
         self.limit = limit
         self.part = limit.count
-        """How much of the limit's count this relay may use in each period."""
+        """How much of the limit's count this node may use in each period."""
         self.next_at = -math.inf
-        """When the next message may begin. It is infinite while this relay's part is 0."""
+        """When the next message may begin. It is infinite while this node's part is 0."""
         self._demand = 0
-        """How much of the limit's count this relay could use in each period."""
+        """How much of the limit's count this node could use in each period."""
         self._advertised_demand = 0
         self._use = 0.0
-        """The cost that this relay has sent in a second, as a moving average at the time `_used_at`."""
+        """The cost that this node has sent in a second, as a moving average at the time `_used_at`."""
         self._used_at = 0.0
         self._span_s = limit.period_s * (1 + MARGIN_SHARE) + MARGIN_S
         self._tau_s = max(USE_TAU_S, USE_TAU_GAPS * limit.period_s / limit.count)
 
     @property
     def cluster_mps(self) -> float:
-        """The messages a second that all relays together send at most, after the margin."""
+        """The messages a second that all nodes together send at most, after the margin."""
         return self.limit.count / self._span_s
 
     def spend(self, cost: int, now: float) -> None:
@@ -83,9 +83,9 @@ class Pace:
         wall: float,
         share: Fraction = WHOLE,
     ) -> None:
-        """Update this relay's demand and its part of the limit. `waiting` messages are held back here.
+        """Update this node's demand and its part of the limit. `waiting` messages are held back here.
 
-        `others` has the latest report of each other relay that uses the limit, or None if there is no recent one.
+        `others` has the latest report of each other node that uses the limit, or None if there is no recent one.
         Together they may use this `share` of the limit.
         """
         count = math.floor(share * self.limit.count)
@@ -100,17 +100,17 @@ class Pace:
         unclaimed = available - sum(use.part for use in reports.values())
         # The others divide by the demand that was advertised, and may claim a part that only a newer one earns.
         agreed_part = _divide_fairly(available, demands | {node_id: self._advertised_demand}, turn)[node_id]
-        # If several relays have claimed the same part, only those above their fair part give way. If all did, they
+        # If several nodes have claimed the same part, only those above their fair part give way. If all did, they
         # would claim it again together, and none would ever send.
         self._set_part(min(fair_part, max(self.part, min(unclaimed, agreed_part))), now)
 
     def _update_demand(self, waiting: int, equal_part: int, now: float) -> None:
-        """Set the demand to what this relay has sent lately, plus what waits, in messages for each period."""
+        """Set the demand to what this node has sent lately, plus what waits, in messages for each period."""
         period_s = self.limit.period_s
         demand = round((self._read_use(now) + waiting / self._tau_s) * period_s)
         if waiting:  # a single message must not be rounded away, or it would never get a part
             demand = max(demand, 1)
-        if self.next_at > now:  # the gap after the last message is still to be paid from this relay's part
+        if self.next_at > now:  # the gap after the last message is still to be paid from this node's part
             demand = max(demand, min(self.part, equal_part))
         self._demand = min(demand, max(self.limit.count, BUSY_MESSAGES * period_s))
 
@@ -119,7 +119,7 @@ class Pace:
         self._set_part(0, now)
 
     def advertise(self) -> LimitUse:
-        """Return this relay's demand and part, for the other relays."""
+        """Return this node's demand and part, for the other nodes."""
         self._advertised_demand = self._demand
         return LimitUse(self.key, demand=self._demand, part=self.part)
 
@@ -127,7 +127,7 @@ class Pace:
         return self._use * decay(now - self._used_at, self._tau_s)
 
     def _set_part(self, part: int, now: float) -> None:
-        """Change this relay's part, and stretch or shorten the running gap to fit it."""
+        """Change this node's part, and stretch or shorten the running gap to fit it."""
         if not part:
             self.next_at = math.inf
         elif not self.part:  # the others have just used the whole limit, so the first message waits for one gap
@@ -139,9 +139,10 @@ class Pace:
 
 
 def divide(total: int, node_id: str, users: Collection[str]) -> int:
-    """Return one relay's equal part of `total`, at least 1. The relays with the lowest ids get the remainder.
+    """Return one node's equal part of `total`, at least 1. The nodes with the lowest ids get the remainder.
 
-    `users` are the ids of all relays that share the total, including `node_id`. Earlier releases divide in this way.
+    `users` are the ids of all nodes that share the total, including `node_id`. Releases before 0.4.0 divide in this
+    way.
     """
     whole, rest = divmod(total, len(users))
     gets_more = sorted(users).index(node_id) < rest
@@ -151,7 +152,7 @@ def divide(total: int, node_id: str, users: Collection[str]) -> int:
 def _divide_fairly(total: int, demands: Mapping[str, int], turn: int) -> dict[str, int]:
     """Divide `total` so that small demands are met and large ones get equal parts. What is left is divided equally.
 
-    `turn` decides which of the relays with equal demands get one more than the others.
+    `turn` decides which of the nodes with equal demands get one more than the others.
     """
     nodes = sorted(demands)
     parts: dict[str, int] = {}

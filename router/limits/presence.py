@@ -1,6 +1,6 @@
-"""Decides how much of a limit the relays may use while some members of the cluster are absent.
+"""Decides how much of a limit the nodes may use while some members of the cluster are absent.
 
-A relay that has stopped in an orderly way sends nothing, and counts for nothing. One that is *away* may be dead, or may
+A node that has stopped in an orderly way sends nothing, and counts for nothing. One that is *away* may be dead, or may
 be sending on the other side of a partition. So each side keeps to its part, unless it has the majority. Exceeding a
 rate or a number of connections costs only refusals, and most members that are away are dead.
 
@@ -18,7 +18,7 @@ WHOLE = Fraction(1)
 
 
 class Presence:
-    """The members of a cluster that have not stopped, of which some are `away`, as seen from the relay `node_id`."""
+    """The members of a cluster that have not stopped, of which some are `away`, as seen from the node `node_id`."""
 
     def __init__(self, node_id: str, members: Iterable[NodeRecord], away: Collection[str]) -> None:
         self._node_id = node_id
@@ -35,7 +35,7 @@ class Presence:
         return Presence(self._node_id, self._members, self.away.union(node_ids))
 
     def list_siblings(self) -> list[str]:
-        """Return the node ids of the workers of this relay's machine."""
+        """Return the node ids of the workers of this node's machine."""
         own = self._machines[self._node_id]
         return [node_id for node_id, machine in self._machines.items() if machine == own]
 

@@ -1,7 +1,7 @@
-"""Finds out whether a rate limit that a host has not announced is for the whole account, or for each relay's address.
+"""Finds out whether a rate limit that a host has not announced is for the whole account, or for each node's address.
 
-Only with a limit for each address is mail sent sooner by other relays. The host then refuses a relay only when that
-relay has itself sent the whole limit within a period. So if it refuses one that has sent far less than another was
+Only with a limit for each address is mail sent sooner by other nodes. The host then refuses a node only when that
+node has itself sent the whole limit within a period. So if it refuses one that has sent far less than another was
 allowed to, the limit is the account's. The period is unknown, so this must be true for each of many spans of time.
 
 In doubt a limit counts as one for each address, because needless transfers cost less than unused limits.
@@ -27,7 +27,7 @@ EVIDENCE_KEPT_S = 600.0
 
 
 class RateScope:
-    """Counts what one host accepts from one relay. `accepted_at` are the times of earlier messages, in order."""
+    """Counts what one host accepts from one node. `accepted_at` are the times of earlier messages, in order."""
 
     def __init__(self, key: str, accepted_at: Iterable[float]) -> None:
         self.key = key
@@ -35,9 +35,9 @@ class RateScope:
         self.is_account = False
         """Whether the limit was found to be the account's."""
         self._fewest: tuple[int, ...] = ()
-        """For each span, the fewest messages after which the host has refused this relay; empty before a refusal."""
+        """For each span, the fewest messages after which the host has refused this node; empty before a refusal."""
         self._most = (0,) * SPANS
-        """For each span, the most messages that the host has accepted from this relay."""
+        """For each span, the most messages that the host has accepted from this node."""
         self._kept_until = math.inf
 
     def accept(self, now: float) -> None:
@@ -64,9 +64,9 @@ class RateScope:
         return [LimitUse(self.key, refused_after=self._fewest, accepted_most=self._most)] if self._fewest else []
 
     def judge(self, machines: Iterable[Sequence[LimitUse]], now: float) -> bool:
-        """Compare the counts of all relays, and return True if that has just shown the limit to be the account's.
+        """Compare the counts of all nodes, and return True if that has just shown the limit to be the account's.
 
-        `machines` has the reports of the other relays for each machine, beginning with this one. Call this about once
+        `machines` has the reports of the other nodes for each machine, beginning with this one. Call this about once
         a second. The finding outlasts the counts of the others, which get no more mail then.
         """
         counts = self._count_since(now)
@@ -94,7 +94,7 @@ def _is_complete(use: LimitUse) -> bool:
 
 
 def _rules_out_period(addresses: Sequence[Sequence[LimitUse]], span: int) -> bool:
-    """Return True if an address was refused after far fewer messages in a span than a relay was allowed to send.
+    """Return True if an address was refused after far fewer messages in a span than a node was allowed to send.
 
     The workers of a machine share its address. When one was refused, the others may have sent as many as ever.
     """

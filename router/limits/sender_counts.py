@@ -1,7 +1,7 @@
 """Counts what each of very many senders has sent in the period of a limit, in bounded memory.
 
-As for the quotas of exits (`quota.py`), there is a count for each relay and time slot. Counts only grow, so the higher
-of two is right, and they can be merged in any order and any number of times. A relay counts under a new name (its
+As for the quotas of exits (`quota.py`), there is a count for each node and time slot. Counts only grow, so the higher
+of two is right, and they can be merged in any order and any number of times. A node counts under a new name (its
 *run*) after each start, so that it never has to continue a count of which it may have lost the end.
 """
 
@@ -22,7 +22,7 @@ CELLS_MAX = 600_000
 """Most counts of all senders together. Beyond this, senders are dropped in the same way."""
 
 Cell = tuple[str, int]
-"""The run of the relay that took the mail, and the time slot."""
+"""The run of the node that took the mail, and the time slot."""
 
 
 @dataclass(slots=True)
@@ -50,7 +50,7 @@ class SenderCounts:
         return list(self._accounts)
 
     def find_used(self, sender: str, wall: float) -> int:
-        """Return what a sender has sent through all relays in the period."""
+        """Return what a sender has sent through all nodes in the period."""
         account = self._find(sender, wall)
         return account.used if account is not None else 0
 
@@ -72,7 +72,7 @@ class SenderCounts:
         return [(sender, used) for sender, _ in largest if (used := self.find_used(sender, wall))]
 
     def add(self, sender: str, run: str, cost: int, wall: float, at: float | None = None) -> tuple[Cell, int]:
-        """Count mail that the relay `run` takes now, or took at the time `at`. Return the cell and its new count."""
+        """Count mail that the node `run` takes now, or took at the time `at`. Return the cell and its new count."""
         cell = run, self.limit.slot(wall if at is None else at)
         counted = cell, self.find_cells(sender, wall).get(cell, 0) + cost
         self.merge(sender, [counted], wall)

@@ -11,8 +11,8 @@ One link is a `measured_link`, which has these parts:
 All links of a node are its `adjacency`, which has these parts:
 
     probes              which links are tested, and when
-    exit_reports        what other relays report about the same exits
+    exit_reports        what other nodes report about the same exits
     advertisement       what this node tells the others about its links
-    cluster_limits      the links' rates and quotas, which the relays share; `endings` reads the replies for it
+    cluster_limits      the links' rates and quotas, which the nodes share; `endings` reads the replies for it
     warm_start          how many connections a smart host took during the last backlog
 """

@@ -1,4 +1,4 @@
-"""Builds what this node tells the other relays about its links, and notices when that is out of date."""
+"""Builds what this node tells the other nodes about its links, and notices when that is out of date."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ UNUSED = frozenset({HopState.UNKNOWN, HopState.HALF_OPEN, *FAILED})
 DOMAINS_ADVERTISED_MAX = 200
 """Most links to MX hosts that are advertised. The most recently used ones are chosen."""
 UNUSED_ADVERTISED_MAX = 200
-"""Most smart hosts that are advertised although they are down or untried. Other relays treat a missing link as down."""
+"""Most smart hosts that are advertised although they are down or untried. Other nodes treat a missing link as down."""
 DRIFT_S = 0.5
 """The shortest time between two comparisons of the measurements with the advertised ones."""
 ESTIMATE_RATIO = 1.3
 """A link is advertised again when its assumed capacity or its latency has changed by this factor.
 
-With a higher value there is less gossip, and other relays know the link less exactly.
+With a higher value there is less gossip, and other nodes know the link less exactly.
 """
 PROVEN_RATIO = 1.1
 """The same factor for a capacity that is proven."""
@@ -68,7 +68,7 @@ class Advertiser:
         self._standing = standing
         self._domains = domains
         self._shown_domains: dict[str, MeasuredLink] = {}
-        """The links in `domains` that tell other relays something."""
+        """The links in `domains` that tell other nodes something."""
         self._rules_by_host: dict[str, list[RouteRule]] = {}
         self._classes: dict[Hop, tuple[str, ...]] = {}
         """A cache of the classes that each smart host serves."""

@@ -1,6 +1,6 @@
-"""Gives a relay's links their limiters, and shares the limits with the other relays that use the same hosts.
+"""Gives a node's links their limiters, and shares the limits with the other nodes that use the same hosts.
 
-A link has a limiter only while a limit is configured or being learned, so other links cost nothing. The relays report
+A link has a limiter only while a limit is configured or being learned, so other links cost nothing. The nodes report
 their use of each limit in the LOAD records of gossip. A host's limit on the recipients of a message is learned here
 too: it is advertised with the link, and forgotten after a day.
 """
@@ -32,7 +32,7 @@ from router.reading import ABOUT_A_LIMIT
 ROUND_S = 0.4
 """The shortest time between two divisions of the limits. It is just below the interval of the node's timer."""
 BEAT_S = 3.0
-"""A relay repeats its report on limits this often, even if nothing has changed."""
+"""A node repeats its report on limits this often, even if nothing has changed."""
 CAUTIOUS_S = 600.0
 """After a refusal while members are away, their parts of the limit stay unused for this long.
 
@@ -53,7 +53,7 @@ class LearnedRecipients(NamedTuple):
 
 
 class ClusterLimits:
-    """The limits of all next hops of one relay. An instance is false while no link has a limiter."""
+    """The limits of all next hops of one node. An instance is false while no link has a limiter."""
 
     def __init__(self, node_id: str, adjacency: Adjacency) -> None:
         self._node_id = node_id
@@ -67,7 +67,7 @@ class ClusterLimits:
         """The limits that providers have reported for their accounts. They apply in addition to the configured ones."""
         self._recipients: dict[Hop, LearnedRecipients] = {}
         self._shared_windows: list[ExitHop] = []
-        """The exits whose limit on connections is for all relays together."""
+        """The exits whose limit on connections is for all nodes together."""
         self._reports = LimitReports(node_id, Snapshot(""))
         self._away_since = -math.inf
         """When a member last went away."""
@@ -238,7 +238,7 @@ class ClusterLimits:
     def recall_recipients(self, known: Mapping[str, int], now: float) -> bool:
         """Adopt limits on recipients, by hop id, for the links that have none. Return True if there were any.
 
-        They are not advertised. Otherwise relays would keep reminding each other, and never forget a limit.
+        They are not advertised. Otherwise nodes would keep reminding each other, and never forget a limit.
         """
         hops = [Hop.parse(name) for name in known]
         new = [hop for hop in hops if hop not in self._recipients and self._adjacency.get(hop) is not None]
@@ -273,7 +273,7 @@ class ClusterLimits:
             self._learn_recipients(hop, 0, now)
         return bool(expired)
 
-    # -- other relays --------------------------------------------------------------------------------------------------
+    # -- other nodes ---------------------------------------------------------------------------------------------------
 
     def merge_reports(self, snapshot: Snapshot, others: Sequence[NodeRecord], now: float) -> bool:
         """Divide the limits again after a change of the gossip database. Return True if a new limit was adopted.
@@ -287,19 +287,19 @@ class ClusterLimits:
         return self.recall_recipients(self._adjacency.reports.recipients_max, now)
 
     def set_forgotten(self, node_ids: Collection[str]) -> None:
-        """Set the relays that an operator has declared gone for good. They get no part of any limit."""
+        """Set the nodes that an operator has declared gone for good. They get no part of any limit."""
         if node_ids != self._reports.forgotten:
             self._reports = replace(self._reports, forgotten=node_ids)
 
     def advertise(self, now: float) -> tuple[tuple[LimitUse, ...], int]:
-        """Return this relay's reports on its limits, and the number that makes gossip repeat them now and then."""
+        """Return this node's reports on its limits, and the number that makes gossip repeat them now and then."""
         uses: list[LimitUse] = []
         for hop, limiter in self.limiters.items():
             uses += [quota.advertise() for quota in limiter.quotas]
             if self._is_on_standby(hop):
                 continue
             uses += [pace.advertise() for pace in limiter.paces]
-            # The low rate of a relay with only single messages must not lower those of the others.
+            # The low rate of a node with only single messages must not lower those of the others.
             if limiter.count_waiting(now) >= BUSY_MESSAGES:
                 uses.append(limiter.rate.advertise(limiter.name))
             if limiter.scope is not None:
@@ -313,7 +313,7 @@ class ClusterLimits:
         return count_users(self._list_limits(item), item.window_max if item.shared_window else None)
 
     def divide(self, now: float) -> None:
-        """Work out this relay's part of each rate, quota and shared limit on connections."""
+        """Work out this node's part of each rate, quota and shared limit on connections."""
         reports = self._reports
         wall = now + self._wall_offset_s
         for hop, limiter in self.limiters.items():
@@ -335,14 +335,14 @@ class ClusterLimits:
         pace.update_part(self._node_id, others, limiter.count_waiting(now), now, now + self._wall_offset_s, share)
 
     def _divide_connections(self, item: ExitHop, now: float) -> int:
-        """Return this relay's part of the connections that an exit allows the whole cluster."""
+        """Return this node's part of the connections that an exit allows the whole cluster."""
         users = [self._node_id, *self._reports.list_users(item.hop.id, "", now)]
         return divide(math.floor(self._compute_share(item.hop, now) * item.window_max), self._node_id, users)
 
     def _compute_share(self, hop: Hop, now: float) -> Fraction:
-        """Return the share of a hop's rates and connections that the relays which are present may use together.
+        """Return the share of a hop's rates and connections that the nodes which are present may use together.
 
-        The majority uses the parts of the relays that are away, until a refusal suggests that these are still sending.
+        The majority uses the parts of the nodes that are away, until a refusal suggests that these are still sending.
         """
         presence = self._reports.presence
         throttled_at = self.limiters[hop].throttled_at if hop in self.limiters else -math.inf
@@ -352,7 +352,7 @@ class ClusterLimits:
         return presence.compute_part(self._reports.list_holders(hop.id, "", now))
 
     def estimate_shares(self, hop: Hop, dead: Collection[str], now: float) -> tuple[Fraction, Fraction]:
-        """Return the shares of a hop's rates and of its remaining quotas that are left if further relays die."""
+        """Return the shares of a hop's rates and of its remaining quotas that are left if further nodes die."""
         presence = self._reports.presence.suppose_away(dead)
         part = presence.compute_part(self._reports.list_holders(hop.id, "", now))
         return WHOLE if presence.has_majority else part, part
@@ -362,7 +362,7 @@ class ClusterLimits:
         return link is not None and link.is_on_standby
 
     def close(self, now: float) -> None:
-        """Give up this relay's share of each quota, because it stops."""
+        """Give up this node's share of each quota, because it stops."""
         for limiter in self.limiters.values():
             for quota in limiter.quotas:
                 quota.close(now + self._wall_offset_s, self._reports.presence.list_siblings())

@@ -12,7 +12,7 @@ a small window. But the reply times of real hosts also vary widely without any q
 3. A new window grows with every reply, until the first round that shows a queue. That round ends late, because its
    replies wait. So a large window grows only while the rate of replies keeps up with it.
 4. Slow replies can also mean that the hop has become slower for everybody. So the window is halved now and then for one
-   round, which becomes the new baseline. All relays do this at the same instants by the wall clock, because each would
+   round, which becomes the new baseline. All nodes do this at the same instants by the wall clock, because each would
    otherwise take the queue that the others cause for the hop's normal latency.
 
 A window that this node does not fill says nothing about the next hop, and does not grow (RFC 7661). An idle
@@ -49,7 +49,7 @@ CHECK_REPLIES_MIN = 8
 CHECK_SLOW_S = 30.0
 """The time between two checks of the baseline while slow replies limit the window.
 
-Checks begin at multiples of this time by the wall clock, so that the relays need no messages to agree on the instants.
+Checks begin at multiples of this time by the wall clock, so that the nodes need no messages to agree on the instants.
 With a higher value, the window stays small for longer after a host has become slower for everybody.
 """
 CHECK_FILLED_S = 300.0
@@ -79,7 +79,7 @@ class LogLatencies:
 class CongestionWindow:
     """Adapts the number of simultaneous transactions on a link, `size`, to what the next hop can work on at once.
 
-    Its times (`wall_s`) are those of a clock on which all relays roughly agree.
+    Its times (`wall_s`) are those of a clock on which all nodes roughly agree.
     """
 
     size: int

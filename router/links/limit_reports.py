@@ -1,4 +1,4 @@
-"""Reads from the gossip database which other relays share a limit, and what they report about it."""
+"""Reads from the gossip database which other nodes share a limit, and what they report about it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from gossip.linkstate import LimitUse, NodeRecord, Snapshot
 from router.limits.presence import Presence
 
 SILENT_S = 8.0
-"""A relay counts as silent when its last report is `SILENT_S + SILENT_PER_MEMBER_S * members` old.
+"""A node counts as silent when its last report is `SILENT_S + SILENT_PER_MEMBER_S * members` old.
 
 With a higher value, the others go on using an outdated report for longer.
 """
@@ -20,33 +20,33 @@ SILENT_PER_MEMBER_S = 0.05
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What another relay has last advertised about its exits and limits."""
+    """What another node has last advertised about its exits and limits."""
 
     exits: frozenset[str]
     accounts: Collection[str]
     uses: Mapping[str, LimitUse]
     valid_until: float
-    """When the report is too old to be used. That time has passed if the relay is away."""
+    """When the report is too old to be used. That time has passed if the node is away."""
 
     def is_user(self, hop_id: str, key: str) -> bool:
-        """Return True if the relay uses a hop directly, or reports on the limit `key`."""
+        """Return True if the node uses a hop directly, or reports on the limit `key`."""
         return hop_id in self.exits or key in self.uses
 
     def may_use(self, hop_id: str, key: str) -> bool:
-        """Return True if the relay is a user, or would become one if it were cut off from the others."""
+        """Return True if the node is a user, or would become one if it were cut off from the others."""
         return self.is_user(hop_id, key) or hop_id in self.accounts
 
     def find_use(self, key: str, now: float) -> LimitUse | None:
-        """Return the relay's report on a limit, unless it is missing or too old. A final report stays valid."""
+        """Return the node's report on a limit, unless it is missing or too old. A final report stays valid."""
         use = self.uses.get(key)
         return use if use is not None and (now < self.valid_until or use.is_final) else None
 
 
 @dataclass(frozen=True)
 class LimitReports:
-    """One state of the gossip database, which has arrived at `received_at`, as the relay `node_id` sees it.
+    """One state of the gossip database, which has arrived at `received_at`, as the node `node_id` sees it.
 
-    `others` are the records of the other members, with only their links to exits. `forgotten` are the relays that an
+    `others` are the records of the other members, with only their links to exits. `forgotten` are the nodes that an
     operator has declared gone for good. They get no part of any limit.
     """
 
@@ -63,7 +63,7 @@ class LimitReports:
         return Presence(self.node_id, members, self.snapshot.away)
 
     def list_users(self, hop_id: str, key: str, now: float) -> dict[str, LimitUse | None]:
-        """Return the present relays that use a hop, each with its recent report on the limit `key`, or else None."""
+        """Return the present nodes that use a hop, each with its recent report on the limit `key`, or else None."""
         present = self.presence.present
         users = ((node_id, report) for node_id, report in self._reports.items() if report.is_user(hop_id, key))
         return {node_id: report.find_use(key, now) for node_id, report in users if node_id in present}
@@ -73,7 +73,7 @@ class LimitReports:
         return [use for use in self.list_users("", key, now).values() if use is not None]
 
     def group_uses_by_machine(self, key: str, now: float) -> list[list[LimitUse]]:
-        """Return the reports of `list_uses` for each machine. The first is this relay's, whose list may be empty."""
+        """Return the reports of `list_uses` for each machine. The first is this node's, whose list may be empty."""
         machines: dict[str, str] = {node.node_id: node.info.machine or node.node_id for node in self.snapshot.nodes}
         groups: dict[str | None, list[LimitUse]] = {machines.get(self.node_id): []}
         for node_id, use in self.list_users("", key, now).items():
@@ -82,25 +82,25 @@ class LimitReports:
         return list(groups.values())
 
     def list_holders(self, hop_id: str, key: str, now: float) -> dict[str, LimitUse | None]:
-        """Return all relays that may use a hop, even if they are absent or on standby, in the form of `list_users`."""
+        """Return all nodes that may use a hop, even if they are absent or on standby, in the form of `list_users`."""
         holders = ((node_id, report) for node_id, report in self._reports.items() if report.may_use(hop_id, key))
         return {node_id: report.find_use(key, now) for node_id, report in holders}
 
     def list_on_standby(self, hop_id: str) -> set[str]:
-        """Return the relays that are on standby for a hop, if all its users can tell. Earlier releases cannot."""
+        """Return the nodes that are on standby for a hop, if all its users can tell. Releases before 0.4.0 cannot."""
         reports = self._reports.items()
         if any(hop_id in report.exits and hop_id not in report.accounts for _, report in reports):
             return set()
         return {node_id for node_id, report in reports if hop_id in report.accounts and hop_id not in report.exits}
 
     def list_known(self) -> list[str]:
-        """Return the relays of which it is known whether they use a hop: those with any link, and forgotten ones."""
+        """Return the nodes of which it is known whether they use a hop: those with any link, and forgotten ones."""
         with_links = [node.node_id for node in self.snapshot.nodes if node.links and node.node_id != self.node_id]
         return [*self.forgotten, *with_links]
 
     @cached_property
     def _reports(self) -> dict[str, Report]:
-        """What the other relays have advertised, by node id."""
+        """What the other nodes have advertised, by node id."""
         valid_s = SILENT_S + SILENT_PER_MEMBER_S * len(self.snapshot.nodes)
         away = frozenset(self.snapshot.away)
         return {

@@ -1,7 +1,7 @@
 """Lets a backlog begin with as many connections as a smart host took during the last one.
 
-Each relay advertises and stores only what it has seen itself, so relays cannot keep old evidence alive by repeating it.
-The newest report counts, together with those about the same time. Their sum is divided among all relays that use the
+Each node advertises and stores only what it has seen itself, so nodes cannot keep old evidence alive by repeating it.
+The newest report counts, together with those about the same time. Their sum is divided among all nodes that use the
 host, because its limit may be the account's, and all of them may get a backlog at once.
 
 MX hosts are left out. They are countless, and they judge a sender by how it treats them.
@@ -55,13 +55,13 @@ class WarmStart:
                 self._accounts[link] = exit_hop.account
 
     def known(self) -> dict[str, TakenConnections]:
-        """Return this relay's own reports, by hop id."""
+        """Return this node's own reports, by hop id."""
         return {link.hop.id: link.taken for link in self._accounts if link.taken is not None}
 
     def restore(self, known: Mapping[str, TakenConnections], listens_until: float) -> None:
-        """Adopt this relay's reports from before a restart, except those about another address or login.
+        """Adopt this node's reports from before a restart, except those about another address or login.
 
-        Nothing is recalled before the time `listens_until`, unless other relays have been heard.
+        Nothing is recalled before the time `listens_until`, unless other nodes have been heard.
         """
         self._listens_until = listens_until
         for link, account in self._accounts.items():
@@ -85,12 +85,12 @@ class WarmStart:
         return self._report(now)
 
     def _list_other_reports(self, link: MeasuredLink, account: str) -> list[TakenConnections | None]:
-        """Return the report of each other relay that uses a host with the same account, or None if it has none."""
+        """Return the report of each other node that uses a host with the same account, or None if it has none."""
         reports = self._adjacency.reports.connections.get(link.hop.id, ())
         return [report for report in reports if report is None or report.account == account]
 
     def _sample(self, link: MeasuredLink, own: TakenConnections | None, part: int, wall: int) -> None:
-        """Record how many connections a host takes now, if that tells more than this relay's report `own` does."""
+        """Record how many connections a host takes now, if that tells more than this node's report `own` does."""
         ongoing = own if own is not None and 0 <= wall - own.at <= GAP_S else None
         expected = max(link.settings.own_window_first_smart_host, part, ongoing.count if ongoing else 0)
         if count := _count_taken(link, expected, self._round_at):
@@ -120,14 +120,14 @@ class WarmStart:
 
 
 def recall(own: TakenConnections | None, others: Sequence[TakenConnections | None], wall: int) -> int:
-    """Return this relay's part of the connections that a host took in the cluster's last backlog; 0 if unknown."""
+    """Return this node's part of the connections that a host took in the cluster's last backlog; 0 if unknown."""
     reports = [report for report in (own, *others) if report is not None and report.at <= wall + SKEW_S]
     if not reports:
         return 0
     newest = max(reports, key=lambda report: (report.at, -report.since))
     together = [report for report in reports if report.at >= newest.since]
     part = sum(report.count for report in together) // (1 + len(others))
-    if own is not None and own in together:  # the host may allow this relay's address fewer than the others
+    if own is not None and own in together:  # the host may allow this node's address fewer than the others
         part = min(part, own.count)
     halvings = max(0, wall - newest.at) // HALVES_S
     return part >> halvings

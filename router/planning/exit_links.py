@@ -1,4 +1,4 @@
-"""Removes the links between relays from the records of gossip, for the parts of the router that read only exits.
+"""Removes the links between nodes from the records of gossip, for the parts of the router that read only exits.
 
 Each member advertises a link to every other one. Those parts read all records whenever any of them has changed, so
 their work would otherwise grow with the square of the members.

@@ -21,7 +21,7 @@ from router.planning.topology import Arc
 SINK = "*"
 """The name of an artificial vertex of the flow network, to which every exit (smart host or MX host) is connected."""
 SOURCE = "+"
-"""The name of an artificial vertex of the flow network, which is connected to every relay at which mail enters."""
+"""The name of an artificial vertex of the flow network, which is connected to every node at which mail enters."""
 PATHS_MAX = 4
 
 
@@ -33,12 +33,12 @@ class Bound:
     cut: tuple[tuple[str, str], ...]
     """The links that form the bottleneck (a minimum cut).
 
-    Each is the sending relay's node id, paired with an exit's hop id or a peer's node id.
+    Each is the sending node's node id, paired with an exit's hop id or a peer's node id.
     """
 
 
 def compute_bound(arcs: Sequence[Arc], source: str, *, no_transit: frozenset[str] = frozenset()) -> Bound:
-    """Compute the maximum flow from one relay to the exits. The relays in `no_transit` take no mail from others."""
+    """Compute the maximum flow from one node to the exits. The nodes in `no_transit` take no mail from others."""
     graph = _build_network(arcs, no_transit)
     if source not in graph:
         return Bound(0, ())
@@ -47,9 +47,9 @@ def compute_bound(arcs: Sequence[Arc], source: str, *, no_transit: frozenset[str
 
 
 def compute_joint_bound(arcs: Sequence[Arc], sources: Iterable[str], exits: Mapping[str, int]) -> int:
-    """Compute the maximum flow from several relays together, in milli-messages per second.
+    """Compute the maximum flow from several nodes together, in milli-messages per second.
 
-    `exits` says by hop id how much an exit takes from all relays together. Other exits are limited only by their links.
+    `exits` says by hop id how much an exit takes from all nodes together. Other exits are limited only by their links.
     """
     graph = _build_network(arcs)
     for hop_id in graph.pred[SINK].keys() & exits.keys():
@@ -60,7 +60,7 @@ def compute_joint_bound(arcs: Sequence[Arc], sources: Iterable[str], exits: Mapp
 
 
 def find_paths(arcs: Sequence[Arc], source: str, *, no_transit: frozenset[str] = frozenset()) -> list[list[str]]:
-    """Find the best `PATHS_MAX` simple paths from a relay to the exits. Each is node ids, then the exit's hop id."""
+    """Find the best `PATHS_MAX` simple paths from a node to the exits. Each is node ids, then the exit's hop id."""
     graph = _build_network(arcs, no_transit)
     if source not in graph or not nx.has_path(graph, source, SINK):
         return []

@@ -1,11 +1,11 @@
-"""Finds the peers through which a relay may send mail to each exit.
+"""Finds the peers through which a node may send mail to each exit.
 
 Mail takes the shortest paths to each exit. If all of them have a link that is full, it also takes the next shortest
 ones, and so on until one path is *wide*, which means that none of its links is full. A peer that is on none of these
 paths brings the mail no nearer to an exit.
 
-Mail from another relay is not sent anywhere that an earlier relay could have reached directly. Each relay can therefore
-search from its own position, and in a cluster where all relays reach each other there is nothing left to search.
+Mail from another node is not sent anywhere that an earlier node could have reached directly. Each node can therefore
+search from its own position, and in a cluster where all nodes reach each other there is nothing left to search.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ import networkx as nx
 from router.planning.topology import Arc, Topology, by_ends
 
 ENTRIES_MAX = 6
-"""Most links into one relay that are considered when its shortest paths are full. The shortest ones are taken.
+"""Most links into one node that are considered when its shortest paths are full. The shortest ones are taken.
 
 With a higher value, mail can spread over more paths, and a search takes longer.
 """
 
 
 class Path(NamedTuple):
-    """The shortest path to a relay or an exit that begins with a certain peer."""
+    """The shortest path to a node or an exit that begins with a certain peer."""
 
     length: float
     first_relay: str
-    """The node id of the peer with which the path begins; empty if it does not leave this relay."""
+    """The node id of the peer with which the path begins; empty if it does not leave this node."""
     full: bool
     """Whether one of its links is full."""
 
@@ -41,25 +41,25 @@ class Path(NamedTuple):
 
 
 class PathSearch:
-    """The paths from one relay to all others, for any class of mail.
+    """The paths from one node to all others, for any class of mail.
 
-    `own` are the relay's links to its peers. No path enters a relay in `avoided`.
+    `own` are the node's links to its peers. No path enters a node in `avoided`.
     """
 
     def __init__(self, topology: Topology, node_id: str, own: Sequence[Arc], avoided: Collection[str]) -> None:
         self._node_id = node_id
         self._graph = _build_useful_graph(node_id, _list_entries(topology, node_id, own, avoided))
         self._paths: dict[str, list[Path]] = {node_id: [Path(0.0, first_relay="", full=False)]}
-        """A cache of the paths to each relay."""
+        """A cache of the paths to each node."""
 
     def reaches(self, relay: str) -> bool:
-        """Return True if there is a path to a relay."""
+        """Return True if there is a path to a node."""
         return relay in self._graph
 
     def choose_paths(self, arcs: Iterable[Arc]) -> list[Path]:
-        """Return the paths that mail may take to one exit, given the links by which relays reach that exit.
+        """Return the paths that mail may take to one exit, given the links by which nodes reach that exit.
 
-        One relay is enough for an exit unless its link or its paths are full. More would only compete for the exit.
+        One node is enough for an exit unless its link or its paths are full. More would only compete for the exit.
         """
         reached = [arc for arc in sorted(arcs, key=by_ends) if self._list_paths(arc.origin)]
         by_relay = [sorted(path.extend(arc) for path in self._list_paths(arc.origin)) for arc in reached]
@@ -74,13 +74,13 @@ class PathSearch:
         return chosen
 
     def _list_paths(self, relay: str) -> list[Path]:
-        """Return the shortest path to a relay through each peer that leads there."""
+        """Return the shortest path to a node through each peer that leads there."""
         if relay not in self._paths:
             self._paths[relay] = self._search_paths(relay) if self.reaches(relay) else []
         return self._paths[relay]
 
     def _search_paths(self, relay: str) -> list[Path]:
-        """Search backwards from a relay, which finds the paths from all of this node's peers at once."""
+        """Search backwards from a node, which finds the paths from all of this node's peers at once."""
         graph = self._graph
         backwards = nx.single_source_dijkstra_path(graph.reverse(copy=False), relay)
         paths = []
@@ -92,13 +92,13 @@ class PathSearch:
 
 
 def list_within_reach(topology: Topology, trace: Sequence[str]) -> frozenset[str]:
-    """Return the relays that a message has visited, and those that these could have reached without a detour."""
+    """Return the nodes that a message has visited, and those that these could have reached without a detour."""
     arcs = (arc for relay in trace for arc in topology.peer_arcs.get(relay, {}).values())
     return frozenset([*trace, *(arc.head for arc in arcs if arc.needs_no_detour)])
 
 
 def measure_next_lengths(topology: Topology, relay: str, excluded: Collection[str]) -> dict[str, float]:
-    """Return the distances from a relay to itself, and to the peers to which it has a link that is not full."""
+    """Return the distances from a node to itself, and to the peers to which it has a link that is not full."""
     arcs = topology.peer_arcs.get(relay, {}).values()
     return {arc.head: arc.weight for arc in arcs if not arc.full and arc.head not in excluded} | {relay: 0.0}
 
@@ -106,9 +106,9 @@ def measure_next_lengths(topology: Topology, relay: str, excluded: Collection[st
 def _list_entries(
     topology: Topology, node_id: str, own: Sequence[Arc], avoided: Collection[str]
 ) -> dict[str, list[Arc]]:
-    """Return the links by which mail from this node may enter each relay.
+    """Return the links by which mail from this node may enter each node.
 
-    A relay to which this node has a good link needs no other entry, which leaves out most links of a large cluster.
+    A node to which this node has a good link needs no other entry, which leaves out most links of a large cluster.
     """
     own = [arc for arc in own if arc.head not in avoided]
     well_linked = {arc.head for arc in own if arc.needs_no_detour}
@@ -122,7 +122,7 @@ def _list_entries(
 
 
 def _build_useful_graph(node_id: str, entries: Mapping[str, Sequence[Arc]]) -> nx.DiGraph[str]:
-    """Return a small graph with the shortest paths from a relay, and with other links where those paths are full."""
+    """Return a small graph with the shortest paths from a node, and with other links where those paths are full."""
     lengths = _measure_lengths(node_id, entries)
     graph: nx.DiGraph[str] = nx.DiGraph()
     graph.add_node(node_id)
@@ -142,7 +142,7 @@ def _build_useful_graph(node_id: str, entries: Mapping[str, Sequence[Arc]]) -> n
 
 
 def _measure_lengths(node_id: str, entries: Mapping[str, Sequence[Arc]]) -> Mapping[str, float]:
-    """Return the length of the shortest path from this node to each relay that it reaches."""
+    """Return the length of the shortest path from this node to each node that it reaches."""
     graph: nx.DiGraph[str] = nx.DiGraph()
     graph.add_node(node_id)
     graph.add_weighted_edges_from((arc.origin, relay, arc.weight) for relay, arcs in entries.items() for arc in arcs)

@@ -1,13 +1,13 @@
-"""Keeps the cluster's relays, exits and links in one networkx graph, which is updated as gossip brings changes.
+"""Keeps the cluster's nodes, exits and links in one networkx graph, which is updated as gossip brings changes.
 
-    relay ──> relay ──> exit ──> class
+    node ──> node ──> exit ──> class
 
-A relay's vertex is its node id, an exit's is its hop id. An edge from a relay is a link that the relay advertises, with
+A node's vertex is its node id, an exit's is its hop id. An edge from a node is a link that the node advertises, with
 its measurements as attributes. Its `weight` includes its cost, so that ranks prefer cheap exits. An edge to
-`class:NAME` says that some relay uses the exit for that route, so the exits of a class are found without a search. A
-relay that delivers to MX hosts has an edge to `ANY_DOMAIN`, which stands for every domain for which it has no link.
+`class:NAME` says that some node uses the exit for that route, so the exits of a class are found without a search. A
+node that delivers to MX hosts has an edge to `ANY_DOMAIN`, which stands for every domain for which it has no link.
 
-The graph holds only the link-state database, so it is equal on all relays that have the same database. Its insertion
+The graph holds only the link-state database, so it is equal on all nodes that have the same database. Its insertion
 order is not: it depends on the order in which news arrived, and networkx breaks ties by it. Therefore every list that
 leaves this module is sorted. Ranks are distances, which do not depend on ties.
 """
@@ -30,7 +30,7 @@ from router.terms import NO_TERMS, Terms, read_terms
 CLASS_PREFIX = "class:"
 ANY_DOMAIN = "mx:*"
 ASSUMED_DIRECT_LINK = LinkState(ANY_DOMAIN, LinkStatus.UNKNOWN, 1000, 1000, capacity_mmps=10_000, latency_us=0)
-"""What is assumed of a relay's link to a domain's MX hosts until the relay advertises measurements."""
+"""What is assumed of a node's link to a domain's MX hosts until the node advertises measurements."""
 UNUSABLE = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN, LinkStatus.DRAINING})
 """The advertised states in which a link carries no mail.
 
@@ -47,7 +47,7 @@ class Arc:
     """An immutable description of a usable link, for computations that must not be affected by updates of the graph."""
 
     origin: str
-    """Node id of the sending relay."""
+    """Node id of the sending node."""
     hop: Hop
     weight: float
     """The link's length for shortest paths: the expected attempts per delivery, plus its `distance`."""
@@ -55,16 +55,16 @@ class Arc:
     sustained_mmps: int = 0
     """The rate that the link was seen to sustain, in thousandths of a message per second, or 0 if not measured yet."""
     distance: float = 0.0
-    """The part of `weight` that is due to the round-trip time between two relays: 1 for each 100 ms."""
+    """The part of `weight` that is due to the round-trip time between two nodes: 1 for each 100 ms."""
     full: bool = False
     """Whether the link itself limits the mail that it carries, so that another path to its end would add throughput."""
     terms: Terms = NO_TERMS
     hang: str = ""
-    """The step at which mail hangs on the link, if its relay keeps mail from it for that reason."""
+    """The step at which mail hangs on the link, if its node keeps mail from it for that reason."""
 
     @property
     def needs_no_detour(self) -> bool:
-        """Whether the link is not full, and fails so rarely that a path through one more relay cannot be shorter."""
+        """Whether the link is not full, and fails so rarely that a path through one more node cannot be shorter."""
         return not self.full and self.weight - self.distance < 2
 
     @property
@@ -74,46 +74,46 @@ class Arc:
 
 
 class Topology:
-    """The cluster as a graph of relays and exits, built from the link-state database.
+    """The cluster as a graph of nodes and exits, built from the link-state database.
 
-    It computes each relay's rank (distance from an exit), and which links a route's policy allows.
+    It computes each node's rank (distance from an exit), and which links a route's policy allows.
     """
 
     def __init__(self) -> None:
         self.graph: nx.DiGraph[str] = nx.DiGraph()
-        """The graph of relays, exits and destination classes. Only `Topology.update` may change it.
+        """The graph of nodes, exits and destination classes. Only `Topology.update` may change it.
 
-        A relay vertex without attributes is one to which a link leads, but which is not a member of the cluster.
+        A node vertex without attributes is one to which a link leads, but which is not a member of the cluster.
         """
         self.snapshot = Snapshot("")
         self.members: frozenset[str] = frozenset()
         self.behind: set[str] = set()
-        """The relays whose links the last update has left for the next one."""
+        """The nodes whose links the last update has left for the next one."""
         self.fullness_changed: set[str] = set()
-        """The relays with links that have become full or ceased to be. Whoever acts on that empties the set."""
+        """The nodes with links that have become full or ceased to be. Whoever acts on that empties the set."""
         self.peer_arcs: dict[str, Mapping[str, Arc]] = {}
-        """Each member's usable links to other relays, by their ends. A value is replaced, but never changed."""
+        """Each member's usable links to other nodes, by their ends. A value is replaced, but never changed."""
         self._refusing_transit: frozenset[str] = frozenset()
         self._untidy: set[str] = set()
         """The vertices whose edges the running update has changed, and which `_tidy` has yet to look at."""
         self.routes_digest = ""
         """A hash of this node's configured routes.
 
-        A relay with an equal hash enforces the same `tls_min` towards MX hosts.
+        A node with an equal hash enforces the same `tls_min` towards MX hosts.
         """
         self._rankings: dict[tuple[object, ...], dict[str, float]] = {}
-        """A cache of the relays' distances from the exits.
+        """A cache of the nodes' distances from the exits.
 
-        Classes whose mail leaves from the same relays share an entry, which matters when thousands of domains get
+        Classes whose mail leaves from the same nodes share an entry, which matters when thousands of domains get
         direct delivery.
         """
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
     def update(self, snapshot: Snapshot) -> set[str]:
-        """Update the graph from a new link-state database. Return the relays whose changes may affect paths.
+        """Update the graph from a new link-state database. Return the nodes whose changes may affect paths.
 
-        Changes of membership, policy, and a link's state or weight can affect them. Call again while relays are
+        Changes of membership, policy, and a link's state or weight can affect them. Call again while nodes are
         `behind`.
         """
         old_records: dict[str, NodeRecord] = {node.node_id: node for node in self.snapshot.nodes}
@@ -147,16 +147,16 @@ class Topology:
         return changed
 
     def _remove_relay(self, relay: str) -> None:
-        """Remove the links and attributes of a former member. Its vertex stays while other relays have links to it."""
+        """Remove the links and attributes of a former member. Its vertex stays while other nodes have links to it."""
         self._set_links(relay, (), ())
         self.graph.nodes[relay].clear()
         del self.peer_arcs[relay]
         self._untidy.add(relay)
 
     def _set_links(self, relay: str, links: Iterable[LinkState], full: Collection[str]) -> bool:
-        """Replace the edges that leave a relay, and return True if that may change any path.
+        """Replace the edges that leave a node, and return True if that may change any path.
 
-        `full` has the hop ids of the relay's full links.
+        `full` has the hop ids of the node's full links.
         """
         edges = self.graph.succ[relay]
         withdrawn = set(edges)
@@ -213,18 +213,18 @@ class Topology:
     # -- policies ------------------------------------------------------------------------------------------------------
 
     def list_excluded_relays(self, policy: RoutePolicy = ANY_WAY) -> frozenset[str]:
-        """Return the node ids of the relays to which other relays may not forward mail with this policy."""
+        """Return the node ids of the nodes to which other nodes may not forward mail with this policy."""
         if not policy.judges_relays:
             return self._refusing_transit
         return self._refusing_transit.union(self.list_forbidden_relays(policy))
 
     def list_forbidden_relays(self, policy: RoutePolicy) -> dict[str, PolicyRefusal]:
-        """Return the relays that a policy excludes, with the reason for each."""
+        """Return the nodes that a policy excludes, with the reason for each."""
         refusals = {node.node_id: policy.refuse_relay(node.info.tags) for node in self.snapshot.nodes}
         return {relay: refusal for relay, refusal in refusals.items() if refusal is not None}
 
     def list_exit_arcs(self, destination: DestinationClass, *, without: str = "") -> list[Arc]:
-        """Return the usable links of all relays but `without` to the exits that a class's policy allows, sorted."""
+        """Return the usable links of all nodes but `without` to the exits that a class's policy allows, sorted."""
         if self.members <= {without}:
             return []
         arcs: list[Arc] = []
@@ -240,16 +240,16 @@ class Topology:
         return [arc for edge in self.graph.pred[vertex].values() if (arc := edge["arc"]) is not None]
 
     def estimate_exit_mps(self, hop: Hop) -> float:
-        """Return the messages a second that a smart host takes from all relays; an estimate if it was not used yet."""
+        """Return the messages a second that a smart host takes from all nodes; an estimate if it was not used yet."""
         arcs = self.list_arcs_into(hop.id) if hop.id in self.graph else []
         return max(1, sum(arc.sustained_mmps or arc.capacity_mmps for arc in arcs)) / 1000
 
     def get_latency_s(self, arc: Arc) -> float:
-        """Return the typical latency that a relay advertises for one of its links, or 0 if it advertises none."""
+        """Return the typical latency that a node advertises for one of its links, or 0 if it advertises none."""
         return float(self.graph.get_edge_data(arc.origin, arc.head, {}).get("latency_s", 0.0))
 
     def estimate_speed(self, relay: str, class_id: str) -> tuple[float, float]:
-        """Return the messages a second that a relay can pass on, and the seconds for which it has each one.
+        """Return the messages a second that a node can pass on, and the seconds for which it has each one.
 
         The result follows from the links that it advertises: its exits for the class, or else its best link to a peer.
         """
@@ -262,7 +262,7 @@ class Topology:
     def view(self, destination: DestinationClass | None, excluded: Collection[str]) -> nx.DiGraph[str]:
         """Return a filtered view with only the links that may carry mail of a class now; of any class if it is None.
 
-        The links into the relays in `excluded` are hidden. The view must not be kept beyond the next `update`.
+        The links into the nodes in `excluded` are hidden. The view must not be kept beyond the next `update`.
         """
         graph = self.graph
         exits = None if destination is None else set(self._list_exit_edges(destination))
@@ -278,7 +278,7 @@ class Topology:
         return view
 
     def _list_exit_edges(self, destination: DestinationClass) -> list[tuple[str, str]]:
-        """Return (relay, exit) for each usable link to an exit that the policy of a class allows."""
+        """Return (node, exit) for each usable link to an exit that the policy of a class allows."""
         name = destination.served_as
         edges = self._list_domain_edges(name) if name.startswith(DIRECT_PREFIX) else self._list_route_edges(name)
         edges = [(relay, head) for relay, head in edges if self.graph[relay][head]["arc"] is not None]
@@ -287,14 +287,14 @@ class Topology:
         return [edge for edge in edges if destination.policy.refuse_exit(self._terms_of(*edge)) is None]
 
     def _list_domain_edges(self, hop_id: str) -> list[tuple[str, str]]:
-        """Return each relay's link to the MX hosts of a domain, or else its link to `ANY_DOMAIN`."""
+        """Return each node's link to the MX hosts of a domain, or else its link to `ANY_DOMAIN`."""
         graph = self.graph
         measured = [(relay, hop_id) for relay in graph.pred.get(hop_id, ())]
         assumed = [(relay, ANY_DOMAIN) for relay in graph.pred.get(ANY_DOMAIN, ()) if hop_id not in graph[relay]]
         return measured + assumed
 
     def _list_route_edges(self, route: str) -> list[tuple[str, str]]:
-        """Return the links to smart hosts that their relays use for a route."""
+        """Return the links to smart hosts that their nodes use for a route."""
         return [
             (relay, head)
             for head in self.graph.pred.get(CLASS_PREFIX + route, ())
@@ -303,9 +303,9 @@ class Topology:
         ]
 
     def _terms_of(self, relay: str, head: str) -> Terms:
-        """Return the terms of the exit `head`, as the relay `relay` advertises them.
+        """Return the terms of the exit `head`, as the node `relay` advertises them.
 
-        MX hosts have the tags of the relay that delivers to them.
+        MX hosts have the tags of the node that delivers to them.
         """
         if head.startswith(DIRECT_PREFIX):
             info: NodeInfo = self.graph.nodes[relay]["info"]
@@ -323,9 +323,9 @@ class Topology:
         excluded: frozenset[str] = frozenset(),
         ignored: Iterable[tuple[str, str]] = (),
     ) -> Mapping[str, float]:
-        """Return the distance of each relay from the nearest exit of a class. Relays that reach none are left out.
+        """Return the distance of each node from the nearest exit of a class. Nodes that reach none are left out.
 
-        No path leads through the relay `without`. A relay in `excluded` takes no mail from others, but has a distance.
+        No path leads through the node `without`. A node in `excluded` takes no mail from others, but has a distance.
         `ignored` are links to exits that must not be used, as (node id, hop id).
         """
         allowed = set(self._list_exit_edges(destination)).difference(ignored)
@@ -358,11 +358,11 @@ class Topology:
     def _list_shortening_arcs(
         self, own_lengths: Mapping[str, float], without: str, excluded: frozenset[str]
     ) -> Iterator[Arc]:
-        """Yield the links between relays that can be on a shortest path to an exit.
+        """Yield the links between nodes that can be on a shortest path to an exit.
 
-        `own_lengths` has the length of each relay's shortest link to an exit. Each transfer adds 1 or more, so most
-        links of a large cluster are of no use: a relay with a good exit needs none, and one with a good link to the
-        best relay needs only its links to relays with exits.
+        `own_lengths` has the length of each node's shortest link to an exit. Each transfer adds 1 or more, so most
+        links of a large cluster are of no use: a node with a good exit needs none, and one with a good link to the
+        best node needs only its links to nodes with exits.
         """
         with_exits = own_lengths.keys() - excluded
         if not with_exits:
@@ -410,7 +410,7 @@ def _build_advertised_arc(relay: str, hop: Hop, link: LinkState, *, is_full: boo
 
 
 def _list_links(node: NodeRecord) -> list[LinkState]:
-    """Return the links that a relay advertises, and the one to `ANY_DOMAIN` if it delivers to MX hosts."""
+    """Return the links that a node advertises, and the one to `ANY_DOMAIN` if it delivers to MX hosts."""
     links = [link for link in node.links if link.hop != ANY_DOMAIN]
     return [*links, ASSUMED_DIRECT_LINK] if node.info.direct_mx else links
 
@@ -422,7 +422,7 @@ def without_backups(arcs: Sequence[Arc]) -> Sequence[Arc]:
 
 
 def by_ends(arc: Arc) -> tuple[str, str]:
-    """Return the sort key of a link: the sending relay's node id and the next hop's id."""
+    """Return the sort key of a link: the sending node's node id and the next hop's id."""
     return arc.origin, arc.hop.id
 
 
@@ -432,7 +432,7 @@ def vertex_of(hop: Hop) -> str:
 
 
 def is_exit(vertex: str) -> bool:
-    """Return True if a graph vertex is an exit and not a relay.
+    """Return True if a graph vertex is an exit and not a node.
 
     Hop ids of exits contain a colon, and node ids do not.
     """
@@ -440,7 +440,7 @@ def is_exit(vertex: str) -> bool:
 
 
 def refuses_transit(info: NodeInfo) -> bool:
-    """Return True if a node takes no mail from other relays now."""
+    """Return True if a node takes no mail from other nodes now."""
     return info.no_transit or info.draining or info.overloaded
 
 
@@ -450,12 +450,12 @@ def weight_of(link: LinkState) -> float:
 
 
 def _has_same_links(old: NodeRecord, new: NodeRecord) -> bool:
-    """Return True if two records of a relay share their links. Gossip reuses the objects that have not changed."""
+    """Return True if two records of a node share their links. Gossip reuses the objects that have not changed."""
     return old.info is new.info and old.links is new.links and old.load.full == new.load.full
 
 
 def _list_relay_terms(info: NodeInfo) -> tuple[object, ...]:
-    """Return the properties of a relay on which paths depend."""
+    """Return the properties of a node on which paths depend."""
     return refuses_transit(info), info.tags, info.routes_digest
 
 

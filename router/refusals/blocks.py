@@ -15,7 +15,7 @@ from router.decision import Hop
 DIVERTED_COUNT = 40
 """How many messages of the domain take other exits between two tests. With a higher value, the exit returns later."""
 TRIAL_PAUSE_S = 10.0
-"""The shortest time between two tests by one relay."""
+"""The shortest time between two tests by one node."""
 PATIENCE_S = 300.0
 """Mail waits for failing exits until this long after the last attempt at one, and then takes the blocked exit."""
 

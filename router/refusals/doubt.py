@@ -28,7 +28,7 @@ CHECKS_S = 5.0
 PAUSE_FIRST_S = 10.0
 """The first pause between two repeats while the exit accepts nothing. Each further pause is twice as long."""
 PAUSE_MAX_S = 900.0
-"""The longest such pause. With a higher value, a relay without new mail notices later that a fault has ended."""
+"""The longest such pause. With a higher value, a node without new mail notices later that a fault has ended."""
 
 
 class Repeat(enum.Enum):

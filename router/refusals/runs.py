@@ -61,7 +61,7 @@ class Refusal:
     """One message that an exit has refused."""
 
     message: str
-    """An id that tells this message from others. It is empty for a refusal that another relay has reported."""
+    """An id that tells this message from others. It is empty for a refusal that another node has reported."""
     sender: str
     reading: Reading
     reply: str

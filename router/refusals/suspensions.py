@@ -1,11 +1,11 @@
-"""Keeps track of the exits that are suspended because they refuse mail, and shares that with other relays.
+"""Keeps track of the exits that are suspended because they refuse mail, and shares that with other nodes.
 
 `router.refusals.runs` says when an exit is suspended. A suspension for everybody then goes through these phases, until
 the exit accepts a message:
 
     excluded     the exit is left out of the routes of the class, and the class out of the link's advertisement
     testable     the pause is over: the next message that is routed to the exit tests it, and excludes it again
-    advertised   no message has come for `ADVERTISE_AFTER_S`, so other relays are invited to send one
+    advertised   no message has come for `ADVERTISE_AFTER_S`, so other nodes are invited to send one
 
 Neither a stranger's message nor a retry of one that the exit has refused before counts as the test. Otherwise bad
 messages could use up all tests, while good mail waits. A suspension for one sender or domain is never advertised, and
@@ -32,14 +32,14 @@ from router.refusals.table import Evidence
 from router.refusals.unexplained import Allowances
 
 ADVERTISE_AFTER_S = 2.0
-"""A suspended exit is advertised again if this relay has had no message to test it with for this long.
+"""A suspended exit is advertised again if this node has had no message to test it with for this long.
 
-With a higher value, an exit that only the mail of other relays uses returns later.
+With a higher value, an exit that only the mail of other nodes uses returns later.
 """
 REPORTED_PAUSE_S = 20.0
-"""The pause before this relay tests an exit itself, after another relay has reported that it refuses the account.
+"""The pause before this node tests an exit itself, after another node has reported that it refuses the account.
 
-With a higher value the provider sees fewer refusals, but a relay whose own login works waits longer.
+With a higher value the provider sees fewer refusals, but a node whose own login works waits longer.
 """
 WAKE_AFTER_S = 30.0
 """When a run that has lasted this long ends, the deferred mail of its class is retried at once.
@@ -75,7 +75,7 @@ class Addressing:
 
 
 class Report(NamedTuple):
-    """Identifies a suspension that another relay advertises."""
+    """Identifies a suspension that another node advertises."""
 
     node_id: str
     hop: Hop
@@ -172,7 +172,7 @@ class Suspensions:
         return {hop: self._records[hop, class_id].all for hop, phase in phases.items() if phase is Phase.EXCLUDED}
 
     def is_futile(self, relay: str, hop: Hop, class_id: str) -> bool:
-        """Return True if an exit that is suspended here would refuse the class from another relay as well."""
+        """Return True if an exit that is suspended here would refuse the class from another node as well."""
         run = self.find(hop, class_id)
         if run is None or run.cause is None:
             return False
@@ -390,7 +390,7 @@ class Suspensions:
         """Return the links without the classes that they refuse, and with the refusals that this node has got itself.
 
         `exits_of` has the hop ids of all exits of each class. A suspension that is not firm hides a class only if the
-        class has an exit that is suspended neither here nor by another relay.
+        class has an exit that is suspended neither here nor by another node.
         """
         advertised = {link.hop: link for link in links}
         for class_id, phases in sorted(self._phases.items()):
@@ -413,9 +413,9 @@ class Suspensions:
     def merge_reports(
         self, others: Iterable[NodeRecord], find_link: Callable[[Hop], object], now: float
     ) -> list[RoutingChanges]:
-        """Adopt the suspensions of accounts that other relays have begun to report, and end those that they withdraw.
+        """Adopt the suspensions of accounts that other nodes have begun to report, and end those that they withdraw.
 
-        `find_link` returns this node's link to a hop, or None. A report is adopted only once, so a relay whose own
+        `find_link` returns this node's link to a hop, or None. A report is adopted only once, so a node whose own
         login works is not stopped again. The result is empty if the reports are unchanged.
         """
         before = self._reported
@@ -440,7 +440,7 @@ class Suspensions:
         return changes
 
     def _adopt(self, hop: Hop, reported: ClassRefusal, now: float) -> RoutingChanges:
-        """Suspend an exit because another relay reports that it refuses the account."""
+        """Suspend an exit because another node reports that it refuses the account."""
         run = self._open_record(hop, reported.class_id).all
         reading = Reading(About.ACCOUNT, Stage.MAIL, matched="reported by another node")
         refusal = Refusal(message="", sender="", reading=reading, reply=reported.reply, first_at=now)
@@ -477,7 +477,7 @@ def _mark_suspended(link: LinkState, class_id: str, run: Run, *, hide: bool) -> 
 
 
 def _read_reports(others: Iterable[NodeRecord]) -> Iterator[tuple[Report, ClassRefusal]]:
-    """Yield the suspensions that other relays advertise, except those of relays that have left."""
+    """Yield the suspensions that other nodes advertise, except those of nodes that have left."""
     for node in others:
         if node.info.left:
             continue

@@ -220,7 +220,7 @@ def decide(
 def decide_at_mx(reading: Reading, *, alternative: bool = False, age_s: float = 0.0) -> Step:
     """Decide what happens to a message that an MX host has refused.
 
-    An MX host speaks for the recipient, so its reply is taken as it is, unless it names a limit or blames this relay's
+    An MX host speaks for the recipient, so its reply is taken as it is, unless it names a limit or blames this node's
     address. `alternative` is True if the message could leave from another address now (`router.choice.direct`).
     `age_s` is the time since the message first got a 5yz reply that blamed the address.
     """

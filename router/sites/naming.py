@@ -25,7 +25,7 @@ PROVIDERS = {
 
 @dataclass(frozen=True, slots=True)
 class SiteRule:
-    """One `[[site]]` section: the suffixes of a receiver's MX names, and what one relay may send to it."""
+    """One `[[site]]` section: the suffixes of a receiver's MX names, and what one node may send to it."""
 
     name: str
     suffixes: tuple[str, ...] = ()
@@ -37,7 +37,7 @@ class SiteRule:
 
 @dataclass(frozen=True)
 class SitePolicy:
-    """The settings of one relay for direct delivery to sites (groups of MX hosts)."""
+    """The settings of one node for direct delivery to sites (groups of MX hosts)."""
 
     rules: tuple[SiteRule, ...] = ()
     connections_max: int = 20
@@ -47,7 +47,7 @@ class SitePolicy:
     lookups_max: int = 50
     """Most domains whose MX records are looked up at once. With 0 none are, and each domain is a site of its own."""
     move_when_blocked: bool = True
-    """Whether mail that a site refuses because of this relay's address goes to a relay with another address."""
+    """Whether mail that a site refuses because of this node's address goes to a node with another address."""
 
     def name_site(self, hosts: Collection[str]) -> str:
         """Return the name of the site that consists of these lower-case MX names. The operator's rules come first."""

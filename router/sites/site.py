@@ -1,9 +1,9 @@
-"""Defines `Site`, which is what one relay knows about the MX hosts that several domains may share.
+"""Defines `Site`, which is what one node knows about the MX hosts that several domains may share.
 
     a reply about                            slows or blocks
     connections, or the rate before MAIL     the site
     the rate, from MAIL on                   the domain alone, or the site if the last such reply was for another domain
-    this relay's address, unknown at MAIL    the site, after two messages (for two domains, if the site has several)
+    this node's address, unknown at MAIL     the site, after two messages (for two domains, if the site has several)
     the host itself (421, a greeting)        the domain, whose link goes down; the site too, if many domains get it
 
 A blocked site gets single test messages at doubling intervals, until it accepts one.
@@ -28,12 +28,12 @@ RELATED_S = 600.0
 URGENT_TURNS = 10
 """Domains with urgent mail get all but one of this many turns, so that other mail does not starve."""
 REFUSAL_KEPT_S = 7200.0
-"""How long a refusal of this relay's address is remembered if no more mail follows. Retries come sooner."""
+"""How long a refusal of this node's address is remembered if no more mail follows. Retries come sooner."""
 
 
 @dataclass(frozen=True, slots=True)
 class AddressRefusal:
-    """A reply in which an MX host refused a message because of this relay's address."""
+    """A reply in which an MX host refused a message because of this node's address."""
 
     hop: Hop
     message: str
@@ -55,9 +55,9 @@ class Site:
         """The domains in `waiting` that have mail of high priority."""
         self._turns = 0
         self.refusal: AddressRefusal | None = None
-        """The last refusal of this relay's address, unless the site has accepted a message since."""
+        """The last refusal of this node's address, unless the site has accepted a message since."""
         self.block: Pause | None = None
-        """The wait until the next test message, if the site blocks this relay; otherwise None."""
+        """The wait until the next test message, if the site blocks this node; otherwise None."""
         self.is_failing = False
         """Whether the last refusal that slowed the site reported a fault of the host, instead of a limit."""
         self._last_throttled: Hop | None = None
@@ -86,7 +86,7 @@ class Site:
         return self.limiter.open_count < self._connections_set and self.limiter.free_slots(now) > 0
 
     def is_blocked(self, now: float) -> bool:
-        """Return True if the site blocks this relay's address, and no test message is due."""
+        """Return True if the site blocks this node's address, and no test message is due."""
         return self.block is not None and not self.block.is_over(now)
 
     def is_paused_by_fault(self, now: float) -> bool:
@@ -113,7 +113,7 @@ class Site:
         return hop
 
     def begin(self, recipients: int, now: float) -> None:
-        """Count an attempt that begins. If the site blocks this relay, the attempt is a test."""
+        """Count an attempt that begins. If the site blocks this node, the attempt is a test."""
         self.limiter.begin(now, recipients)
         if self.block is not None:
             self.block.repeat(now)
@@ -121,7 +121,7 @@ class Site:
     def end(self, outcome: AttemptOutcome, gaps_s: tuple[float, float], now: float, *, domain_paused: bool) -> bool:
         """Count the end of an attempt and learn from it. Return True if it was a refusal that concerns only the site.
 
-        `gaps_s` are the first and the longest interval between tests of a site that blocks this relay.
+        `gaps_s` are the first and the longest interval between tests of a site that blocks this node.
         `domain_paused` says that the attempt's domain is known to be throttled by itself.
         """
         ending = self._read_ending(outcome, now, domain_paused=domain_paused)
@@ -174,7 +174,7 @@ class Site:
         return is_related
 
     def _note_refusal(self, outcome: AttemptOutcome, gaps_s: tuple[float, float], now: float) -> None:
-        """Record a refusal of this relay's address. If it confirms the last one, begin or lengthen a block."""
+        """Record a refusal of this node's address. If it confirms the last one, begin or lengthen a block."""
         before = self.refusal
         self.refusal = AddressRefusal(outcome.hop, outcome.message, outcome.sender, outcome.reason, now)
         if self.block is None and before is not None and self._confirms(before, outcome):

@@ -1,7 +1,7 @@
 """Keeps track of the site of each domain that gets mail directly, and lets the domains take turns at their sites.
 
 Mail for a new domain waits until its MX records have been looked up. From then on the domain may begin an attempt
-only if its site, and the relay as a whole, have a connection to spare. Otherwise the domain joins the site's queue.
+only if its site, and the node as a whole, have a connection to spare. Otherwise the domain joins the site's queue.
 Whenever a connection is free, `next_turn` names the first domain of a queue, and the sites take turns too.
 
 Sites are not gossiped, because receivers count and limit each sending address separately.
@@ -31,13 +31,13 @@ ROUND_S = 1.0
 PER_DOMAIN_S = 0.0005
 """The time between two checks of all sites and domains grows by this for each domain, which bounds their cost."""
 RESERVED_SHARE = 0.25
-"""This share of the relay's connections is kept for sites that have none, so that a few slow sites cannot take all."""
+"""This share of the node's connections is kept for sites that have none, so that a few slow sites cannot take all."""
 NO_LOOKUPS = SitePolicy(lookups_max=0)
 
 
 @dataclass(slots=True)
 class Domain:
-    """What a relay knows about one domain to which it delivers directly."""
+    """What a node knows about one domain to which it delivers directly."""
 
     site: Site
     lookup_at: float
@@ -46,7 +46,7 @@ class Domain:
 
 
 class Sites:
-    """The sites of one relay, and the domains that belong to them. Domains are given by their `mx:DOMAIN` hop."""
+    """The sites of one node, and the domains that belong to them. Domains are given by their `mx:DOMAIN` hop."""
 
     def __init__(self, settings: RouterSettings) -> None:
         self.policy = NO_LOOKUPS
@@ -62,7 +62,7 @@ class Sites:
         self._lookups_due: dict[Hop, None] = {}
         self._lookups_running: set[Hop] = set()
         self._blocked: set[str] = set()
-        """The names of the sites that blocked this relay at the last check."""
+        """The names of the sites that blocked this node at the last check."""
         self._round_at = -math.inf
 
     def configure(self, policy: SitePolicy) -> None:
@@ -85,7 +85,7 @@ class Sites:
         return self._domains.get(hop)
 
     def list_blocked(self) -> dict[str, set[Hop]]:
-        """Return the domains of each site that blocks this relay's address, by the name of the site."""
+        """Return the domains of each site that blocks this node's address, by the name of the site."""
         blocked: dict[str, set[Hop]] = {site.name: set() for site in self.all() if site.block is not None}
         if blocked:
             for hop, domain in self._domains.items():
@@ -144,7 +144,7 @@ class Sites:
     # -- taking turns --------------------------------------------------------------------------------------------------
 
     def has_slot(self, site: Site, now: float) -> bool:
-        """Return True if one more attempt may begin at a site, under its limits and that of the whole relay."""
+        """Return True if one more attempt may begin at a site, under its limits and that of the whole node."""
         most = self.policy.total_connections_max
         reserved = int(RESERVED_SHARE * most) if site.limiter.open_count else 0
         return self.open_count < most - reserved and site.has_slot(now)
@@ -191,7 +191,7 @@ class Sites:
     def record(self, outcome: AttemptOutcome, now: float, *, domain_paused: bool) -> AttemptOutcome:
         """Count the end of an attempt, and return the outcome that the domain's own link is to record.
 
-        A refusal that concerns the site is no failure of the link. If it were, any other relay would get the mail.
+        A refusal that concerns the site is no failure of the link. If it were, any other node would get the mail.
         `domain_paused` says that the domain is known to be throttled by itself.
         """
         domain = self._domains.get(outcome.hop)
@@ -243,6 +243,6 @@ class Sites:
         )
 
     def is_blocked(self, hop: Hop, now: float) -> bool:
-        """Return True if a domain's site blocks this relay's address, and no test message is due."""
+        """Return True if a domain's site blocks this node's address, and no test message is due."""
         domain = self._domains.get(hop)
         return domain is not None and domain.site.is_blocked(now)

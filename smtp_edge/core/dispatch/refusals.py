@@ -17,9 +17,9 @@ MATCHED_CHARACTERS_MAX = 80
 HOPS_MAX = 4
 """Most exits that a note names. The earliest are dropped."""
 RETURN_FIRST_S = 5.0
-"""The age from which mail that exits refuse may return to a relay. It doubles with each transfer of the message.
+"""The age from which mail that exits refuse may return to a node. It doubles with each transfer of the message.
 
-So mail is never stuck at the wrong relay, and yet gains fewer than twenty Received fields in five days.
+So mail is never stuck at the wrong node, and yet gains fewer than twenty Received fields in five days.
 """
 
 

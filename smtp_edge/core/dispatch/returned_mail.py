@@ -10,12 +10,12 @@ on Received fields bounces it. A *visit* is a run of Received fields that member
     4 or more                                 the client gets 451, so it keeps the mail and retries the better MX host
 
 Mail that listeners of the cluster have accepted `ROUNDS_REFUSED` times in a row, with no other server in between, has a
-next hop that leads back here. It gets 451 whatever its route, so the relay that sends it keeps it, and `health` warns.
+next hop that leads back here. It gets 451 whatever its route, so the node that sends it keeps it, and `health` warns.
 Each listener that a route names allows one more round, because it may be a step in a chain of content filters.
 A listener with `omit_received` adds its field after all to a message that keeps coming, so that its rounds count too.
 
 Anybody can write Received fields, so those of a client that may not relay lead only to a note. If such a client is
-really a relay of the cluster, the warning comes from that relay, when its smart host answers with the 451. A content
+really a node of the cluster, the warning comes from that node, when its smart host answers with the 451. A content
 filter that returns such a client's mail cannot be told from that case, so behind one, forged fields lead to a warning.
 """
 
@@ -38,7 +38,7 @@ from smtp_edge.reply import Reply
 log = structlog.get_logger()
 
 MARK = b" (smtpmesh) with "
-"""Text that is in every Received field of a relay. A header without it needs no check."""
+"""Text that is in every Received field of a node. A header without it needs no check."""
 VISITS_WARNED = 2
 """`smtpmesh health` warns of mail for MX hosts that has come back to the cluster this often."""
 VISITS_REFUSED = 4
@@ -119,14 +119,14 @@ def report_loop(problems: Problems, class_id: str, host: str, reply: Reply | Non
 
 
 def count_rounds(header: bytes, names: Collection[str], recipients: Collection[str]) -> int:
-    """Return how often listeners of the relays `names` have accepted a message since it last saw another server."""
+    """Return how often listeners of the nodes `names` have accepted a message since it last saw another server."""
     wanted = {None, *(address.encode() for address in recipients)}
     run = takewhile(lambda field: _is_ours(field, names, wanted), _RECEIVED.findall(header))
     return sum(FROM_PEER.encode() not in field for field in run)
 
 
 def count_visits(header: bytes, names: Collection[str], recipients: Collection[str]) -> int:
-    """Return how often a message has passed through the relays called `names` on its way to `recipients`.
+    """Return how often a message has passed through the nodes called `names` on its way to `recipients`.
 
     A Received field names its recipient only if there is just one, so visits for several recipients cannot be told
     apart, and all count for a message that has several.

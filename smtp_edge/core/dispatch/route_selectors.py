@@ -1,8 +1,8 @@
 """Finds the routes that a new message selects by the listener on which it arrives, or by its header.
 
-Only the first relay knows the listener, and the header is not at hand whenever mail is classified again. So these
+Only the first node knows the listener, and the header is not at hand whenever mail is classified again. So these
 conditions are tested once. The names of the routes that they select stay with the message, in the queue and on its way
-to other relays (`Submission.selected`).
+to other nodes (`Submission.selected`).
 """
 
 from __future__ import annotations

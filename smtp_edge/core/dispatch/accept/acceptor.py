@@ -64,7 +64,7 @@ class QueueAcceptor:
         """Create an acceptor.
 
         `refuse` receives the size of a message, and returns a refusal if the node has no room for it. `member_names`
-        returns the host names of the cluster's relays.
+        returns the host names of the cluster's nodes.
         """
         self._returned = ReturnedMail(context.problems, member_names)
         self._context = context
@@ -378,7 +378,7 @@ class QueueAcceptor:
         return new.entry.queue_id
 
     def _close_to_peers(self, message: ReceivedMessage) -> Reply | None:
-        """Return the refusal for a peer's message if this relay drains or is full, else None."""
+        """Return the refusal for a peer's message if this node drains or is full, else None."""
         return DRAINED if self._draining else self.admit(message.data.size_bytes)
 
     async def _is_repeat(self, new: NewEntry, transfer: Transfer | None) -> bool:
@@ -424,7 +424,7 @@ class QueueAcceptor:
         return Reply(552, "message is larger than any exit to this destination takes", "5.3.4")
 
     def _read_submission(self, message: ReceivedMessage) -> Submission:
-        """Return what the first relay knows about the client of a message, as far as it decides the route."""
+        """Return what the first node knows about the client of a message, as far as it decides the route."""
         client = message.client
         transfer = message.transfer
         sender = message.envelope.sender
@@ -453,7 +453,7 @@ class QueueAcceptor:
         return Reply(250, text, "2.0.0")
 
     def _describe_credit(self, delivery: QueuedDelivery, trace: tuple[str, ...]) -> str:
-        """Return the words that tell the relay which has sent a delivery how much more such mail it may send."""
+        """Return the words that tell the node which has sent a delivery how much more such mail it may send."""
         class_id = delivery.class_id
         refused_by = tuple(map(Hop.parse, delivery.wait.refused_elsewhere))
         if delivery.state is DeliveryState.QUEUED:  # it is not in memory, so all mail of its class is ahead of it
@@ -468,7 +468,7 @@ class QueueAcceptor:
 class PeerAcceptor:
     """Accepts the mail of peers, and refuses it after the final dot instead of at MAIL.
 
-    A peer that has lost a reply sends the message again. Even a relay that is full or draining must then confirm that
+    A peer that has lost a reply sends the message again. Even a node that is full or draining must then confirm that
     it has the message, so it has to receive the message before it can refuse.
     """
 
@@ -479,7 +479,7 @@ class PeerAcceptor:
         self.receive = acceptor.receive
 
     def admit(self, size_bytes: int) -> Reply | None:
-        """Return None, because mail from other relays is never refused at the MAIL command."""
+        """Return None, because mail from other nodes is never refused at the MAIL command."""
         return None
 
 

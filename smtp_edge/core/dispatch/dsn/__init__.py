@@ -69,7 +69,7 @@ DOUBLE_BOUNCE = "double bounce of"
 
 _WISHES = {RecipientAction.FAILED: Notify.FAILURE, RecipientAction.DELAYED: Notify.DELAY}
 _FORMER_AUTHOR = b"From: Mail delivery <postmaster@"
-"""What marks a report from a peer of an earlier release, which does not name the submitter."""
+"""What marks a report from a peer of release 0.1.0, which does not name the submitter."""
 _NO_TEXT = re.compile(rb"\x00|\r(?!\n)|(?<!\r)\n")
 
 
@@ -165,7 +165,7 @@ async def complete_bounce(new: NewEntry) -> NewEntry:
 
 
 def is_report(entry: QueueEntry) -> bool:
-    """Return True for a notification that a relay of this cluster has built, also after aliases and transfers."""
+    """Return True for a notification that a node of this cluster has built, also after aliases and transfers."""
     if entry.envelope.sender:
         return False
     is_known = entry.submitter.strip()

@@ -11,7 +11,7 @@ from smtp_edge.core.queue.entry import QueueEntry, RecipientAction, RecipientRes
 _STATUSES = {RecipientAction.FAILED: "5.0.0", RecipientAction.DELAYED: "4.0.0"}
 """The status code of a result without a reply. The other actions are successes."""
 OWN_DIAGNOSTIC = "x-smtpmesh"
-"""The diagnostic type for a reply that this relay made itself (RFC 3464 section 2.3.6)."""
+"""The diagnostic type for a reply that this node made itself (RFC 3464 section 2.3.6)."""
 
 
 def build_message_fields(entry: QueueEntry, hostname: str) -> list[str]:

@@ -35,7 +35,7 @@ def conceal_targets(entry: QueueEntry, results: Sequence[RecipientResult]) -> li
 
 
 def remove_for_clauses(content: bytes) -> bytes:
-    """Remove the recipient from the Received fields of a message, where other relays have named the target."""
+    """Remove the recipient from the Received fields of a message, where other nodes have named the target."""
     end = content.find(b"\r\n\r\n")
     end = len(content) if end < 0 else end
     return b"".join([_FOR_CLAUSE.sub(b"", content[:end]), memoryview(content)[end:]])

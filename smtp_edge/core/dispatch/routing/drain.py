@@ -1,4 +1,4 @@
-"""Hands deferred mail to other relays while this relay is being drained, without waiting for its retry time.
+"""Hands deferred mail to other nodes while this node is being drained, without waiting for its retry time.
 
 The mail goes class by class, in the order of the next attempts.
 
@@ -36,7 +36,7 @@ PAUSE_MAX_S = 15.0
 
 
 def may_leave(engine: RoutingEngine, class_id: str, now: float) -> bool:
-    """Return True if another relay would take deferred mail of this class, now or as soon as a connection is free."""
+    """Return True if another node would take deferred mail of this class, now or as soon as a connection is free."""
     answer = engine.pick(RouteQuery(class_id, peers_only=True), now)
     return isinstance(answer, Pick) or answer.reason is WaitReason.NO_SLOT
 
@@ -61,7 +61,7 @@ class DrainHandover:
         self._dispatcher.return_early()
 
     async def run(self) -> None:
-        """Make passes over the deferred mail while the relay drains. Runs until cancelled."""
+        """Make passes over the deferred mail while the node drains. Runs until cancelled."""
         pause_s = PAUSE_FIRST_S
         before = 0
         while True:

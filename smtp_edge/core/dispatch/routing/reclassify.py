@@ -1,4 +1,4 @@
-"""Assigns stored mail to new destination classes after the routes have changed or another relay's mail was added.
+"""Assigns stored mail to new destination classes after the routes have changed or another node's mail was added.
 
     round:   deliveries in memory ──take_out──> regroup ──> disk
              deliveries on disk   ── page by page ──> regroup
@@ -39,7 +39,7 @@ FIRST = ("", -1)
 
 
 class Reclassifier:
-    """Gives waiting mail new classes after the routes have changed, or after mail of another relay was added."""
+    """Gives waiting mail new classes after the routes have changed, or after mail of another node was added."""
 
     def __init__(self, context: Context, dispatcher: Dispatcher, path: Path) -> None:
         """`path` is the file that records the routes by which the stored mail was classified."""

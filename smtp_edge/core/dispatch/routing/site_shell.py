@@ -55,7 +55,7 @@ class SiteShell:
         self._tasks: set[asyncio.Task[None]] = set()
         self._report_at = -math.inf
         self._blocked: dict[str, set[Hop]] = {}
-        """The sites that blocked this relay at the last report, each with the domains that had mail since it began."""
+        """The sites that blocked this node at the last report, each with the domains that had mail since it began."""
         self._throttled_since: dict[str, float] = {}
         engine.sites.on_wait = self._news.set
 

@@ -18,7 +18,7 @@ ANY_DOMAIN = DomainSettings(name="*")
 class DeliveryTargets:
     """Looks up the address and connection settings of next hops.
 
-    Smart hosts come from the configuration, other relays from gossip, and MX destinations from the domain in the hop
+    Smart hosts come from the configuration, other nodes from gossip, and MX destinations from the domain in the hop
     id.
     """
 

@@ -3,7 +3,7 @@
 the delivery                                   is decided by
 has recipients that a sink may replace         `RunningExpansions`, which takes it when it has capacity
 has recipients that a sink has refused         nobody: it bounces
-is being moved to a relay by an operator       that order
+is being moved to a node by an operator        that order
 is other mail, and there are no route sinks    the router, through `MeshRouter.choose`
 is other mail                                  `SinkChooser`, which asks the `route` sinks and then the router
 """
@@ -77,6 +77,6 @@ class Choosers:
 def _bounce_refused(waiting: WaitingDelivery) -> Unreachable:
     """Return the answer that bounces a delivery with the reply by which a sink has refused its recipients."""
     wait = waiting.claim.delivery.wait
-    if not wait.status:  # an earlier release has overwritten the sink's reply
+    if not wait.status:  # release 0.1.0 has overwritten the sink's reply
         return Unreachable("the recipient was refused", for_good=True, status="5.7.1")
     return Unreachable(wait.reply, for_good=True, status=wait.status)

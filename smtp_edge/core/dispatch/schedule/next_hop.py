@@ -10,15 +10,15 @@ from smtp_edge.sinks.api import RouteRequest
 OVERDUE_S = 3.5
 """Mail that has waited in memory for this long is overdue, and may leave the path on which it has come.
 
-A relay takes about a second's worth of mail from its peers. With a higher value, mail stays longer behind a slow exit.
+A node takes about a second's worth of mail from its peers. With a higher value, mail stays longer behind a slow exit.
 """
 ABOUT_THE_TRACE = (WaitReason.EVERY_PATH_BACK, WaitReason.TOO_MANY_HOPS)
 
 
 def find_constraints(waiting: WaitingDelivery, now: float, forbidden: tuple[str, ...] = ()) -> Constraints:
-    """Return what restricts the next hop of a delivery: visited relays, and hops to avoid or to prefer.
+    """Return what restricts the next hop of a delivery: visited nodes, and hops to avoid or to prefer.
 
-    A delivery that was deferred because of the relays it has visited, or because of their number, may visit any relay
+    A delivery that was deferred because of the nodes it has visited, or because of their number, may visit any node
     again. Drains and takeovers can leave such mail far from its exit. Each new round waits for a retry, and the
     receiver's limit on Received fields bounds the number of rounds. The hops in `forbidden` are avoided too.
     """

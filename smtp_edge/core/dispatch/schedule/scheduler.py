@@ -117,7 +117,7 @@ class Scheduler:
         return touched, was_blocked
 
     def requeue(self, waiting: WaitingDelivery) -> None:
-        """Put a delivery back at the front of its queue, unless another relay has taken it over."""
+        """Put a delivery back at the front of its queue, unless another node has taken it over."""
         if waiting.lost:
             self._committer.drop(waiting)
             return

@@ -144,7 +144,7 @@ class ClaimCommitter:
         self.run_for(waiting, self.write(waiting, plan_state(waiting.claim, DeliveryState.HELD, note, wait)))
 
     def drop(self, waiting: WaitingDelivery) -> None:
-        """Forget a delivery that another relay has taken over."""
+        """Forget a delivery that another node has taken over."""
         self._active.leave(waiting)
 
     def fail(self, waiting: WaitingDelivery, error: Exception, attempt: Attempt | None = None) -> None:
@@ -290,7 +290,7 @@ class ClaimCommitter:
         blocked = Blocked.of(answer)
         is_unknown = blocked.pause is Pause.BY_AGE and classifier.table.find_class(claim.delivery.class_id) is None
         if is_unknown and (plan := classifier.plan(claim)):
-            return replace(plan, notes=tuple(waiting.notes))  # it was classified by another relay's routes
+            return replace(plan, notes=tuple(waiting.notes))  # it was classified by another node's routes
         age_s = waiting.compute_age_s(at)
         objections = claim.delivery.wait.objections
         pause_s = min(self._choose_pause_s(answer, age_s), compute_wait_left_s(objections, age_s))

@@ -46,7 +46,7 @@ from smtp_edge.reply import Reply
 IN_DOUBT_RETRY_S = 1.0
 """Seconds before a message is sent again after the reply to its final dot was lost.
 
-The pause is short because another relay recognises the repeat and only confirms it. Any other host may deliver every
+The pause is short because another node recognises the repeat and only confirms it. Any other host may deliver every
 copy, so from its second lost reply on, the message follows the retry schedule.
 """
 OF_ONE_EVENT = ("4.2.0", "4.3.0", "4.4.2")
