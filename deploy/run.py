@@ -6,7 +6,8 @@
     python3 deploy/run.py sandbox [ARGS]            a cluster that you can break yourself, until Ctrl-C
     python3 deploy/run.py test                      lint, types, import contracts and the quick tests
     python3 deploy/run.py test --changed [COMMIT]   the same, but only the tests of the folders that differ from main
-    python3 deploy/run.py test --slow               all other tests; installs the programs that they need
+    python3 deploy/run.py test --slow               the slow tests; installs the programs that they need
+    python3 deploy/run.py test --release            further seeds and variants, the site and the lowest versions
     python3 deploy/run.py test --newest             the quick tests under the newest Python that can be installed
     python3 deploy/run.py test PYTEST-ARGUMENTS     pytest alone; put --slow first to install those programs
     python3 deploy/run.py lint                      ruff, mypy, import contracts, and Biome for the JavaScript
@@ -131,7 +132,10 @@ APT_SERVICES = {
 POLICY = "/usr/sbin/policy-rc.d"
 """Asked by Debian's packages whether they may start services."""
 WORKERS_MAX = 4
-WORKERS_PER_CORE = 2
+CORES = os.cpu_count() or 1
+QUICK_WORKERS = CORES + 1
+"""Processes that run the quick tests side by side. These tests wait for a quarter of their time."""
+SLOW_WORKERS = 2 * CORES
 """Processes that run the slow tests side by side. Many of these tests wait more than they compute."""
 SLOW_FOLDERS = ("tests/e2e", "tests/faults")
 """Folders that hold only slow tests. tests/conftest.py marks them."""
@@ -198,9 +202,10 @@ def test(arguments):
         return test_changed(arguments[1:])
     if arguments[:1] == ["--newest"]:
         return test_newest(arguments[1:])
+    if arguments[:1] == ["--release"]:
+        return test_release(arguments[1:])
     slow = arguments[:1] == ["--slow"]
     if slow:
-        prepare([SITE_LOCK])
         install_peers()
         arguments = arguments[1:]
     if arguments:
@@ -275,7 +280,7 @@ def test_quick(*arguments):
 def select_quick():
     """Return the arguments with which pytest runs the quick tier."""
     others = [f"--ignore={folder}" for folder in SLOW_FOLDERS]
-    return [*others, "-m", "not slow", *parallel(1, "worksteal")]
+    return [*others, "-m", "not slow", *parallel(QUICK_WORKERS, "worksteal")]
 
 
 def test_newest(arguments):
@@ -306,16 +311,24 @@ def find_newest_python():
 def test_slow():
     """Run the tests that are marked `slow`. Those marked `alone` come last, one at a time."""
     others = [f"--ignore={folder}" for folder in SLOW_FOLDERS]
+    side_by_side = ["-m", "slow and not alone and not release"]
     return (
-        pytest(*others, "-m", "slow and not alone", *parallel(WORKERS_PER_CORE, "worksteal"))
-        or pytest(*SLOW_FOLDERS, "-m", "not alone", *parallel(WORKERS_PER_CORE, "loadfile"), "--no-loadscope-reorder")
-        or pytest("-m", "alone")
+        pytest(*others, *side_by_side, *parallel(SLOW_WORKERS, "worksteal"))
+        or pytest(*SLOW_FOLDERS, *side_by_side, *parallel(SLOW_WORKERS, "loadfile"), "--no-loadscope-reorder")
+        or pytest("--ignore=tests/unit", "-m", "alone")
     )
 
 
-def parallel(workers_per_core, distribution):
+def test_release(arguments):
+    """Run the tests that are marked `release`. `arguments` are passed on to pytest."""
+    prepare([SITE_LOCK])
+    install_peers()
+    return pytest("-m", "release", *parallel(CORES, "loadfile"), *arguments)
+
+
+def parallel(workers, distribution):
     """Return the options that make pytest run tests in several processes."""
-    return ["-n", str(min(WORKERS_MAX, workers_per_core * (os.cpu_count() or 1))), "--dist", distribution]
+    return ["-n", str(min(WORKERS_MAX, workers)), "--dist", distribution]
 
 
 def pytest(*arguments):
@@ -442,7 +455,8 @@ def install_locks(stamps):
     for lock in stamps:
         names = re.findall(r"^[\w.-]+", read(lock), re.MULTILINE)
         built = [word for name in SOURCES if name in names for word in ("--no-binary", name)]
-        run([*install, "--require-hashes", "--only-binary", ":all:", *built, "-r", lock])
+        uncompiled = [] if uv or lock == RUN_LOCK else [NO_COMPILE]  # uv compiles nothing anyway
+        run([*install, *uncompiled, "--require-hashes", "--only-binary", ":all:", *built, "-r", lock])
     for lock, stamp in stamps.items():
         write(stamp_path(lock), stamp)
     say(f"set up in {time.monotonic() - began:.0f} s")

@@ -136,9 +136,12 @@ def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.It
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark a test as slow if it is in a slow folder, or needs another program or the whole machine."""
-    if item.path.parent in SLOW_FOLDERS or item.get_closest_marker("peer") or item.get_closest_marker("alone"):
+    """Mark a test as slow if it is in a slow folder, needs another program or the whole machine, or is for releases."""
+    marks = {mark.name for mark in item.iter_markers()}
+    if item.path.parent in SLOW_FOLDERS or marks & {"peer", "alone", "release"}:
         item.add_marker("slow")
+    if "alone" in marks and item.path.is_relative_to(UNIT):
+        raise pytest.UsageError(f"{item.nodeid} would never run: a test marked `alone` belongs in tests/e2e")
 
 
 def pytest_collection_finish() -> None:

@@ -17,7 +17,7 @@ ALONE = ("drain", "floods", "gossip_namespaces", "smart_host_dies")
 """Tests that measure, or load a whole cluster: the machine is theirs. The others run side by side."""
 
 LONGEST = (
-    "lowest_versions",
+    "postfix_import",
     "relay_bench",
     "sinks_along_a_row",
     "reload",

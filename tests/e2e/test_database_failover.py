@@ -7,14 +7,14 @@ import sys
 
 import pytest
 
-from tests.long_form import FULL
+from tests.long_form import FULL, for_release
 from tests.support.processes.namespaces import unavailable
 
 pytestmark = [pytest.mark.peer("initdb"), pytest.mark.peer("ip")]
 SHORT = "--failovers 1 --primary kill --standby lagging --former writable --relays kill"
 
 
-@pytest.mark.parametrize("mode", ["", "--asynchronous"], ids=["synchronous", "asynchronous"])
+@pytest.mark.parametrize("mode", ["", *for_release("--asynchronous")], ids=["synchronous", "asynchronous"])
 def test_a_failover_leaves_no_mail_lost_stuck_or_doubled(mode: str) -> None:
     if reason := unavailable():
         pytest.skip(reason)

@@ -22,6 +22,8 @@ from tests.support.processes.one_relay import send
 from tests.support.processes.scene import admin_calls, wait_members, wait_until
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 
+pytestmark = pytest.mark.release
+
 LOGIN = 'tls = "encrypted"\nuser = "relay"\npassword_file = "password"'
 IMPORT_ALL = """
 import importlib, pkgutil, gossip, router, smtp_edge

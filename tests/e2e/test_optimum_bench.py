@@ -72,6 +72,7 @@ def test_tiers_change_nothing_else_in_the_cluster_of_a_seed() -> None:
     assert replace(tiered, hosts={name: replace(it, cost=0, share=0) for name, it in tiered.hosts.items()}) == plain
 
 
+@pytest.mark.release
 def test_a_trial_with_tiers_scores_the_cost_of_each_phase() -> None:
     trial = Trial(seed=2, timing=Timing((2, 4), (4, 6), (7, 9), burst_s=4), tiers=True)
     phases = {it.phase for play in (play_overload, play_burst, play_light) for it in play(trial)[0] if it.share}
@@ -83,6 +84,7 @@ def test_the_worst_tenth_is_the_mean_of_the_lowest_scores() -> None:
     assert summarize(scores, Counter(accepted=1)).splitlines()[2].split()[:4] == ["burst", "1.00", "0.60", "0"]
 
 
+@pytest.mark.release
 def test_a_short_trial_scores_all_phases_and_accounts_for_its_mail() -> None:
     trial = Trial(seed=2, route_count=2, timing=Timing((2, 4), (4, 6), (7, 9), burst_s=4), late_gossip=True)
     (phases, overload), (burst, counts) = play_overload(trial), play_burst(trial)

@@ -111,6 +111,7 @@ def run_bench(module: str, *words: str, allowed: int = 0) -> str:
 
 
 @pytest.mark.peer("smtp-source", "unshare")
+@pytest.mark.release
 def test_a_short_round_in_memory_counts(tmp_path: Path) -> None:
     kept = tmp_path / "kept"
     words = ["--mix", "4k", "--queue", "memory", "--rounds", "1", "--seconds", "0.5", "--quiet", "0", "--no-syncs"]
@@ -128,6 +129,7 @@ def test_a_relay_killed_at_full_speed_loses_nothing() -> None:
 
 @pytest.mark.peer("unshare", "nsenter")
 @pytest.mark.skipif(not TUN.exists(), reason=f"needs {TUN}")
+@pytest.mark.release
 def test_a_burst_and_password_resets_arrive_from_two_sites() -> None:
     shown = run_bench("benchmarks.cluster_burst", "--rounds", "1", "--seconds", "2", "--alone")
     assert re.search(r"^smtpmesh( +[\d.]+){3} +0 +0$", shown, re.MULTILINE), shown

@@ -12,8 +12,8 @@ import pytest
 from tests.repository.pages import GROUPS, MOVED, ROOT
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(find_spec("sphinx") is None, reason="needs Sphinx, which `deploy/run.py test --slow` installs")
+@pytest.mark.release
+@pytest.mark.skipif(find_spec("sphinx") is None, reason="needs Sphinx, which `deploy/run.py test --release` installs")
 def test_the_site_has_every_page_in_its_navigation_and_in_its_search(tmp_path: Path) -> None:
     words = [sys.executable, ROOT / "deploy" / "run.py", "site", tmp_path]
     done = subprocess.run(words, capture_output=True, text=True, check=False)

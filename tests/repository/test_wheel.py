@@ -91,11 +91,16 @@ def test_a_project_with_a_router_and_a_gossip_of_its_own_runs_its_tests(python: 
         assert "1 passed" in done.stdout, done.stdout + done.stderr
 
 
-def test_a_project_tests_the_failover_of_its_own_topology(python: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("chosen", "count"), [("dead_host", 1), pytest.param("not dead_host", 6, marks=pytest.mark.release)]
+)
+def test_a_project_tests_the_failover_of_its_own_topology(
+    python: Path, tmp_path: Path, chosen: str, count: int
+) -> None:
     for name in ("sites.toml", "test_sites.py"):
         (tmp_path / name).write_text((ROOT / "deploy" / "scenarios" / name).read_text("utf-8"))
     (tmp_path / "pytest.ini").write_text(
         "[pytest]\nfilterwarnings = error\nasyncio_default_fixture_loop_scope = function\n"
     )
-    done = run(python, "-m", "pytest", *QUIET, folder=tmp_path)
-    assert "7 passed" in done.stdout, done.stdout + done.stderr
+    done = run(python, "-m", "pytest", *QUIET, "-k", chosen, folder=tmp_path)
+    assert f"{count} passed" in done.stdout, done.stdout + done.stderr

@@ -17,6 +17,8 @@ from smtp_edge.simulation import HostReply, Mesh, read_mesh
 from smtp_edge.testing.faults import Stage
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
+pytestmark = pytest.mark.slow
+
 PAUSED, VIRUS, ODD = "554 this account is paused", "550 5.7.1 a virus was found", "554 5.7.0 rule 17 says so"
 APP, TO = "app@client.test", "ann@example.org"
 without_moves = pytest.mark.parametrize("mesh", [RouterSettings(unexplained_moves_max=0)], indirect=True)

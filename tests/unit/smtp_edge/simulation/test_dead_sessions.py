@@ -8,6 +8,8 @@ from smtp_edge.simulation import HostReply
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.simulation.admin_calls import ask
 
+pytestmark = pytest.mark.slow
+
 BEGINS = 4
 NEVER_S = 10**6
 

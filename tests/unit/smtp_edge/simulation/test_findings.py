@@ -15,6 +15,8 @@ from smtp_edge.node.node import Node
 from smtp_edge.simulation import HostReply, Mesh
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
+pytestmark = pytest.mark.slow
+
 PAUSED = "554 5.7.1 Sending is paused for this account"
 
 

@@ -16,7 +16,10 @@ def ask(mesh, method, **fields):
     return mesh._runner.run(mesh.relays["a"].call(lambda node: Calls(node).answer(method, request)))
 
 
-@pytest.mark.parametrize(("limit", "names"), [("60/minute", "abcde"), ("50/day", "ab"), ("1/second", "abc")])
+@pytest.mark.parametrize(
+    ("limit", "names"),
+    [pytest.param("60/minute", "abcde", marks=pytest.mark.release), ("50/day", "ab"), ("1/second", "abc")],
+)
 def test_both_forecasts_are_within_15_percent(mesh, limit, names):
     mesh.host("spare", limits=[limit])
     for name in names:

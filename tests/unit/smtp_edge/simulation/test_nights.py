@@ -10,7 +10,7 @@ from router.explain.conditions import SILENCE_SHOWN_S
 from smtp_edge.admin.outage_words import summarise
 from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
 from smtp_edge.simulation import Mesh
-from tests.long_form import FULL
+from tests.long_form import FULL, for_release
 from tests.unit.smtp_edge.simulation.outage_records import PAUSED, read_outages
 
 PRECISION_S = 15
@@ -121,7 +121,7 @@ def check_end(fault, outage, attempts):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(50 if FULL else 3))
+@pytest.mark.parametrize("seed", [*for_release(0), *range(1, 50 if FULL else 3)])
 def test_each_fault_that_mail_met_has_one_entry_and_health_is_ok_ten_minutes_later(seed, monkeypatch):
     with Mesh(seed=seed) as mesh:
         attempts = record_attempts(mesh, monkeypatch)

@@ -17,7 +17,7 @@ from smtp_edge.simulation.faults.excuses import Ending, Excuse
 from smtp_edge.simulation.faults.schedule import FaultKind
 from smtp_edge.simulation.search import Experiment, describe_failure
 from smtp_edge.simulation.smtp.message import Parcel
-from tests.long_form import FULL
+from tests.long_form import FULL, for_release
 from tests.support.simulation.planted_seeds import FOUND_BY
 from tests.support.simulation.random_mesh import (
     COMMAND,
@@ -32,13 +32,17 @@ SEEDS = sorted(
     {
         *range(1, 49 if FULL else 13),
         *range(DENSE.start, DENSE.start + (24 if FULL else 0)),
-        *range(TIERS_FROM, TIERS_FROM + (16 if FULL else 4)),
-        *range(UNHEALED_FROM, UNHEALED_FROM + (16 if FULL else 2)),
+        TIERS_FROM,
+        UNHEALED_FROM,
         *(seed for seed, _ in FOUND_BY.values()),
         93707,
     }
 )
 """The first twelve seeds have each of `THEMES`. The last one moves a queue of several batches to other relays."""
+FURTHER_SEEDS = for_release(
+    *range(TIERS_FROM + 1, TIERS_FROM + (16 if FULL else 4)),
+    *range(UNHEALED_FROM + 1, UNHEALED_FROM + (16 if FULL else 2)),
+)
 RARE_FAULTS = {
     "the chosen keeper dies before it accepts the connection": (2948, 4),
     "a restored relay meets its keeper late": (2015, 5),
@@ -83,7 +87,7 @@ def build_pair(**arguments: object) -> Mesh:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", [*SEEDS, *FURTHER_SEEDS])
 def test_a_random_cluster_keeps_all_invariants(seed: int) -> None:
     experiment = plan_experiment(seed)
     trial = experiment.run()
@@ -98,7 +102,7 @@ def test_rare_faults_keep_all_invariants(case: str) -> None:
     assert not plan_experiment(seed).run(list(range(1, count + 1))).broken
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_seed_gives_the_same_run_in_another_process() -> None:
     first, second = (
         subprocess.run(

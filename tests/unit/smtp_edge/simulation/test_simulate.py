@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 
 from smtp_edge.cli import cli
 from smtp_edge.config.values.extras import advise_extra
-from tests.long_form import FULL
+from tests.long_form import FULL, for_release
 
 MESH = """
 duration_s = 12
@@ -186,7 +186,7 @@ def test_files_that_are_not_there_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("story", ["herd", "flap", "slow"])
+@pytest.mark.parametrize("story", ["herd", "flap", *for_release("slow")])
 def test_the_stories_of_the_readme_stay_at_the_bound_and_lose_nothing(story: str, tmp_path: Path) -> None:
     """No herding, no oscillation: what piled up is carried off at the speed of everything, and no host is left out."""
     folder = Path("deploy/scenarios")

@@ -9,7 +9,7 @@ import pytest
 from router.decision import Hop, HopKind
 from router.explain.whatif import Hypothesis, WhatIfAnswer
 from smtp_edge.simulation import Mesh
-from tests.long_form import FULL
+from tests.long_form import FULL, for_release
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +45,10 @@ def ask(mesh: Mesh, hypothesis: Hypothesis) -> WhatIfAnswer:
 
 CASES = [
     pytest.param(
-        Hypothesis(exits_down=frozenset({host("s3")})), lambda mesh: mesh.kill("s3"), id="the largest host dies"
+        Hypothesis(exits_down=frozenset({host("s3")})),
+        lambda mesh: mesh.kill("s3"),
+        id="the largest host dies",
+        marks=pytest.mark.release,
     ),
     pytest.param(
         Hypothesis(factors={host("s3"): 0.5}),
@@ -74,7 +77,7 @@ def test_predicted_throughput_and_shares_are_what_happens(
         assert answer.then.share(host(name)) == pytest.approx(shares[name], abs=0.1 * max(shares.values())), name
 
 
-@pytest.mark.parametrize("load_mps", [45, 90], ids=["the others can carry the load", "mail waits"])
+@pytest.mark.parametrize("load_mps", [*for_release(45), 90], ids=["the others can carry the load", "mail waits"])
 def test_the_clients_of_a_relay_that_dies_turn_to_the_others(load_mps: float) -> None:
     with Mesh(seed=3) as mesh:
         for name in "abc":

@@ -312,7 +312,8 @@ async def test_a_sink_times_out_although_its_own_task_swallows_cancellations(spa
     with pytest.raises(SinkTimeout):
         await Binding("stubborn", Silent(), timeout_s=0.01).ask("route", child, Route)
     assert (child.done(), asyncio.current_task().cancelling()) == (False, 0)
-    child.cancel()
+    while child.cancel():
+        await asyncio.wait([child], timeout=0.01)
     await asyncio.gather(child, return_exceptions=True)
 
 
