@@ -123,7 +123,8 @@ class Spool:
 
     open_count = 0
 
-    def __init__(self, full: bool) -> None:
+    def __init__(self, path: Path, full: bool) -> None:
+        self._path = path
         self.size_bytes, self._full, self._open = 0, full, True
         Spool.open_count += 1
         self.written = bytearray()
@@ -136,7 +137,7 @@ class Spool:
 
     async def commit(self, header: bytes) -> MailData:
         self._end()
-        return MailData(self.size_bytes, inline=bytes(self.written), header=header)
+        return MailData(self.size_bytes, path=self._path, header=header)
 
     async def abort(self) -> None:
         self._end()
@@ -150,6 +151,7 @@ class _Acceptor:
     def __init__(self, flags: int) -> None:
         self._flags = flags
         self.messages: list[ReceivedMessage] = []
+        self.files: dict[Path, Spool] = {}
 
     def admit(self, size_bytes: int) -> Reply | None:
         return None
@@ -166,7 +168,9 @@ class _Acceptor:
         asyncio.get_running_loop().call_soon(on_reply, Reply(250, "known text: queued", "2.0.0"))
 
     def spool(self) -> Spool:
-        return Spool(bool(self._flags & FULL))
+        path = Path(f"spool-{len(self.files)}")
+        self.files[path] = Spool(path, bool(self._flags & FULL))
+        return self.files[path]
 
 
 class _Registry:
@@ -344,7 +348,8 @@ class SessionOrdeal:
             self._check_message(message)
 
     def _check_message(self, message: ReceivedMessage) -> None:
-        data = message.data.inline or b""
+        path = message.data.path
+        data = bytes(self.acceptor.files[path].written) if path else message.data.inline
         assert message.data.size_bytes == len(data)
         assert END not in b"\r\n" + data
         if message.envelope.body_type is not BodyType.BINARY_MIME:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from tests.long_form import FULL
-from tests.support.parts.session_harness import CANARY, CUT, REPAIR, TLS, SessionOrdeal, run
+from tests.support.parts.session_harness import CANARY, CUT, INLINE_BYTES_MAX, REPAIR, TLS, SessionOrdeal, run
 
 
 @pytest.fixture
@@ -243,3 +243,12 @@ def test_any_bytes(loop: asyncio.AbstractEventLoop, flags: int, data: bytes) -> 
 @pytest.mark.parametrize("asked", [b"", b"NOOP\r\n"])
 def test_a_client_that_is_lost_leaves_nothing(loop: asyncio.AbstractEventLoop, said: bytes, asked: bytes) -> None:
     run(loop, b"\0" + GROUP + said + asked + CUT)
+
+
+def test_the_harness_checks_a_message_in_a_spool_file(loop: asyncio.AbstractEventLoop) -> None:
+    ordeal = SessionOrdeal(loop)
+    for command in (b"EHLO x", b"MAIL FROM:<>", b"RCPT TO:<a@here.test>", b"DATA"):
+        ordeal.say(command + b"\r\n")
+    ordeal.say(b"Subject: x\r\n\r\n" + b"line\r\n" * INLINE_BYTES_MAX + b".\r\n")
+    ordeal.end()
+    assert ordeal.acceptor.messages[0].data.path
