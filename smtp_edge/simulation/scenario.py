@@ -73,6 +73,8 @@ class HostSection(Section):
     """Rates and quotas that the host enforces and the relays have to learn."""
     hidden_address_limits: tuple[str, ...] = ()
     """Like `hidden_limits`, but the host counts the mail of each relay separately."""
+    lockout_s: Seconds = 0.0
+    """A host whose limit is exceeded defers all mail until nobody has tried it for this many seconds."""
     hidden_connections_max: Annotated[int, Meta(ge=0)] = 0
     """The host works on only this many messages at a time, which the relays have to learn; 0 means no limit."""
     hidden_session_messages_max: Annotated[int, Meta(ge=0)] = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -34,6 +35,8 @@ class ModelledHost(ModelledServer):
     """MAIL is deferred if the message would exceed one of these. Calendar periods begin at the start of the mesh."""
     address_limits: Sequence[Limit] = ()
     """Further limits, for which the messages of each relay are counted separately."""
+    lockout_s: float = 0.0
+    """After a message has exceeded a limit, MAIL is deferred until nobody has tried it for this many seconds."""
     transactions_max: int = 0
     """MAIL is deferred while the host works on this many messages from all relays; 0 means no limit."""
     session_messages_max: int = 0
@@ -42,6 +45,7 @@ class ModelledHost(ModelledServer):
     """How many messages the host has deferred because of one of these limits."""
     _counted: dict[tuple[Limit, str], deque[float]] = field(default_factory=lambda: defaultdict(deque))
     """The times of the messages or recipients that count now, by limit and by the relay that it is for, if any."""
+    _locked_until: float = -math.inf
     _first_seen: dict[tuple[str, str], float] = field(default_factory=dict)
     _chooser: ReplyChooser = field(default_factory=ReplyChooser)
 
@@ -100,7 +104,8 @@ class ModelledHost(ModelledServer):
             since = now - (now % limit.period_s if limit.calendar else limit.period_s)
             while counted and counted[0] < since:
                 counted.popleft()
-            if len(counted) + limit.cost(recipients) > limit.count:
+            if now < self._locked_until or len(counted) + limit.cost(recipients) > limit.count:
+                self._locked_until = now + self.lockout_s
                 return TOO_FAST
         for limit, relay in counters:
             self._counted[limit, relay].extend([now] * limit.cost(recipients))
