@@ -147,6 +147,9 @@ class ModelledClient:
         result = None
         if (session := self._take_idle(hop, server)) is not None:
             result = await self._transact(server, link, job, waits, session)
+            if result.kind is not OutcomeKind.ACCEPTED:
+                result = replace(result, used_count=session.carried + 1)
+                self._used_sessions.note_result(target.hop, result, now())
             if self._used_sessions.may_be_used_up(target.hop, result, now()):
                 self._watcher.record_refusals(self._node_id, target.hop, job, result)
                 result = None

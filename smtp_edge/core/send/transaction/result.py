@@ -129,6 +129,7 @@ def build_result(
         remote=connection.remote,
         tls=connection.tls,
         new_connection=connection.used_count == 1,
+        used_count=0 if accepted else connection.used_count,
         credit=parse_credit(reply.text) if progress.final and job.transfer is not None else None,
         left_out=left_out,
         recipients_max=find_recipients_max(progress.replies) if left_out else 0,

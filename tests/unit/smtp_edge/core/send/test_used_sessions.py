@@ -24,3 +24,16 @@ async def test_the_message_goes_on_in_a_new_session(command, is_mx):
         server.script = Script()  # for new sessions
         results = [await send_and_wait(made.client, where, job()) for _ in range(2)]
     assert ([*map(codes, results)], server.seen.connections) == ([[250], [250]], 2)
+
+
+@pytest.mark.parametrize(("code", "expected"), [(454, [250, 250, 454]), (452, [250, 250, 250])])
+async def test_a_reply_is_believed_if_an_earlier_session_has_carried_more_before_it(code, expected):
+    async with smtp_servers(Script()) as (server,), lab(TWO, server.port) as made:
+        results = []
+        for count in (3, 2, 1):  # each new session has carried the refused message too
+            for _ in range(count):
+                await send_and_wait(made.client, target(server), job())
+            server.script.mail = f"{code} Maximum sending rate exceeded"
+            server.script = Script()
+            results += codes(await send_and_wait(made.client, target(server), job()))
+    assert results == expected
