@@ -151,7 +151,8 @@ class Tier:
                 return self.list_paths(trace, detours=True)
             case Rule.STEP_BACK:
                 sent_to = {receiver for sender, receiver in pairwise(trace) if sender == self.network.node_id}
-                return [path for path in self.list_paths(()) if path.link.hop.name not in sent_to]
+                shortest = [path for path in self.list_paths(()) if path.link.hop.name not in sent_to]
+                return shortest or self._search_paths(avoided=frozenset(sent_to), feeders=frozenset())
             case Rule.OVERDUE:
                 back = [path for path in self.list_paths(()) if path.link.hop.name in trace]
                 return sorted([*self.list_paths(trace, detours=True), *back], key=attrgetter("length"))
