@@ -18,6 +18,9 @@ from router.settings import BACKUP_COST
 from router.sites.site import Site
 from router.sites.sites import Domain, Sites
 
+RATE_WAIT_MAX_S = 15.0
+"""Older mail that waits for a rate tests a hanging host as if it had no other. With less, a hang catches more mail."""
+
 
 @dataclass(frozen=True, slots=True)
 class Detectors:
@@ -60,7 +63,7 @@ class Detectors:
 
     def _bar_exit(self, case: Case, link: MeasuredLink) -> None:
         """Add the bars that follow from the settings and limits of one exit."""
-        if link.limiter is not None and (bar := _find_quota_bar(link, case.query, case.now)):
+        if link.limiter is not None and (bar := _find_limit_bar(link, case.query, case.now)):
             _add(case, {link.hop: bar})
         if link.stranded and link.stranded >= link.connections_max:
             _add(case, {link.hop: Bar(gate.ALL_UNANSWERED)})
@@ -207,12 +210,14 @@ def _list_size_bars(case: Case) -> dict[Hop, Bar]:
     return {link.hop: Bar(gate.TOO_LARGE, str(link.terms.size_bytes_max), is_firm=is_firm) for link in too_small}
 
 
-def _find_quota_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | None:
+def _find_limit_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | None:
     limiter = link.limiter
     if limiter is None or not link.in_service:
         return None
     if limiter.lacks_quota(query.recipients, now, urgent=query.urgent):
         return Bar(gate.QUOTA)
+    if query.urgent and link.hop.kind is not MX and limiter.rate.is_closed(now) and now < limiter.rate.next_at:
+        return Bar(gate.RATE_CLOSED)
     if limiter.admits(query.recipients, now, urgent=query.urgent):
         return None
     return Bar(
@@ -246,6 +251,11 @@ def _add(case: Case, bars: Mapping[Hop, Bar]) -> None:
 
 
 def _has_exit_beside(case: Case, bars: Mapping[Hop, Bar]) -> bool:
-    """Return True if a message would still have a working hop with these further bars."""
+    """Return True if a message would still have a working hop with these further bars.
+
+    A host whose rate has kept the message waiting for long is no better than one that may have stopped hanging.
+    """
     hopeless = {hop for hop, bar in bars.items() if bar.reason.at_every_node or hop in case.view.hanging}
+    if case.query.age_s > RATE_WAIT_MAX_S and all(bar.reason in (gate.HANGS, gate.LINK_HANGS) for bar in bars.values()):
+        hopeless |= {link.hop for link in case.view.exits if link.is_paced(case.now)}
     return any(way.works(gate.PASSING) and way.avoids(hopeless, bars) for way in ways.list_ways(case))

@@ -31,7 +31,7 @@ LISTEN_S = 5.0
 With a higher value, mail waits longer after a start if such an exit does not exist. With a lower one, a restart sends
 mail to expensive hosts before gossip has reported the cheap ones.
 """
-BEFORE_BOUNCE = gate.PASSING | gate.OF_HANGS | gate.OF_QUOTAS
+BEFORE_BOUNCE = gate.PASSING | gate.OF_HANGS | gate.OF_QUOTAS | {gate.RATE_CLOSED}
 """A refused message would rather wait for an exit that is barred for these reasons than bounce."""
 
 

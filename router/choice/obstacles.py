@@ -89,6 +89,10 @@ def find_obstacle_at_objecting_exit(case: Case, link: MeasuredLink) -> NoHop | N
 def blame_limits(case: Case, answer: NoHop) -> NoHop:
     """Return the rate or the quota if that is why no exit is free for a message; otherwise `answer`."""
     reason = answer.reason
+    if reason is WaitReason.NO_CREDIT and any(
+        link.is_on_standby and not link.breaker.fault for link in case.view.exits
+    ):
+        return NoHop(Obstacle.OVER_RATE)  # the direct user takes only the mail for its next turns
     if case.query.peers_only or reason not in (WaitReason.NO_SLOT, WaitReason.BACKING_OFF):
         return answer
     for link in case.view.exits:

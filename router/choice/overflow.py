@@ -2,7 +2,8 @@
 
 A backlog is *late* if some of its mail will have waited longer than the route's `overflow_after_s`, at the pace at
 which the backlog has moved since its oldest message joined it. Mail overflows only while the backlog is late. That
-raises the pace, so the more expensive tier gets just enough for the last message to leave in time.
+raises the pace, so the more expensive tier gets just enough for the last message to leave in time. A message
+that is older than that may always use the next tier, wherever in the cluster it has waited.
 
 A node lets only about a second's worth of a peer's mail wait, so that mail is never late there. The peer therefore
 sends a `RoutingHint` with each transfer, which says how far its own backlog overflows.
@@ -137,7 +138,10 @@ class OverflowDetector:
             return OVERFLOW_COST_MAX
         cost_max = min(self.get_hinted_cost_max(query), OVERFLOW_COST_MAX)
         waiting = self.find_waiting(query.class_id, now)
-        if waiting is None or not (tier_count := waiting.count_further_tiers(allowed_s, now)):
+        tier_count = waiting.count_further_tiers(allowed_s, now) if waiting is not None else 0
+        if query.age_s > allowed_s:
+            tier_count = max(1, tier_count)
+        if not tier_count:
             return cost_max
         further = view.list_working_tiers()[1 : 1 + tier_count]
         return max([cost_max, *(tier.cost for tier in further if not tier.is_backup)])

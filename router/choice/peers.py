@@ -66,12 +66,27 @@ class PeerChooser:
         paths, rule = self.select_ways(case, tier)
         if own_exit is not None and own_exit.is_deferring:  # another path to the same host would not help
             paths = [path for path in paths if path.exit != own_exit.hop]
+        paths = [path for path in paths if not self._waits_for_same_rate(case, path)]
         if not paths:
             return None
         if (link := self._choose_shortest(case, paths, self._compute_length_to_beat(case, tier, own_exit))) is not None:
             return Selected(link, rule, is_for_backup=tier.is_backup)
         case.busy_peers += [path.link for path in paths]
         return None
+
+    def _waits_for_same_rate(self, case: Case, path: Way) -> bool:
+        """Return True if a host's rate holds a message back here, and would do so at the end of a path too.
+
+        The rate may be one for each address. So mail may move once, to a peer at which far less of it waits.
+        """
+        link = next((link for link in case.view.exits if link.hop == path.exit), None)
+        if link is None or not link.is_paced(case.now):
+            return False
+        if case.must_hand_over or not (link.usable and ways.may_wait_for(case, link)):
+            return False
+        class_id = case.query.class_id
+        waiting_there = self._backlogs.there(path.link.hop.name, class_id).waiting_count
+        return bool(case.query.trace) or 2 * waiting_there > self._backlogs.count_waiting(class_id)
 
     def choose_towards(self, case: Case, exit_hop: Hop) -> MeasuredLink | None:
         """Return the best peer that leads to one particular exit, unless the message has been at this node before."""

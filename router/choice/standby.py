@@ -24,7 +24,7 @@ from router.choice.class_views import ClassViews
 from router.choice.obstacles import DEAD_ENDS
 from router.choice.peer_network import PeerNetwork
 from router.decision import ExitHop, Hop, HopState, Transition
-from router.limits.direct_users import rank_users
+from router.limits.direct_users import find_group, rank_users
 from router.limits.presence import name_machine
 from router.links.adjacency import Adjacency
 from router.links.breaker import WORKING_S, Breaker
@@ -124,7 +124,8 @@ class Standby:
         own = self._own
         if own is None:
             return []
-        if not (own.info.accounts or own.info.machine or self._is_any_on_standby):
+        has_accounts = bool(self._others) and (own.info.accounts or self._limits)
+        if not (has_accounts or own.info.machine or self._is_any_on_standby):
             return []
         if now < self._review_at and self._network is self._views.get_network(now):
             return []
@@ -172,18 +173,45 @@ class Standby:
     ) -> Cause | None:
         """Return the cause for a standby if others are the direct users of an account, and take all its mail."""
         hop = link.hop
-        count = self._limits.count_users(hop)
-        if count is None or len(self._others) < count or hop.id not in own.info.accounts:
-            return None
         if now < self._needed_until.get(hop, -math.inf):
             return None
-        users = self._order_members(own, hop, reports)[:count]
+        users = self._name_users(own, link, reports, now)
         if self._node_id in users:
             return None
         working = [user for user in users if user in reports and _takes_mail(reports[user])]
         if not working or not all(self._passes_on(rule, link, working, now) for rule in self._rules.get(hop.name, ())):
             return None
         return Cause(f"its mail goes through {self._name(working)}")
+
+    def _name_users(
+        self, own: NodeRecord, link: MeasuredLink, reports: Mapping[str, LinkState], now: float
+    ) -> list[str]:
+        """Return the direct users of a host, or an empty list if its limits need none."""
+        hop = link.hop
+        is_awaited = any(self._may_wait_for(link, rule) for rule in self._rules.get(hop.name, ()))
+        count = self._limits.count_users(hop, is_awaited=is_awaited)
+        if count is not None and hop.id in own.info.accounts:
+            return self._take_users(self._order_members(own, hop, reports), count, link)
+        return self._take_users(self._limits.rank_learners(hop, now), 1, link) if is_awaited else []
+
+    def _may_wait_for(self, link: MeasuredLink, rule: RouteRule) -> bool:
+        """Return False if a route has another working host of the same cost, which has no rate."""
+        others = (self._adjacency.get(Hop(link.hop.kind, name)) for name in rule.via if name != link.hop.name)
+        equals = (other for other in others if other is not None and other.terms.cost == link.terms.cost)
+        return not any(other.usable and not (other.limiter and other.limiter.paces) for other in equals)
+
+    def _take_users(self, members: Sequence[str], count: int, link: MeasuredLink) -> list[str]:
+        """Return the first `count` members, and one more for each whose own link holds mail back.
+
+        If there are too few, this node is a user as well. No more members connect than the account has connections.
+        """
+        full = {node.node_id for node in self._others if link.hop.id in node.load.full}
+        users: list[str] = []
+        for node_id in members:
+            users.append(node_id)
+            if len(set(users) - full) == count or len(users) == self._limits.get_connections_max(link.hop):
+                return users
+        return [*users, self._node_id]
 
     def _order_members(self, own: NodeRecord, hop: Hop, reports: Mapping[str, LinkState]) -> list[str]:
         """Return this node, and the members that could take the mail of others, in the order in which they are named.
@@ -200,9 +228,11 @@ class Standby:
                 machines[node.node_id] = name_machine(node)
             elif report is not None:
                 fixed.append(node.node_id)
+        rules = self._rules.get(hop.name)
+        group = Hop(hop.kind, find_group(hop.name, rules[-1].via)) if rules else hop
         if refuses_transit(own.info):
-            return [*fixed, *rank_users(hop.id, machines), self._node_id]
-        return [*fixed, *rank_users(hop.id, machines | {self._node_id: name_machine(own)})]
+            return [*fixed, *rank_users(group.id, machines), self._node_id]
+        return [*fixed, *rank_users(group.id, machines | {self._node_id: name_machine(own)})]
 
     def _passes_on(self, rule: RouteRule, link: MeasuredLink, users: Collection[str], now: float) -> bool:
         """Return True if the mail that a route has for a host may go through one of its `users`, and can."""

@@ -8,16 +8,29 @@ period over which the host counts.
 The rate then grows with the cube of the time since the last pause, as in TCP CUBIC (RFC 9438). It stays just under the
 limit for a while, and twice as long each time that the growth has met the limit again. It is dropped within minutes if
 the host no longer objects.
+
+A host is *closed* when a pause has lasted some seconds: the rest of its minute is used up, or it has locked the account
+out. Tests may prolong a lock-out, so a pause that outlasts a minute has *quiet times* without any. If the host accepts
+mail after one, the next pause begins with it. The nodes need no agreement on them, because their pauses begin together.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from gossip.linkstate import LimitUse
 from router.limits.pace import SLACK_S
 from router.pause import Pause
+
+
+class QuietTime(NamedTuple):
+    """A time without tests, which begins when a pause has lasted for `after_s`."""
+
+    after_s: float
+    length_s: float
+
 
 MICRO = 10**6
 TRIAL_MIN_S = 0.05
@@ -25,11 +38,17 @@ TRIAL_MIN_S = 0.05
 TRIAL_FIRST_S = 0.25
 """The first gap, unless the learned rate is quicker. With a lower value, each pause has more refusals."""
 TRIAL_SOON_S = 10.0
-"""The gap is a quarter of the pause so far, up to this time. Beyond that it is a fifteenth of the pause."""
+"""The gap is a quarter of the pause so far for each node, up to this time. Later it is a fifteenth of the pause."""
+TRIAL_LAST_S = 1.0
+"""A quiet time begins with a last test, unless there was one within this time."""
 TRIAL_MAX_S = 600.0
 """The longest gap between two test messages. With a higher value, a host whose quota is used up sees fewer tests."""
 LONG_PAUSE_S = 90.0
 """A host that refuses mail for longer has no rate to be learned: its quota is used up, or it is out of order."""
+CLOSED_S = 4.0
+"""A host is closed after a pause of this length. With a lower value, more urgent mail goes to backup hosts."""
+QUIET_TIMES = (QuietTime(62, 35), QuietTime(130, 70), QuietTime(600, 330))
+"""These outlast lock-outs of 30 seconds, one minute and five minutes."""
 CROWDED_S = 8.0
 """While other nodes have all connections of a host, a pause counts as at most this long, so tests are 2 s apart."""
 DECREASE = 0.985
@@ -38,6 +57,8 @@ DECREASE = 0.985
 The step is small, because many refusals only mean that several nodes have sent at once. The mean since the last pause
 would be too low, because the node has been below the limit for most of that time.
 """
+DECREASE_CLOSED = 0.85
+"""The factor after a pause in which the host was closed. Such a pause costs so much that the next should be far off."""
 RESTART_MPS = 6.0
 """After a pause, a node that has no rate yet begins at this one. Messages that begin together are refused together."""
 RESTART_DOUBLING_S = 0.25
@@ -51,8 +72,6 @@ FAR_BELOW = 0.75
 
 Once is not enough, because that may have been a passing fault.
 """
-HEADROOM = 1.5
-"""A provisional rate is this many times what the host has accepted, so that the next measurement can find more."""
 DOUBLING_MIN_S = 12.0
 """The shortest time after a pause in which a learned rate doubles. A higher value corrects a low estimate later."""
 DOUBLING_MESSAGES_MIN = 24
@@ -68,7 +87,7 @@ The end of a long pause is noticed late, so such a rate may be a fifth too low.
 """
 TESTED_DOUBLINGS = 0.03
 """A pause after this much growth confirms the limit. An earlier one suggests that the host's refusals are erratic."""
-DOUBLINGS_MAX = 6.0
+DOUBLINGS_MAX = 9.0
 """A learned rate is dropped when it has doubled this often without a pause."""
 HEARD_S = 1.0
 """The other nodes hear of a lowered rate within this time. Until then, the mean with theirs must not raise it."""
@@ -87,7 +106,7 @@ class LearnedRate:
 
     def __init__(self) -> None:
         self.rate = math.inf
-        """The messages a second that this node sends at most."""
+        """The messages a second that this node sends at most. For some hosts, all counts here are of recipients."""
         self.settled = 0.0
         """The messages a second that the host was last seen to accept; 0 if there is no learned rate."""
         self.next_at = -math.inf
@@ -110,7 +129,11 @@ class LearnedRate:
         self._suspect: str | None = None
         """The only sender of the last pause, if the host then took another's mail. Once may be chance."""
         self._crowded = False
-        """Whether the last refusal said that other relays have all connections of the host."""
+        """Whether the last refusal said that other nodes have all connections of the host."""
+        self._quiet_s = 0.0
+        """The length of the quiet time that follows the last refusal, or 0."""
+        self._lockout_s = 0.0
+        """The length of the quiet time that has ended the last pause, or 0."""
         self._resume_seen_at = -math.inf
         """When the reply arrived that ended the last pause."""
 
@@ -121,8 +144,7 @@ class LearnedRate:
         self._taken = 0
         """The messages that were accepted since `_measured_at`."""
         self._disturbed_until = -math.inf
-        """A measurement that began before this time gives only a provisional rate."""
-        self._is_provisional = False
+        """A measurement does not count if most of it lies before this time."""
         self._was_far_below = False
 
         # -- the growth since the last pause --
@@ -143,22 +165,26 @@ class LearnedRate:
         """Whether the host has refused mail for so long, or named so long a period, that backups should be used."""
         return self.paused_at is not None and self._refusing_s >= LONG_PAUSE_S
 
+    def is_closed(self, now: float) -> bool:
+        """Return True if the host has refused all mail for some seconds."""
+        return self.paused_at is not None and self.paused_at + CLOSED_S <= now
+
     def is_asked_to_wait(self, now: float) -> bool:
         """Return True during a wait that the host has asked for."""
         return now < self._not_before
 
     @property
-    def is_shared(self) -> bool:
-        """Whether other relays have a backlog for the host too."""
-        return self._relays > 1
+    def _was_closed(self) -> bool:
+        """Whether refused tests, or a quiet time, have made this pause a long one."""
+        return self._refusing_s + self._quiet_s >= CLOSED_S
 
     @property
     def _is_for_one_sender(self) -> bool:
         """Whether this pause, like the last one, has met only the mail of the same sender."""
         return self._suspect is not None and self._suspect == self._only_sender
 
-    def begin(self, now: float, idle_s: float) -> None:
-        """Count a message that begins after nothing was under way for `idle_s` seconds."""
+    def begin(self, now: float, idle_s: float, cost: int = 1) -> None:
+        """Count a message that uses `cost` of the rate, and begins after nothing was under way for `idle_s` seconds."""
         self._began_at = now
         if self.paused_at is not None:
             had_waiting_mail = now < self.next_at + max(IDLE_S, self._compute_trial_gap_s())
@@ -168,7 +194,7 @@ class LearnedRate:
             had_waiting_mail = min(idle_s, now - self.next_at) <= IDLE_S
             self._measuring &= had_waiting_mail
             if self.rate < math.inf:
-                self.next_at = max(self.next_at, now - SLACK_S) + 1 / self.rate
+                self.next_at = max(self.next_at, now - SLACK_S) + cost / self.rate
             elif (resumed_s := now - self._resumed_at) < MEASURE_S:
                 rate = RESTART_MPS * 2 ** (resumed_s / RESTART_DOUBLING_S)
                 self.next_at = max(self.next_at, now - SLACK_S) + 1 / rate
@@ -190,19 +216,37 @@ class LearnedRate:
             self._refusing_since = min(self._refusing_since, now - LONG_PAUSE_S)
         self._refusing_s = now - self._refusing_since
         self._crowded = crowded
+        self._quiet_s = 0.0
         self.next_at = max(now + self._compute_trial_gap_s(), self._not_before)
+
+    def keep_quiet(self, now: float) -> None:
+        """Put off the test after a refusal, if it would fall into a quiet time."""
+        if self.paused_at is None or self._is_for_one_sender:
+            return
+        for after_s, length_s in (QuietTime(CLOSED_S, self._lockout_s), *QUIET_TIMES):
+            begins_at = self._refusing_since + after_s
+            if begins_at < self.next_at < begins_at + length_s:
+                is_last_test_due = now < begins_at - TRIAL_LAST_S
+                self.next_at = begins_at if is_last_test_due else begins_at + length_s
+                self._quiet_s = 0.0 if is_last_test_due else length_s
+                return
+
+    def put_off(self, until: float) -> None:
+        """Send no test before this time."""
+        self.next_at = max(self.next_at, until)
 
     def wait(self, seconds: float, now: float) -> None:
         """Let no message begin for as long as the host has asked (`Retry-After`)."""
         self._not_before = max(self._not_before, now + seconds)
         self.next_at = max(self.next_at, self._not_before)
 
-    def accept(self, began: float, now: float, sender: str) -> None:
+    def accept(self, began: float, now: float, sender: str, cost: int = 1) -> None:
         """Record that the host accepted a message. If the message began during a pause, the pause ends."""
-        self._taken += 1
+        self._taken += cost
         if self.paused_at is None:
             self.grow(now)
         elif began > self.paused_at and now >= self._not_before:
+            was_closed = self._was_closed
             if self.is_exhausted:
                 self.forget()
             elif sender == self._suspect or not self._is_for_one_sender:
@@ -211,7 +255,9 @@ class LearnedRate:
             self.paused_at = None
             self._resume_seen_at = now
             self._refusing_s = 0.0
-            self.next_at = self._began_at + 1 / self.rate
+            self._lockout_s = self._quiet_s
+            # A test after a long gap may have needed a new session, so that the host has counted it late.
+            self.next_at = (now if was_closed else self._began_at) + cost / self.rate
 
     def grow(self, now: float) -> None:
         """Raise the rate for the time since the last pause, and drop what no longer seems to matter."""
@@ -232,16 +278,18 @@ class LearnedRate:
         self.paused_at = None
         self.next_at = -math.inf
         self._not_before = -math.inf
+        self._lockout_s = 0.0
         self.rate = math.inf
         self.settled = 0.0
         self._measuring = False
         self._resumed_at = -math.inf
 
     def measure_again(self, after: float) -> None:
-        """Send more than the host was seen to accept, until a measurement that begins `after` a time sets the rate."""
-        self.rate *= HEADROOM
-        self._is_provisional = True
-        self._disturbed_until = after
+        """Drop a rate that was measured beside other nodes, which stop by the time `after`. This is done only once."""
+        if self._disturbed_until == -math.inf:
+            self.rate = math.inf
+            self.settled = 0.0
+            self._disturbed_until = after
 
     def merge_reports(self, others: Sequence[LimitUse], now: float, *, is_of_account: bool = False) -> None:
         """Agree on one rate with the other nodes that have a backlog for the host, and share the tests of a pause.
@@ -273,10 +321,11 @@ class LearnedRate:
         """Lower the rate at the end of a pause, or set it to what the host has accepted since an earlier one ended."""
         if not self._measuring:
             self._begin_measurement(resumed_at)
-        elif not self._is_provisional:
+        else:
             self._slow_down()
         if (span_s := resumed_at - self._measured_at) >= max(MEASURE_S, MEASURE_MESSAGES / self.rate):
-            self._use_measurement(span_s)
+            if self._measured_at + span_s / 2 > self._disturbed_until:
+                self._use_measurement(span_s)
             self._begin_measurement(resumed_at)
         self._resumed_at = resumed_at
         self._doublings = 0.0
@@ -293,7 +342,7 @@ class LearnedRate:
             self._grown_from = self.rate / 2**self._doublings
         elif self.rate < self._grown_from:  # otherwise the last growth has not been undone yet
             self._doubling_s /= 2
-        self.rate = max(1 / LONG_PAUSE_S, DECREASE * self.rate)
+        self.rate = max(1 / LONG_PAUSE_S, (DECREASE_CLOSED if self._was_closed else DECREASE) * self.rate)
         shortest_s = max(DOUBLING_MIN_S, DOUBLING_MESSAGES_MIN * self._relays / self.rate)
         self._doubling_s = min(max(shortest_s, self._doubling_s), DOUBLING_MAX_S)
 
@@ -302,12 +351,8 @@ class LearnedRate:
         self.settled = max(1 / LONG_PAUSE_S, self._taken / span_s)
         rate_before_growth = self.rate / 2**self._doublings
         far_below = self.settled < FAR_BELOW * rate_before_growth
-        is_unknown = self.rate == math.inf or self._is_provisional
-        if is_unknown or (far_below and self._was_far_below):
-            self._is_provisional = self._measured_at < self._disturbed_until
+        if self.rate == math.inf or (far_below and self._was_far_below):
             self.rate = self.settled + 0.5 / span_s  # a count of whole messages is short by a half on average
-            if self._is_provisional:
-                self.rate *= HEADROOM
             self._doubling_s = min(DOUBLING_SPANS * span_s, DOUBLING_FIRST_MAX_S)
             far_below = False
         self._was_far_below = far_below
@@ -318,7 +363,7 @@ class LearnedRate:
         shortest_s = max(TRIAL_MIN_S, usual_s * math.sqrt(self._relays) / 4)
         if not self._is_for_one_sender:  # the mail of other senders would wait for nothing
             shortest_s = max(shortest_s, min(1 / self.rate, TRIAL_FIRST_S) if self.settled else TRIAL_FIRST_S)
-        by_pause_s = min(self._refusing_s / 4, max(TRIAL_SOON_S, self._refusing_s / 15), TRIAL_MAX_S)
+        by_pause_s = min(self._refusing_s * self._relays / 4, max(TRIAL_SOON_S, self._refusing_s / 15), TRIAL_MAX_S)
         return max(shortest_s, by_pause_s)
 
 

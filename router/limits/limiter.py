@@ -14,10 +14,11 @@ from __future__ import annotations
 import enum
 import math
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 
 from gossip.linkstate import LimitUse
-from router.limits.learned import LONG_PAUSE_S, LearnedConnections, LearnedRate
+from router.limits.learned import LONG_PAUSE_S, MICRO, LearnedConnections, LearnedRate
 from router.limits.pace import Pace
 from router.limits.quota import Quota
 from router.limits.scope import RateScope
@@ -29,10 +30,13 @@ Once a rate is being learned, a single one is enough, unless the host names its 
 """
 IN_MEMORY_MAX_S = 3600.0
 """After a host has refused mail for this long, its mail is deferred, so that delay notices and expiry take place."""
-DRAIN_S = 4.0
-"""When a limit is found to be the account's, other relays need this long for the mail that they have got meanwhile.
+DRAIN_S = 1.0
+"""When a limit is found to be the account's, the other nodes need this long to leave it to its direct user."""
+HEAD_START_S = 3.0
+"""The node that has tested a closed host has it to itself for this long after it opens.
 
-A rate that is measured before then is only a part of the limit. Relays with backlogs of their own keep their rates.
+If the others are then still refused, the limit is the account's. With a higher value, a limit for each address is used
+less.
 """
 WAITING_S = 1.5
 """For how long a report of mail that a limiter holds back is valid. Waiting mail asks again every second."""
@@ -75,6 +79,8 @@ class Limiter:
         """The evidence on whom a learned rate applies to. Only smart hosts have accounts."""
         self.recipients_max = 0
         """The most recipients of one transaction, or 0. A message with more counts as several messages."""
+        self.counts_recipients = False
+        """Whether a learned rate counts recipients instead of messages."""
         self.wall_offset_s = 0.0
         """The Unix time minus the monotonic time. Only quotas need it."""
         self.reply = ""
@@ -91,6 +97,8 @@ class Limiter:
         self._waiting = 0
         """How many messages this limiter held back at the time `_waiting_at`."""
         self._waiting_at = -math.inf
+        self._has_left_tests = False
+        """Whether another node has tested the closed host for this one since the last attempt."""
 
     # -- asking --------------------------------------------------------------------------------------------------------
 
@@ -174,7 +182,7 @@ class Limiter:
 
     def begin(self, now: float, recipients: int = 1) -> None:
         """Count an attempt that begins."""
-        self.rate.begin(now, 0.0 if self.open_count else now - self._ended_at)
+        self.rate.begin(now, 0.0 if self.open_count else now - self._ended_at, self._count_units(recipients))
         self.open_count += 1
         self._waiting = max(0, self._waiting - 1)
         for pace in self.paces:
@@ -195,7 +203,7 @@ class Limiter:
             self._end_in_quota(quota, ending, recipients, refused, now)
         if ending is Ending.ACCEPTED:
             self._unexplained = 0
-            self.rate.accept(began, now, sender)
+            self.rate.accept(began, now, sender, self._count_units(recipients))
             if self.scope is not None:
                 self.scope.accept(now)
         elif ending is Ending.RATE:
@@ -208,7 +216,12 @@ class Limiter:
         if ending in THROTTLED:
             self.throttled_at = now
             self._learn_from_refusal(ending, began, now, sender)
+        self._has_left_tests = False
         return ending in THROTTLED
+
+    def _count_units(self, recipients: int) -> int:
+        """Return how much of a learned rate a message uses."""
+        return recipients if self.counts_recipients else 1
 
     def _end_in_quota(self, quota: Quota, ending: Ending, recipients: int, refused: int, now: float) -> None:
         """Count an attempt that has ended as sent or as not sent, without its `refused` recipients."""
@@ -228,12 +241,16 @@ class Limiter:
             return
         self._refused_at = now
         self.rate.refuse(began, now, sender, long=ending is Ending.QUOTA, crowded=ending is Ending.CONNECTIONS)
+        if ending is Ending.RATE and self._names_its_rate:
+            self.rate.keep_quiet(now)
         if self.scope is None or self.rate.paused_at is None:
             return
-        if began <= self.rate.paused_at:
+        if began <= self.rate.paused_at or self._has_left_tests:
             self.scope.refuse(began, self.open_count, now)
         else:
             self.scope.refuse_test(began, self.open_count)
+        if self.rate.is_closed(self.rate.next_at):
+            self.scope.keep_finding(now)
 
     def note_waiting(self, count: int, now: float) -> None:
         """Record that `count` messages wait because this limiter has no free slot."""
@@ -245,9 +262,28 @@ class Limiter:
         return self._waiting if now - self._waiting_at < WAITING_S else 0
 
     def judge_scope(self, machines: Iterable[Sequence[LimitUse]], now: float) -> None:
-        """Judge whom the host's rate applies to, from this relay's counts and the others'. See `RateScope.judge`."""
-        if self.scope is not None and self.scope.judge(machines, now) and not self.rate.is_shared:
+        """Judge whom the host's rate applies to, from this node's counts and the others'. See `RateScope.judge`."""
+        if self.scope is not None and self.scope.judge(machines, now):
             self.rate.measure_again(now + DRAIN_S)
+
+    def advertise_scope(self, now: float) -> list[LimitUse]:
+        """Return this node's evidence on whom a learned rate applies to, or nothing if it was never refused."""
+        uses = self.scope.advertise() if self.scope is not None else []
+        rate_micro = round(self.rate.settled * MICRO)
+        return [replace(use, rate_micro=rate_micro, is_closed=self._tests_closed_host(now)) for use in uses]
+
+    def share_tests(self, node_id: str, others: Mapping[str, LimitUse], now: float) -> None:
+        """Leave the tests of a closed host to the first of the nodes that have mail for it."""
+        testers = [other for other, use in others.items() if use.is_closed]
+        if not testers or self.rate.paused_at is None:
+            return
+        if not self._tests_closed_host(now) or min(testers) < node_id:
+            self.rate.put_off(now + HEAD_START_S)
+            self._has_left_tests = True
+
+    def _tests_closed_host(self, now: float) -> bool:
+        """Return True if mail waits here for a closed host. After too long a pause, each node tests for itself."""
+        return self.rate.is_closed(now) and not self.rate.is_exhausted and self.count_waiting(now) > 0
 
     def on_timer(self, now: float, connections_max: int) -> None:
         """Let the learned limits grow, the connections up to the configured number. Call this about once a second."""
@@ -269,6 +305,10 @@ class Limiter:
         """Whether a configured quota is used up, or the host has long refused mail because of a limit of its own."""
         return self.rate.is_exhausted or any(quota.is_used_up() for quota in self.quotas)
 
+    def describe_rate(self) -> str:
+        """Describe the rate that the host was seen to accept, in the unit in which it counts."""
+        return describe_rate(self.rate.settled, of_recipients=self.counts_recipients)
+
     def explain(self, now: float) -> str:
         """Return why no message may begin now, as a clause for an operator; an empty string if one may."""
         for quota in self.quotas:
@@ -285,13 +325,13 @@ class Limiter:
         if now < self.rate.next_at and not self.rate.settled:
             return f"it has just refused mail because of a limit: {self.reply}"
         if now < self.rate.next_at:
-            return f"it was seen to take about {describe_rate(self.rate.settled)} from this node"
+            return f"it was seen to take about {self.describe_rate()} from this node"
         if not self.free_slots(now):
             return f"it was seen to take only {self.connections.taken} connections from this node"
         return "" if self.admits(1, now) else "the other nodes must first confirm their use of its quota"
 
 
-def describe_rate(rate_mps: float) -> str:
-    """Describe a rate in messages a second with two significant digits, such as `14 messages a second`."""
+def describe_rate(rate_mps: float, *, of_recipients: bool = False) -> str:
+    """Describe a rate that is given for a second with two significant digits, such as `14 messages a second`."""
     count, unit = (rate_mps, "second") if rate_mps >= 1 else (60 * rate_mps, "minute")
-    return f"{float(f'{count:.2g}'):g} messages a {unit}"
+    return f"{float(f'{count:.2g}'):g} {'recipients' if of_recipients else 'messages'} a {unit}"

@@ -59,6 +59,10 @@ class Pace:
         self._use = 0.0
         """The cost that this node has sent in a second, as a moving average at the time `_used_at`."""
         self._used_at = 0.0
+        self._started_at = -math.inf
+        """When the first message began after a period without any."""
+        self._late_s = 0.0
+        """By how much `note_opening` has delayed the messages since then."""
         self._span_s = limit.period_s * (1 + MARGIN_SHARE) + MARGIN_S
         self._tau_s = max(USE_TAU_S, USE_TAU_GAPS * limit.period_s / limit.count)
 
@@ -69,10 +73,23 @@ class Pace:
 
     def spend(self, cost: int, now: float) -> None:
         """Count a message that begins now, and delay the next one in proportion to `cost`."""
+        if not self._use or now > self._used_at + self._span_s:
+            self._started_at = now
+            self._late_s = 0.0
         if self.part:
             self.next_at = max(self.next_at, now - SLACK_S) + cost * self._span_s / self.part
         self._use = self._read_use(now) + cost / self._tau_s
         self._used_at = now
+
+    def note_opening(self, began: float, opening_s: float) -> None:
+        """Record that a message has waited for its session for `opening_s`, so that the host has counted it late.
+
+        The first messages of a burst all wait, and would fall into one period with later ones. Those are delayed too.
+        """
+        late_s = min(opening_s, self.limit.period_s) - MARGIN_SHARE * self.limit.period_s
+        if self._started_at <= began < self._started_at + self._span_s and late_s > self._late_s:
+            self.next_at += late_s - self._late_s
+            self._late_s = late_s
 
     def update_part(
         self,
@@ -102,7 +119,9 @@ class Pace:
         agreed_part = _divide_fairly(available, demands | {node_id: self._advertised_demand}, turn)[node_id]
         # If several nodes have claimed the same part, only those above their fair part give way. If all did, they
         # would claim it again together, and none would ever send.
-        self._set_part(min(fair_part, max(self.part, min(unclaimed, agreed_part))), now)
+        part = min(fair_part, max(self.part, min(unclaimed, agreed_part)))
+        has_spare_turns = bool(reports) and sum(use.demand for use in reports.values()) + part <= available
+        self._set_part(part, now, has_spare_turns=has_spare_turns)
 
     def _update_demand(self, waiting: int, equal_part: int, now: float) -> None:
         """Set the demand to what this node has sent lately, plus what waits, in messages for each period."""
@@ -126,12 +145,12 @@ class Pace:
     def _read_use(self, now: float) -> float:
         return self._use * decay(now - self._used_at, self._tau_s)
 
-    def _set_part(self, part: int, now: float) -> None:
+    def _set_part(self, part: int, now: float, *, has_spare_turns: bool = False) -> None:
         """Change this node's part, and stretch or shorten the running gap to fit it."""
         if not part:
             self.next_at = math.inf
-        elif not self.part:  # the others have just used the whole limit, so the first message waits for one gap
-            self.next_at = now + self._span_s / part
+        elif not self.part:  # if the others have just used the whole limit, the first message waits for one gap
+            self.next_at = now if has_spare_turns else now + self._span_s / part
         elif self.next_at > now:
             left_s = self.next_at - now
             self.next_at = now + max(left_s * self.part / part, min(left_s, HANDOVER_S))

@@ -59,9 +59,16 @@ class RateScope:
         counts = [count + others for count in self._count_since(began)[:SHORT_SPANS]]
         self._fewest = (*map(min, counts, self._fewest), *self._fewest[SHORT_SPANS:])
 
+    def keep_finding(self, now: float) -> None:
+        """Put off the end of the finding, because a new trial by all nodes could close the host for long."""
+        if self.is_account:
+            self._kept_until = now + EVIDENCE_KEPT_S
+
     def advertise(self) -> list[LimitUse]:
-        """Return the counts for the other relays, or nothing if the host has not refused this one."""
-        return [LimitUse(self.key, refused_after=self._fewest, accepted_most=self._most)] if self._fewest else []
+        """Return the counts for the other nodes, or nothing if the host has not refused this one."""
+        if not self._fewest:
+            return []
+        return [LimitUse(self.key, refused_after=self._fewest, accepted_most=self._most, is_of_account=self.is_account)]
 
     def judge(self, machines: Iterable[Sequence[LimitUse]], now: float) -> bool:
         """Compare the counts of all nodes, and return True if that has just shown the limit to be the account's.

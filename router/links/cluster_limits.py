@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from gossip.linkstate import NO_LIMITS, LimitUse, NodeRecord, RevealedLimits, Snapshot
 from router.decision import CANCELLED, AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, RoutingChanges
-from router.limits.direct_users import count_users
+from router.limits.direct_users import count_users, rank_learners
 from router.limits.limit import Limit
 from router.limits.limiter import THROTTLED, Ending, Limiter, describe_rate
 from router.limits.pace import BUSY_MESSAGES, Pace, divide
@@ -38,6 +38,8 @@ CAUTIOUS_S = 600.0
 
 With a lower value, a provider sees more refusals during a partition.
 """
+TAKEOVER_S = 3.0
+"""A refusal this soon after a member went away may be due to the change of the direct user, and does not count."""
 MILLI = 1000
 RECIPIENTS_KEPT_S = 86_400.0
 """A learned limit on recipients is forgotten after this time, because the provider may have raised it."""
@@ -162,8 +164,9 @@ class ClusterLimits:
         limiter = Limiter(link.hop.id, open_count=link.open_count)
         limiter.wall_offset_s = self._wall_offset_s
         limiter.recipients_max = self._get_recipients_max(link.hop)
+        limiter.counts_recipients = link.hop in self._exits and self._exits[link.hop].counts_recipients
         if link.hop.kind is HopKind.SMART_HOST:
-            limiter.scope = RateScope(f"{link.hop.id} scope", link.capacity.estimate_times(now))
+            limiter.scope = RateScope(_name_scope(link.hop), link.capacity.estimate_times(now))
         link.limiter = limiter
         self.limiters[link.hop] = limiter
         return limiter
@@ -302,15 +305,26 @@ class ClusterLimits:
             # The low rate of a node with only single messages must not lower those of the others.
             if limiter.count_waiting(now) >= BUSY_MESSAGES:
                 uses.append(limiter.rate.advertise(limiter.name))
-            if limiter.scope is not None:
-                uses += limiter.scope.advertise()
+            uses += limiter.advertise_scope(now)
         beat = int(now // BEAT_S) if uses and len(self._reports.snapshot.nodes) > 1 else 0
         return tuple(uses), beat
 
-    def count_users(self, hop: Hop) -> int | None:
-        """Return how many direct users suit the limits of an exit, or None if any number does."""
+    def count_users(self, hop: Hop, *, is_awaited: bool = True) -> int | None:
+        """Return how many direct users suit the known limits of an exit, or None if any number does."""
+        return count_users(self._list_limits(self._exits[hop]), self.get_connections_max(hop), is_awaited=is_awaited)
+
+    def rank_learners(self, hop: Hop, now: float) -> list[str]:
+        """Return the members that may be the direct user of a host for its learned rate, in their order."""
+        uses = self._reports.map_uses(_name_scope(hop), now)
+        if uses and hop in self.limiters and not self._is_on_standby(hop):
+            for use in self.limiters[hop].advertise_scope(now):
+                uses[self._node_id] = use
+        return rank_learners(uses)
+
+    def get_connections_max(self, hop: Hop) -> int | None:
+        """Return how many connections an exit allows the whole cluster, or None if it has no such limit."""
         item = self._exits[hop]
-        return count_users(self._list_limits(item), item.window_max if item.shared_window else None)
+        return item.window_max if item.shared_window else None
 
     def divide(self, now: float) -> None:
         """Work out this node's part of each rate, quota and shared limit on connections."""
@@ -346,7 +360,7 @@ class ClusterLimits:
         """
         presence = self._reports.presence
         throttled_at = self.limiters[hop].throttled_at if hop in self.limiters else -math.inf
-        was_throttled = throttled_at > max(self._away_since, now - CAUTIOUS_S)
+        was_throttled = throttled_at > max(self._away_since + TAKEOVER_S, now - CAUTIOUS_S)
         if not presence.away or (presence.has_majority and not was_throttled):
             return WHOLE
         return presence.compute_part(self._reports.list_holders(hop.id, "", now))
@@ -422,13 +436,17 @@ class ClusterLimits:
             limiter.rate.merge_reports(self._reports.list_uses(hop.id, now), now, is_of_account=limiter.is_of_account)
         if limiter.scope is not None:
             limiter.judge_scope(self._reports.group_uses_by_machine(limiter.scope.key, now), now)
+            limiter.share_tests(self._node_id, self._reports.map_uses(limiter.scope.key, now), now)
         if not (limiter.paces or limiter.quotas or limiter.remembers(now)):
             link.limiter = None
             del self.limiters[hop]
         before = link.revealed
         rate_milli = round(limiter.rate.settled * MILLI)
         is_of_account = limiter.is_of_account and rate_milli > 0
-        link.revealed = RevealedLimits(rate_milli, limiter.connections.taken, before.recipients_max, is_of_account)
+        counts_recipients = limiter.counts_recipients and rate_milli > 0
+        link.revealed = RevealedLimits(
+            rate_milli, limiter.connections.taken, before.recipients_max, is_of_account, counts_recipients
+        )
         return link.revealed != before
 
     # -- showing -------------------------------------------------------------------------------------------------------
@@ -446,12 +464,17 @@ class ClusterLimits:
         return "; ".join(parts)
 
 
+def _name_scope(hop: Hop) -> str:
+    """Return the key under which the nodes report whom the learned rate of a hop applies to."""
+    return f"{hop.id} scope"
+
+
 def describe_limits(limits: RevealedLimits) -> str:
     """Describe learned limits for an operator; an empty string if there are none."""
     parts = []
     if limits.rate_milli:
         whose = " (the limit is the account's)" if limits.is_of_account else ""
-        parts.append(describe_rate(limits.rate_milli / MILLI) + whose)
+        parts.append(describe_rate(limits.rate_milli / MILLI, of_recipients=limits.counts_recipients) + whose)
     if limits.connections_max:
         parts.append(f"{limits.connections_max} connections")
     if limits.recipients_max:
@@ -463,6 +486,9 @@ def _end_attempt(
     link: MeasuredLink, limiter: Limiter, outcome: AttemptOutcome, ending: Ending, now: float, *, is_surplus: bool
 ) -> bool:
     """Count the end of an attempt in a link's limiter. Return True if the host has refused it because of a limit."""
+    if ending is Ending.ACCEPTED:
+        for pace in limiter.paces:
+            pace.note_opening(outcome.began, now - outcome.began - outcome.latency_s)
     if limiter.end(ending, outcome.began, now, outcome.recipients, outcome.sender, outcome.recipients_refused):
         return True
     if is_surplus:  # the other attempts may have ended while this one waited, so their present number is too low

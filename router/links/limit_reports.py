@@ -69,16 +69,19 @@ class LimitReports:
         return {node_id: report.find_use(key, now) for node_id, report in users if node_id in present}
 
     def list_uses(self, key: str, now: float) -> list[LimitUse]:
-        """Return the other relays' recent reports on the limit `key`."""
-        return [use for use in self.list_users("", key, now).values() if use is not None]
+        """Return the other nodes' recent reports on the limit `key`."""
+        return list(self.map_uses(key, now).values())
+
+    def map_uses(self, key: str, now: float) -> dict[str, LimitUse]:
+        """Return the other nodes' recent reports on the limit `key`, by node id."""
+        return {node_id: use for node_id, use in self.list_users("", key, now).items() if use is not None}
 
     def group_uses_by_machine(self, key: str, now: float) -> list[list[LimitUse]]:
         """Return the reports of `list_uses` for each machine. The first is this node's, whose list may be empty."""
         machines: dict[str, str] = {node.node_id: node.info.machine or node.node_id for node in self.snapshot.nodes}
         groups: dict[str | None, list[LimitUse]] = {machines.get(self.node_id): []}
-        for node_id, use in self.list_users("", key, now).items():
-            if use is not None:
-                groups.setdefault(machines[node_id], []).append(use)
+        for node_id, use in self.map_uses(key, now).items():
+            groups.setdefault(machines[node_id], []).append(use)
         return list(groups.values())
 
     def list_holders(self, hop_id: str, key: str, now: float) -> dict[str, LimitUse | None]:

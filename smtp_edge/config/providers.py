@@ -32,6 +32,8 @@ class Provider:
     """The header fields that the provider overwrites, of those that the `dkim` sink would sign."""
     takes_one_signature: bool = False
     """True if the provider refuses a message with two DKIM signatures."""
+    counts_recipients: bool = False
+    """True if the provider's rate is one of recipients, and not of messages."""
 
 
 PROVIDERS = {
@@ -57,6 +59,7 @@ PROVIDERS = {
         {"recipients_max": 50, "size_bytes_max": 40 * MEGABYTE},
         replaces=("Date", "Message-ID"),
         takes_one_signature=True,
+        counts_recipients=True,
     ),
 }
 

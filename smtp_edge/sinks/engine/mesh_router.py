@@ -48,6 +48,7 @@ def build_query(
         recipients=len(delivery.recipients),
         urgent=delivery.priority == "high",
         overdue=delivery.overdue,
+        age_s=delivery.age_s,
         peers_only=delivery.hand_over,
         sender=delivery.sender,
         domains=list_domains(recipient.address for recipient in delivery.recipients) if with_domains else (),

@@ -1030,6 +1030,7 @@ class RevealedLimitsPayload(_message.Message):
     TRIED_FIELD_NUMBER: _builtins.int
     RATE_MILLI_FIELD_NUMBER: _builtins.int
     IS_OF_ACCOUNT_FIELD_NUMBER: _builtins.int
+    COUNTS_RECIPIENTS_FIELD_NUMBER: _builtins.int
     per_minute: _builtins.int
     """messages, from all nodes"""
     finding: _builtins.int
@@ -1048,6 +1049,8 @@ class RevealedLimitsPayload(_message.Message):
     """messages in 1000 s, from the origin"""
     is_of_account: _builtins.bool
     """the rate is limited for all nodes together, and not for each address"""
+    counts_recipients: _builtins.bool
+    """the rate is one of recipients"""
     def __init__(
         self,
         *,
@@ -1060,10 +1063,11 @@ class RevealedLimitsPayload(_message.Message):
         tried: _builtins.int = ...,
         rate_milli: _builtins.int = ...,
         is_of_account: _builtins.bool = ...,
+        counts_recipients: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_placed", b"_placed", "placed", b"placed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_placed", b"_placed", "confirmed", b"confirmed", "connections_max", b"connections_max", "finding", b"finding", "is_of_account", b"is_of_account", "per_minute", b"per_minute", "placed", b"placed", "rate_milli", b"rate_milli", "recipients_max", b"recipients_max", "tried", b"tried"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_placed", b"_placed", "confirmed", b"confirmed", "connections_max", b"connections_max", "counts_recipients", b"counts_recipients", "finding", b"finding", "is_of_account", b"is_of_account", "per_minute", b"per_minute", "placed", b"placed", "rate_milli", b"rate_milli", "recipients_max", b"recipients_max", "tried", b"tried"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__placed: _TypeAlias = _typing.Literal["placed"]  # noqa: Y015
     _WhichOneofArgType__placed: _TypeAlias = _typing.Literal["_placed", b"_placed"]  # noqa: Y015
@@ -1268,6 +1272,8 @@ class LimitUsePayload(_message.Message):
     REFUSED_AFTER_FIELD_NUMBER: _builtins.int
     ACCEPTED_MOST_FIELD_NUMBER: _builtins.int
     IS_FINAL_FIELD_NUMBER: _builtins.int
+    IS_OF_ACCOUNT_FIELD_NUMBER: _builtins.int
+    IS_CLOSED_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     demand: _builtins.int
     """a configured rate: how much the origin would like in each period"""
@@ -1281,6 +1287,10 @@ class LimitUsePayload(_message.Message):
     """a learned rate: the host refuses the origin's mail"""
     is_final: _builtins.bool
     """a quota: the origin stops, and sends nothing until it has heard of the others again"""
+    is_of_account: _builtins.bool
+    """with those counts: the origin has found the rate to be the account's"""
+    is_closed: _builtins.bool
+    """with those counts: the host has refused all mail for seconds, and the origin tests it"""
     @_builtins.property
     def counts(self) -> _containers.RepeatedCompositeFieldContainer[Global___RelayCountsPayload]:
         """a quota: what each node has used, as far as the origin knows"""
@@ -1309,10 +1319,12 @@ class LimitUsePayload(_message.Message):
         refused_after: _abc.Iterable[_builtins.int] | None = ...,
         accepted_most: _abc.Iterable[_builtins.int] | None = ...,
         is_final: _builtins.bool = ...,
+        is_of_account: _builtins.bool = ...,
+        is_closed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_most", b"accepted_most", "counts", b"counts", "demand", b"demand", "is_final", b"is_final", "key", b"key", "part", b"part", "paused", b"paused", "pending", b"pending", "rate_micro", b"rate_micro", "refused_after", b"refused_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_most", b"accepted_most", "counts", b"counts", "demand", b"demand", "is_closed", b"is_closed", "is_final", b"is_final", "is_of_account", b"is_of_account", "key", b"key", "part", b"part", "paused", b"paused", "pending", b"pending", "rate_micro", b"rate_micro", "refused_after", b"refused_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

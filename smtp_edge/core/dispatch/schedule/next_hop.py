@@ -64,4 +64,5 @@ def make_request(waiting: WaitingDelivery, constraints: Constraints, now: float)
         stay_at=note.stay_at if note else "",
         priority=WORDS[delivery.priority],
         overdue=now - waiting.since > OVERDUE_S,
+        age_s=max(0.0, now - waiting.accepted_at),
     )

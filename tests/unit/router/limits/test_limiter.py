@@ -241,3 +241,42 @@ def test_a_single_waiting_message_asks_for_a_part_of_a_low_rate() -> None:
     pace = Pace("key", parse_limit("2/second"))
     pace.update_part("c", {"a": LimitUse("key"), "b": LimitUse("key")}, waiting=1, now=0.0, wall=0.0)
     assert pace.part == 1
+
+
+@pytest.mark.parametrize("is_prolonged", [False, True])
+@pytest.mark.parametrize(("limit", "allowed"), [("3/second", 10_800), ("30/minute", 1800)])
+def test_half_of_the_rate_is_used_at_a_host_that_locks_out(limit: str, allowed: int, is_prolonged: bool) -> None:
+    has_room = counting(limit)
+    locked_until = 0.0
+
+    def take(now: float) -> bool:
+        nonlocal locked_until
+        is_excess = is_prolonged if now < locked_until else not has_room(now)
+        if is_excess:
+            locked_until = now + 30
+        return now >= locked_until
+
+    assert len(Relays(take, step_s=0.1).run(seconds=3600).taken) > allowed / 2
+
+
+@pytest.mark.parametrize(
+    ("counts_recipients", "words"), [(True, "10 recipients a second"), (False, "12 messages a minute")]
+)
+def test_a_learned_rate_has_the_unit_of_the_provider(counts_recipients: bool, words: str) -> None:
+    limiter = Limiter("host")
+    limiter.counts_recipients = counts_recipients
+    for second in (5, 10):
+        limiter.end(Ending.RATE, began=second - 1, now=second - 1, recipients=50)
+        limiter.end(Ending.ACCEPTED, began=second, now=second, recipients=50)
+    assert limiter.describe_rate() == words
+    limiter.begin(now=20.0, recipients=50)
+    assert limiter.next_at > 23
+
+
+def test_the_first_period_of_a_burst_is_longer_by_its_slowest_opening_of_a_session() -> None:
+    pace = Pace("key", parse_limit("10/second"))
+    pace.spend(cost=1, now=5.0)
+    before = pace.next_at
+    for began, opening_s in [(5.0, 0.215), (5.1, 0.315), (5.2, 0.1), (7.0, 0.9)]:
+        pace.note_opening(began, opening_s)
+    assert pace.next_at - before == pytest.approx(0.3)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from gossip.linkstate import LimitUse
@@ -130,8 +132,8 @@ def learn(taken: int, *, disturbed_until: float = 0.0) -> LearnedRate:
     return rate
 
 
-def test_a_rate_stays_above_the_measured_one_while_the_other_relays_finish_their_mail() -> None:
-    assert [round(learn(taken=20, disturbed_until=until).rate) for until in (2.0, 4.0)] == [10, 15]
+def test_no_rate_is_measured_while_the_other_nodes_finish_their_mail() -> None:
+    assert [learn(taken=20, disturbed_until=until).rate for until in (3.0, 4.5)] == [10.25, math.inf]
 
 
 def test_a_refused_test_shows_that_the_host_does_more_than_space_messages() -> None:
@@ -192,3 +194,13 @@ def test_a_relay_with_single_messages_does_not_lower_its_rate_to_their_number() 
         rate.refuse(began=second, now=second, sender="", long=False)
         rate.accept(began=second + 0.1, now=second + 0.1, sender="")
     assert rate.rate > 9
+
+
+def test_the_finding_lasts_while_the_host_locks_the_account_out() -> None:
+    limiter = Limiter("host")
+    limiter.scope = refused_after(count=20, within_s=1)
+    limiter.judge_scope([[], [NOTHING_SENT]], now=NOW)
+    for second in (500, 505):
+        limiter.end(Ending.RATE, began=NOW + second, now=NOW + second)
+    limiter.judge_scope([[]], now=NOW + 700)
+    assert limiter.is_of_account

@@ -78,3 +78,16 @@ def test_the_manual_has_every_preset() -> None:
     for name, provider in PROVIDERS.items():
         (row,) = (line for line in page.splitlines() if line.startswith(f"| `{name}` |"))
         assert all(text in row for text in (provider.host.format(region="REGION"), *provider.limits))
+
+
+@pytest.mark.parametrize(
+    ("keys", "counts_recipients"),
+    [
+        ('provider = "ses"\nregion = "eu-west-1"', True),
+        ('host = "email-smtp.eu-west-1.amazonaws.com"', True),
+        ('provider = "gmail"', False),
+    ],
+)
+def test_the_router_is_told_that_ses_counts_recipients(tmp_path: Path, keys: str, counts_recipients: bool) -> None:
+    (exit_hop,) = build_exits(load(tmp_path, keys)[0])
+    assert exit_hop.counts_recipients == counts_recipients

@@ -1,0 +1,109 @@
+"""At a provider's rate, three nodes do as well as one."""
+
+import pytest
+
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.simulation import Mesh
+
+pytestmark = pytest.mark.slow
+
+NODES = "abc"
+
+
+@pytest.fixture
+def mesh():
+    with Mesh(seed=1, queue=QueueSettings(), sample_s=0) as mesh:
+        yield mesh
+
+
+def start(mesh, *hosts):
+    for node in NODES:
+        mesh.relay(node, hosts)
+    mesh.route("codes", ["codes.test"], hosts, priority="high")
+    mesh.route("default", via=hosts)
+    mesh.run(5)
+
+
+def send_news(mesh, nodes, count):
+    for number in range(count):
+        mesh.send(nodes[number % len(nodes)], ["ann@news.test"], at=mesh.now + number / 20)
+    mesh.run(count / 20 + 1)
+
+
+def time_message(mesh, node, domain="codes.test"):
+    """Send one message, and return the seconds until a host has it."""
+    name = f"{node}-{mesh.accepted + 1}"
+    sent_at = mesh.now
+    mesh.send(node, [f"bob@{domain}"])
+    assert mesh.run_until(lambda: name in mesh.ledger.arrived, 30)
+    return mesh.ledger.arrived[name] - sent_at
+
+
+def list_users(mesh, host="main"):
+    return [node for node in NODES if mesh.relays[node].edge_state(f"host:{host}") != "standby"]
+
+
+def test_a_code_gets_the_next_turn_at_any_node_and_backlogs_stay_where_they_are(mesh):
+    mesh.host("main", limits=["30/minute"], connections_max=3)
+    start(mesh, "main")
+    send_news(mesh, NODES, 45)
+    assert max(time_message(mesh, node) for node in NODES) < 2.5
+    assert mesh.ledger.transfers < 15
+    assert not mesh.throttled("main")
+
+
+@pytest.mark.parametrize("nodes", ["a", NODES])
+def test_only_codes_use_the_backup_for_the_rest_of_a_minute_and_one_node_tests_the_host(mesh, nodes):
+    mesh.host("main", hidden_limits=["15/minute"], reply_delay_s=0.2)
+    mesh.host("spare", backup=True)
+    start(mesh, "main", "spare")
+    send_news(mesh, nodes, 75)
+    assert max(time_message(mesh, node) for node in NODES) < 6
+    mesh.run(72)
+    assert len(mesh.ledger.by_host["spare"]) == 3
+    assert len(mesh.ledger.by_host["main"]) == 30
+    assert len(list_users(mesh)) == 1
+    assert mesh.throttled("main") < 70
+
+
+def test_tests_of_three_nodes_do_not_prolong_a_lock_out(mesh):
+    mesh.host("main", hidden_limits=["10/minute"], lockout_s=30)
+    start(mesh, "main")
+    send_news(mesh, NODES, 18)
+    assert mesh.run_until(lambda: mesh.delivered == 18, 110)
+
+
+@pytest.mark.parametrize("key", ["limits", "hidden_limits"])
+def test_mail_overflows_by_its_age_in_the_cluster(mesh, key):
+    mesh.host("main", **{key: ["1/second"]})
+    mesh.host("spare", cost=10)
+    start(mesh, "main", "spare")
+    for node in NODES:
+        mesh.load(node, 1.5, since=mesh.now, until=mesh.now + 20)
+    mesh.run(26)
+    assert not mesh.queued
+    assert mesh.delay_s(99) < 5.5
+    assert mesh.ledger.transfers < mesh.delivered
+
+
+def test_the_limited_hosts_of_a_route_have_the_same_user(mesh):
+    hosts = ["main", "second", "third"]
+    for host in hosts:
+        mesh.host(host, limits=["14/second"])
+    start(mesh, *hosts)
+    assert len({user for host in hosts for user in list_users(mesh, host)}) == 1
+
+
+def test_all_nodes_balance_between_a_limited_host_and_an_equal_one_without_a_limit(mesh):
+    mesh.host("main", limits=["14/second"])
+    mesh.host("second")
+    start(mesh, "main", "second")
+    assert list_users(mesh) == list(NODES)
+
+
+def test_the_mail_of_a_table_waits_for_no_turn_at_an_idle_host(mesh):
+    mesh.host("main", limits=["30/minute"])
+    mesh.sink("transport", tables="inline:{staff.test=named:}", hosts={"named:": ["main"]})
+    start(mesh, "main")
+    for node in NODES:
+        assert time_message(mesh.run(10), node, "staff.test") < 2
