@@ -216,7 +216,8 @@ def _find_limit_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | 
         return None
     if limiter.lacks_quota(query.recipients, now, urgent=query.urgent):
         return Bar(gate.QUOTA)
-    if query.urgent and link.hop.kind is not MX and limiter.rate.is_closed(now) and now < limiter.rate.next_at:
+    may_use_backup = query.urgent and link.hop.kind is not MX
+    if may_use_backup and limiter.rate.is_closed(now) and link.is_paced(now):
         return Bar(gate.RATE_CLOSED)
     if limiter.admits(query.recipients, now, urgent=query.urgent):
         return None
