@@ -98,6 +98,7 @@ def unicode_domain(domain: str) -> str:
 
 @lru_cache(maxsize=4096)
 def _convert_domain(domain: str) -> str:
+    """Return the canonical form of a lower-case international domain or IPv6 address literal."""
     if domain.startswith("[ipv6:") and domain.endswith("]"):
         try:
             return f"[ipv6:{IPv6Address(domain[6:-1])}]"
@@ -107,6 +108,7 @@ def _convert_domain(domain: str) -> str:
 
 
 def _encode_label(label: str) -> str:
+    """Return one label of a domain in ASCII (IDNA 2008), or in normalised Unicode if it cannot be encoded."""
     # Python's own codec follows IDNA 2003, in which `faß.de` becomes `fass.de`, somebody else's domain.
     try:
         return label if label.isascii() else idna.encode(label, uts46=True).decode()

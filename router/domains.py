@@ -46,7 +46,10 @@ class Domains:
         self._round_at = -math.inf
 
     def on_timer(self, now: float) -> bool:
-        """Review the domains, less often the more there are. Return True if the weight of a link has changed."""
+        """Forget the recipient domains that no longer matter, and choose which of the others are advertised.
+
+        This runs less often the more domains there are. Return True if the weight of a link has changed.
+        """
         if now < self._round_at:
             return False
         waiting = self.list_waiting()

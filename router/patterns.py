@@ -153,6 +153,7 @@ class PatternSet:
         return matching
 
     def _fits(self, pattern: str, text: str) -> bool:
+        """Return True if a text matches a pattern in which `*` stands for any text."""
         if not (self._kind is ADDRESSES and "@" in pattern):
             return _fits_glob(pattern, text)
         # The halves are matched separately, or `ann@*` would match `"ann@x"@example.org`.

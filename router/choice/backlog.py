@@ -132,6 +132,7 @@ class Backlogs:
                 ingress_mmps=round(1000 * ingress_mps.get(class_id, 0.0)),
                 exit_mmps=round(1000 * traffic.delivered.read(now)),
                 onward_mmps=round(1000 * traffic.forwarded.read(now)),
+                # Diverted mail, which some exit refuses, says nothing about how long a peer's mail would wait.
                 waiting_count=self.count_waiting(class_id) if now - traffic.diverted_at > DIVERTED_S else 0,
                 line_ms=round(1000 * ages_s.get(class_id, 0.0)),
             )

@@ -77,7 +77,10 @@ class ClassView:
         return any(path.link.in_service for path in self.list_paths())
 
     def has_unknown_exit(self) -> bool:
-        """Return True if some exits have a cost, and the route names one that no node is known to reach."""
+        """Return True if some exits have a cost, and the route names one that no node is known to reach.
+
+        The unknown exit may be cheaper than the known ones, so a node that has just started waits to hear of it.
+        """
         if not self.tiers or not self.tiers[-1].cost:  # the last tier is the dearest
             return False
         known = set(self.bars).union(*(tier.hops for tier in self.tiers))

@@ -58,7 +58,10 @@ class Competition:
         """The demands on each class, by its id."""
 
     def list_ceded(self, case: Case) -> list[Hop]:
-        """Return the exits that a message leaves to competing classes."""
+        """Return the shared exits that a message must leave to other classes, which would otherwise finish later.
+
+        The message always keeps at least one exit. Urgent mail keeps all.
+        """
         query = case.query
         if len(case.view.destination.exits) < 2 or len(self._views.classes) < 2:
             return []
@@ -73,10 +76,11 @@ class Competition:
         return sorted(available - kept)
 
     def _list_demanded(self, case: Case, demand: Demand) -> frozenset[Hop]:
-        """Return the exits that a demand takes from a message now.
+        """Return the shared exits that a message must leave to one competing class of mail now.
 
-        A competitor with waiting mail gets all of its exits. One whose mail keeps coming, but does not wait, gets the
-        last free slot of each.
+        `demand` names the competitor and the exits that both use. A competitor with waiting mail gets all of them. One
+        that has delivered mail lately, but has none waiting, gets those with only one free slot. It gets none if it
+        would gain little and this message's own class has been waiting for a while.
         """
         now = case.now
         own = self._overflow.find_waiting(case.query.class_id, now)
@@ -90,7 +94,10 @@ class Competition:
         return frozenset()
 
     def _get_demands(self, view: ClassView, now: float) -> list[Demand]:
-        """Return the demands on a class, those of the largest backlogs first."""
+        """Return the claims of competing classes on the exits of a class, the largest backlog first.
+
+        The result is cached for `DEMANDS_KEPT_S`.
+        """
         class_id = view.destination.class_id
         cached = self._demands.get(class_id)
         if cached is None or now - cached.computed_at >= DEMANDS_KEPT_S:
@@ -111,7 +118,11 @@ class Competition:
         return sorted(competitors, key=lambda name: (self._backlogs.sum_cluster(name, now), name), reverse=True)
 
     def _find_demand(self, view: ClassView, competitor: str, now: float) -> Demand | None:
-        """Return the demand of a competitor if it would finish later than the class without their shared exits."""
+        """Return a competing class's claim on the exits that it shares with the class of `view`, or None.
+
+        The competitor has a claim if it would need longer for its backlog, were each class to use only the exits that
+        the other one lacks.
+        """
         class_id = view.destination.class_id
         ours = self._list_exits_in_use(RouteQuery(class_id), view, now)
         theirs = self._list_exits_in_use(RouteQuery(competitor), self._views.get(competitor, now), now)
@@ -132,7 +143,10 @@ class Competition:
         )
 
     def _list_exits_in_use(self, query: RouteQuery, view: ClassView, now: float) -> frozenset[Hop]:
-        """Return the exits, here and at other nodes, that a message may use in the tiers which are in use."""
+        """Return the working exits, here and at other nodes, whose cost a message may incur now.
+
+        Those are the exits of the cheapest working tier, and of the dearer tiers to which the mail overflows.
+        """
         tiers = view.list_tiers_in_use(self._overflow.compute_cost_max(query, view, now))
         own = [link for tier in tiers for link in tier.exits if link.usable]
         remote = [path.exits for tier in tiers for path in tier.list_paths(query.trace)]

@@ -58,7 +58,11 @@ class Credits:
     # -- granting credit -----------------------------------------------------------------------------------------------
 
     def grant(self, view: ClassView, query: RouteQuery, waiting: int, now: float) -> Credit:
-        """Return the credit for the peer that has sent a message, of whose mail of that kind `waiting` wait here."""
+        """Return the flow-control credit for the peer that has sent a message: how many more it may send, or when.
+
+        `waiting` is the number of that peer's messages of the same kind that wait here. About as many may wait as this
+        node passes on in `HORIZON_S`.
+        """
         class_id = query.class_id
         traffic = self._backlogs.track_traffic(class_id)
         passed_mps = traffic.passed_on[query.source].read(now)
@@ -80,7 +84,10 @@ class Credits:
     # -- using credit --------------------------------------------------------------------------------------------------
 
     def count_left(self, link: MeasuredLink, query: RouteQuery, now: float, *, diverted: bool = False) -> int:
-        """Return how many more messages a peer may get, whatever the free slots of its link."""
+        """Return how many more messages flow control lets this node send to a peer, ignoring free connections.
+
+        `diverted` mail, which some exit refuses, has separate credit, and so has urgent mail.
+        """
         if not query.urgent and not diverted and self._would_only_swap(link, query.class_id, now):
             return 0
         traffic = self._backlogs.read_traffic(query.class_id)
@@ -103,7 +110,10 @@ class Credits:
     def begin(
         self, link: MeasuredLink, class_id: str, source: Source, count: int, now: float, *, diverted: bool
     ) -> None:
-        """Record that attempts begin on a link for `count` messages from one source."""
+        """Count `count` attempts that begin on a link, for the flow control between nodes.
+
+        Mail from a peer raises the credit that the peer is granted, and mail to a peer uses this node's credit there.
+        """
         traffic = self._backlogs.track_traffic(class_id)
         traffic.inflight += count
         if source.node_id:
@@ -123,7 +133,11 @@ class Credits:
         urgent: bool,
         diverted: bool,
     ) -> None:
-        """Record the end of `count` attempts, of which `accepted` have succeeded, and the credit in a peer's reply."""
+        """Record the end of `count` attempts, of which `accepted` have succeeded, and the credit in a peer's reply.
+
+        The credit says how many more messages the peer takes, or how long this node must pause. Mail that is `urgent`,
+        or `diverted` from an exit that refuses it, has separate credit.
+        """
         traffic = self._backlogs.track_traffic(class_id)
         traffic.inflight = max(0, traffic.inflight - count)
         if hop.kind is not PEER:
@@ -148,7 +162,7 @@ class Credits:
             heapq.heappush(self._pause_ends, credit.resumes_at)
 
     def _estimate_allowance(self, hop: Hop, class_id: str, backlog: int, accepted_mps: float, now: float) -> Allowance:
-        """Return the credit that a node of 0.1.0 would grant, which replies only with its backlog.
+        """Estimate how many more messages a peer of release 0.1.0 can take, which reports only its backlog.
 
         The rate at which it has accepted this node's mail counts too, because its advertised rate lags behind.
         """

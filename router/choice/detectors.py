@@ -34,7 +34,10 @@ class Detectors:
     """Returns the exits that a message leaves to other classes (`router.choice.competition`)."""
 
     def open_case(self, query: RouteQuery, view: ClassView, now: float, *, is_dry_run: bool) -> Case:
-        """Return the case of a message, with its bars. Each detector sees the bars of those before it."""
+        """Return the routing state (`Case`) of a message, with the reasons (bars) that keep it from each hop.
+
+        The order of the checks matters, because some bars are waived if the earlier ones leave no other exit.
+        """
         case = Case(query, view, _name_chooser(query, view, now), now, is_dry_run, futile=query.refused_by)
         case.may_transfer = not query.trace or self.may_transfer(query.trace)
         if view.bars:
@@ -62,7 +65,7 @@ class Detectors:
         return case
 
     def _bar_exit(self, case: Case, link: MeasuredLink) -> None:
-        """Add the bars that follow from the settings and limits of one exit."""
+        """Keep a message from an exit that is at a limit, has only hung connections, or is a busy or blocking MX."""
         if link.limiter is not None and (bar := _find_limit_bar(link, case.query, case.now)):
             _add(case, {link.hop: bar})
         if link.stranded and link.stranded >= link.connections_max:
@@ -71,7 +74,11 @@ class Detectors:
             _add(case, self._list_site_bars(case, link))
 
     def _list_sender_bars(self, case: Case) -> dict[Hop, Bar]:
-        """Bar the exits that refuse the sender. Mail that may be spam gets to backups only within its allowance."""
+        """Return a bar (a reason not to use a hop) for each exit that is suspended for the sender of a message.
+
+        A `run` is the series of refusals behind a suspension. If they may be about spam, the backup hosts are barred
+        too, to protect those accounts, unless `_may_move` still allows the sender's mail there.
+        """
         query = case.query
         runs = {}
         for link in case.view.exits:
@@ -94,12 +101,18 @@ class Detectors:
         return dict.fromkeys(backups, Bar(gate.MAY_BE_SPAM)) | bars
 
     def _may_move(self, hop: Hop, run: Run, sender: str) -> bool:
-        """Return True if an exit has given no verdict in a run, and the sender's allowance there is not used up."""
+        """Return True if mail that an exit may have refused as spam can still be tried at a backup host.
+
+        No refusal in the series `run` may be a definite verdict, and the sender's allowance must not be used up.
+        """
         has_verdict = not all(refusal.reading.is_objection for refusal in run.refused.values())
         return not has_verdict and self.suspensions.allowances.has_room(hop, sender)
 
     def _list_reported_bars(self, case: Case) -> dict[Hop, Bar]:
-        """Bar the exits that have lately refused the sender or a domain elsewhere, unless this node can test them."""
+        """Return bars for the exits that, as other nodes report, refuse a message's sender or recipient domain.
+
+        Exits to which this node has a working link are left out, because it can find out for itself.
+        """
         query = case.query
         own = {link.hop.id for link in case.view.exits if link.in_service}
         return {
@@ -111,7 +124,8 @@ class Detectors:
     def _list_domain_bars(self, case: Case) -> dict[Hop, Bar]:
         """Bar the exits that refuse the domain of a recipient, or are blocked there.
 
-        A blocked exit would lose the message. So its bar is firm for a while if the other exits have only just failed.
+        A bar is usually waived for a message's last exit. But an exit that the domain has lately blocked would lose the
+        message, so its bar is firm (never waived) while the route has other exits that may recover.
         """
         query = case.query
         view = case.view
@@ -122,9 +136,10 @@ class Detectors:
         return {hop: Bar(gate.DOMAIN_CLOSED, is_firm=hop in firm) for hop in sorted(closed)}
 
     def _list_site_bars(self, case: Case, link: MeasuredLink) -> dict[Hop, Bar]:
-        """Bar a domain's MX hosts if their site takes no attempt now, and the peers if the mail must stay here.
+        """Return the hops that a message may not use because of its site, the MX hosts that its domain shares.
 
-        A real message for a new domain causes a look-up of its MX records.
+        The MX hosts are barred while they block this node, are busy, or have not been looked up. Peers are barred
+        during the look-up and while the site throttles this node. Except in a dry run, a new domain starts a look-up.
         """
         domain = self.sites.get(link.hop) if case.is_dry_run else self.sites.find(link.hop, case.now)
         if (
@@ -146,7 +161,7 @@ class Detectors:
 
 
 def list_closures(case: Case) -> tuple[Closure, ...]:
-    """Return what this node's own exits refuse of a message's envelope, for the node that gets the message next."""
+    """Return which of this node's exits refuse a message's sender or domain, so the next node can avoid them."""
     query = case.query
     closures = []
     for link in case.view.exits:
@@ -163,7 +178,12 @@ def is_throttled(link: MeasuredLink, domain: Domain) -> bool:
 
 
 def _list_hang_bars(case: Case) -> Iterator[dict[Hop, Bar]]:
-    """Yield groups of bars for hops that hang. The worst hops come first, so that the least bad are the last exits."""
+    """Yield groups of hops that a message should avoid because they leave mail unanswered, each with its reason.
+
+    A group is ignored if it would leave the message no exit, so the worst hops come first. An ejected link is one that
+    is paused for hanging. Urgent and unauthenticated mail avoids it for longer, so that other mail tests it first. A
+    mute one has not even answered late.
+    """
     query = case.query
     view = case.view
     spared_s = hangs.SPARED_S if query.urgent or query.stranger else 0.0
@@ -194,7 +214,7 @@ def _describe_block(site: Site) -> Bar:
 
 
 def _list_declined_bars(case: Case) -> dict[Hop, Bar]:
-    """Bar the exits whose objection is final, unless a reload or a sink has left the message no other hop."""
+    """Bar the exits that have refused a message for good, unless a reload or a sink has left it no other hop."""
     hops = ways.list_route_exits(case.view).union(case.query.named)
     has_others = case.chooser is Chooser.FALLBACK or not hops.issubset(case.query.declined_by)
     return dict.fromkeys(case.query.declined_by, Bar(gate.DECLINED)) if has_others else {}
@@ -203,7 +223,8 @@ def _list_declined_bars(case: Case) -> dict[Hop, Bar]:
 def _list_size_bars(case: Case) -> dict[Hop, Bar]:
     """Bar the exits for which a message is too large.
 
-    Such an exit would bounce the message, so it is the last exit only if no hop that takes the size can come back.
+    Such an exit would bounce the message. So the bar is firm (not waived for the last working exit) if the message has
+    another hop to wait for.
     """
     too_small = [link for link in case.view.named if 0 < link.terms.size_bytes_max < case.query.size_bytes]
     is_firm = case.chooser is Chooser.FALLBACK or len(too_small) < len(case.view.named)
@@ -211,6 +232,10 @@ def _list_size_bars(case: Case) -> dict[Hop, Bar]:
 
 
 def _find_limit_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | None:
+    """Return why an exit's quota keeps a message from it now, or None. Other nodes share that quota.
+
+    Urgent mail is also kept from a smart host that refuses everything for its rate, so that it may use a backup host.
+    """
     limiter = link.limiter
     if limiter is None or not link.in_service:
         return None
@@ -229,6 +254,10 @@ def _find_limit_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | 
 
 
 def _name_chooser(query: RouteQuery, view: ClassView, now: float) -> Chooser:
+    """Return who decides a message's next hop, which determines the restrictions that are waived for it.
+
+    `DOUBT` means that a hop may already have the message, and `HAND_OVER` that this node is being drained.
+    """
     if query.prefer is not None:
         return Chooser.DOUBT
     if query.named:
@@ -241,7 +270,10 @@ def _name_chooser(query: RouteQuery, view: ClassView, now: float) -> Chooser:
 
 
 def _add(case: Case, bars: Mapping[Hop, Bar]) -> None:
-    """Add the bars of one detector to a case, except those that `gate.EXCEPTIONS` lifts."""
+    """Record reasons (bars) that keep a message from some hops, except those that `gate.EXCEPTIONS` waives.
+
+    Some are waived because of who chooses the hop, and some if they would leave the message without any exit.
+    """
     may_be_lifted = not all(map(gate.holds_for_last_exit, bars.values()))
     leaves_no_exit = may_be_lifted and not _has_exit_beside(case, bars)
     for hop, bar in bars.items():
@@ -252,9 +284,9 @@ def _add(case: Case, bars: Mapping[Hop, Bar]) -> None:
 
 
 def _has_exit_beside(case: Case, bars: Mapping[Hop, Bar]) -> bool:
-    """Return True if a message would still have a working hop with these further bars.
+    """Return True if a message would still have a working way out if the hops in `bars` were closed to it too.
 
-    A host whose rate has kept the message waiting for long is no better than one that may have stopped hanging.
+    When the bars are only for hangs, an old message does not count rate-limited hosts: it had better test the hung one.
     """
     hopeless = {hop for hop, bar in bars.items() if bar.reason.at_every_node or hop in case.view.hanging}
     if case.query.age_s > RATE_WAIT_MAX_S and all(bar.reason in (gate.HANGS, gate.LINK_HANGS) for bar in bars.values()):

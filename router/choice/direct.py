@@ -41,7 +41,10 @@ class DirectDelivery:
     # -- busy sites ----------------------------------------------------------------------------------------------------
 
     def blame_site(self, case: Case, answer: NoHop) -> NoHop:
-        """Return why a message waits whose site takes no attempt now, and queue its domain for a turn there."""
+        """Return why a message waits whose MX hosts (its site) take no attempt now, and queue its domain for them.
+
+        If the hop was prescribed for the message, the earlier reason `answer` stands, unless that is a back-off.
+        """
         link = case.view.mx_link
         assert link is not None
         if not case.is_free and answer.reason is not WaitReason.BACKING_OFF:
@@ -60,7 +63,8 @@ class DirectDelivery:
     def bypass_mx_hosts(self, case: Case, heed_objection: Callable[[Case], Choice | None]) -> Choice | None:
         """Send a message whose MX hosts block this node or cannot be reached to a fallback host or to the partner.
 
-        `heed_objection` answers for a message to which one of the fallback hosts has objected.
+        The partner is a node that delivers from another IP address. `heed_objection` decides for a message that a
+        fallback host has refused before. None means that ordinary routing goes on.
         """
         link = case.view.mx_link
         if link is None or not case.is_free:
@@ -99,7 +103,10 @@ class DirectDelivery:
         return domain.site.is_paused_by_fault(case.now) or not link.in_service or link.hop in case.query.avoid
 
     def _find_partner_link(self, case: Case) -> MeasuredLink | None:
-        """Return the link to this node's partner, or None if it is of no use or the message was moved before."""
+        """Return the link to the partner, the node that retries from another IP address what MX hosts block here.
+
+        Return None if the partner cannot deliver the message, or if the message has gone to a partner once before.
+        """
         query = case.query
         view = case.view
         if not (self._sites.policy.move_when_blocked and case.may_transfer):

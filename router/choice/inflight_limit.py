@@ -38,7 +38,10 @@ With a higher value, a slow cheap host is idle for longer at the end of a burst.
 
 
 def count_allowed(link: MeasuredLink, view: ClassView, backlogs: Backlogs, now: float) -> float:
-    """Return how many more messages an exit may get."""
+    """Return how many more messages an exit may have in flight: as many as it can finish within a time horizon.
+
+    This keeps mail from piling up at a slow exit while others are idle. The result is infinite if no limit applies.
+    """
     if not _is_limited(link, view):
         return math.inf
     time_left_s = estimate_time_left_s(backlogs, view.destination.class_id, now)
@@ -50,9 +53,9 @@ def count_allowed(link: MeasuredLink, view: ClassView, backlogs: Backlogs, now: 
 
 
 def _is_limited(link: MeasuredLink, view: ClassView) -> bool:
-    """Return True if mail that is held back from an exit may find a quicker one.
+    """Return True if an exit's mail in flight is to be limited, because mail held back may find a quicker exit.
 
-    A node without peers has all mail in its own windows. It limits only a slow exit, beside another of the same cost.
+    A node without peers limits only a slow exit, and only if it has another one of the same cost.
     """
     if len(view.destination.exits) - len(view.hanging) < 2:
         return False
@@ -96,9 +99,10 @@ def estimate_time_left_s(backlogs: Backlogs, class_id: str, now: float) -> float
 
 
 def compute_tier_horizon_s(view: ClassView, cost: int) -> float:
-    """Return the least horizon of the exits of a slow tier; 0 for a quick tier and for the most expensive one.
+    """Return how many seconds' worth of mail the exits of one cost may always have in flight.
 
     With less, a cheap host whose replies take seconds would get few messages at a time, and its mail would overflow.
+    The result is 0 for a quick tier and for the most expensive one.
     """
     latency_s = next((tier.estimate_latency_s() for tier in view.tiers[:-1] if tier.cost == cost), 0.0)
     return HORIZON_LATENCIES**2 * latency_s if latency_s > HORIZON_MIN_S else 0.0

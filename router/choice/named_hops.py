@@ -56,7 +56,7 @@ def _explain_wait(case: Case, bars: Mapping[MeasuredLink, Bar]) -> NoHop:
 
 
 def _describe(case: Case, link: MeasuredLink, bar: Bar) -> NoHop:
-    """Return the obstacle for a message that waits for one barred hop."""
+    """Return the reason for waiting of a message that `bar` keeps from a hop: a suspension, a limit or another."""
     if bar.run is not None:
         return obstacles.wait_for_suspensions({link.hop: bar.run})
     if link.limiter is not None and bar.reason in (*gate.OF_QUOTAS, gate.OVER_RATE):

@@ -127,10 +127,11 @@ class NextHopChooser:
         return Selected(link, Rule.PINNED) if obstacle is None else self._refine(case, NoHop(obstacle))
 
     def _return_to_objecting_exit(self, case: Case) -> Choice | None:
-        """Send a message only to the exit that has objected to it, so that a bad message spoils no other account.
+        """Retry a message only at the exit that has refused it, so that a bad message spoils no other account.
 
-        The message is free again if the operator has removed or drained the exit, or if other mail has shown that the
-        exit was at fault. A verdict on a recipient or on the size also does not make it wait for an exit that is down.
+        Return None, which frees the message, if the operator has removed or drained the exit, or if other mail has
+        shown that the exit was at fault. After a refusal of a recipient or of the size, it is also free if the exit is
+        down.
         """
         query = case.query
         hop = query.stay_at
@@ -152,7 +153,10 @@ class NextHopChooser:
         return obstacles.find_obstacle_at_objecting_exit(case, link) or Selected(link, Rule.STAYS)
 
     def _wait_until_named(self, case: Case, hop: Hop) -> NoHop | None:
-        """Keep a message from the hops that a sink names now, if another exit in use has refused its content."""
+        """Make a message wait whose content `hop` may have refused, if a routing plugin now names only other hops.
+
+        This keeps possible spam from other accounts. Return None if `hop` is removed, drained or barred for the class.
+        """
         link = self._adjacency.get(hop)
         if link is None or link.breaker.state is HopState.DRAINING or hop in case.view.bars:
             return None
@@ -161,7 +165,10 @@ class NextHopChooser:
         return None
 
     def _is_exit_at_fault(self, case: Case) -> bool:
-        """Return True if the exit that has objected to a message is firmly suspended, and not for what may be spam."""
+        """Return True if the exit that has refused a message refuses other mail too, so the message may go elsewhere.
+
+        The exit must be firmly suspended, either for the whole class, or for the sender without a suspicion of spam.
+        """
         query = case.query
         assert query.stay_at is not None
         run = self._suspensions.find(query.stay_at, query.class_id, query.sender)
@@ -190,7 +197,10 @@ class NextHopChooser:
         return None
 
     def _use_tiers(self, case: Case) -> Selected | None:
-        """Offer a message to the tiers up to the first one that works, and to further ones while its mail overflows."""
+        """Choose a hop from the tiers (groups of exits of equal cost), the cheapest first. None if none is free.
+
+        The message waits for a tier that is merely busy, unless its backlog is late enough to overflow to a dearer one.
+        """
         view = case.view
         case.awaits_gossip = case.now < self._listens_until and view.has_unknown_exit()
         for tier in view.tiers:
@@ -211,7 +221,10 @@ class NextHopChooser:
         return Selected(own_exit, Rule.NEXT_IN_TURN) if own_exit is not None else None
 
     def _is_overflow(self, case: Case, tier: Tier) -> bool:
-        """Return True if a message uses a tier although a cheaper one works, as found here or by its previous node."""
+        """Return True if a message uses a tier (exits of equal cost) although a cheaper one works and is only busy.
+
+        This node may have found that, or the previous one, which then says in its transfer what cost it allows.
+        """
         if not tier.cost or (tier.is_backup and case.is_sent_to_backup):
             return False
         if case.may_wait:
@@ -223,7 +236,7 @@ class NextHopChooser:
     # -- steps for mail that the tiers in use have not taken -----------------------------------------------------------
 
     def _hand_over(self, case: Case) -> Selected | None:
-        """Send a message that this node must get rid of towards a more expensive tier, if no peer has a cheap one."""
+        """Choose a peer with a dearer exit for the mail of a draining node, if no peer leads to a cheap exit."""
         if not case.must_hand_over:
             return None
         for tier in case.view.tiers[len(case.tried_tiers) :]:
@@ -246,7 +259,7 @@ class NextHopChooser:
         return self._refine(case, obstacles.explain_wait(case))
 
     def _refine(self, case: Case, answer: NoHop) -> NoHop:
-        """Name the limit, the site or the suspension that lies behind an obstacle, if there is one."""
+        """Replace a general reason for waiting with its cause, if that is a limit, busy MX hosts or a suspension."""
         answer = obstacles.blame_limits(case, answer)
         if (mx_link := case.view.mx_link) is not None and case.is_barred(mx_link.hop, gate.SITE_BUSY):
             return self._direct.blame_site(case, answer)

@@ -18,7 +18,7 @@ DEAD_ENDS = (WaitReason.BACKING_OFF, WaitReason.EVERY_PATH_BACK, WaitReason.NO_P
 
 
 def explain_wait(case: Case) -> NoHop:
-    """Return why a message waits that every step has passed."""
+    """Return why a message waits for which routing has found no hop, judging by the hops that it was offered to."""
     exits = case.busy_exits
     if any(link.hop not in case.bars for link in exits):
         return NoHop(Obstacle.NO_SLOT)
@@ -46,6 +46,7 @@ def _explain_dead_end(case: Case) -> NoHop:
 
 
 def _explain_no_path(view: ClassView) -> NoHop:
+    """Return why a class has no path to an exit: a host is set aside, the policy forbids it, or none exists."""
     if set_aside := view.list_barred(gate.SET_ASIDE):
         return NoHop(Obstacle.SET_ASIDE, hop=set_aside[0].id)
     if view.blocking_rules:
@@ -72,7 +73,7 @@ def find_pin_obstacle(case: Case, link: MeasuredLink) -> Obstacle | None:
 
 
 def find_obstacle_at_objecting_exit(case: Case, link: MeasuredLink) -> NoHop | None:
-    """Return why a message cannot go back to the exit that has objected to it now, or None if it can."""
+    """Return why a message cannot be retried now at the exit that has refused it, or None if it can."""
     bar = gate.check(case, link, Chooser.OBJECTION)
     if bar is None:
         return None
@@ -115,7 +116,10 @@ def _is_paced(case: Case, link: MeasuredLink) -> bool:
 
 
 def blame_suspensions(case: Case, answer: NoHop) -> NoHop:
-    """Return the suspension or the objection that leaves a message without a hop; otherwise `answer`."""
+    """Return a more exact reason than `answer` if a message has no hop left because exits refuse it.
+
+    The exits may be suspended after a series of refusals, or have refused this message for good.
+    """
     if answer.reason not in DEAD_ENDS or not case.is_free:
         return answer
     runs = list_suspensions(case)

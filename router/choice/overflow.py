@@ -65,7 +65,11 @@ class TrackedBacklog:
     """When the backlog was last found to be late."""
 
     def note_length(self, count: int, allowed_s: float, now: float) -> None:
-        """Record that `count` messages wait, each of which may wait for `allowed_s`."""
+        """Record that `count` messages wait, each of which may wait for `allowed_s`.
+
+        Messages that join at about the same time form one cohort, so that waits can be estimated without a record of
+        each message.
+        """
         self.seen_at = now
         cohorts = self.cohorts
         done_after = self.left_count + count
@@ -102,7 +106,11 @@ class TrackedBacklog:
         return max(now - cohort.joined_at + (cohort.done_after - left_count) / mps for cohort in self.cohorts)
 
     def count_further_tiers(self, allowed_s: float, now: float) -> int:
-        """Return how many tiers beyond the cheapest one the mail needs: more the longer the backlog stays late."""
+        """Return how many tiers beyond the cheapest one the mail needs: more the longer the backlog stays late.
+
+        A tier is a group of exits of equal cost. The backlog is late if some message is expected to wait longer than
+        `allowed_s`. This also records since when it has been late.
+        """
         if self.estimate_wait_s(allowed_s, now) <= allowed_s:
             self.late_since = math.inf
             return 0
@@ -132,7 +140,11 @@ class OverflowDetector:
         """The overflow of peers, by class id and source."""
 
     def compute_cost_max(self, query: RouteQuery, view: ClassView, now: float) -> int:
-        """Return the cost of the most expensive tier to which a message may overflow now, or 0. It is no backup's."""
+        """Return the highest cost of an exit that a message may use now instead of waiting for a cheaper one, or 0.
+
+        The cost rises while the backlog is late, or if the previous node has allowed it. It never reaches a backup
+        host.
+        """
         allowed_s = view.destination.overflow_after_s
         if query.urgent or not allowed_s:
             return OVERFLOW_COST_MAX
@@ -147,7 +159,7 @@ class OverflowDetector:
         return max([cost_max, *(tier.cost for tier in further if not tier.is_backup)])
 
     def note_begin(self, class_id: str, source: Source, count: int) -> None:
-        """Record that attempts begin for `count` messages of one source."""
+        """Take `count` messages whose attempts begin off the backlog, and off their peer's count of overflow mail."""
         if class_id in self._waiting:
             self._waiting[class_id].note_left(count)
         if self._hinted and (hinted := self._hinted.get((class_id, source))) is not None:

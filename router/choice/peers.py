@@ -55,9 +55,10 @@ class PeerChooser:
         return len(trace) < self.hops_max
 
     def choose(self, case: Case, tier: Tier, own_exit: MeasuredLink | None) -> Selected | None:
-        """Return the best path to a tier if it beats `own_exit`, which is this node's exit that is free, if any.
+        """Return the peer with the best path to a tier (exits of equal cost), if that beats this node's own exits.
 
-        If no path is chosen, the peers on the message's paths are added to `case.busy_peers`.
+        `own_exit` is this node's free exit, if any. If no path is chosen, the peers on the message's paths are added to
+        `case.busy_peers`, as hops for which it may wait.
         """
         if own_exit is not None and own_exit.stalled:
             own_exit = None
@@ -142,6 +143,7 @@ class PeerChooser:
         now = case.now
         waiting = 1 if case.query.urgent else self._backlogs.count_waiting(case.query.class_id)
         mx_link = case.view.mx_link
+        # Mail for MX hosts leaves from this node's address, unless its backlog is large.
         if mx_link is not None and mx_link.usable:
             return math.inf if waiting > DIRECT_WAITING_MAX else 0.0
         mps = sum(
@@ -163,7 +165,11 @@ class PeerChooser:
         return (), Rule.SHORTEST
 
     def _list_rules(self, case: Case, tier: Tier) -> Iterator[Rule]:
-        """Yield the rules by which a message may go to a peer, in the order in which they are tried."""
+        """Yield the kinds of path by which a message may go to a peer, in the order in which they are tried.
+
+        `trace` lists the nodes that it has visited. A detour avoids them, a step back may return to one, and an overdue
+        message, which has waited here for several seconds, may do either.
+        """
         query = case.query
         trace = query.trace
         if not case.view.peers:

@@ -29,7 +29,10 @@ class Shares:
         return sorted(due, key=lambda hop: (-debts[hop], hop))
 
     def note_begin(self, view: ClassView, hop_id: str, count: int, *, from_clients: bool) -> None:
-        """Record that attempts begin for `count` messages of a class, which are meant for the hop with this id."""
+        """Update how much mail is owed to hosts with a promised share, as `count` attempts begin for `hop_id`.
+
+        Each message from a client adds a host's share to its debt, and each message for that host pays off one.
+        """
         for hop, share in view.shares.items():
             earned = share if from_clients else 0.0
             paid = 1 if hop.id == hop_id else 0

@@ -101,7 +101,7 @@ class Standby:
         return tuple(hop_ids[:ACCOUNTS_MAX])
 
     def update_members(self, snapshot: Snapshot, others: Sequence[NodeRecord]) -> None:
-        """Take in a new state of the gossip database. `others` are its records of the other members."""
+        """Remember from gossip which other members are present, and which of them are workers of this machine."""
         away = frozenset(snapshot.away)
         self._own = next((node for node in snapshot.nodes if node.node_id == self._node_id), None)
         self._others = [node for node in others if not (node.info.left or node.node_id in away)]
@@ -120,7 +120,11 @@ class Standby:
         self._review_at = -math.inf
 
     def review(self, now: float) -> list[Transition]:
-        """Update the states of the links if a path has changed or a review is due, and return the changes."""
+        """Put links to smart hosts on standby (unused) or back into use, and return the changes of state.
+
+        A link is on standby while other members use or retry the host for this one. The check runs at intervals, and
+        whenever the paths have changed.
+        """
         own = self._own
         if own is None:
             return []
@@ -140,7 +144,11 @@ class Standby:
         return transitions
 
     def _review_link(self, own: NodeRecord, link: MeasuredLink, now: float) -> list[Transition]:
-        """Put one link on standby or back into use, and decide whether this worker probes it."""
+        """Put a link on standby if other members use or retry its host for this one, and otherwise back into use.
+
+        Of the workers of one machine (siblings), only the one with the lowest node id probes the host. None does while
+        they are still meeting each other after a start.
+        """
         reports = self._adjacency.reports.get_links(link.hop)
         at_siblings = {node.node_id: reports[node.node_id].status for node in self._siblings if node.node_id in reports}
         if len(self._siblings) + 1 >= link.settings.worker_count:
@@ -158,7 +166,10 @@ class Standby:
         return transitions
 
     def _find_tester(self, link: MeasuredLink, at_siblings: Mapping[NodeId, LinkStatus], now: float) -> Cause | None:
-        """Return the cause for a standby if another worker retries a host. Of several, the lowest node id goes on."""
+        """Return a reason to leave a link unused if another worker of this machine is retrying its host, or None.
+
+        If several workers find the host down, the one with the lowest node id retries it for all.
+        """
         testers = [node_id for node_id, status in at_siblings.items() if status is LinkStatus.DOWN]
         breaker = link.breaker
         if not testers or now - breaker.succeeded_at < WORKING_S:
@@ -171,7 +182,10 @@ class Standby:
     def _find_users(
         self, own: NodeRecord, link: MeasuredLink, reports: Mapping[str, LinkState], now: float
     ) -> Cause | None:
-        """Return the cause for a standby if others are the direct users of an account, and take all its mail."""
+        """Return a reason to leave a link unused if other members can send all its mail to the host, or None.
+
+        Only a few members, the direct users, connect to an account with tight limits.
+        """
         hop = link.hop
         if now < self._needed_until.get(hop, -math.inf):
             return None
@@ -186,7 +200,11 @@ class Standby:
     def _name_users(
         self, own: NodeRecord, link: MeasuredLink, reports: Mapping[str, LinkState], now: float
     ) -> list[str]:
-        """Return the direct users of a host, or an empty list if its limits need none."""
+        """Return the members that connect to a limited host for the whole cluster, or an empty list if all may.
+
+        For a configured limit, they are taken in an order on which all members agree. For a rate that was learned from
+        refusals, they are chosen among the members that have learned it, and only if mail has to wait for this host.
+        """
         hop = link.hop
         is_awaited = any(self._may_wait_for(link, rule) for rule in self._rules.get(hop.name, ()))
         count = self._limits.count_users(hop, is_awaited=is_awaited)
@@ -201,7 +219,7 @@ class Standby:
         return not any(other.usable and not (other.limiter and other.limiter.paces) for other in equals)
 
     def _take_users(self, members: Sequence[str], count: int, link: MeasuredLink) -> list[str]:
-        """Return the first `count` members, and one more for each whose own link holds mail back.
+        """Choose the members that connect to a limited account: the first `count`, plus one for each saturated link.
 
         If there are too few, this node is a user as well. No more members connect than the account has connections.
         """
@@ -214,9 +232,10 @@ class Standby:
         return [*users, self._node_id]
 
     def _order_members(self, own: NodeRecord, hop: Hop, reports: Mapping[str, LinkState]) -> list[str]:
-        """Return this node, and the members that could take the mail of others, in the order in which they are named.
+        """Return the candidates for connecting to a limited account on behalf of the cluster, the preferred first.
 
-        Members that take no part in the naming come first, because they use the account in any case.
+        They are this node and the members that can relay mail to the host. Members that take no part in this election
+        come first, because they connect in any case.
         """
         fixed = []
         machines: dict[str, str] = {}
@@ -235,7 +254,10 @@ class Standby:
         return [*fixed, *rank_users(group.id, machines | {self._node_id: name_machine(own)})]
 
     def _passes_on(self, rule: RouteRule, link: MeasuredLink, users: Collection[str], now: float) -> bool:
-        """Return True if the mail that a route has for a host may go through one of its `users`, and can."""
+        """Return True if a route does not need this node's own link to a host.
+
+        Either its policy forbids the host, or its mail can get there through one of the members in `users`.
+        """
         if rule.policy.refuse_exit(link.terms) is not None:
             return True
         is_pinned = any(pin.hop == link.hop for pin in self._views.pins.values())
@@ -250,7 +272,7 @@ class Standby:
 
 
 def needs_own_link(case: Case, link: MeasuredLink, reason: WaitReason) -> bool:
-    """Return True if a message that waits for this reason will not reach an exit through other members.
+    """Return True if a waiting message needs this node's standby link, as no other member can send it to the exit.
 
     One that has just failed at a member is given time to try again.
     """

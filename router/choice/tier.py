@@ -146,6 +146,11 @@ class Tier:
         return self._ways[rule, trace]
 
     def _list_paths_by_rule(self, rule: Rule, trace: Trace) -> Sequence[PeerPath]:
+        """Return the paths through peers of one kind, for a message that has visited the nodes in `trace`.
+
+        A detour avoids those nodes. A step back may return to one, but repeats no transfer. An overdue message may take
+        a detour or go back. A second opinion is any exit of a peer that the message has not visited.
+        """
         match rule:
             case Rule.DETOUR:
                 return self.list_paths(trace, detours=True)
@@ -164,7 +169,11 @@ class Tier:
                 return self.list_paths(trace)
 
     def _search_paths(self, avoided: frozenset[str], feeders: frozenset[str]) -> Sequence[PeerPath]:
-        """Return the paths that enter no `avoided` node, to the exits that none of the `feeders` feeds."""
+        """Return the peers that lead to this tier's exits without entering an `avoided` node, the nearest first.
+
+        A smart host is left out if one of the nodes in `feeders` has an unsaturated link to it, because a longer path
+        would add no throughput.
+        """
         arcs_by_exit = self._group_arcs(feeders)
         if not (arcs_by_exit and self.remote_arcs):
             return ()
@@ -181,10 +190,10 @@ class Tier:
         return sorted(paths, key=lambda path: (path.length, path.link.hop.id))
 
     def _group_arcs(self, feeders: frozenset[str]) -> dict[Hop, list[Arc]]:
-        """Return the links of all nodes by the exit to which they lead, without the exits that `feeders` feed.
+        """Group the links of all nodes by exit, without the exits to which a node in `feeders` has a free link.
 
-        Each node has its own connections to MX hosts, so one node's link to them makes no other one needless. Mail
-        for an exit on standby is spread over all its direct users, because each of them has a part of its limits.
+        MX hosts are always kept, because each node has its own connections to them. If this node drains, or leaves an
+        exit to other members (standby), its mail is spread over all their links to the exit.
         """
         fed = {arc.hop for arc in self.remote_arcs if arc.origin in feeders and not arc.full}
         spread = self.hops if self.draining else {link.hop for link in self.exits if link.is_on_standby}
@@ -200,7 +209,7 @@ class Tier:
     # -- exits for the mail of peers -----------------------------------------------------------------------------------
 
     def list_exits(self, trace: Trace, *, overflowed: bool = False) -> tuple[MeasuredLink, ...]:
-        """Return the exits for which a message has come here: those that its last node does not feed in another way.
+        """Return this node's exits for a message from a peer: those to which that peer has no shorter free path.
 
         If none of these is usable, all exits are returned, unless the message has `overflowed` from this tier.
         """

@@ -36,12 +36,17 @@ REFUSED = Reason("it has refused this message", CandidateVerdict.REFUSING, at_ev
 
 
 def list_ways(case: Case, rules: Iterable[Rule] = AT_ONCE, tiers: Sequence[Tier] | None = None) -> Iterator[Way]:
-    """Yield the ways out that some rules allow a message. Paths through peers lead to `tiers`, by default to all."""
+    """Yield a message's ways out of the cluster: each is a first hop and an exit, with what bars the message there.
+
+    `rules` selects the kinds of way, of which `NEXT_IN_TURN` means this node's own links. Paths through peers lead to
+    `tiers`, by default to all.
+    """
     query = case.query
     for rule in rules:
         if rule is Rule.NEXT_IN_TURN:
             yield from (find_own_way(case, link) for link in _list_own_links(case))
         elif _may_use(rule, case):
+            # An exit that refuses this node's IP address may accept the message from another node.
             has_other_address = rule is Rule.SECOND_OPINION and query.about is About.ADDRESS
             for tier in case.view.tiers if tiers is None else tiers:
                 for way in tier.list_ways(rule, query.trace):
@@ -84,7 +89,10 @@ def _may_use(rule: Rule, case: Case) -> bool:
 
 
 def _add_bars(case: Case, way: Way, *, judges_exit: bool) -> Way:
-    """Return a way with the bars of its first hop, and those of a further exit that hold at every node."""
+    """Return a way (a first hop and an exit) with the reasons, or bars, that keep a message from taking it.
+
+    With `judges_exit`, the exit's bars that hold at every node are included, and so is its refusal of the message.
+    """
     query = case.query
     if not (case.bars or query.refused_by):
         return way

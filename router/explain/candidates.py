@@ -65,7 +65,11 @@ class Candidates:
         return {hop: unpromised * weight / sum(rest.values()) for hop, weight in rest.items()} | promised
 
     def _weigh_exits(self) -> dict[Hop, float]:
-        """Return the weights of the exits in use. Balance weights hold only in a tier, so overflow counts the mail."""
+        """Return relative weights of the exits in use, from which their displayed shares of the mail follow.
+
+        Load-balancing weights compare only exits of equal cost. If several costs are in use, recent mail is counted
+        instead.
+        """
         now = self.decided.case.now
         tiers = self.decided.tiers_in_use
         links = self._select_open(link for tier in tiers for link in tier.exits)
@@ -81,6 +85,10 @@ class Candidates:
         return [link for link in usable if not self.suspensions.refuses(link.hop, class_id)]
 
     def _build(self, link: MeasuredLink, share: float, rank_here: float | None) -> Candidate:
+        """Return the routing table's entry for one link: its measurements, and why it was or was not chosen.
+
+        `share` is the link's planned part of the mail. A rank is a distance from the nearest exit.
+        """
         case = self.decided.case
         view = case.view
         now = case.now
@@ -172,7 +180,7 @@ def _get_order(candidate: Candidate) -> tuple[object, ...]:
 
 
 def add_condition(candidate: Candidate, condition: Condition, class_id: str, now: float) -> Candidate:
-    """Return a candidate with the state of its condition.
+    """Return a routing table entry with the hop's health (`condition`) as its state, and the cause in its reason.
 
     An exit that refuses mail may still be chosen, to test it. Its reply then replaces the reason of the verdict.
     """
@@ -189,7 +197,7 @@ def add_condition(candidate: Candidate, condition: Condition, class_id: str, now
 
 
 def add_site(candidate: Candidate, sites: Sites, now: float) -> Candidate:
-    """Return a candidate with the name of its site, and with the site's reason if it can take no mail now."""
+    """Add to a routing table entry its site (the domain's group of MX hosts), and why that takes no mail now."""
     domain = sites.get(candidate.hop)
     if domain is None:
         return candidate

@@ -73,7 +73,10 @@ class Conditions:
         return Conditions(self.views, self.suspensions).judge(link, now, class_id)
 
     def judge_link(self, link: MeasuredLink, now: float) -> Condition:
-        """Return the part of a condition that the link itself knows. A hop stays down until a retry has succeeded."""
+        """Return a hop's state for operators, judging only by its link: drained, down, deferring mail or hanging.
+
+        A hop stays down until a retry has succeeded.
+        """
         breaker = link.breaker
         if breaker.state is HopState.DRAINING:
             return Condition(HopState.DRAINING, breaker.reason)
@@ -89,7 +92,7 @@ class Conditions:
         return condition
 
     def list_troubles(self, hosts: Sequence[MeasuredLink], now: float) -> Iterator[Trouble]:
-        """Yield all that the router holds against these smart hosts, except for the verdicts of canaries."""
+        """Yield the known faults of these smart hosts: failed sessions, deferrals, hangs and series of refusals."""
         links = {link.hop: link for link in hosts}
         for link in hosts:
             if not link.is_on_standby:
@@ -99,7 +102,11 @@ class Conditions:
                 yield from _list_refusals(links[hop], class_id, record, now)
 
     def _weigh(self, fault: Condition, proof: Proof, failed_at: float, otherwise: Condition) -> Condition:
-        """Return a fault if it still holds. If nothing has tested it, a hop that is `otherwise` up is unknown."""
+        """Return the state to show for a hop that has failed: `fault` if that is still current, or else `otherwise`.
+
+        `proof` names the kind of success that would disprove the fault. If the failure is old and no mail has tested
+        the hop since, a hop that seems up is shown as unknown.
+        """
         standing = self.evidence.get_standing(proof, fault.state, failed_at)
         if standing.holds:
             return fault._replace(is_own=standing is Standing.OWN)
@@ -117,7 +124,7 @@ class Conditions:
 
 
 def _list_link_troubles(link: MeasuredLink, now: float) -> Iterator[Trouble]:
-    """Yield the troubles that a link itself knows, the gravest last."""
+    """Yield the faults of a link: that its sessions fail, or else that it defers all mail and that mail hangs."""
     if link.breaker.fault:
         yield _describe_sessions(link)
         return
@@ -136,7 +143,10 @@ def _describe_sessions(link: MeasuredLink) -> Trouble:
 
 
 def _describe_hang(link: MeasuredLink, now: float) -> Trouble:
-    """Describe a hop that leaves mail unanswered. A session that stays silent is no new failure, as it may be dead."""
+    """Describe for operators the fault of a hop that leaves mail unanswered.
+
+    A session that stays silent does not renew the time of the failure, because only that session may be dead.
+    """
     hangs = link.hangs
     is_unanswered = hangs.silent_since < math.inf
     is_long = bool(hangs.unanswered) and now - hangs.silent_since >= SILENCE_SHOWN_S
@@ -152,7 +162,10 @@ def _describe_hang(link: MeasuredLink, now: float) -> Trouble:
 
 
 def _list_refusals(link: MeasuredLink, class_id: str, record: ExitRecord, now: float) -> Iterator[Trouble]:
-    """Yield the runs of refusals of one class. A single refusal is an outage if it clearly blames the exit."""
+    """Yield a fault for each series of refusals (run) of a class at a host: of all mail, a sender or a domain.
+
+    Only the first kind can be an outage: if the host is suspended, or if even one refusal clearly blames the host.
+    """
     run = record.all
     if refusal := run.cause or next(reversed(run.refused.values()), None):
         blames_exit = refusal.reading.about in ABOUT_THE_EXIT
@@ -168,6 +181,10 @@ def _list_refusals(link: MeasuredLink, class_id: str, record: ExitRecord, now: f
 
 
 def _describe_run(proof: Proof, run: Run, last: Refusal) -> Trouble:
+    """Describe a series of consecutive refusals as a fault for operators, quoting the `last` one.
+
+    `proof` names the kind of success that would disprove the fault.
+    """
     return Trouble(
         proof,
         HopState.REFUSING,
@@ -180,7 +197,11 @@ def _describe_run(proof: Proof, run: Run, last: Refusal) -> Trouble:
 
 
 def _hangs(link: MeasuredLink, now: float) -> bool:
-    """Return True if mail is unanswered now, or the last test has failed. Late replies alone are not a hang."""
+    """Return True if a hop is to be shown as hanging. Late replies alone are not a hang.
+
+    A hop that is already paused for hanging (ejected) needs only unanswered mail or a failed test. Any other must have
+    been silent for `SILENCE_SHOWN_S`.
+    """
     hangs = link.hangs
     if hangs.is_ejected:
         return link.is_silent or hangs.is_mute(now) or hangs.is_witness(now)

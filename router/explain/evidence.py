@@ -113,7 +113,10 @@ class Episode:
     """The first success during the episode of each other node that has not failed since, by node id."""
 
     def renew(self, trouble: Trouble) -> None:
-        """Replace the trouble by its latest state. A new failure makes it hold again."""
+        """Update this record of a host's fault with its latest state. A new failure makes a past fault current again.
+
+        `since` is when the failures began, and `held_since` when this node's uninterrupted outage did.
+        """
         if trouble.failed_at > self.trouble.failed_at and not self.standing.holds:
             if trouble.failed_at - self.trouble.failed_at > FRESH_S:
                 self.since = trouble.failed_at
@@ -124,7 +127,11 @@ class Episode:
         self.trouble = trouble
 
     def weigh(self, words: Mapping[str, Word], now: float) -> None:
-        """Update the standing from the words of the other nodes, which are given by node id."""
+        """Decide whether a host's fault is current, only this node's own, over, or untested for too long.
+
+        `words` has each other node's last failure and last success with the same kind of mail, by node id. A fault that
+        probes test is never over or untested here, because a probe will show its end.
+        """
         successes = self._follow_successes(words)
         trouble = self.trouble
         if trouble.is_probed:
@@ -145,7 +152,10 @@ class Episode:
             self.standing = Standing.OWN if is_own else Standing.CURRENT
 
     def _follow_successes(self, words: Mapping[str, Word]) -> dict[str, float]:
-        """Update `first_successes`, and return the last success of each of those nodes."""
+        """Return when the host last worked for each other node, if that was during this fault and after its own.
+
+        `words` has each node's last failure and success. The first such success is kept in `first_successes`.
+        """
         before = self.first_successes
         self.first_successes = {}
         for node, word in words.items():
@@ -156,14 +166,17 @@ class Episode:
         return {node: words[node].worked_at for node in self.first_successes}
 
     def _is_own(self, later: Iterable[str]) -> bool:
-        """Return True if only this node has the trouble. The nodes in `later` have succeeded since its last failure."""
+        """Return True if a host fails only for this node, which points to its own link, address or login.
+
+        The nodes in `later` have succeeded since the last failure here. If one did so before it too, the host was up.
+        """
         if not self.trouble.is_first_hand:
             return False
         is_surrounded = any(self.first_successes[node] < self.trouble.failed_at - SKEW_S for node in later)
         return is_surrounded or self.trouble.blames_address or self.standing is Standing.OWN
 
     def _is_stale_hearsay(self, words: Mapping[str, Word], now: float) -> bool:
-        """Return True if the trouble was adopted from nodes whose own failures are old, as after a restart."""
+        """Return True if a fault is known only from other nodes' reports (`words`), and their failures are old."""
         if self.trouble.is_first_hand or self.is_awaited:
             return False
         failures = [word.failed_at for word in words.values() if word.failed_at > -math.inf]
@@ -177,7 +190,7 @@ class Evidence:
         self.episodes: dict[tuple[Proof, HopState], Episode] = {}
 
     def follow(self, troubles: Iterable[Trouble]) -> None:
-        """Begin or renew the episodes of these troubles, and forget all others."""
+        """Keep a history (episode) for each of these faults of smart hosts, and forget the faults that are gone."""
         before = self.episodes
         self.episodes = {}
         for trouble in troubles:
@@ -192,7 +205,11 @@ class Evidence:
         return trouble.is_outage and episode is not None and episode.is_awaited
 
     def get_standing(self, proof: Proof, state: HopState, failed_at: float) -> Standing:
-        """Return the standing of a trouble. It always holds while mail waits for it, or if it has just shown again."""
+        """Return whether a host's fault is current, only this node's own, over or untested.
+
+        `proof` and `state` identify the fault. It is still in force while mail waits for its end, or if the host has
+        failed again since it was last judged.
+        """
         episode = self.episodes.get((proof, state))
         if episode is None:
             return Standing.CURRENT

@@ -70,7 +70,10 @@ class Explanations:
     # -- one decision --------------------------------------------------------------------------------------------------
 
     def describe(self, case: Case, choice: Choice, departed: Collection[Hop]) -> Decision:
-        """Return a choice with the verdict on each link. Links to `departed` peers are left out while they are down."""
+        """Explain a routing choice for operators, with the reason why each link was or was not chosen.
+
+        Links to `departed` peers are left out while they are down.
+        """
         query = case.query
         view = case.view
         selected = choice if isinstance(choice, Selected) else None
@@ -99,7 +102,7 @@ class Explanations:
         )
 
     def _gather(self, case: Case, selected: Selected | None, tiers: Sequence[TierRow]) -> DecidedCase:
-        """Collect the circumstances of a choice."""
+        """Collect what is needed to explain a routing choice, such as the tiers in use and each peer's exits."""
         in_use = [tier for tier, row in zip(case.view.tiers, tiers, strict=True) if row.state in IN_USE]
         paths: dict[Hop, set[Hop]] = {}
         for tier in reversed(in_use):  # a peer's path to a cheaper tier replaces that to a more expensive one
@@ -120,7 +123,10 @@ class Explanations:
         )
 
     def _describe_tiers(self, case: Case, *, is_overflow: bool) -> tuple[TierRow, ...]:
-        """Say what each tier does. A backlog is late only on and off, so overflow shows for a moment longer."""
+        """Return a row for each tier (exits of equal cost): whether it is first, takes overflow, is spare or is out.
+
+        Overflow comes and goes from moment to moment, so it stays shown for `STALE_S` after the backlog was last late.
+        """
         view = case.view
         backlog = self.overflow.find_waiting(case.query.class_id, case.now)
         was_late = backlog is not None and case.now - backlog.late_at < STALE_S
@@ -143,7 +149,7 @@ class Explanations:
         return dict.fromkeys([*others, *filter(None, exits)])
 
     def _annotate(self, candidate: Candidate, link: MeasuredLink, case: Case) -> Candidate:
-        """Add to a candidate what is known of its condition, its limits and its site."""
+        """Add to a routing table entry the hop's health, its limits, and its group of MX hosts (site)."""
         class_id = case.query.class_id
         candidate = add_condition(candidate, self.conditions.judge(link, case.now, class_id), class_id, case.now)
         if limits := self.limits.describe(candidate.hop):
@@ -185,6 +191,7 @@ class Explanations:
             return names.get(vertex, vertex)
 
         def compute() -> Explanation:
+            """Compute the maximum flow, its bottleneck and the best paths. This is slow, and may run in a thread."""
             arcs = list_arcs()
             bound = compute_bound(without_backups(arcs), self.node_id, no_transit=no_transit)
             paths = find_paths(arcs, self.node_id, no_transit=no_transit)
@@ -222,6 +229,7 @@ class Explanations:
         accounts_then = dict(self._list_accounts(now, period_s, serving, dead=hypothesis.relays_down))
 
         def prepare(class_id: str) -> Callable[[], ClassDemand]:
+            """Capture a class's links now, and return a function that builds its forecast's input in any thread."""
             list_arcs = self.views.select_links(class_id, now).freeze_arcs()
             no_transit = self._list_no_transit(class_id) | drained
             is_urgent = self.views.get_class(class_id).priority is Priority.HIGH
@@ -248,7 +256,10 @@ class Explanations:
     def _list_accounts(
         self, now: float, period_s: float, serving: Collection[str], *, dead: Collection[str]
     ) -> Iterator[tuple[Hop, Account]]:
-        """Yield each exit of this node that has configured limits. Only `serving` members can leave their standby."""
+        """Yield each limited exit with the rate and quota left to the cluster over `period_s` if the `dead` fail.
+
+        This is for forecasts. Each account also lists the `serving` members that could take over its connections.
+        """
         standby: dict[str, dict[str, str]] = defaultdict(dict)
         for node in self.views.snapshot.nodes:
             if node.node_id in serving:
@@ -279,7 +290,10 @@ class Explanations:
 
 
 def _judge_tiers(working: Sequence[Tier], cost_max: int, *, was_late: bool) -> dict[Tier, TierState]:
-    """Return the states of the tiers that work, if mail may overflow up to `cost_max`."""
+    """Label the working tiers (exits of equal cost, cheapest first) as first choice, taking overflow, or spare.
+
+    Mail may overflow up to `cost_max`. If the backlog `was_late` a moment ago, the second tier still shows overflow.
+    """
     states = dict.fromkeys(working[:1], TierState.FIRST)
     for tier in working[1:]:
         has_had_overflow = was_late and tier is working[1] and not tier.is_backup

@@ -53,7 +53,10 @@ class _Phase(NamedTuple):
 def forecast_period(
     classes: Sequence[ClassDemand], accounts: Mapping[Hop, Account], hypothesis: Hypothesis, period_s: float
 ) -> list[Forecast]:
-    """Return the mean forecast of each class for the next `period_s` seconds."""
+    """Return the mean forecast of each class for the next `period_s` seconds.
+
+    The period is cut into phases, each of which ends when the quota of an account runs out.
+    """
     classes = [replace(item, arcs=_replace_users(item.arcs, accounts, hypothesis.relays_down)) for item in classes]
     budgets = {hop: account.budget for hop, account in accounts.items() if account.budget < math.inf}
     rates = {hop: account.rate_mps for hop, account in accounts.items()}
@@ -104,7 +107,7 @@ def _replace_users(arcs: Iterable[Arc], accounts: Mapping[Hop, Account], down: f
 def _share_rates(
     classes: Sequence[ClassDemand], accounts: Mapping[Hop, Account], rates: Mapping[Hop, float], hypothesis: Hypothesis
 ) -> list[Forecast]:
-    """Forecast one moment, at which all classes together get at most `rates` from the accounts."""
+    """Forecast each class at one moment, dividing an account's rate among the classes if they would exceed it."""
     capacities = [estimate_capacities(item.arcs, accounts) for item in classes]
     parts = [dict(rates) for _ in classes]
     while True:  # each round but the last divides the rate of one more account, which is then never exceeded

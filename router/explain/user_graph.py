@@ -134,6 +134,7 @@ def _describe_advertised(edge: dict[str, Any]) -> dict[str, Any]:
 
 
 def _describe_measured(link: MeasuredLink, arc: Arc, state: HopState, now: float) -> dict[str, Any]:
+    """Return the attributes of the graph's edge for one of this node's own links."""
     return {
         "weight": arc.weight + arc.terms.cost,
         "availability": round(float(link.availability.at(now)), 3),

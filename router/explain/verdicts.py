@@ -64,6 +64,7 @@ def leads_to(link: MeasuredLink, tier: Tier) -> bool:
 
 
 def _judge_by_pin(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
+    """Return why a link was not chosen if an operator has pinned the class to another hop; otherwise None."""
     pin = decided.pin
     if pin is None or link.hop == pin.hop:
         return None
@@ -103,7 +104,10 @@ def _judge_transit(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
 
 
 def _ask_gate(case: Case, link: MeasuredLink) -> Finding | None:
-    """Return why the gate keeps the message from a link, or None if it does not. A limiter says best what limits."""
+    """Return, in words for operators, why a message may not use a link now, or None if it may.
+
+    If a rate or quota may be the cause, the limiter's more exact explanation is preferred.
+    """
     bar = gate.check(case, link)
     if bar is None:
         return None

@@ -30,10 +30,11 @@ GROUP_MAX = 3
 
 
 def count_users(limits: Iterable[Limit], connections_max: int | None, *, is_awaited: bool = True) -> int | None:
-    """Return how many direct users suit an account, or None if any number does.
+    """Return how many members should connect to an account with these limits, or None if any number may.
 
     `connections_max` is the limit on the connections of the whole cluster, if there is one. Quotas do not matter.
-    `is_awaited` says whether mail may have to wait for the account's rate.
+    `is_awaited` says whether mail may have to wait for the account's rate. The other members send through these direct
+    users, because a small limit divides badly.
     """
     counts = [] if connections_max is None else [connections_max]
     for limit in limits:
@@ -72,9 +73,10 @@ def rank_users(hop_id: str, machines: Mapping[str, str]) -> list[str]:
 
 
 def rank_learners(uses: Mapping[str, LimitUse]) -> list[str]:
-    """Return the members that a host has throttled, if its rate is small and the account's, and otherwise none.
+    """Rank the members that a host has throttled, to choose the one that sends to it for the whole cluster.
 
-    `uses` has their reports on its scope, by node id. The busiest member comes first, because it knows the rate best.
+    `uses` has their reports, by node id. The busiest member comes first, because it knows the rate best. The list is
+    empty unless the rate is small, and applies to the whole account instead of to each address.
     """
     is_small = sum(use.rate_micro for use in uses.values()) <= SMALL_MPS * MICRO
     if not (is_small and any(use.is_of_account for use in uses.values())):

@@ -184,7 +184,11 @@ class LearnedRate:
         return self._suspect is not None and self._suspect == self._only_sender
 
     def begin(self, now: float, idle_s: float, cost: int = 1) -> None:
-        """Count a message that uses `cost` of the rate, and begins after nothing was under way for `idle_s` seconds."""
+        """Set the earliest time of the next message, as one begins that uses `cost` of the host's learned rate.
+
+        During a pause after a refusal, messages are spaced as tests, and just after one they speed up gradually.
+        `idle_s` is how long nothing was under way: idle time spoils the measurement of the host's rate.
+        """
         self._began_at = now
         if self.paused_at is not None:
             had_waiting_mail = now < self.next_at + max(IDLE_S, self._compute_trial_gap_s())
@@ -200,9 +204,10 @@ class LearnedRate:
                 self.next_at = max(self.next_at, now - SLACK_S) + 1 / rate
 
     def refuse(self, began: float, now: float, sender: str, *, long: bool, crowded: bool = False) -> None:
-        """Record a refusal about the rate. `long` says that the reply names a period of an hour or more.
+        """Pause sending, or prolong the pause, because the host has refused a message for exceeding its rate.
 
-        `crowded` says that the host has no connection for this node, although it has none open.
+        `long` says that the reply names a period of an hour or more. `crowded` says that the host has no connection for
+        this node, although this node has none open.
         """
         if began < self._resume_seen_at:
             return  # the message was already under way when the last pause ended
@@ -220,7 +225,10 @@ class LearnedRate:
         self.next_at = max(now + self._compute_trial_gap_s(), self._not_before)
 
     def keep_quiet(self, now: float) -> None:
-        """Put off the test after a refusal, if it would fall into a quiet time."""
+        """Move the next test message out of the quiet times, in which a throttling host gets no mail at all.
+
+        Some hosts prolong a lock-out with every attempt. The test goes just before the quiet time, or else after it.
+        """
         if self.paused_at is None or self._is_for_one_sender:
             return
         for after_s, length_s in (QuietTime(CLOSED_S, self._lockout_s), *QUIET_TIMES):
@@ -241,7 +249,11 @@ class LearnedRate:
         self.next_at = max(self.next_at, self._not_before)
 
     def accept(self, began: float, now: float, sender: str, cost: int = 1) -> None:
-        """Record that the host accepted a message. If the message began during a pause, the pause ends."""
+        """Record that the host accepted a message. If the message began during a pause, the pause ends.
+
+        Sending pauses when the host throttles. At the end of a pause the rate is adjusted, unless the cause was a
+        used-up quota, or seems to be the mail of one sender (`_suspect`).
+        """
         self._taken += cost
         if self.paused_at is None:
             self.grow(now)
@@ -260,7 +272,10 @@ class LearnedRate:
             self.next_at = (now if was_closed else self._began_at) + cost / self.rate
 
     def grow(self, now: float) -> None:
-        """Raise the rate for the time since the last pause, and drop what no longer seems to matter."""
+        """Raise the learned rate with the time since the host last throttled, to find out whether it allows more.
+
+        The rate is dropped after `DOUBLINGS_MAX` doublings, and so is a pause that no mail has tested for long.
+        """
         if self.paused_at is not None:
             if now > self.next_at + max(LONG_PAUSE_S, self._refusing_s):  # no mail has come to test the host
                 self.forget()
@@ -285,7 +300,10 @@ class LearnedRate:
         self._resumed_at = -math.inf
 
     def measure_again(self, after: float) -> None:
-        """Drop a rate that was measured beside other nodes, which stop by the time `after`. This is done only once."""
+        """Drop the learned rate, because other nodes were sharing the host's limit while it was measured.
+
+        They stop sending by the time `after`, and earlier measurements are ignored. This is done only once.
+        """
         if self._disturbed_until == -math.inf:
             self.rate = math.inf
             self.settled = 0.0
@@ -318,7 +336,11 @@ class LearnedRate:
         return LimitUse(key, rate_micro=rate_micro, paused=self.paused_at is not None)
 
     def _learn(self, resumed_at: float) -> None:
-        """Lower the rate at the end of a pause, or set it to what the host has accepted since an earlier one ended."""
+        """Adjust the learned rate when a host that has throttled takes mail again.
+
+        The first pause only starts a measurement. Later ones lower the rate, and once the measurement is long enough,
+        the rate is checked against what the host has really accepted.
+        """
         if not self._measuring:
             self._begin_measurement(resumed_at)
         else:
@@ -336,7 +358,11 @@ class LearnedRate:
         self._taken = 0
 
     def _slow_down(self) -> None:
-        """Lower the rate, and let it grow more slowly if it was its growth that led to the pause."""
+        """Lower the learned rate after the host has throttled, and adjust the time in which it doubles again.
+
+        If the rate's growth has hit the limit, it grows more slowly. If the refusal came without growth, it may have
+        been chance, and the rate recovers sooner.
+        """
         if self._doublings >= TESTED_DOUBLINGS:
             self._doubling_s *= 2
             self._grown_from = self.rate / 2**self._doublings
@@ -347,7 +373,11 @@ class LearnedRate:
         self._doubling_s = min(max(shortest_s, self._doubling_s), DOUBLING_MAX_S)
 
     def _use_measurement(self, span_s: float) -> None:
-        """Set the rate to what the host has accepted in `span_s` seconds, unless the learned one is near that."""
+        """Set the rate to what the host has accepted in `span_s` seconds, unless the learned one is near that.
+
+        An existing rate is replaced only if two measurements in a row are far below it, since one may be a passing
+        fault.
+        """
         self.settled = max(1 / LONG_PAUSE_S, self._taken / span_s)
         rate_before_growth = self.rate / 2**self._doublings
         far_below = self.settled < FAR_BELOW * rate_before_growth
@@ -358,7 +388,10 @@ class LearnedRate:
         self._was_far_below = far_below
 
     def _compute_trial_gap_s(self) -> float:
-        """Return the time between two test messages. It grows with the pause, and with the nodes that test too."""
+        """Return the time between two messages that test whether a throttling host takes mail again.
+
+        It grows with the length of the pause, and with the number of nodes that test too.
+        """
         usual_s = 1 / (self.rate * self._relays)
         shortest_s = max(TRIAL_MIN_S, usual_s * math.sqrt(self._relays) / 4)
         if not self._is_for_one_sender:  # the mail of other senders would wait for nothing
@@ -393,7 +426,11 @@ class LearnedConnections:
         return self._proven if self._step else self.most
 
     def refuse(self, others: int, began: float, now: float, *, silent: bool = False) -> None:
-        """Record that the host refused a connection while `others` are open. If it was `silent`, it gave no reply."""
+        """Lower the limit on connections, because the host has refused one while `others` were open.
+
+        The limit does not fall below the number that worked before a trial increase (`_proven`), and the next increase
+        is put off. A `silent` host gave no reply, so its next trial must outlast the timeout.
+        """
         if began > self._cut_at:  # otherwise the attempt was under way at the last refusal, which stands for both
             self._test_s = max(GROW_FIRST_S, TEST_TIMEOUTS * (now - began) if silent else 0.0)
             self._pause.double(now, self._test_s, GROW_MAX_S if self._step <= 1 else self._test_s)
@@ -403,7 +440,7 @@ class LearnedConnections:
         self.most = max(1, self._proven, min(others, self.most or others))
 
     def grow(self, now: float, configured: int, *, full: bool) -> None:
-        """Allow more connections if a test is due and all are in use.
+        """Raise the learned limit on connections on trial, if it is time for that and all are in use (`full`).
 
         Drop a limit that has long been out of reach, or has grown to the `configured` number of connections.
         """
@@ -412,6 +449,7 @@ class LearnedConnections:
         if self.most >= configured or now > self._pause.until + GROW_MAX_S:
             self.forget()
         elif full:
+            # If the host refuses the increase, the limit returns to this number.
             self._proven = self.most
             self._step = max(1, 2 * self._step)
             self.most += self._step

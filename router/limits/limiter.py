@@ -208,6 +208,7 @@ class Limiter:
                 self.scope.accept(now)
         elif ending is Ending.RATE:
             self._names_its_rate = True
+        # Some hosts throttle without saying so, so repeated deferrals without a reason count as a rate limit.
         elif ending is Ending.UNEXPLAINED:
             self._unexplained += 1
             self._refused_at = now
@@ -235,7 +236,10 @@ class Limiter:
             quota.pending = 0
 
     def _learn_from_refusal(self, ending: Ending, began: float, now: float, sender: str) -> None:
-        """Lower the connections or the rate after a refusal about a limit."""
+        """Lower the connections or the rate after a refusal about a limit.
+
+        The refusal is also evidence for `scope`, which finds out whether the rate is for the account or each address.
+        """
         if ending is Ending.CONNECTIONS and self.open_count:  # if no other connection is open, only waiting can help
             self.connections.refuse(self.open_count, began, now)
             return
@@ -273,7 +277,10 @@ class Limiter:
         return [replace(use, rate_micro=rate_micro, is_closed=self._tests_closed_host(now)) for use in uses]
 
     def share_tests(self, node_id: str, others: Mapping[str, LimitUse], now: float) -> None:
-        """Leave the tests of a closed host to the first of the nodes that have mail for it."""
+        """Put off this node's test messages to a host that throttles all mail (is closed) if another node tests it.
+
+        Of the nodes that have mail for the host, the one with the lowest id tests for all.
+        """
         testers = [other for other, use in others.items() if use.is_closed]
         if not testers or self.rate.paused_at is None:
             return

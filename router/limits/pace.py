@@ -124,7 +124,10 @@ class Pace:
         self._set_part(part, now, has_spare_turns=has_spare_turns)
 
     def _update_demand(self, waiting: int, equal_part: int, now: float) -> None:
-        """Set the demand to what this node has sent lately, plus what waits, in messages for each period."""
+        """Set the demand to what this node has sent lately, plus what waits, in messages for each period.
+
+        The nodes divide a shared rate limit according to their demands.
+        """
         period_s = self.limit.period_s
         demand = round((self._read_use(now) + waiting / self._tau_s) * period_s)
         if waiting:  # a single message must not be rounded away, or it would never get a part
@@ -146,7 +149,10 @@ class Pace:
         return self._use * decay(now - self._used_at, self._tau_s)
 
     def _set_part(self, part: int, now: float, *, has_spare_turns: bool = False) -> None:
-        """Change this node's part, and stretch or shorten the running gap to fit it."""
+        """Set how many messages of each period this node may send, and rescale the wait for its next message.
+
+        `has_spare_turns` says that the other nodes do not use the whole limit.
+        """
         if not part:
             self.next_at = math.inf
         elif not self.part:  # if the others have just used the whole limit, the first message waits for one gap

@@ -45,16 +45,20 @@ class RateScope:
         self._accepted_at.append(now)
 
     def refuse(self, began: float, others: int, now: float) -> None:
-        """Record that the host refused a message because of its rate. It may have counted `others` that are open."""
+        """Record that the host refused a message because of its rate. It may have counted `others` that are open.
+
+        The counts of mail accepted before a refusal later show whether the limit is the account's or each address's.
+        """
         counts = [count + others for count in self._count_since(began)]
         self._fewest = tuple(map(min, counts, self._fewest or counts))
         self._kept_until = min(self._kept_until, now + EVIDENCE_KEPT_S)
         self._most = tuple(map(max, self._count_since(now), self._most))
 
     def refuse_test(self, began: float, others: int) -> None:
-        """Record a further refusal during a pause.
+        """Record how little mail the host had accepted before it refused a test message while throttling.
 
-        It is no evidence for the longer spans, because a host may lock out an address that has passed its limit.
+        Only the time spans below a second are updated, because a host may lock out an address that has passed its
+        limit.
         """
         counts = [count + others for count in self._count_since(began)[:SHORT_SPANS]]
         self._fewest = (*map(min, counts, self._fewest), *self._fewest[SHORT_SPANS:])
@@ -71,7 +75,7 @@ class RateScope:
         return [LimitUse(self.key, refused_after=self._fewest, accepted_most=self._most, is_of_account=self.is_account)]
 
     def judge(self, machines: Iterable[Sequence[LimitUse]], now: float) -> bool:
-        """Compare the counts of all nodes, and return True if that has just shown the limit to be the account's.
+        """Return True if the nodes' counts have just shown that a host limits the whole account, not each address.
 
         `machines` has the reports of the other nodes for each machine, beginning with this one. Call this about once
         a second. The finding outlasts the counts of the others, which get no more mail then.
@@ -103,7 +107,8 @@ def _is_complete(use: LimitUse) -> bool:
 def _rules_out_period(addresses: Sequence[Sequence[LimitUse]], span: int) -> bool:
     """Return True if an address was refused after far fewer messages in a span than a node was allowed to send.
 
-    The workers of a machine share its address. When one was refused, the others may have sent as many as ever.
+    The workers of a machine share its address. When one was refused, the others may have sent as many as ever. A limit
+    for each address with such a period could not explain that refusal.
     """
     fewest = math.inf
     most = 0

@@ -72,14 +72,20 @@ class SenderCounts:
         return [(sender, used) for sender, _ in largest if (used := self.find_used(sender, wall))]
 
     def add(self, sender: str, run: str, cost: int, wall: float, at: float | None = None) -> tuple[Cell, int]:
-        """Count mail that the node `run` takes now, or took at the time `at`. Return the cell and its new count."""
+        """Count a sender's mail that a node accepts now, or accepted at the time `at`.
+
+        `run` names the node since its last start. Return the counter's key (run and time slot), and its new value.
+        """
         cell = run, self.limit.slot(wall if at is None else at)
         counted = cell, self.find_cells(sender, wall).get(cell, 0) + cost
         self.merge(sender, [counted], wall)
         return counted
 
     def merge(self, sender: str, cells: Iterable[tuple[Cell, int]], wall: float) -> int:
-        """Take over the counts that are higher than the known ones, and return by how much the total has grown."""
+        """Adopt a sender's counts where they are higher than the known ones, and return the growth of its total.
+
+        Each count is for one cell: a node and a time slot. Counts only grow, so the higher of two is the newer.
+        """
         slots = self.limit.counted_slots(wall)
         account = self._find(sender, wall) or _Account({}, 0, slots.start)
         added = 0

@@ -111,7 +111,8 @@ class Advertiser:
     def build(self, now: float, *, any_domain: bool = False) -> tuple[LinkState, ...]:
         """Return the links for an advertisement, sorted by hop id. `any_domain` adds domains that help no peer.
 
-        A link to a peer is repeated as it was until its levels change, so that gossip need not send it again.
+        A link to a peer is repeated as it was until its measurements change markedly, so that gossip need not resend
+        it.
         """
         links = _select_last_used(self._domains.values()) if any_domain else self._list_shown_domains()
         unused_hosts = []
@@ -184,7 +185,10 @@ def describe_link(link: MeasuredLink, classes: tuple[str, ...], now: float) -> L
 
 
 def compute_levels(link: MeasuredLink, before: Levels | None, now: float) -> Levels:
-    """Return the levels of a link. Its capacity and latency stay as `before` until they differ by enough."""
+    """Return a link's measurements, rounded so coarsely that any change is worth advertising to other nodes.
+
+    Capacity and latency stay as `before` until they differ by enough.
+    """
     status = STATUS[link.breaker.state]
     before = before or Levels(status)
     if status is LinkStatus.DOWN:  # changes in a dead link's measurements need no advertisement

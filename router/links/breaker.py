@@ -120,7 +120,8 @@ class Breaker:
     ) -> str | None:
         """Record the outcome of an attempt or a probe that began at `began`, by default now.
 
-        Repeated failures of the same message count once: the message may be the cause.
+        Repeated failures of the same message count once: the message may be the cause. Return the reason if the link's
+        state has changed, and otherwise None.
         """
         if kind is CANCELLED or self.state in RESTING:
             return None
@@ -282,7 +283,8 @@ class Breaker:
     def _take_out(self, state: HopState, reason: str, now: float, first_s: float, longest_s: float) -> str:
         """Take the link out of use and schedule its retry.
 
-        The pause counts from the start of the previous retry, because that may itself have taken long.
+        The pause counts from the start of the previous retry, because that may itself have taken long. The pause
+        doubles with each failure, from `first_s` up to `longest_s`.
         """
         since = self.trial_at if self.on_first_trial else now
         self.failed_at = since

@@ -314,7 +314,10 @@ class ClusterLimits:
         return count_users(self._list_limits(self._exits[hop]), self.get_connections_max(hop), is_awaited=is_awaited)
 
     def rank_learners(self, hop: Hop, now: float) -> list[str]:
-        """Return the members that may be the direct user of a host for its learned rate, in their order."""
+        """Rank the members that a host has throttled, to choose the one that sends to it for the whole cluster.
+
+        The list is empty unless the learned rate is small, and applies to the whole account.
+        """
         uses = self._reports.map_uses(_name_scope(hop), now)
         if uses and hop in self.limiters and not self._is_on_standby(hop):
             for use in self.limiters[hop].advertise_scope(now):
@@ -341,6 +344,7 @@ class ClusterLimits:
                 link.limit_window(0 if link.is_on_standby else self._divide_connections(item, now))
 
     def _divide_rate(self, hop: Hop, limiter: Limiter, pace: Pace, now: float) -> None:
+        """Update this node's part of a rate limit that the cluster shares. An unused (standby) link gets none."""
         if self._is_on_standby(hop):
             pace.give_up_part(now)
             return
@@ -356,7 +360,8 @@ class ClusterLimits:
     def _compute_share(self, hop: Hop, now: float) -> Fraction:
         """Return the share of a hop's rates and connections that the nodes which are present may use together.
 
-        The majority uses the parts of the nodes that are away, until a refusal suggests that these are still sending.
+        A majority of the cluster also uses the parts of unreachable nodes, until a refusal suggests that those are
+        still sending beyond a partition.
         """
         presence = self._reports.presence
         throttled_at = self.limiters[hop].throttled_at if hop in self.limiters else -math.inf
@@ -415,7 +420,7 @@ class ClusterLimits:
         return replace(changes, recovered=(*changes.recovered, *self._take_refilled()))
 
     def _take_refilled(self) -> list[Hop]:
-        """Return the hops whose quotas take mail again that they have refused since the last round, sorted."""
+        """Return the hops whose used-up quotas have gained room since the last call, so that their mail is retried."""
         were_used_up = self._used_up
         self._used_up = {hop for hop, limiter in self.limiters.items() if limiter.is_used_up}
         refilled = were_used_up - self._used_up
@@ -426,7 +431,10 @@ class ClusterLimits:
         return sorted(refilled)
 
     def _update_learned(self, hop: Hop, limiter: Limiter, now: float) -> bool:
-        """Let a hop's learned limits grow, and discard an idle limiter. Return True if that is worth advertising."""
+        """Update the limits that were learned from a hop's refusals, with the time and the other nodes' reports.
+
+        A limiter with nothing left to enforce is discarded. Return True if the limits to advertise have changed.
+        """
         link = self._adjacency.get(hop)
         if link is None or link.limiter is not limiter:
             del self.limiters[hop]
@@ -485,7 +493,10 @@ def describe_limits(limits: RevealedLimits) -> str:
 def _end_attempt(
     link: MeasuredLink, limiter: Limiter, outcome: AttemptOutcome, ending: Ending, now: float, *, is_surplus: bool
 ) -> bool:
-    """Count the end of an attempt in a link's limiter. Return True if the host has refused it because of a limit."""
+    """Count the end of an attempt in a link's limiter. Return True if the host has refused it because of a limit.
+
+    `is_surplus` says that the host has turned this connection away while serving others, which shows such a limit.
+    """
     if ending is Ending.ACCEPTED:
         for pace in limiter.paces:
             pace.note_opening(outcome.began, now - outcome.began - outcome.latency_s)
@@ -498,7 +509,10 @@ def _end_attempt(
 
 
 def _excuse(outcome: AttemptOutcome, *, is_surplus: bool) -> AttemptOutcome:
-    """Return the outcome of an attempt that has met a limit, changed so that it is no failure of the link."""
+    """Return the outcome of an attempt that has met a limit, changed so that it is no failure of the link.
+
+    `is_surplus` says that the host has turned this connection away while serving others.
+    """
     reading = outcome.reading
     if reading is not None and reading.about in ABOUT_A_LIMIT:
         return replace(outcome, kind=OutcomeKind.MESSAGE_REFUSED)

@@ -146,7 +146,11 @@ class CongestionWindow:
         self._was_filled = True
 
     def observe(self, latency_s: float, wall_s: float) -> None:
-        """Record a successful transaction, and adjust the window if that completes a round."""
+        """Record a successful transaction, and adjust the window if that completes a round.
+
+        A round is one window's worth of replies. Their latency is compared with the baseline, the latency at a small
+        window, which is measured again now and then in a check.
+        """
         log_latency = math.log(max(latency_s, self.latency_floor_s))
         began_at = wall_s - latency_s
         self._count_reply(log_latency)
@@ -168,6 +172,7 @@ class CongestionWindow:
     def shrink(self) -> None:
         """Reduce the window by one, after a 421 reply, a timeout or a lost connection."""
         self.starting = False
+        # While the window is halved for a measurement, reduce the size to which it will return.
         if self._size_before_check:
             self._size_before_check = max(1, self._size_before_check - 1)
         else:
@@ -203,7 +208,10 @@ class CongestionWindow:
     # -- the start -----------------------------------------------------------------------------------------------------
 
     def _extend_first_baseline(self, log_latency: float, began_at: float, wall_s: float) -> None:
-        """Add one of a new link's replies to the baseline, if its transaction began while the window was small."""
+        """Add one of a new link's replies to the baseline, if its transaction began while the window was small.
+
+        The baseline is the hop's latency without a queue, with which later replies are compared.
+        """
         is_first = self._reply_count == 1
         is_window_small = not self._was_filled or self.size < FIRST_REPLIES
         if is_first or (self._reply_count <= FIRST_REPLIES and is_window_small):
@@ -212,7 +220,10 @@ class CongestionWindow:
             self._baseline.add(log_latency)
 
     def _grow_quickly(self, wall_s: float) -> None:
-        """Grow a full window for one reply, while the hop has not shown a queue yet."""
+        """Grow a full window for one reply, while the hop has not shown a queue yet.
+
+        This is like TCP's slow start. `_worked_on` estimates how many messages the hop processes at once.
+        """
         self._worked_on = 1 + self._worked_on * decay(wall_s - self._worked_on_at, self.baseline_s)
         self._worked_on_at = wall_s
         if self.size < TRIPLES_MAX:
@@ -228,7 +239,11 @@ class CongestionWindow:
         self._was_filled = False
 
     def _end_round(self, wall_s: float) -> None:
-        """Compare the finished round with the baseline, and move the window halfway to the size that fits."""
+        """Resize the window after a round (one window's worth) of replies, halfway to the size that fits the hop.
+
+        Replies that are slower than the baseline latency, beyond statistical noise, show a queue at the hop. Clearly
+        quicker ones become the new baseline.
+        """
         size = self._round_size
         slowdown = self._round.mean - self._baseline.mean
         noise = STANDARD_ERRORS * math.sqrt(self._variance * (1 / self._round.count + 1 / self._baseline.count))
@@ -254,7 +269,10 @@ class CongestionWindow:
     # -- checks of the baseline ----------------------------------------------------------------------------------------
 
     def _plan_check(self, slowdown: float, fitting: int, wall_s: float) -> None:
-        """Set the time of the next check at the end of a round. None is needed while the window limits nothing."""
+        """Schedule the next check, in which the window is halved to measure the hop's latency without a queue.
+
+        None is needed while the window limits nothing. The time is a round one, so that all nodes check together.
+        """
         is_slow = self._compute_fitting_size(slowdown) < self._round_size + 1  # a larger window would hardly help
         # Half of a window that is far too large still makes mail wait, and that wait would become the baseline.
         is_near_fitting = self._round_size <= fitting + self.queued
@@ -266,14 +284,17 @@ class CongestionWindow:
             self._check_at = math.inf
 
     def _begin_check(self, wall_s: float) -> None:
-        """Halve the window for one round."""
+        """Halve the window for one round of replies, to measure the hop's latency without a queue."""
         self._size_before_check = self.size
         self.size = max(1, self.size // 2)
         self._check_at = wall_s
         self._begin_round()
 
     def _continue_check(self, log_latency: float, began_at: float) -> None:
-        """Add a reply to the round with the halved window. A complete round is the new baseline, and ends the check."""
+        """Count a reply while the window is halved to measure the latency without a queue (the baseline).
+
+        After enough replies, they become the new baseline and the window gets its size back.
+        """
         if began_at < self._check_at:
             return
         self._round.add(log_latency)

@@ -309,7 +309,10 @@ class Capacity:
         return max((interval.mps for interval in self._recent if now - interval.ended_at <= RECENT_S), default=0.0)
 
     def _update(self, now: float) -> None:
-        """Compute the estimate again, at most once in each interval."""
+        """Compute the estimate again, at most once in each interval.
+
+        The capacity is proven (measured) if the link was saturated lately. Otherwise it is guessed from the best rate.
+        """
         if now < self._valid_until:
             return
         if now - self.interval_began >= INTERVAL_S:

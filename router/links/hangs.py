@@ -89,7 +89,10 @@ class Hangs:
     # -- this node's mail ----------------------------------------------------------------------------------------------
 
     def note_silence(self, step: str, began: float, now: float) -> None:
-        """Record that a message which began at `began` is unanswered, whether or not that counts against the hop."""
+        """Record that a message which began at `began` is unanswered, whether or not that counts against the hop.
+
+        If the hop is already out of use for hanging (ejected), this also sets the time of its next test.
+        """
         self.step = step
         if began >= self.answered_began:
             self.silent_since = min(self.silent_since, began)
@@ -97,7 +100,10 @@ class Hangs:
             self.test_at = max(now, began + min(GAP_MAX_S, GAP_SHARE * (now - self.ejected_at)))
 
     def note_unanswered(self, message: str, began: float, reliability: float, now: float) -> None:
-        """Count an unanswered message against the hop, and eject the hop if the message cannot be the cause."""
+        """Count an unanswered message, and eject the hop (take it out of use) if this has happened repeatedly.
+
+        A message is overtaken if the hop has answered a later one in time. That ejects only an unreliable hop.
+        """
         is_overtaken = self.answered_began > began
         if is_overtaken and began < self.changed_at:
             return
@@ -118,7 +124,11 @@ class Hangs:
             self.eject(now)
 
     def note_late(self, message: str, began: float, now: float) -> None:
-        """Record that the hop has answered a message which had gone unanswered."""
+        """Record that the hop has answered a message which had gone unanswered.
+
+        A hop that was out of use (ejected) and wholly silent (mute) is then only slow, and may be tested at once. If
+        the hop has answered a later message in time, this one no longer counts against it.
+        """
         was_mute = self.is_mute(now)
         is_failed_test = self.is_ejected and began >= self.ejected_at and not was_mute
         if not is_failed_test:
@@ -134,7 +144,10 @@ class Hangs:
             self.late_s = now - began
 
     def note_timely(self, began: float, now: float, count: int = 1) -> None:
-        """Record that the hop has answered messages in its usual time, the last of which began at `began`."""
+        """Record that the hop has answered messages in its usual time, the last of which began at `began`.
+
+        A hop that was suspected of hanging is used again, and after enough such replies its record is cleared.
+        """
         self.answered_began = max(self.answered_began, began)
         if not self.step or began < self.ejected_at:
             return
@@ -174,7 +187,7 @@ class Hangs:
         return now - self.unanswered_at < (math.inf if self.is_ejected else WITNESS_S)
 
     def build_report(self, now: float) -> HangReport | None:
-        """Return what the other nodes are told, or None if the hop is in order."""
+        """Return the report for other nodes that this hop leaves mail unanswered, or None if the hop is in order."""
         if not (self.is_ejected or self.is_witness(now)):
             return None
         is_due = self.is_ejected and self.pause.is_over(now)
@@ -188,7 +201,7 @@ class Hangs:
         self.test_at = min(self.test_at, now)
 
     def acquit(self, now: float) -> None:
-        """Use the hop again. Until it is forgiven, one more unanswered message ejects it for a longer pause."""
+        """Use a hop again that seemed to hang. Until `forget` is called, one more hang takes it out for longer."""
         if self.is_ejected:
             self.returned_at = now
         self.is_ejected = False
@@ -208,7 +221,7 @@ class Hangs:
         return self.is_ejected and now >= self.pause.until + FORGOTTEN_S
 
     def eject(self, now: float) -> None:
-        """Keep mail from the hop until its first test."""
+        """Take a hanging hop out of use until a message tests it, after a pause that doubles each time."""
         self.is_ejected = True
         self.ejected_at = now
         self.counted_at = now

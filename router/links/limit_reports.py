@@ -90,7 +90,10 @@ class LimitReports:
         return {node_id: report.find_use(key, now) for node_id, report in holders}
 
     def list_on_standby(self, hop_id: str) -> set[str]:
-        """Return the nodes that are on standby for a hop, if all its users can tell. Releases before 0.4.0 cannot."""
+        """Return the nodes that have an account at a hop, but send its mail through other nodes (are on standby).
+
+        The set is empty if a node that uses the hop does not know of standby, as in releases before 0.4.0.
+        """
         reports = self._reports.items()
         if any(hop_id in report.exits and hop_id not in report.accounts for _, report in reports):
             return set()

@@ -105,7 +105,10 @@ class Probes:
         return tuple(sorted(link.hop for link in (*due, checked) if link is not None))
 
     def _spare_servers(self, due: Iterable[MeasuredLink]) -> list[MeasuredLink]:
-        """Return the links that are due for a probe, without the routine probes for which their server has no room."""
+        """Return the links that are due for a probe, without the routine probes for which their server has no room.
+
+        Several accounts may share a server, which limits connections. A probe is routine if nothing seems wrong.
+        """
         under_way = Counter(link.server for link in self._watched if link.probing)
         allowed = []
         for link in due:
@@ -116,7 +119,10 @@ class Probes:
         return allowed
 
     def _begin_check(self, now: float) -> MeasuredLink | None:
-        """Mark and return the link to the peer that has been idle and unchecked for longest, if a check is due."""
+        """Return the link to the longest idle peer and mark it as being probed, or return None if none is due.
+
+        Gossip uses another port, so only such a probe (a check) shows that mail would still get through.
+        """
         if now < self._next_check_at:
             return None
         peers = [link for link in self._links.values() if not link.is_exit and link.breaker.state is UP]

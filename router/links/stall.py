@@ -60,7 +60,10 @@ class StallWatch:
         self.answers_probes = False
 
     def note_probe(self, now: float, *, succeeded: bool) -> None:
-        """Record the end of a probe. After a failure, the wait for the next one begins anew."""
+        """Record the end of a probe. A stalled link (one without replies) whose probe succeeds needs no further one.
+
+        In any other case, the time until the next stall begins anew.
+        """
         if succeeded and self.stalled:
             self.answers_probes = True
         else:

@@ -47,7 +47,7 @@ class WarmStart:
         self._listens_until = -math.inf
 
     def configure(self, exits: Sequence[ExitHop]) -> None:
-        """Follow the links to these exits, which must exist."""
+        """Set the smart hosts whose usable number of connections is remembered. Their links must exist."""
         self._accounts = {}
         for exit_hop in exits:
             link = self._adjacency.get(exit_hop.hop)
@@ -59,9 +59,9 @@ class WarmStart:
         return {link.hop.id: link.taken for link in self._accounts if link.taken is not None}
 
     def restore(self, known: Mapping[str, TakenConnections], listens_until: float) -> None:
-        """Adopt this node's reports from before a restart, except those about another address or login.
+        """Load the saved numbers of connections that smart hosts accepted, unless the address or login has changed.
 
-        Nothing is recalled before the time `listens_until`, unless other nodes have been heard.
+        They are not used before the time `listens_until`, unless other nodes have been heard, which share those hosts.
         """
         self._listens_until = listens_until
         for link, account in self._accounts.items():
@@ -69,7 +69,10 @@ class WarmStart:
                 link.taken = known[link.hop.id]
 
     def on_timer(self, now: float, wall: int) -> bool:
-        """Sample the busy links and prepare the idle ones. Return True if a report has changed."""
+        """Note how many connections busy smart hosts accept, and preset idle links to the remembered number.
+
+        The next backlog then starts at full speed. Return True if there is a new number to advertise and save.
+        """
         if now < self._round_at + SCAN_PER_LINK_S * len(self._accounts):
             return False
         for link, account in self._accounts.items():
@@ -90,7 +93,10 @@ class WarmStart:
         return [report for report in reports if report is None or report.account == account]
 
     def _sample(self, link: MeasuredLink, own: TakenConnections | None, part: int, wall: int) -> None:
-        """Record how many connections a host takes now, if that tells more than this node's report `own` does."""
+        """Record how many connections a host takes now, if that tells more than this node's report `own` does.
+
+        `part` is this node's remembered share of the connections. The sample lets a later backlog start at full speed.
+        """
         ongoing = own if own is not None and 0 <= wall - own.at <= GAP_S else None
         expected = max(link.settings.own_window_first_smart_host, part, ongoing.count if ongoing else 0)
         if count := _count_taken(link, expected, self._round_at):
@@ -98,14 +104,20 @@ class WarmStart:
             self._sampled[link] = TakenConnections(count, since, wall, self._accounts[link])
 
     def _may_resume(self, link: MeasuredLink, own: TakenConnections | None, now: float, wall: int) -> bool:
-        """Return True if the reports know a host better than the window of its link does."""
+        """Return True if a link's window may be preset to the connections that its host accepted in the last backlog.
+
+        The link must be new or idle, without a recent outage, and other nodes must have had time to report their use.
+        """
         is_idle = not link.open_count and (own is None or abs(wall - own.at) > QUIET_S)
         has_listened = bool(self._adjacency.reports.connections) or now >= self._listens_until
         had_outage = now - link.breaker.trial_at <= QUIET_S
         return (is_idle or link.window.is_new) and has_listened and not had_outage
 
     def _report(self, now: float) -> bool:
-        """Publish the samples on their links if that is due. Return True in that case."""
+        """Copy the sampled numbers of connections to their links, for gossip and saving. Return True if that was due.
+
+        A large change is due at once, and any other every `REPORT_S`.
+        """
         is_news = any(
             abs(sample.count - (link.taken.count if link.taken else 0)) > link.settings.own_window_first_smart_host
             for link, sample in self._sampled.items()
@@ -120,7 +132,10 @@ class WarmStart:
 
 
 def recall(own: TakenConnections | None, others: Sequence[TakenConnections | None], wall: int) -> int:
-    """Return this node's part of the connections that a host took in the cluster's last backlog; 0 if unknown."""
+    """Return this node's part of the connections that a host took in the cluster's last backlog; 0 if unknown.
+
+    `own` and `others` are the nodes' reports. The result is halved for each `HALVES_S` of their age.
+    """
     reports = [report for report in (own, *others) if report is not None and report.at <= wall + SKEW_S]
     if not reports:
         return 0
@@ -134,9 +149,9 @@ def recall(own: TakenConnections | None, others: Sequence[TakenConnections | Non
 
 
 def _count_taken(link: MeasuredLink, expected: int, since: float) -> int:
-    """Return the connections of a link that has accepted mail `since` a time, or 0 if their number tells nothing.
+    """Return how many connections a host is serving now, or 0 if that says nothing about how many it can take.
 
-    It tells something if it is above the `expected` one, or if the host rather than the supply of mail has set it.
+    The host must have answered `since` a time, and the number must be above `expected` or be the host's limit.
     """
     window = link.window
     learned = link.limiter.connections.most if link.limiter is not None else 0

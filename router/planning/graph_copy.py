@@ -35,6 +35,8 @@ class _LockableAttributes(dict[str, Any]):
 
     @staticmethod
     def _guard(change: Callable[..., Any]) -> Any:
+        """Wrap a method that changes a dictionary, so that it raises once the dictionary is locked."""
+
         def guarded(self: _LockableAttributes, *arguments: Any, **named: Any) -> Any:
             self._check()
             return change(self, *arguments, **named)
@@ -85,6 +87,7 @@ def format_json(graph: MeshGraph) -> str:
 
 
 def format_graphml(graph: MeshGraph) -> str:
+    """Return the graph as a GraphML document."""
     plain: MeshGraph = nx.DiGraph(**_flatten(graph.graph))
     plain.add_nodes_from((_printable(node), _flatten(attributes)) for node, attributes in graph.nodes.items())
     plain.add_edges_from(

@@ -122,7 +122,10 @@ def _list_entries(
 
 
 def _build_useful_graph(node_id: str, entries: Mapping[str, Sequence[Arc]]) -> nx.DiGraph[str]:
-    """Return a small graph with the shortest paths from a node, and with other links where those paths are full."""
+    """Return a small graph with the shortest paths from a node, and with other links where those paths are full.
+
+    `entries` has the links into each node. A path is wide if none of its links is full (saturated).
+    """
     lengths = _measure_lengths(node_id, entries)
     graph: nx.DiGraph[str] = nx.DiGraph()
     graph.add_node(node_id)

@@ -113,8 +113,8 @@ class Topology:
     def update(self, snapshot: Snapshot) -> set[str]:
         """Update the graph from a new link-state database. Return the nodes whose changes may affect paths.
 
-        Changes of membership, policy, and a link's state or weight can affect them. Call again while nodes are
-        `behind`.
+        Changes of membership, policy, and a link's state or weight can affect them. One call reads about
+        `LINKS_PER_UPDATE` links, and leaves the other nodes in `behind`. Call again until that is empty.
         """
         old_records: dict[str, NodeRecord] = {node.node_id: node for node in self.snapshot.nodes}
         self.snapshot = snapshot
@@ -268,6 +268,7 @@ class Topology:
         exits = None if destination is None else set(self._list_exit_edges(destination))
 
         def may_carry(relay: str, head: str) -> bool:
+            """Return True if a link is usable, and leads to an allowed exit or to a member that is not excluded."""
             if graph[relay][head].get("arc") is None:
                 return False
             if is_exit(head):
@@ -303,9 +304,10 @@ class Topology:
         ]
 
     def _terms_of(self, relay: str, head: str) -> Terms:
-        """Return the terms of the exit `head`, as the node `relay` advertises them.
+        """Return the settings (tags, TLS level, cost) of the exit `head`, as the node `relay` advertises them.
 
-        MX hosts have the tags of the node that delivers to them.
+        MX hosts have the tags of the node that delivers to them. That node is known to enforce the route's TLS level
+        only if it has the same routes.
         """
         if head.startswith(DIRECT_PREFIX):
             info: NodeInfo = self.graph.nodes[relay]["info"]
@@ -396,6 +398,7 @@ def list_measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) ->
 
 
 def _build_advertised_arc(relay: str, hop: Hop, link: LinkState, *, is_full: bool) -> Arc:
+    """Convert a link that the node `relay` advertises into an `Arc`, the immutable edge that path searches use."""
     return Arc(
         relay,
         hop,

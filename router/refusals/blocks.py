@@ -45,7 +45,7 @@ class Blocks:
         """The blocked exits of each domain, to be read only."""
 
     def replace(self, blocks: Iterable[Block], now: float) -> None:
-        """Use these blocks from now on. Those that were known before keep their counts."""
+        """Set which exits are blocked by which recipient domains. Known blocks keep the schedule of their tests."""
         before = self.by_domain
         self.by_domain = {}
         for block in blocks:
@@ -71,7 +71,10 @@ class Blocks:
         }
 
     def note_begin(self, hop: Hop, domains: Collection[str], now: float) -> None:
-        """Record that a message for these domains is being sent to a hop."""
+        """Count a message to `hop` as a test if these domains block that exit, and as diverted from any other.
+
+        A blocked exit is tested again only after enough mail has been diverted from it.
+        """
         for domain in domains:
             trickles = self.by_domain.get(domain, {})
             for blocked, trickle in trickles.items():

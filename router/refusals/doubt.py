@@ -61,9 +61,10 @@ class Doubt:
         self.pause = Pause(PAUSE_FIRST_S, now + PAUSE_FIRST_S)
 
     def take_turn(self, subject: str, first_at: float, now: float, *, exit_works: bool) -> Repeat:
-        """Decide about the message whose recipient or id is `subject`, and count it if it is repeated.
+        """Decide whether to resend, keep or bounce a message that an exit refused while it was refusing everything.
 
-        `exit_works` is True if the exit has accepted mail since it first refused the message at `first_at`.
+        Providers count refusals, so a few retries decide for all messages with the same reply. `subject` is the refused
+        recipient or message id. `exit_works` is True if the exit has accepted mail since the refusal at `first_at`.
         """
         if first_at <= self.refuted_until:
             return Repeat.SEND
@@ -72,7 +73,10 @@ class Doubt:
         return self._take_check(now) if exit_works else self._take_test(now)
 
     def confirm(self, subject: str, accepted_at: float) -> None:
-        """Record that the exit has refused a message again, after it accepted other mail at `accepted_at`."""
+        """Record that the exit has refused a message again, after it accepted other mail at `accepted_at`.
+
+        After `CHECKS_COUNT` such cases, earlier refusals with the same wording are believed, and their mail bounces.
+        """
         self.confirmed_at[subject] = accepted_at
         if len(self.confirmed_at) >= CHECKS_COUNT:
             self.believed_until = min(self.confirmed_at.values())
@@ -84,6 +88,7 @@ class Doubt:
         self.confirmed_at.clear()
 
     def _take_check(self, now: float) -> Repeat:
+        """Let a refused message be resent to check its refusal, unless `CHECKS_COUNT` others have just been resent."""
         if now >= self.checks_until:
             self.checks_left = CHECKS_COUNT
             self.checks_until = now + CHECKS_S
@@ -93,6 +98,7 @@ class Doubt:
         return Repeat.SEND
 
     def _take_test(self, now: float) -> Repeat:
+        """Let one refused message test an exit that accepts nothing, after pauses that double."""
         if not self.pause.is_over(now):
             return Repeat.WAIT
         self.pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)

@@ -25,6 +25,7 @@ class Hearsay:
         self._until: dict[Closure, float] = {}
 
     def record(self, closures: Iterable[Closure], now: float) -> None:
+        """Remember for `KEPT_S` a peer's reports (closures) that exits refuse certain senders or domains."""
         for closure in closures:
             self._until.pop(closure, None)
             self._until[closure] = now + KEPT_S

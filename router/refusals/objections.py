@@ -44,7 +44,10 @@ class Objection:
 
 
 def add_objection(earlier: Sequence[Objection], new: Objection) -> tuple[Objection, ...]:
-    """Return a message's objections, oldest first, with a new one in place of the same host's earlier one."""
+    """Add a host's 5yz refusal (objection) to those of a message, in place of the same host's earlier one.
+
+    They are stored with the message, oldest first, so only the first few keep their text for the bounce.
+    """
     by_hop = {objection.hop_id: objection for objection in earlier}
     reply = new.reply[:REPLY_CHARACTERS_MAX].encode(errors="replace").decode()
     by_hop[new.hop_id] = replace(new, reply=reply, age_s=by_hop.get(new.hop_id, new).age_s)
@@ -65,7 +68,11 @@ def list_declining(objections: Sequence[Objection], age_s: float) -> tuple[str, 
 
 
 def list_awaited(objections: Sequence[Objection], costs: Mapping[str, float], age_s: float) -> set[str]:
-    """Return the ids of the exits whose answer could still save a message. `costs` has all that it may use."""
+    """Return the ids of the exits that might still accept a message which others have refused with 5yz.
+
+    These are the exits not yet asked (dearer ones only for a while), and the cheapest refusing ones whose refusal is
+    still in doubt. `costs` has all exits that the message may use. With none left, it bounces.
+    """
     objecting = {objection.hop_id for objection in objections}
     cost_min = min(costs.get(hop_id, math.inf) for hop_id in objecting)
     waits_for_costlier = compute_wait_left_s(objections, age_s) < math.inf
@@ -76,7 +83,11 @@ def list_awaited(objections: Sequence[Objection], costs: Mapping[str, float], ag
 
 
 def choose_step(alone: Step, hop_id: str, awaited: set[str], *, alternative: bool) -> Step:
-    """Return what follows from a host's objection, given the step that would follow if it spoke for all hosts."""
+    """Decide what happens to a message after a 5yz refusal that other hosts may not share.
+
+    `alone` is what would happen if this host had the last word. `awaited` are the exits that might still accept the
+    message, and `alternative` says whether one is available now.
+    """
     if not awaited:
         return Step.BOUNCE
     if awaited == {hop_id} or alone not in (Step.BOUNCE, Step.STAY):

@@ -98,7 +98,7 @@ class Refusal:
 
 
 def is_firm(reading: Reading) -> bool:
-    """Return True if a refusal counts even if there is no other exit.
+    """Return True if a refusal may suspend even a route's only exit: it is permanent, or is about the account.
 
     Other 4yz replies do not, because a host that greylists must see each message to begin its wait.
     """
@@ -154,7 +154,10 @@ class Run:
         return domains.pop() if len(domains) == 1 else ""
 
     def add(self, refusal: Refusal, now: float) -> None:
-        """Append a refusal to the run, in place of an earlier one of the same message."""
+        """Append to an exit's series of consecutive refusals, in place of an earlier refusal of the same message.
+
+        With `RUN_MIN` permanent or account refusals, the series is long: the exit then seems to refuse everything.
+        """
         if not self.refused and self.cause is None:
             self.since = now
         self.seen_at = now
@@ -166,7 +169,10 @@ class Run:
             self.is_long = True
 
     def suspend(self, cause: Refusal, now: float, pause_s: float = TRIAL_FIRST_S) -> None:
-        """Suspend the exit because of a refusal. If it is suspended already, only the reason is replaced."""
+        """Suspend the exit because of a refusal. If it is suspended already, only the reason is replaced.
+
+        A firm suspension applies even to mail that has no other exit. The first test message follows after `pause_s`.
+        """
         if self.cause is None:
             self.pause = Pause(pause_s, now + pause_s)
         self.cause = cause
@@ -177,7 +183,10 @@ class Run:
         self.pause.double(now, TRIAL_FIRST_S, TRIAL_MAX_S)
 
     def release(self) -> None:
-        """End the suspension, and forget the refusals that led to it. A long run stays long."""
+        """End the exit's suspension, and forget the consecutive refusals that led to it.
+
+        `is_long`, which says that the exit seems to refuse everything, stays set until it accepts a message.
+        """
         self.refused.clear()
         self.cause = None
         self.firm = False
@@ -185,7 +194,10 @@ class Run:
         self.contradicted.clear()
 
     def end(self, began: float) -> None:
-        """End the run, because the exit has accepted a message whose attempt began at `began`."""
+        """End an exit's series of consecutive refusals, and any suspension for it, because it has accepted a message.
+
+        `began` is when that attempt began. It is kept to tell later whether the exit has worked since a given refusal.
+        """
         self.release()
         self.is_long = False
         self.accepted_at = max(self.accepted_at, began)
@@ -227,7 +239,7 @@ class ExitRecord:
         """What repeats have shown about the refusals of long runs, by the words that their readings have matched."""
 
     def note_accepted(self, sender: str, began: float, domains: Collection[str] = ()) -> None:
-        """End the runs of all mail, of `sender` and of `domains`, because the exit has accepted a message."""
+        """End the exit's series of refusals of all mail, of `sender` and of `domains`, as it has taken a message."""
         if self.all.cause is not None:  # the senders and domains were refused with everybody else
             for run in self.senders.values():
                 run.release()
@@ -239,10 +251,10 @@ class ExitRecord:
             self.senders[sender].end(began)
 
     def note_refused(self, refusal: Refusal, now: float) -> None:
-        """Add a refusal to the runs, and suspend the exit if they call for that.
+        """Add a refusal to the exit's series for all mail, the sender and the domain, and suspend the exit if need be.
 
-        Greylisting and what a stranger can have caused say nothing about other mail, and are part of no run. Neither
-        is a message that is deferred again by an exit which takes other mail.
+        Greylisting, and what an unauthenticated client can have caused, say nothing about other mail and are ignored.
+        So is a message that is deferred again by an exit which takes other mail.
         """
         if refusal.reading.is_greylisting or refusal.reading.of_stranger:
             return
@@ -270,7 +282,8 @@ class ExitRecord:
     def note_other_opinion(self, domain: str, now: float) -> DomainRun | None:
         """Record that another exit has accepted an address that this one has refused.
 
-        Return the run of the domain if the exit is suspended for it from now on.
+        If this exit has refused `RUN_MIN` addresses of the domain in a row, it is now suspended for the domain, and
+        that series of refusals is returned. Otherwise, or if it is suspended already, return None.
         """
         run = self.domains.get(domain)
         if run is None or len(run.refused) < RUN_MIN:
@@ -281,7 +294,11 @@ class ExitRecord:
         return run
 
     def note_contradiction(self, sender: str, message: str, now: float) -> Run | None:
-        """Record that another exit has taken a message. Return the run for which this exit is suspended from now on."""
+        """Record that another exit has accepted a message whose form or signatures this exit has refused.
+
+        After `RUN_MIN` such senders this exit is suspended for all mail, and after as many messages of one sender for
+        that sender. Return the series of refusals behind a new suspension, or None.
+        """
         own = self.senders.get(sender)
         refusal = own.refused.get(message) if own is not None else None
         if own is None or refusal is None or not refusal.reading.names_form:
@@ -297,7 +314,7 @@ class ExitRecord:
         return None
 
     def list_explained_senders(self, domain: str) -> dict[str, Run]:
-        """Return the runs of the senders for whom the exit is suspended only because of refusals of a domain."""
+        """Return the senders for whom the exit is suspended only because it refuses a domain, with their refusals."""
         return {
             sender: run
             for sender, run in self.senders.items()
@@ -305,7 +322,10 @@ class ExitRecord:
         }
 
     def take_turn(self, refusal: Refusal, now: float) -> Repeat:
-        """Decide whether a message is repeated that waits after a doubted refusal, and count it if it is."""
+        """Decide whether to resend, keep or bounce a message that the exit refused while it was refusing everything.
+
+        A few retries decide for all messages whose replies had the same wording.
+        """
         doubt = self.doubts.get(refusal.reading.matched)
         if doubt is None:
             return Repeat.SEND
@@ -317,9 +337,10 @@ class ExitRecord:
         return run if run is not None and run.cause is not None else None
 
     def weigh(self, refusal: Refusal, now: float) -> Evidence:
-        """Return what other mail shows about a refusal.
+        """Return what the exit's answers to other mail show about whether it or a refused message is at fault.
 
-        Only mail of the same sender is comparable, unless the reply blames the message or a stranger has sent it.
+        The refusal is `proven` if the exit has since accepted comparable mail. Only mail of the same sender is
+        comparable, unless the reply blames the message or an unauthenticated client has sent it.
         """
         own = self.senders.get(refusal.sender)
         suspension = self.find_suspension(refusal.sender)
@@ -337,7 +358,11 @@ class ExitRecord:
         )
 
     def _add_to_doubt(self, refusal: Refusal, now: float) -> None:
-        """Record what a refusal shows about the doubted ones with its wording, before it joins the runs."""
+        """Track whether 5yz replies of one wording, which blame the message, can be believed.
+
+        They are doubted while the exit refuses everything. One that is repeated after the exit has accepted other mail
+        confirms them. Call this before the refusal is added to `all`.
+        """
         if refusal.reading.about not in ABOUT_THE_MESSAGE or not refusal.reading.permanent:
             return
         if len(self.doubts) >= DOUBTS_MAX:
@@ -349,7 +374,10 @@ class ExitRecord:
             doubt.begin(now)
 
     def _add_to_all_mail(self, refusal: Refusal, now: float) -> None:
-        """Add a refusal to the run of all mail. A retry from before the run counts only if it blames the exit."""
+        """Add a refusal to the exit's series of consecutive refusals, and suspend it if it seems to refuse everybody.
+
+        A message that was first refused before the exit last accepted mail counts only if the reply blames the exit.
+        """
         about = refusal.reading.about
         is_from_before = self.all.has_accepted_since(refusal)
         if is_from_before and about not in ABOUT_THE_EXIT:
@@ -361,7 +389,10 @@ class ExitRecord:
             self.all.suspend(refusal, now)
 
     def _add_to_sender(self, own: Run, refusal: Refusal, now: float) -> None:
-        """Add a refusal to the run of its sender, unless it is a retry from before that run."""
+        """Add a refusal to `own`, its sender's consecutive refusals, and suspend the exit for that sender if need be.
+
+        A message that was first refused before the exit last accepted the sender's mail is ignored.
+        """
         if own.has_accepted_since(refusal):
             return
         own.add(refusal, now)
@@ -370,7 +401,7 @@ class ExitRecord:
 
 
 def _touch(runs: dict[str, AnyRun], name: str, kind: type[AnyRun]) -> AnyRun:
-    """Return the run of a sender or domain, which may be new, and mark it as the one that was used last."""
+    """Return the series of refusals of a sender or domain, creating it if need be, in a bounded LRU table."""
     run = runs.pop(name, None) or kind()
     runs[name] = run
     if len(runs) > SENDERS_MAX:
@@ -379,7 +410,11 @@ def _touch(runs: dict[str, AnyRun], name: str, kind: type[AnyRun]) -> AnyRun:
 
 
 def _refuses_everybody(run: Run) -> bool:
-    """Return True if the run of all mail is enough to suspend the exit for everybody."""
+    """Return True if an exit's consecutive refusals (`run`) justify suspending it for all senders.
+
+    Enough replies must blame the exit itself, or concern different senders, and one recipient domain must not explain
+    them all. A suspended exit stays suspended.
+    """
     refusals = run.refused.values()
     explained_count = sum(refusal.reading.about in ABOUT_THE_EXIT for refusal in refusals)
     senders = {refusal.sender for refusal in refusals if refusal.reading.about not in NOT_ABOUT_EVERYBODY}
@@ -388,7 +423,7 @@ def _refuses_everybody(run: Run) -> bool:
 
 
 def _refuses_sender(run: Run) -> bool:
-    """Return True if the run of one sender is enough to suspend the exit for that sender."""
+    """Return True if an exit's consecutive refusals of one sender justify suspending it for that sender."""
     topics = [refusal.reading.about for refusal in _list_held_against(run)]
     explained_count = len(topics) - topics.count(About.UNKNOWN)
     return run.cause is not None or explained_count >= EXPLAINED_MIN or len(topics) >= RUN_MIN

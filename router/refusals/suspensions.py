@@ -118,7 +118,10 @@ class Suspensions:
         return bool(self._refusing_exits) and group_class(class_id) in self._refusing_exits
 
     def restricts(self, class_id: str, now: float) -> bool:
-        """Return True if a suspension may affect a class, so that each of its messages must be routed by itself."""
+        """Return True if a suspension may affect a class, so that each of its messages must be routed by itself.
+
+        A class is watched for a while after an exit was suspended or tested for one of its senders or domains.
+        """
         if not self._refusing_exits:
             return bool(self._blocks.by_domain)
         class_id = group_class(class_id)
@@ -130,7 +133,7 @@ class Suspensions:
         return hop in self._phases.get(group_class(class_id), ())
 
     def find(self, hop: Hop, class_id: str, sender: str | None = None) -> Run | None:
-        """Return the run because of which the exit is suspended for everybody or for `sender`, or None."""
+        """Return the series of refusals for which an exit is suspended, for everybody or for `sender`, or None."""
         class_id = group_class(class_id)
         if sender is None:
             return self._records[hop, class_id].all if self.refuses(hop, class_id) else None
@@ -192,7 +195,11 @@ class Suspensions:
     # -- this node's attempts ------------------------------------------------------------------------------------------
 
     def begin_trial(self, hop: Hop, class_id: str, mail: Addressing, now: float) -> RoutingChanges:
-        """Record that a message which the hop has not refused before is being sent to it, and may be a test."""
+        """Record that a message which the hop has not refused before is being sent to it, and may be a test.
+
+        If the hop is suspended for the message's class, sender or domain and a test is due, this message is the test.
+        The next pause begins at once, so that no other mail follows before the result is known.
+        """
         class_id = group_class(class_id)
         self._blocks.note_begin(hop, mail.domains, now)
         self._note_avoided(hop, class_id, mail)
@@ -212,20 +219,26 @@ class Suspensions:
         return RoutingChanges(routes_changed=True, links_changed=was_advertised)
 
     def _note_avoided(self, chosen: Hop, class_id: str, mail: Addressing) -> None:
-        """Count a message that goes elsewhere against the exits that may have refused its sender for spam."""
+        """Charge a message to its sender's allowance at each bypassed exit that may have refused that sender as spam.
+
+        The allowance limits how much possible spam moves to other providers.
+        """
         for hop in self._refusing_exits.get(class_id, ()):
             run = self.find(hop, class_id, mail.sender)
             if hop != chosen and run is not None and run.may_be_spam:
                 self.allowances.spend(hop, mail.sender, mail.message)
 
     def take_turn(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> Repeat:
-        """Decide whether a message is repeated that waits after a doubted refusal, and count it if it is."""
+        """Decide whether to resend, keep or bounce a message that an exit refused while it was refusing everything."""
         class_id = group_class(class_id)
         record = self._records.get((hop, class_id))
         return record.take_turn(refusal, now) if record is not None else Repeat.SEND
 
     def note_refused(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RoutingChanges:
-        """Record that an exit has refused a message."""
+        """Record that an exit has refused a message, and return the changes if that begins or ends a suspension.
+
+        A run is a series of consecutive refusals: `record.all` of all mail, or one of a single sender.
+        """
         class_id = group_class(class_id)
         record = self._open_record(hop, class_id)
         earlier = record.find_suspension(refusal.sender)
@@ -253,7 +266,10 @@ class Suspensions:
         return self._suspend_for_everybody(change, wake=has_kept_mail)
 
     def _end_for_verdict(self, hop: Hop, class_id: str, run: Run, sender: str, now: float) -> RoutingChanges:
-        """End a suspension for the form of mail after a verdict, because it would lead spam past the exit's filter."""
+        """End a suspension that was for the form of messages, because the exit has now refused one for its content.
+
+        Otherwise spam would bypass this exit's filter and go to other providers. `run` has the suspension's refusals.
+        """
         record = self._records[hop, class_id]
         if run is record.all:
             changes = self._resume_for_everybody(hop, class_id, now)
@@ -263,7 +279,11 @@ class Suspensions:
         return changes
 
     def note_accepted(self, hop: Hop, class_id: str, mail: Addressing, began: float, now: float) -> RoutingChanges:
-        """Record that an exit has accepted a message whose attempt began at `began`."""
+        """Record that an exit has accepted a message whose attempt began at `began`.
+
+        This ends its suspensions for all mail, for the sender and for the domains. The result reports that, and says
+        whether the deferred mail of the class is to be retried (`woken`).
+        """
         class_id = group_class(class_id)
         self.allowances.note_accepted(hop, mail.sender)
         record = self._records.get((hop, class_id))
@@ -286,7 +306,7 @@ class Suspensions:
         return changes
 
     def note_refuted(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> None:
-        """Record that an exit has accepted a message which has waited after the doubted `refusal` there."""
+        """Record that an exit has accepted a message which it had refused, so mail with that reply is resent."""
         class_id = group_class(class_id)
         record = self._records.get((hop, class_id))
         if record is not None and refusal.reading.matched in record.doubts:
@@ -295,7 +315,11 @@ class Suspensions:
     def note_taken_elsewhere(
         self, refused_by: Collection[Hop], class_id: str, mail: Addressing, now: float
     ) -> RoutingChanges:
-        """Record that another hop has accepted a message which these exits have just refused."""
+        """Record that another hop has accepted a message which these exits have just refused.
+
+        That puts the blame on those exits. If it happens repeatedly, they are suspended for the recipient's domain, for
+        the sender or for all mail, and the result reports it.
+        """
         class_id = group_class(class_id)
         changes = []
         for hop, record in self._list_records(refused_by, class_id).items():
@@ -330,11 +354,12 @@ class Suspensions:
         return RoutingChanges(refusals=(change,), woken=woken, routes_changed=True, links_changed=True)
 
     def _resume_for_everybody(self, hop: Hop, class_id: str, now: float) -> RoutingChanges:
-        """Put an exit back into the routes of a class. The caller must release its run."""
+        """Put a suspended exit back into a class's routes. The caller must clear its refusals (`Run.release`)."""
         del self._phases[class_id][hop]
         if not self._phases[class_id]:
             del self._phases[class_id]
         record = self._records[hop, class_id]
+        # Mail that was deferred for the suspension of a single sender must be retried too.
         if any(run.kept_mail for run in record.senders.values()):
             record.all.kept_mail = True
         return replace(_report_end(hop, class_id, record.all, now), routes_changed=True, links_changed=True)
@@ -346,7 +371,7 @@ class Suspensions:
         self._blocks.replace(blocks, now)
 
     def on_timer(self, now: float) -> tuple[list[str], bool]:
-        """Move the suspended exits whose pause is over to their next phase.
+        """Open suspended exits for a test message when their pause is over, and later to other nodes' tests too.
 
         Return the ids of the classes whose routes have changed, and whether the links must be advertised again.
         """
@@ -366,7 +391,8 @@ class Suspensions:
     def end_all(self, kept_exits: Collection[Hop]) -> set[str]:
         """End all suspensions after a reload, and return the ids of the classes whose deferred mail should be retried.
 
-        `kept_exits` still stand for the same servers. Their runs stay long, so that a reload bounces nothing.
+        `kept_exits` still stand for the same servers. If they seemed to refuse everything, that is remembered, so that
+        their next refusals bounce nothing.
         """
         woken: set[str] = set()
         for (hop, class_id), record in list(self._records.items()):
@@ -387,10 +413,10 @@ class Suspensions:
     # -- gossip --------------------------------------------------------------------------------------------------------
 
     def advertise(self, links: Iterable[LinkState], exits_of: Mapping[str, Sequence[str]]) -> tuple[LinkState, ...]:
-        """Return the links without the classes that they refuse, and with the refusals that this node has got itself.
+        """Return the links for gossip, without the classes for which they are suspended, and with the refusals.
 
-        `exits_of` has the hop ids of all exits of each class. A suspension that is not firm hides a class only if the
-        class has an exit that is suspended neither here nor by another node.
+        `exits_of` has the hop ids of all exits of each class. A suspension that is not firm, as for most 4yz replies,
+        hides a class only if the class has an exit that is suspended neither here nor by another node.
         """
         advertised = {link.hop: link for link in links}
         for class_id, phases in sorted(self._phases.items()):
@@ -467,7 +493,10 @@ def _report_end(hop: Hop, class_id: str, run: Run, now: float, sender: str = "",
 
 
 def _mark_suspended(link: LinkState, class_id: str, run: Run, *, hide: bool) -> LinkState:
-    """Return a link with this node's own refusal for a class added, and with `hide` without that class."""
+    """Return a link for gossip that shows its exit's suspension for a class. With `hide`, the class is removed.
+
+    The refusal behind the suspension is added only if this node got it itself, so that nodes do not echo each other.
+    """
     if hide:
         link = replace(link, classes=tuple(name for name in link.classes if name != class_id))
     if run.cause is not None and run.is_first_hand:

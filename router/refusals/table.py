@@ -147,7 +147,10 @@ class Situation:
         return self.can_move() and is_unclear and not has_no_time
 
     def is_doubt_over(self) -> bool:
-        """Return True if a lone 5yz reply stands, because it has been doubted for `DOUBT_S` or a client waits."""
+        """Return True if a 5yz reply that other mail has not confirmed is accepted as final nevertheless.
+
+        That is so after `DOUBT_S`, or at once if the client is still connected and can be given the reply.
+        """
         if not self.may_bounce() or self.evidence.suspended:
             return False
         is_plausible = self.reading.about is About.UNKNOWN or self.evidence.others_pass

@@ -42,7 +42,10 @@ class Allowances:
         return self._in_use.get((hop, fold_sender(sender)), Allowance(self._moved_max)).left_count > 0
 
     def spend(self, hop: Hop, sender: str, message: str) -> bool:
-        """Count a message as moved, once however often it is refused. Return False if the allowance is used up."""
+        """Count a message that moves to another provider after an unexplained refusal. Return False if it may not.
+
+        Such mail may be spam, so each sender has a limited allowance at each exit. A message counts only once.
+        """
         allowance = self._open(hop, sender)
         allowance.accepted_count = 0
         if allowance.left_count and message not in allowance.moved:
@@ -54,6 +57,7 @@ class Allowances:
         self._open(hop, sender).left_count = 0
 
     def note_accepted(self, hop: Hop, sender: str) -> None:
+        """Count an accepted message. Enough in a row renew the sender's allowance for moving refused mail elsewhere."""
         key = hop, fold_sender(sender)
         if key in self._in_use:
             self._in_use[key].accepted_count += 1
@@ -61,6 +65,7 @@ class Allowances:
                 del self._in_use[key]
 
     def _open(self, hop: Hop, sender: str) -> Allowance:
+        """Return how much refused mail a sender may still move away from an exit. The table is a bounded LRU cache."""
         key = hop, fold_sender(sender)
         self._in_use[key] = self._in_use.pop(key, Allowance(self._moved_max))
         if len(self._in_use) > SENDERS_MAX:

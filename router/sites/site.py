@@ -147,7 +147,10 @@ class Site:
         self.block = None
 
     def _read_ending(self, outcome: AttemptOutcome, now: float, *, domain_paused: bool) -> Ending:
-        """Return what an attempt says about the limits of the whole site, and not just about those of its domain."""
+        """Return what an attempt says about the limits of the whole site, and not just about those of its domain.
+
+        A site is the MX hosts that several domains share. Throttling or a fault counts for it once two domains meet it.
+        """
         reading = outcome.reading
         if outcome.kind is ACCEPTED:
             return Ending.ACCEPTED

@@ -113,7 +113,10 @@ class Sites:
         return taken
 
     def locate(self, hop: Hop, hosts: Collection[str], now: float) -> None:
-        """Record the names of a domain's MX hosts. If there are none, it keeps its site, or is its own."""
+        """Assign a domain to a site, the group of domains with the same MX `hosts`, after its look-up.
+
+        If no hosts were found, the domain keeps its site or forms its own, and is soon looked up again.
+        """
         self._lookups_running.discard(hop)
         if hosts:
             self._place(hop, self.policy.name_site(hosts), now + LOOKUP_KEPT_S)
@@ -122,7 +125,7 @@ class Sites:
             self._place(hop, known.site.name if known is not None else hop.name, now + LOOKUP_FAILED_S)
 
     def _place(self, hop: Hop, name: str, lookup_at: float) -> Domain:
-        """Put a domain into the site with this name, together with its running attempts."""
+        """Assign a domain, with its running attempts, to the site (group of shared MX hosts) with this name."""
         site = self._sites.get(name) or self._sites.setdefault(name, Site(name, self.policy))
         domain = self._domains.get(hop)
         if domain is None:
