@@ -52,7 +52,10 @@ class ActiveSet:
             self._count(waiting, -1)
 
     def charge_to_line(self, waiting: WaitingDelivery, line: int) -> None:
-        """Count a delivery against the share of the line with this number, instead of that of its sender."""
+        """Count a delivery's place in memory against its line, the group of mail that waits for the same hops.
+
+        Blocked mail then does not use up the share of memory that its sender's other mail needs.
+        """
         if self._deliveries.get(waiting.key) is waiting:
             class_id, priority, lane = waiting.lane_key
             self._count(waiting, -1)
@@ -60,7 +63,10 @@ class ActiveSet:
             self._count(waiting, 1)
 
     def _count(self, waiting: WaitingDelivery, change: int) -> None:
-        """Add `change` to the counts of a delivery's sender, of its line, and of its class and priority."""
+        """Add `change` to the counts by which places in memory are shared fairly.
+
+        A delivery counts for its sender (lane), for its class and priority, and for any line of blocked mail it is in.
+        """
         counts = self._retries if waiting.deferred else self._taken
         class_id, priority, lane = waiting.lane_key
         keys: list[GroupKey | LaneKey] = [waiting.lane_key, (class_id, priority)]
@@ -89,7 +95,7 @@ class ActiveSet:
         return self.limit() - len(self._deliveries)
 
     def admits(self, lanes: Sequence[LaneKey]) -> bool:
-        """Return True if there is room for one more delivery in each of these lanes, by the rule of `FairShare`."""
+        """Return True if memory has room for a delivery in each lane (class, priority and sender), shared fairly."""
         free = self.free
         if len(lanes) > free and len(lanes) > 1:  # a message for thousands of domains is loaded bit by bit
             return False

@@ -104,7 +104,10 @@ class ClassQueue:
         self.arrivals.put_first(waiting)
 
     def join_line(self, waiting: WaitingDelivery, need: Need, blocked: Blocked) -> Line:
-        """Move a delivery to the line for its need unless it is there, and end the turn of that line in this scan."""
+        """Move a blocked delivery to the line of those that wait for the same hops (`need`), and return that line.
+
+        The current scan of the queue then skips the line, because the others in it are blocked too.
+        """
         before = self._places[waiting]
         line = self.lines.get(need)
         if line is None:
@@ -117,6 +120,7 @@ class ClassQueue:
         if line is not before:
             self.remove(waiting)
             self._places[waiting] = line
+            # Round 0 marks a delivery that has had its turn already, and keeps its place at the front.
             if waiting.round:
                 line.add(waiting)
             else:
@@ -124,6 +128,7 @@ class ClassQueue:
         return line
 
     def remove(self, waiting: WaitingDelivery) -> None:
+        """Remove a delivery, and drop its line (the mail that waits for the same hops) if that is now empty."""
         line = self._places.pop(waiting)
         line.remove(waiting)
         self._recalled.pop(waiting, None)
@@ -132,7 +137,10 @@ class ClassQueue:
             self._called.pop(line, None)
 
     def advance(self, batch: Sequence[WaitingDelivery], now: float) -> None:
-        """Remove deliveries of one line that have got their turn, and put that line behind the others."""
+        """Remove deliveries that are leaving from their line, the group of mail that waits for the same hops.
+
+        Unless it is urgent, the line then goes behind the others, so that the lines take turns.
+        """
         line = self._places[batch[0]]
         if batch[0] is line.deliveries[0]:
             line.progress_at = now
@@ -144,7 +152,7 @@ class ClassQueue:
             self.remove(waiting)
 
     def take(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
-        """Remove and return the `unwanted` deliveries, including those that are set aside."""
+        """Remove and return the `unwanted` deliveries, including those that wait for a routing plugin's answer."""
         taken = [waiting for waiting in (*self._places, *self.asking) if unwanted(waiting.claim)]
         for waiting in taken:
             if waiting in self.asking:
@@ -163,9 +171,10 @@ class ClassQueue:
         self._called = dict.fromkeys(sorted(self.lines.values(), key=lambda line: not line.need.is_urgent))
 
     def find_next(self) -> WaitingDelivery | None:
-        """Return the delivery to ask about next, or None if every delivery is in a line that is blocked.
+        """Return the next delivery for which to seek a hop, or None if all are known to be blocked.
 
-        The lines come before an arrival whose sender has older mail in them, so that a sender's mail keeps its order.
+        New arrivals come first, unless their sender has older mail in a waiting line that is still to be tried
+        (`_called`). Last come blocked deliveries that are due to be checked again (`_recalled`).
         """
         arrival = self.arrivals.deliveries[0] if self.arrivals.deliveries else None
         if not self._called:
@@ -179,8 +188,12 @@ class ClassQueue:
         self._recalled = dict.fromkeys(waiting for waiting in self._places if waiting.review_at <= now)
 
     def reopen(self, hops: Collection[str], now: float) -> None:
-        """End the back-offs from hops that take mail again, and make the review of the mail due that avoids them."""
+        """Let the waiting deliveries use `hops` again, because those have recovered.
+
+        Back-offs from these hops end, and mail that was barred from one of them becomes due to be routed again.
+        """
         for waiting in (*self._places, *self.asking):
+            # Routing plugins may again name the hops that were skipped as unavailable.
             waiting.passed = ()
             for hop in hops:
                 waiting.back_offs.pop(hop, None)

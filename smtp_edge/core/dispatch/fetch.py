@@ -114,6 +114,7 @@ class ClaimFetcher:
         self._unclaimed = bool(self._store.queued_count)
 
     async def _wait(self) -> None:
+        """Sleep until deferred mail is due, loading is requested, or it is time to check the store anyway."""
         self._asleep_until = SOON
         due_at = await self._store.next_due_at()
         limit_s = IDLE_S

@@ -77,7 +77,7 @@ class Line:
     """The round of each sender's last delivery."""
 
     def add(self, new: WaitingDelivery) -> None:
-        """Insert a delivery at the end of the first future round in which its sender has none."""
+        """Insert a delivery so that senders take turns: each round of the line has one message of each sender."""
         deliveries = self.deliveries
         sender = find_sender(new.claim.delivery.lane)
         if len(self._last_rounds) > 2 * len(deliveries):  # most of the senders have left
@@ -96,7 +96,7 @@ class Line:
         self.deliveries.appendleft(waiting)
 
     def remove(self, waiting: WaitingDelivery) -> None:
-        """Remove a delivery. If it is the last in the line, its sender's next delivery gets its round."""
+        """Remove a delivery. If it is the last in the line, its sender gets back that turn (round) of fair queueing."""
         if waiting is not self.deliveries[-1]:
             self.deliveries.remove(waiting)
             return

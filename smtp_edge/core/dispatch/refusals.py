@@ -48,9 +48,11 @@ def has_failed_at(claim: Claim, hop_id: str) -> bool:
 
 
 def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: float, at: datetime) -> Refusal:
-    """Describe the refusal of a delivery for the router, with what the delivery remembers of that exit.
+    """Build the router's record of an exit's negative reply to a delivery. `reading` is what the reply means.
 
-    `now` and `at` are the present time on the monotonic clock and on the wall clock.
+    If the exit has refused the delivery before, the stored history supplies when it first did so (`first_at`), and
+    whether it was refusing all other mail too (`in_run`). The router needs both to tell a bad message from a faulty
+    exit. `now` and `at` are the present time on the monotonic clock and on the wall clock.
     """
     note = claim.delivery.wait.refusal
     first_at = now
@@ -70,9 +72,10 @@ def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: 
 
 
 def find_doubted(claim: Claim, hop_id: str, now: float, at: datetime) -> Refusal | None:
-    """Return the refusal after which a delivery has waited for an exit, if other such messages can answer for it.
+    """Return an exit's earlier 5yz refusal of a delivery if it was not believed, as the exit refused all mail then.
 
-    They cannot if several recipients were refused at RCPT, because the note has the reply to only one of them.
+    Retries of other messages with the same reply can decide such a case. Return None if there is no such refusal, or if
+    several recipients were refused at RCPT, because only one reply is stored.
     """
     note = claim.delivery.wait.refusal
     if note is None or (claim.delivery.wait.objections and not note.stay_at):  # other exits have yet to answer

@@ -103,6 +103,7 @@ class ReturnedMail:
         return CIRCLING if direct and visits >= VISITS_REFUSED else None
 
     def _show(self, message: ReceivedMessage, subject: str, text: str, key: str) -> None:
+        """Report a mail loop in `smtpmesh health`: as a warning, or as a note if the client is not trusted to relay."""
         level = WARNING
         if message.stranger:  # a key of its own keeps the note from replacing a warning
             level = NOTE

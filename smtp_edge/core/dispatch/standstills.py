@@ -33,7 +33,10 @@ class Standstills:
         self._on_disk: dict[str, dict[WaitReason, Standstill]] = {}
 
     def note_parked(self, class_id: str, line: Line, until: float) -> None:
-        """Remember the standstill of a line that goes to disk. It is forgotten at `until`, unless that is repeated."""
+        """Remember since when a line of blocked mail has not moved, so `health` can tell while the mail is on disk.
+
+        The record lapses at `until`. Mail that only waits for a rate or quota is not stuck, and is left out.
+        """
         cause = line.blocked.cause
         if cause not in AT_LIMIT:
             by_cause = self._on_disk.setdefault(class_id, {})
@@ -46,7 +49,7 @@ class Standstills:
             self._on_disk[delivery.class_id].pop(delivery.wait.reason, None)
 
     def forget_old(self, now: float) -> None:
-        """Forget the standstills whose mail has not stalled again."""
+        """Drop the expired records of stuck mail on disk. Mail that was still stuck would have renewed them."""
         kept = {
             class_id: {cause: item for cause, item in by_cause.items() if now < item.forgotten_at}
             for class_id, by_cause in self._on_disk.items()

@@ -136,7 +136,7 @@ class QueueAcceptor:
             self._start(message, on_reply, expands=not message.client.peer_id)
 
     async def _receive_from_stranger(self, message: ReceivedMessage) -> Reply:
-        """Take a stranger's message, and let it skip the expansion if no sink would replace one of its recipients.
+        """Take a message from a client that may not relay, and skip alias expansion if no plugin would change it.
 
         A message is stored before it is expanded, so a refusal by the next hop would bounce to a forged sender.
         """
@@ -156,6 +156,7 @@ class QueueAcceptor:
         return await asyncio.shield(answer)
 
     def _start(self, message: ReceivedMessage, on_reply: Callable[[Reply], None], *, expands: bool) -> None:
+        """Begin to process a received message. If that raises, undo its reservations (`ticket`) and refuse it."""
         ticket = Ticket()
         try:
             self._receive(message, ticket, on_reply, expands=expands)
@@ -196,14 +197,14 @@ class QueueAcceptor:
         return self._returned.check(message, groups, self._configuration.routed_listeners)
 
     def _note_hint(self, transfer: Transfer | None, groups: Groups, record: Record) -> None:
-        """Tell the router whether a peer's message is overflow or serves a share."""
+        """Pass a peer's routing hint to the router, such as that the message may use a dearer exit at once."""
         if transfer is not None and transfer.trace:
             source = Source(transfer.trace[-1], urgent=transfer.priority is Priority.HIGH)
             for class_id in groups:
                 self._context.observer.note_hint(class_id, source, record.hint)
 
     def _ask_admissions(self, message: ReceivedMessage, ticket: Ticket) -> list[Verdict]:
-        """Call the hook `admit` of each feature, and return the verdicts that have to be awaited."""
+        """Run each feature's admission check on a message, and return the checks whose results have to be awaited."""
         verdicts = []
         for admission in self._admissions:
             if (verdict := admission.check(message, ticket)) is not None:
@@ -226,6 +227,7 @@ class QueueAcceptor:
             return False
 
         def answer(outcome: bool | StoreError) -> None:
+            """Reply to the client. `outcome` is True if the message was relayed, False if stored, or else the error."""
             if self._configuration.classifier is not classifier:
                 self._context.reclassify()
             if isinstance(outcome, StoreError):
@@ -264,7 +266,7 @@ class QueueAcceptor:
         record: Record,
         classifier: Classifier,
     ) -> Reply:
-        """Wait for the verdicts of the hook `admit`, and then refuse, hold or store the message."""
+        """Wait for the features' admission checks (`verdicts`), and then refuse, hold or store the message."""
         for refusal in await asyncio.gather(*(verdict() for verdict in verdicts)):
             if refusal is not None:
                 return await self._give_up(message, ticket, refusal)
@@ -341,8 +343,8 @@ class QueueAcceptor:
         """Return True if the message may be relayed while its client waits, without being stored first.
 
         Once a next hop has the message, the client must get 250. So a message whose success has to be stored, as an
-        event or a notice, is stored first. A stranger's is not, because its refusal must not become a bounce. It needs
-        a store that works, as does a message that the next hop may accept for only some of its recipients.
+        event or a notice, is stored first. The exception is mail from a client that may not relay (a stranger), whose
+        refusal must not become a bounce. That needs a working store, as does mail with several recipients.
         """
         if message.client.peer_id and (message.transfer is None or self._close_to_peers(message) is not None):
             return False
@@ -389,6 +391,10 @@ class QueueAcceptor:
         return transfer is not None and bool(await self._store.find_accepted(new, _token(transfer)))
 
     def _take_over(self, new: NewEntry, claims: Sequence[Claim], *, submitted: bool) -> None:
+        """Hand a newly stored message to the dispatcher. Without `claims`, it is loaded from disk later.
+
+        `submitted` is True for a new message, which counts as an arrival, and False for one from a peer.
+        """
         if submitted:
             for delivery in new.deliveries:
                 self._context.observer.arrived(delivery.class_id)
@@ -410,6 +416,7 @@ class QueueAcceptor:
         return self._refuse_size(message.client, message.data.size_bytes, large)
 
     def _refuse_size(self, client: Client, size_bytes: int, classes: Sequence[DestinationClass]) -> Reply:
+        """Log that a message is too large for the exits of these classes, and return the reply for its client."""
         # Event message.too_large: A message was refused because it is too large for the exits of its route.
         log.warning(
             "message.too_large",
@@ -435,6 +442,10 @@ class QueueAcceptor:
         return Submission(sender, client.user, message.stranger, selected)
 
     def _group(self, message: ReceivedMessage, submission: Submission, *, expands: bool) -> Groups:
+        """Group a message's recipients by destination class, without those that a plugin has refused.
+
+        With `expands`, recipients that may be aliases or lists are grouped for expansion instead.
+        """
         if message.refused:
             gone = {item for item, _ in message.refused}
             left = tuple(item for item in message.envelope.recipients if item not in gone)

@@ -214,6 +214,10 @@ def _build_content(
     *,
     returned: bytes | None,
 ) -> bytes:
+    """Return the header and body of a bounce: an explanation, the status fields, and the original (RFC 6522).
+
+    If `returned` is None, only the header of the original message is included.
+    """
     double = not entry.envelope.sender
     hostname = reporter.hostname
     utf8 = not sender.isascii()
@@ -244,6 +248,7 @@ def _build_content(
 def _status_part(
     entry: QueueEntry, results: Sequence[RecipientResult], hostname: str, at: datetime, boundary: str, *, utf8: bool
 ) -> list[str]:
+    """Return the lines of a bounce's machine-readable MIME part (RFC 3464)."""
     kind = "global-delivery-status" if utf8 else "delivery-status"
     lines = [f"--{boundary}", f"Content-Type: message/{kind}", *declare_encoding(not utf8), ""]
     lines += build_message_fields(entry, hostname)
@@ -285,7 +290,10 @@ def _to_seven_bit(content: bytes) -> bytes | None:
 
 
 def _returns_all(entry: QueueEntry, results: Sequence[RecipientResult]) -> bool:
-    """Return True if a report returns the whole message. A stranger's sender may be forged, and so has to ask."""
+    """Return True if a bounce includes the whole message, and not just its header.
+
+    A client that may not relay (a stranger) may have forged its sender, and so has to ask with RET=FULL.
+    """
     envelope = entry.envelope
     is_own_and_small = bool(envelope.sender) and not entry.stranger and entry.data.size_bytes <= UNASKED_BYTES_MAX
     is_wanted = envelope.ret == "FULL" if envelope.ret else is_own_and_small

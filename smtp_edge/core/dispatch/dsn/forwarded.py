@@ -42,6 +42,10 @@ def remove_for_clauses(content: bytes) -> bytes:
 
 
 def _conceal(result: RecipientResult) -> RecipientResult:
+    """Return a recipient's result under the alias that the sender wrote (ORCPT), so that a bounce hides its target.
+
+    The reply's text and the server's name are removed too. A recipient that was not forwarded is unchanged.
+    """
     kind, _, written = result.recipient.orcpt.partition(";")
     alias = decode_xtext(written)
     if kind.lower() == "utf-8":

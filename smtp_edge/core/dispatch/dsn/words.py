@@ -53,6 +53,7 @@ def explain(entry: QueueEntry, results: Sequence[RecipientResult], hostname: str
 
 
 def _explain_one(result: RecipientResult) -> Iterator[str]:
+    """Yield the lines of a bounce that name one recipient, and quote what the servers have replied."""
     yield f"<{one_line(result.recipient.address)}>"
     if result.reply is not None:
         host = result.remote.partition("[")[0]

@@ -53,6 +53,7 @@ class RunningExpansions:
             self._on_room()
 
     async def _run(self, waiting: WaitingDelivery) -> None:
+        """Expand the aliases and lists of one delivery and store the result, or defer the delivery if that fails."""
         context = self._context
         claim = waiting.claim
         sinks = context.configuration.sinks

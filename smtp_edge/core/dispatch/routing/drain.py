@@ -85,6 +85,7 @@ class DrainHandover:
         return sum(item.deferred for item in classes)
 
     async def _offer(self, class_id: str) -> None:
+        """Load the deferred mail of a class in batches, before it is due, so that peers take it during the drain."""
         mark: EarlyMark | None = None
         while self._wanted.is_set():
             free_count = self._dispatcher.count_early_free()

@@ -94,7 +94,8 @@ class Reclassifier:
     async def _round(self, classifier: Classifier, moved: Counter[str], *, splits_in_doubt: bool) -> bool:
         """Reclassify the deliveries in memory and on disk once.
 
-        Returns True if some may still have an outdated class.
+        Returns True if some may still have an outdated class. `moved` counts the changes by class. `splits_in_doubt`
+        allows splitting mail that a peer may already have.
         """
 
         def is_misplaced(claim: Claim) -> bool:
@@ -118,7 +119,10 @@ class Reclassifier:
         return bool(items)
 
     async def _sort_disk(self, classifier: Classifier, moved: Counter[str], splits_in_doubt: bool) -> bool:
-        """Reclassify the unclaimed deliveries. Returns True if any had an outdated class."""
+        """Give the deliveries on disk their classes under the current routes. Return True if any was outdated.
+
+        `moved` counts the changes by class. `splits_in_doubt` allows splitting mail that a peer may already have.
+        """
         after = FIRST
         misplaced = False
         while claims := await self._store.page(after, PAGE_COUNT):
@@ -132,6 +136,10 @@ class Reclassifier:
     async def _regroup(
         self, items: Sequence[Reclassification], moved: Counter[str], taken: Sequence[WaitingDelivery] = ()
     ) -> None:
+        """Store the new classes of some deliveries, and count them in `moved`.
+
+        If the store fails, the deliveries that were `taken` out of memory for this are put back.
+        """
         if not items:
             return
         try:
@@ -143,6 +151,7 @@ class Reclassifier:
         self._dispatcher.note_unclaimed()
 
     async def _note(self, digest: str) -> None:
+        """Save the hash of the routes by which the stored mail is classified, so that a restart notices a change."""
         try:
             await asyncio.to_thread(replace_file, self._path, digest.encode("ascii"), mode=0o644)
         except OSError as error:  # the next start looks through the queue once more

@@ -60,7 +60,7 @@ class SiteShell:
         engine.sites.on_wait = self._news.set
 
     async def run(self) -> None:
-        """Start look-ups and turns whenever they are due. Runs until cancelled."""
+        """Start due MX look-ups, and offer free connections to the waiting domains in turn. Runs until cancelled."""
         sites = self._engine.sites
         try:
             while True:
@@ -102,6 +102,7 @@ class SiteShell:
         task.add_done_callback(self._tasks.discard)
 
     async def _look_up(self, hop: Hop) -> None:
+        """Look up a domain's MX hosts, tell the router, and have the mail routed that has waited for them."""
         hosts: tuple[str, ...] = ()
         try:
             hosts = await self._client.find_mx_hosts(hop.name)
@@ -115,6 +116,7 @@ class SiteShell:
     # -- health --------------------------------------------------------------------------------------------------------
 
     def _report(self, now: float) -> None:
+        """Update the warnings in `smtpmesh health` about sites (groups of MX hosts) that block or throttle us."""
         sites = list(self._engine.sites.all())
         self._report_at = now + (REPORT_S if sites else IDLE_S)
         self._report_blocks([site for site in sites if site.refusal is not None])
@@ -132,7 +134,10 @@ class SiteShell:
         self._problems.show(Cause.THROTTLED, site.name, text, key="sites")
 
     def _report_blocks(self, refusing: list[Site]) -> None:
-        """Log the blocks that began or ended, retry the mail that waited for an end, and update the problem."""
+        """Log which sites (groups of MX hosts) have begun or ceased to block this node's address, and update `health`.
+
+        When a block ends, the deferred mail of its domains is retried.
+        """
         blocked = self._engine.sites.list_blocked()
         for site in refusing:
             if site.name in blocked and site.name not in self._blocked and site.refusal is not None:

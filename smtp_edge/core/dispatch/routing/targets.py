@@ -61,6 +61,7 @@ class DeliveryTargets:
         return self._hosts.get(hop_id) or self._peers.get(hop_id) or self._find_domain(hop_id)
 
     def _find_domain(self, hop_id: str) -> DeliveryTarget | None:
+        """Return the connection settings for the MX hosts of an `mx:DOMAIN` hop, or None for any other id."""
         try:
             hop = Hop.parse(hop_id)
         except ValueError:
@@ -85,6 +86,7 @@ class DeliveryTargets:
 
 
 def _host_target(host: SmartHostSettings, oauth: OAuthSettings | None) -> DeliveryTarget:
+    """Convert the configuration of a smart host into the connection settings that the client uses."""
     return DeliveryTarget(
         Hop.parse(f"{HopKind.SMART_HOST}:{host.name}"),
         host.host,

@@ -33,7 +33,11 @@ class Overspill:
             self._extend(queue, line)
 
     def note_joined(self, queue: ClassQueue, line: Line, waiting: WaitingDelivery) -> None:
-        """Make room for a delivery that has joined a line, unless it has come from that line's part on disk."""
+        """Keep a line (blocked mail that waits for the same hops) within its share of memory after a delivery joins.
+
+        If the share is full, the line's last delivery goes back to disk. That is skipped for a delivery which has just
+        been loaded from this line's part on disk.
+        """
         number = find_line(waiting.lane_key[2])
         if number and number == line.need.number:
             if _may_extend(queue, line):  # the line is older than this process
@@ -48,6 +52,10 @@ class Overspill:
         self._active.charge_to_line(waiting, need.number)
 
     def _extend(self, queue: ClassQueue, line: Line) -> None:
+        """Give a slow line (mail that waits for the same hops) its own share of memory, and move the excess to disk.
+
+        That makes room to load mail which can use other hops.
+        """
         line.extends_to_disk = True
         for waiting in line.deliveries:
             self.label(waiting, line.need)
@@ -56,7 +64,7 @@ class Overspill:
         self._fetcher.note_unclaimed()
 
     def _spill_last(self, queue: ClassQueue, line: Line) -> None:
-        """Move the last delivery of a line to disk. The first one stays, so that the line can be woken."""
+        """Move the last delivery of a waiting line to disk. The first stays, to notice when the line can move."""
         if len(line.deliveries) > 1:
             last = line.deliveries[-1]
             queue.remove(last)

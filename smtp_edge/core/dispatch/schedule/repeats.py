@@ -19,7 +19,11 @@ CHECKS_WAIT_S = 1.0
 
 
 def spare_repeat(context: Context, waiting: WaitingDelivery, hop: Hop) -> Unreachable | None:
-    """Return the answer that defers or bounces a delivery, or None if it is to be sent to `hop` now."""
+    """Defer or bounce a delivery instead of resending it to a host that refused it while refusing all mail.
+
+    Providers count refusals, so a few retries decide for all messages with the same reply. Return None if this one is
+    to be sent now.
+    """
     claim = waiting.claim
     at = context.clock()
     refusal = find_doubted(claim, hop.id, context.now(), at)

@@ -163,7 +163,11 @@ class Scheduler:
                 self.sinks.run(self._scan(queue))
 
     def _scan(self, queue: ClassQueue) -> Scan:
-        """Offer the deliveries of a queue to next hops, until all of them wait in lines or the queue's turn is over."""
+        """Offer the deliveries of a queue to next hops, until the rest are blocked or it is another queue's turn.
+
+        Blocked mail waits in lines by the hops that it needs, so that usually only the first of each line is tried. The
+        generator yields whenever a routing plugin has to be asked.
+        """
         queue.scanning = True
         queue.call_lines()
         answers: SharedAnswers = {}
@@ -194,7 +198,8 @@ class Scheduler:
     ) -> Generator[RouteQuestion, Choice, Send | Unreachable | None]:
         """Return where a delivery goes, or why it waits. This pauses while the `route` sinks are asked.
 
-        The result is None if a chooser has taken the delivery, or if it has to be asked about again.
+        The result is None if the delivery has left the queue, as for alias expansion, or must be asked about again.
+        `answers` caches, for one scan, the reasons for waiting that hold for the whole class.
         """
         if not self._context.store.may_attempt(waiting.queue_id):
             return NOT_SURE
@@ -224,8 +229,8 @@ class Scheduler:
     def _choose_named(self, queue: ClassQueue, waiting: WaitingDelivery, route: Route) -> Send | Blocked | None:
         """Have the router choose among the hops that a sink or an operator has named.
 
-        If they are all out, return None so that the sinks are asked for a further choice. Without one, the delivery
-        goes to disk at once.
+        If all are unavailable, they are noted in `waiting.passed`, and None is returned so that the sinks (plugins) are
+        asked for another choice. Without one, the delivery is deferred to disk.
         """
         context = self._context
         targets = [context.target_of(next_hop.hop) for next_hop in route.hops]
@@ -249,7 +254,7 @@ class Scheduler:
         return replace(blocked, retry_in_s=blocked.retry_in_s or context.configuration.queue.retry_first_s)
 
     def _act(self, queue: ClassQueue, waiting: WaitingDelivery, choice: Send | Unreachable | None) -> bool:
-        """Act on the answer about a delivery. Return True if that ends the turn of its queue."""
+        """Send a delivery or make it wait, as routing has chosen. Return True if it is now another queue's turn."""
         if isinstance(choice, Send):
             return self._send(queue, waiting, choice)
         if choice is not None:
@@ -275,7 +280,10 @@ class Scheduler:
     # -- deliveries that get no hop ------------------------------------------------------------------------------------
 
     def _hold_back(self, queue: ClassQueue, waiting: WaitingDelivery, answer: Unreachable) -> None:
-        """Let a delivery wait in a line, or defer it to disk if the answer demands that."""
+        """Make a delivery that has no next hop wait in memory, or defer or bounce it (park it) if `answer` says so.
+
+        In memory it joins the line of mail that needs the same hops, and is routed again by `review_at`.
+        """
         if waiting.failed is not None:  # it was queued again only in case another hop takes it at once
             queue.remove(waiting)
             self._outcomes.settle([waiting.failed], last=True)
@@ -293,6 +301,7 @@ class Scheduler:
         line = queue.join_line(waiting, need, blocked)
         back_off_ends = math.inf if waiting.fresh else waiting.find_end_of_back_off(now)
         waiting.review_at = min(back_off_ends, now + _compute_review_s(line))
+        # The wait may be long, so a message whose client is still waiting for its reply is stored now.
         if blocked.ends_cut_through or back_off_ends < math.inf:
             self._context.store.end_cut_through(waiting.queue_id)
         self.overspill.note_joined(queue, line, waiting)
@@ -332,8 +341,8 @@ class Scheduler:
     def _take_turn(self, queue: ClassQueue, waiting: WaitingDelivery, target: DeliveryTarget, choice: Send) -> None:
         """Attempt a delivery while other queues have mail too.
 
-        If its priority has had its part of the hop, the queue steps back instead. A queue that has never had to wait
-        may start a batch of deliveries in one turn, which saves routing them one by one.
+        If its priority has used its share of the hop, the queue goes behind the others instead. A queue that has never
+        had to wait may start a batch of deliveries in one turn, which saves routing them one by one.
         """
         has_other_priority = self._queues.has_other_priority(queue)
         if has_other_priority and not self._turns.take(queue, target.hop.id):
@@ -352,7 +361,10 @@ class Scheduler:
         return hosts
 
     def _start(self, queue: ClassQueue, first: WaitingDelivery, target: DeliveryTarget, choice: Send) -> None:
-        """Attempt `first`, and the deliveries behind it for which the choice is valid too."""
+        """Attempt `first`, and the deliveries behind it for which the choice is valid too.
+
+        A message that the host has refused before may be deferred or bounced instead, to spare it another refusal.
+        """
         if not first.fresh and (answer := spare_repeat(self._context, first, target.hop)):
             queue.remove(first)
             self._committer.park(first, answer)

@@ -55,9 +55,10 @@ class SinkChooser:
     def build_question(
         self, queue: ClassQueue, waiting: WaitingDelivery, constraints: Constraints
     ) -> RouteQuestion | None:
-        """Return the question about a delivery, or divide the delivery if its recipients concern different sinks.
+        """Build the request that asks the routing plugins (sinks) for a delivery's next hop.
 
-        A delivery stays whole while only peers may take it, or while a peer may already have it under its old token.
+        If its recipients concern different plugins, the delivery is split instead, and None is returned. It stays whole
+        while only peers may take it, or while a peer may already have it, which would not recognise the parts.
         """
         sinks = self._context.configuration.sinks
         now = self._context.now()
@@ -83,7 +84,10 @@ class SinkChooser:
             self._context.tasks.spawn(self._answer_in_turn(scan, question))
 
     async def _answer_in_turn(self, scan: Scan, question: RouteQuestion | None) -> None:
-        """Answer the questions of a scan one after another, until the scan ends or a sink is too slow."""
+        """Ask the routing plugins about each delivery that `scan`, the scheduler's pass over a queue, yields.
+
+        If a plugin takes longer than `PATIENCE_S`, the scan goes on without this task, which handles the late answer.
+        """
         while question is not None:
             patience = asyncio.get_running_loop().call_later(PATIENCE_S, self._go_on_without, scan, question)
             try:
@@ -113,7 +117,7 @@ class SinkChooser:
             return RoutingFailed("a route sink cancelled its task", retry_in_s=FAILURE_RETRY_S)
 
     def _read(self, question: RouteQuestion, answer: Answer) -> Choice:
-        """Translate an answer that has come in time for the scheduler."""
+        """Convert a routing plugin's answer into the scheduler's choice. None means there is nothing left to do."""
         queue = question.queue
         waiting = question.waiting
         if waiting not in queue or self._context.tasks.stopping:  # an order may have taken it out
@@ -137,7 +141,10 @@ class SinkChooser:
         self._go_on(scan, _resume(scan, None))
 
     def _take_late_answer(self, question: RouteQuestion, answer: Answer) -> None:
-        """Return a delivery to the front of its queue with the sinks' answers, or end its claim if they failed."""
+        """Requeue a delivery with the late answer of slow routing plugins, or defer it if they have failed.
+
+        The answer is cached for a while, so that the plugins are not asked again at once.
+        """
         queue = question.queue
         waiting = question.waiting
         now = self._context.now()
@@ -158,7 +165,7 @@ class SinkChooser:
 
 
 def _resume(scan: Scan, choice: Choice) -> RouteQuestion | None:
-    """Give a scan the answer to its question. Return its next question, or None if it has ended."""
+    """Send a routing answer into the generator that scans a queue. Return its next question, or None at its end."""
     try:
         return scan.send(choice)
     except StopIteration:

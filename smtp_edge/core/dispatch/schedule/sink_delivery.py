@@ -131,6 +131,7 @@ async def _deliver(binding: Binding, claim: Claim, recipients_max: int, now: Cal
 
 
 def _describe(claim: Claim, content: Content) -> Delivery:
+    """Build the `Delivery` object that a delivery plugin (sink) is given for a queued message."""
     entry = claim.entry
     delivery = claim.delivery
     return Delivery(

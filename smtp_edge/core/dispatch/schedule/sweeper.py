@@ -42,7 +42,10 @@ class Sweeper:
             self._sweep(self._context.now())
 
     def _sweep(self, now: float) -> None:
-        """Act on the lines that are slow or have stalled, and serve the queues with the reviews that are due."""
+        """Move mail that has been blocked for long out of memory, and try again to route the mail that waits.
+
+        A line is the mail of a queue that waits for the same hops.
+        """
         has_spare_memory = self._has_spare_memory()
         self._note_shared_progress(now)
         self._queues.standstills.forget_old(now)
@@ -58,7 +61,11 @@ class Sweeper:
         self._scheduler.serve(*queues)
 
     def _relieve(self, queue: ClassQueue, line: Line, now: float, *, has_spare_memory: bool) -> None:
-        """Move the older mail of a stalled line to disk, unless it may stay. A retry is promoted instead."""
+        """Free memory by deferring to disk the older mail of a stalled line (mail that waits for the same hops).
+
+        Its reason for waiting (`patience`) may let it stay. If retries are only starved by other mail, the first one
+        moves to the queue of fresh mail instead.
+        """
         class_id = queue.key.class_id
         if line.blocked.behind_other_mail and not line.need.hops and self._context.observer.is_cut_off(class_id):
             # Only the retry of a dead host is ahead of this mail, which would come back from disk in seconds.
@@ -83,7 +90,10 @@ class Sweeper:
         return 2 * sum(queue.count for queue in self._queues.all()) < self._context.configuration.queue.active_max
 
     def _note_shared_progress(self, now: float) -> None:
-        """Do not count a line as stalled that only waits for its turn at a smart host which is taking other mail."""
+        """Do not count a line as stalled that only waits for its turn at a smart host which is taking other mail.
+
+        A line is the mail of a queue that waits for the same hops. If it counted as stalled, it could be moved to disk.
+        """
         table = self._context.configuration.classifier.table
         queues = [queue for queue in self._queues.all() if queue.key.kind is QueueKind.FIRST]
         class_ids = {queue.key.class_id for queue in queues}

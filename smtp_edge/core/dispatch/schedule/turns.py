@@ -60,7 +60,11 @@ class Turns:
         return place.queue
 
     def take(self, queue: ClassQueue, hop_id: str) -> bool:
-        """Count an attempt from `queue` at a next hop. Return False if the other priorities must be asked first."""
+        """Count an attempt from `queue` at a next hop. Return False if the other priorities must be asked first.
+
+        Each priority gets `WEIGHTS` attempts in a round. A queue that has already let the others go first
+        (`stepped_back`) begins a new round.
+        """
         priority = queue.key.priority
         counts = self._rounds.get(hop_id)
         if counts is not None and counts.get(priority, 0) < WEIGHTS[priority]:

@@ -212,6 +212,7 @@ class ClaimCommitter:
         if settlement.reports:
             settlement = replace(settlement, reports=await Originator(context).finish(settlement.reports))
         notes = settlement.notes
+        # "Untold" means that nobody can be sent a bounce. A failed bounce is held, unless too much is held already.
         untold = len(notes) > 1 and UNTOLD in [note.event for note in notes]  # it follows the note of the attempt
         if untold and not settlement.state.final and (await context.store.summary()).held >= REPORTS_HELD_MAX:
             settlement = replace(settlement, state=DeliveryState.FAILED)
@@ -233,6 +234,7 @@ class ClaimCommitter:
         self._woken_at.update(dict.fromkeys(class_ids, now))
 
     def _gather(self, attempt: Attempt, settlement: Settlement) -> None:
+        """Add a delivery's outcome to a batch that is stored in one transaction, and schedule a new batch's write."""
         is_relayed = settlement.state is IS_RELAYED
         if is_relayed not in self._gathered:
             self._gathered[is_relayed] = []
@@ -240,7 +242,10 @@ class ClaimCommitter:
         self._gathered[is_relayed].append((attempt, settlement))
 
     async def _write_gathered(self, *, is_relayed: bool) -> None:
-        """Write a group of outcomes in one transaction. If that fails, each is written, and may fail, by itself."""
+        """Write a group of outcomes in one transaction. If that fails, each is written, and may fail, by itself.
+
+        Relayed mail and deferred retries form separate groups. The pause at the start lets more outcomes join.
+        """
         context = self._context
         if not is_relayed:
             await context.tasks.pause(GATHER_S)
@@ -260,7 +265,10 @@ class ClaimCommitter:
             self._note_written(ends, settled)
 
     async def _store(self, settlements: Sequence[Settlement]) -> Settled:
-        """Commit outcomes. If their reports are all events, and memory has room, these are stored as claimed."""
+        """Commit the outcomes of deliveries, with the bounces and delivery events (`reports`) that they cause.
+
+        If those are all events and memory has room, they are claimed at once, which saves loading them from disk.
+        """
         reports = [new for settlement in settlements for new in settlement.reports]
         lanes = [(EVENTS_CLASS, NORMAL, 0) for new in reports if new.entry.has_events]
         claim = 0 < len(lanes) == len(reports) and self._active.admits(lanes)
@@ -273,6 +281,11 @@ class ClaimCommitter:
     def _write_outcome(
         self, waiting: WaitingDelivery, ending: Settlement | Reclassification, classifier: Classifier
     ) -> Coroutine[None, None, None]:
+        """Return a coroutine that stores a delivery's new state (`Settlement`) or new class (`Reclassification`).
+
+        An outcome with a bounce may first wait for other failed parts of its message, so that the sender gets one
+        combined (`joint`) bounce.
+        """
         if isinstance(ending, Settlement) and ending.reports:
             return self._bounces.write(waiting.claim, ending, lambda joint: self.write(waiting, joint, classifier))
         return self.write(waiting, ending, classifier)
@@ -294,6 +307,7 @@ class ClaimCommitter:
         age_s = waiting.compute_age_s(at)
         objections = claim.delivery.wait.objections
         pause_s = min(self._choose_pause_s(answer, age_s), compute_wait_left_s(objections, age_s))
+        # A hop has recovered since the router was asked, and that wake-up has missed this delivery.
         if self._woken_at.get(claim.delivery.class_id, -math.inf) >= asked_at:
             pause_s = 0.0
         parking = plan_parking(
@@ -385,6 +399,7 @@ class ClaimCommitter:
         tell = is_mail and self._reports.wanted("outcome")
         for waiting, settlement in settled:
             self._active.leave(waiting)
+            # Once no peer may hold an unconfirmed copy, the deadline for asking that peer again is dropped.
             if waiting.prefer_until and not settlement.in_doubt_hop and settlement.state is not DeliveryState.QUEUED:
                 self._active.forget_doubts([waiting.key])
             if settlement.state is IS_RELAYED:
@@ -407,6 +422,7 @@ class ClaimCommitter:
 
 
 def _plan_unchanged(waiting: WaitingDelivery) -> Settlement:
+    """Build the queue update that returns a delivery to disk without counting an attempt or changing its retry time."""
     notes = tuple(waiting.notes)
     wait = waiting.claim.delivery.wait if waiting.refused_by and not waiting.early else None
     return Settlement(

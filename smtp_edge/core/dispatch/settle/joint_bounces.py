@@ -47,7 +47,11 @@ class JointBounces:
         """The failures by the message's sender, and its queue id before aliases were expanded."""
 
     async def write(self, claim: Claim, settlement: Settlement, write: Callable[[Settlement], Awaitable[None]]) -> None:
-        """Pass a settlement that has a report to `write`, with a joint bounce or none in its place if possible."""
+        """Store a delivery's outcome (`settlement`) through `write`, merging the bounces of one message's parts.
+
+        The first part that fails waits for the others, and is stored with one bounce for all. A later part drops its
+        own bounce only when it has seen that one in the store, so that a crash loses none.
+        """
         entry = claim.entry
         context = self._context
         first_id = entry.client.removeprefix(f"{EXPANSION} ") if entry.client.startswith(EXPANSION) else entry.queue_id
@@ -72,6 +76,7 @@ class JointBounces:
         await write(settlement)
 
     async def _wait_for_others(self, key: tuple[str, str], failures: Failures) -> None:
+        """Wait a few seconds at most for a message's other deliveries to end, so that one bounce covers them all."""
         try:
             for _ in range(PAUSES_MAX):
                 await self._context.tasks.pause(PAUSE_S)
@@ -86,7 +91,7 @@ class JointBounces:
             del self._open[key]
 
     def _combine(self, failures: Failures) -> Settlement:
-        """Return the settlement of the first part with a bounce for all parts."""
+        """Build one bounce for all failed deliveries of a message, and return the first one's queue update with it."""
         entries = [claim.entry for claim, _ in failures.parts]
         first = failures.parts[0][1]
         entry = max(entries, key=lambda it: it.client.startswith(EXPANSION))  # its bounce conceals aliases' targets
@@ -98,7 +103,7 @@ class JointBounces:
 
 
 def _refer_to(settlement: Settlement, bounce: NewEntry) -> Settlement:
-    """Return a settlement with another bounce, which its history names."""
+    """Return a delivery's queue update with `bounce` in place of its own bounce, also in its history lines."""
     old = settlement.reports[0].entry.queue_id
     new = bounce.entry.queue_id
     notes = tuple(replace(note, detail=note.detail.replace(old, new)) for note in settlement.notes)

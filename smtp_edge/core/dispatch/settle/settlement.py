@@ -187,7 +187,7 @@ def _hold_for_sink(wait: Wait, result: AttemptResult) -> Wait:
 
 
 def record_attempt(claim: Claim, result: AttemptResult, reply: Reply | None) -> Wait:
-    """Return a delivery's record after an attempt. `reply` is the one because of which its recipients remain."""
+    """Return a delivery's stored reason for waiting, updated after an attempt that `reply` has left unfinished."""
     before = claim.delivery.wait
     reason = WaitReason.ATTEMPT_FAILED
     if result.sink_failed:
@@ -354,7 +354,7 @@ def plan_parking(
 
 
 def keep_schedule(claim: Claim, settlement: Settlement) -> Settlement:
-    """Return the settlement with the delivery's old retry time, attempt count and record, if it is a deferral.
+    """Restore a delivery's old retry time, attempt count and reason for waiting in a queue update that defers it.
 
     This is for mail that was offered to a peer before it was due: that failure must not count as an attempt.
     """
