@@ -145,7 +145,7 @@ class Run:
     @property
     def may_be_spam(self) -> bool:
         """Whether every refusal of the run may be a verdict on the content of its message."""
-        return all(_may_be_spam_verdict(refusal.reading) for refusal in self.refused.values())
+        return bool(self.refused) and all(_may_be_spam_verdict(refusal.reading) for refusal in self.refused.values())
 
     @property
     def only_domain(self) -> str:

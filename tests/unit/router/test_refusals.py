@@ -10,7 +10,7 @@ from gossip.linkstate import ClassRefusal, Snapshot
 from gossip.wire.payloads import check_link
 from router.decision import RouteQuery
 from router.reading import About, Reading, Stage
-from router.refusals.runs import SENDERS_MAX, ExitRecord, Refusal
+from router.refusals.runs import SENDERS_MAX, ExitRecord, Refusal, Run
 from router.refusals.suspensions import Addressing, Suspensions
 from router.refusals.table import DOUBT_S, Evidence, Step, decide, decide_at_mx
 from tests.support.simulation.example_meshes import CLASS, build_engine, host, link, pick_hop, record, refuse
@@ -234,3 +234,9 @@ def test_a_reload_ends_the_holds_but_does_not_let_more_mail_bounce() -> None:
     assert suspensions.weigh(A, CLASS, refusal(number=9, about="content"), now=1.0).takes_nothing
     suspensions.end_all(kept_exits=[])
     assert not list(suspensions.records())
+
+
+def test_a_suspension_that_another_node_has_reported_is_no_sign_of_spam():
+    run = Run()
+    run.suspend(Refusal("", "", Reading(About.ACCOUNT, Stage.MAIL), "554 paused", first_at=0.0), now=0.0)
+    assert not run.may_be_spam
