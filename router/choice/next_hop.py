@@ -61,6 +61,7 @@ class NextHopChooser:
 
     def choose(self, case: Case) -> Choice:
         """Return the link that a message takes, or the reason why it waits. The first step with an answer decides."""
+        # A node that passes a message on says up to which cost it may use hosts without waiting.
         case.is_sent_to_backup = (
             bool(case.query.trace) and self._overflow.get_hinted_cost_max(case.query) >= BACKUP_COST
         )

@@ -247,11 +247,10 @@ class Standby:
                 machines[node.node_id] = name_machine(node)
             elif report is not None:
                 fixed.append(node.node_id)
-        rules = self._rules.get(hop.name)
-        group = Hop(hop.kind, find_group(hop.name, rules[-1].via)) if rules else hop
+        group = find_group(hop, self._rules.get(hop.name, ()))
         if refuses_transit(own.info):
-            return [*fixed, *rank_users(group.id, machines), self._node_id]
-        return [*fixed, *rank_users(group.id, machines | {self._node_id: name_machine(own)})]
+            return [*fixed, *rank_users(group, machines), self._node_id]
+        return [*fixed, *rank_users(group, machines | {self._node_id: name_machine(own)})]
 
     def _passes_on(self, rule: RouteRule, link: MeasuredLink, users: Collection[str], now: float) -> bool:
         """Return True if a route does not need this node's own link to a host.

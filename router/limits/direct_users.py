@@ -13,8 +13,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 
 from gossip.linkstate import LimitUse, NodeRecord
+from router.decision import Hop
 from router.limits.learned import MICRO
 from router.limits.limit import Limit
+from router.policy import RouteRule
 
 SMALL_MPS = 50
 """A rate of up to this many messages a second has one user. It is far below what a node carries."""
@@ -47,12 +49,13 @@ def count_users(limits: Iterable[Limit], connections_max: int | None, *, is_awai
     return min(counts, default=None)
 
 
-def find_group(name: str, via: Sequence[str]) -> str:
-    """Return the host in a route's `via` whose users the host `name` has too.
+def find_group(hop: Hop, rules: Sequence[RouteRule]) -> str:
+    """Return the id of the host whose direct users `hop` has too. The last route with that host decides.
 
     A member that uses all hosts of a route chooses among them as a single node would.
     """
-    return via[via.index(name) // GROUP_MAX * GROUP_MAX]
+    via = next((rule.via for rule in reversed(rules) if hop.name in rule.via), (hop.name,))
+    return Hop(hop.kind, via[via.index(hop.name) // GROUP_MAX * GROUP_MAX]).id
 
 
 def rank_users(hop_id: str, machines: Mapping[str, str]) -> list[str]:

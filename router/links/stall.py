@@ -77,6 +77,7 @@ class StallWatch:
         """Return when a stalled exit becomes suspect, because a second transaction or the probe is overdue, too."""
         allowed_s = self._compute_allowed_s(typical_s)
         stalled_at = self.progress_at + allowed_s
+        # The second wait begins when several transactions are in flight, or else with the probe that a stall causes.
         second_at = min(stalled_at, max(self.progress_at, self.several_since)) if inflight > 1 else stalled_at
         return second_at + allowed_s
 

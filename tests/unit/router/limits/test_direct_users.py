@@ -7,8 +7,10 @@ from collections import Counter
 import pytest
 
 from gossip.linkstate import LimitUse
+from router.decision import Hop
 from router.limits.direct_users import count_users, find_group, rank_learners, rank_users
 from router.limits.limit import parse_limit
+from router.policy import RouteRule
 
 RELAYS = {f"relay{number}": f"machine{number}" for number in range(20)}
 
@@ -48,7 +50,9 @@ def test_many_accounts_are_spread_over_the_members():
 
 
 def test_three_hosts_of_a_route_have_the_same_users():
-    assert [find_group(name, list("abcde")) for name in "abcde"] == list("aaadd")
+    rules = [RouteRule("default", ("*",), tuple("abcde"))]
+    groups = [find_group(Hop.parse(f"host:{name}"), rules) for name in "abcdex"]
+    assert groups == [f"host:{name}" for name in "aaaddx"]
 
 
 @pytest.mark.parametrize(("rate_mps", "is_of_account", "users"), [(25, True, "ba"), (26, True, ""), (25, False, "")])
