@@ -242,7 +242,7 @@ def _find_limit_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | 
     if limiter.lacks_quota(query.recipients, now, urgent=query.urgent):
         return Bar(gate.QUOTA)
     may_use_backup = query.urgent and link.hop.kind is not MX
-    if may_use_backup and limiter.rate.is_closed(now) and link.is_paced(now):
+    if may_use_backup and limiter.rate.has_no_turn_soon(now):
         return Bar(gate.RATE_CLOSED)
     if limiter.admits(query.recipients, now, urgent=query.urgent):
         return None

@@ -3,6 +3,7 @@
 a link is on standby                        and its mail
 while other members are the account's       goes through those members
 direct users (`router.limits.direct_users`)
+or its sole user (`router.limits.sole_user`)
 while another worker of this machine        uses other exits or waits, as if this worker had found the fault
 finds the host down, and is retrying it
 
@@ -23,8 +24,8 @@ from router.choice.case import Case
 from router.choice.class_views import ClassViews
 from router.choice.obstacles import DEAD_ENDS
 from router.choice.peer_network import PeerNetwork
-from router.decision import ExitHop, Hop, HopState, Transition
-from router.limits.direct_users import find_group, rank_users
+from router.decision import PEER, ExitHop, Hop, HopState, Transition
+from router.limits.direct_users import rank_users
 from router.limits.presence import name_machine
 from router.links.adjacency import Adjacency
 from router.links.breaker import WORKING_S, Breaker
@@ -47,6 +48,10 @@ REVIEW_S = 0.4
 """The time between two reviews while no path changes. It is just below the interval of the node's timer."""
 REVIEW_PER_LINK_S = 0.0002
 """That time is at least `REVIEW_PER_LINK_S * smart hosts * members`, which bounds the cost of reviews."""
+REPORT_S = 2.0
+"""A link that is back in use stays so for this long, so that a sole user hears how the host has treated it."""
+RELIABLE_PERMILLE = 700
+"""No node gives up its own link for a sole user whose link is less reliable than this."""
 PROVEN = (LinkStatus.UP, LinkStatus.SUSPECT)
 """The advertised states of a link over which a host has answered."""
 
@@ -189,47 +194,32 @@ class Standby:
         hop = link.hop
         if now < self._needed_until.get(hop, -math.inf):
             return None
-        users = self._name_users(own, link, reports, now)
-        if self._node_id in users:
-            return None
-        working = [user for user in users if user in reports and _takes_mail(reports[user])]
-        if not working or not all(self._passes_on(rule, link, working, now) for rule in self._rules.get(hop.name, ())):
-            return None
-        return Cause(f"its mail goes through {self._name(working)}")
+        for users in (self._name_users(own, hop, reports), self._name_sole_user(link, reports, now)):
+            working = [user for user in users if user in reports and _takes_mail(reports[user])]
+            if self._node_id in users or not working:
+                continue
+            if all(self._passes_on(rule, link, working, now) for rule in self._rules.get(hop.name, ())):
+                return Cause(f"its mail goes through {self._name(working)}")
+        return None
 
-    def _name_users(
-        self, own: NodeRecord, link: MeasuredLink, reports: Mapping[str, LinkState], now: float
-    ) -> list[str]:
-        """Return the members that connect to a limited host for the whole cluster, or an empty list if all may.
+    def _name_users(self, own: NodeRecord, hop: Hop, reports: Mapping[str, LinkState]) -> list[str]:
+        """Return the members that connect to a limited host for the whole cluster, or an empty list if all may."""
+        count = self._limits.count_users(hop)
+        if count is None or len(self._others) < count or hop.id not in own.info.accounts:
+            return []
+        return self._order_members(own, hop, reports)[:count]
 
-        For a configured limit, they are taken in an order on which all members agree. For a rate that was learned from
-        refusals, they are chosen among the members that have learned it, and only if mail has to wait for this host.
-        """
-        hop = link.hop
-        is_awaited = any(self._may_wait_for(link, rule) for rule in self._rules.get(hop.name, ()))
-        count = self._limits.count_users(hop, is_awaited=is_awaited)
-        if count is not None and hop.id in own.info.accounts:
-            return self._take_users(self._order_members(own, hop, reports), count, link)
-        return self._take_users(self._limits.rank_learners(hop, now), 1, link) if is_awaited else []
-
-    def _may_wait_for(self, link: MeasuredLink, rule: RouteRule) -> bool:
-        """Return False if a route has another working host of the same cost, which has no rate."""
-        others = (self._adjacency.get(Hop(link.hop.kind, name)) for name in rule.via if name != link.hop.name)
-        equals = (other for other in others if other is not None and other.terms.cost == link.terms.cost)
-        return not any(other.usable and not (other.limiter and other.limiter.paces) for other in equals)
-
-    def _take_users(self, members: Sequence[str], count: int, link: MeasuredLink) -> list[str]:
-        """Choose the members that connect to a limited account: the first `count`, plus one for each saturated link.
-
-        If there are too few, this node is a user as well. No more members connect than the account has connections.
-        """
-        full = {node.node_id for node in self._others if link.hop.id in node.load.full}
-        users: list[str] = []
-        for node_id in members:
-            users.append(node_id)
-            if len(set(users) - full) == count or len(users) == self._limits.get_connections_max(link.hop):
-                return users
-        return [*users, self._node_id]
+    def _name_sole_user(self, link: MeasuredLink, reports: Mapping[str, LinkState], now: float) -> list[str]:
+        """Return the other member that sends for all at a host's rate, if the path through it works well."""
+        user = self._limits.find_sole_user(link.hop, now)
+        if user is None or user not in reports or now < link.breaker.trial_at + REPORT_S:
+            return []
+        to_user = self._adjacency.get(Hop(PEER, user))
+        if to_user is None or not to_user.is_healthy:
+            return []
+        report = reports[user]
+        hangs = report.hang is not None and report.hang.is_ejected
+        return [] if hangs or report.reliability_permille < RELIABLE_PERMILLE else [user]
 
     def _order_members(self, own: NodeRecord, hop: Hop, reports: Mapping[str, LinkState]) -> list[str]:
         """Return the candidates for connecting to a limited account on behalf of the cluster, the preferred first.
@@ -247,10 +237,9 @@ class Standby:
                 machines[node.node_id] = name_machine(node)
             elif report is not None:
                 fixed.append(node.node_id)
-        group = find_group(hop, self._rules.get(hop.name, ()))
         if refuses_transit(own.info):
-            return [*fixed, *rank_users(group, machines), self._node_id]
-        return [*fixed, *rank_users(group, machines | {self._node_id: name_machine(own)})]
+            return [*fixed, *rank_users(hop.id, machines), self._node_id]
+        return [*fixed, *rank_users(hop.id, machines | {self._node_id: name_machine(own)})]
 
     def _passes_on(self, rule: RouteRule, link: MeasuredLink, users: Collection[str], now: float) -> bool:
         """Return True if a route does not need this node's own link to a host.

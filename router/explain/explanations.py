@@ -29,7 +29,7 @@ from router.explain.outlook import PERIOD_S, Account, ClassDemand, estimate_capa
 from router.explain.reports import Candidate, Decision, Explanation, TierRow, TierState
 from router.explain.verdicts import DecidedCase
 from router.explain.whatif import Hypothesis, WhatIfAnswer
-from router.limits.direct_users import find_group, list_standby, rank_users
+from router.limits.direct_users import list_standby, rank_users
 from router.limits.limiter import Limiter
 from router.limits.presence import name_machine
 from router.links.adjacency import Adjacency
@@ -271,9 +271,7 @@ class Explanations:
             rate_mps = min((rate_share * pace.cluster_mps for pace in limiter.paces), default=math.inf)
             wall = now + limiter.wall_offset_s
             budgets = (math.floor(quota_share * quota.estimate_budget(wall, period_s)) for quota in limiter.quotas)
-            machines = standby[hop_id]
-            successors = rank_users(find_group(link.hop, self.views.table.rules), machines) if machines else []
-            account = Account(rate_mps, min(budgets, default=math.inf), tuple(successors))
+            account = Account(rate_mps, min(budgets, default=math.inf), tuple(rank_users(hop_id, standby[hop_id])))
             if account != Account():
                 yield link.hop, account
 

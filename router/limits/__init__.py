@@ -9,6 +9,7 @@
 
     presence       how much of a limit may be used while members are absent
     direct_users   which members connect to an account, if its limits are too small for all
+    sole_user      which one of them sends for all, while a small rate holds mail back
 
 `router.links.cluster_limits` connects the limiters with the links of a node and with gossip. Nothing in this package
 does I/O. `docs/limits.md` describes the behaviour for operators.

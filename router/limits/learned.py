@@ -169,6 +169,10 @@ class LearnedRate:
         """Return True if the host has refused all mail for some seconds."""
         return self.paused_at is not None and self.paused_at + CLOSED_S <= now
 
+    def has_no_turn_soon(self, now: float) -> bool:
+        """Return True if the host is closed and no test is due, or if the next message must wait just as long."""
+        return self.next_at > (now if self.is_closed(now) else now + CLOSED_S)
+
     def is_asked_to_wait(self, now: float) -> bool:
         """Return True during a wait that the host has asked for."""
         return now < self._not_before
@@ -238,10 +242,6 @@ class LearnedRate:
                 self.next_at = begins_at if is_last_test_due else begins_at + length_s
                 self._quiet_s = 0.0 if is_last_test_due else length_s
                 return
-
-    def put_off(self, until: float) -> None:
-        """Send no test before this time."""
-        self.next_at = max(self.next_at, until)
 
     def wait(self, seconds: float, now: float) -> None:
         """Let no message begin for as long as the host has asked (`Retry-After`)."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 import enum
 import math
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from gossip.linkstate import LimitUse
@@ -31,13 +31,7 @@ Once a rate is being learned, a single one is enough, unless the host names its 
 IN_MEMORY_MAX_S = 3600.0
 """After a host has refused mail for this long, its mail is deferred, so that delay notices and expiry take place."""
 DRAIN_S = 1.0
-"""When a limit is found to be the account's, the other nodes need this long to leave it to its direct user."""
-HEAD_START_S = 3.0
-"""The node that has tested a closed host has it to itself for this long after it opens.
-
-If the others are then still refused, the limit is the account's. With a higher value, a limit for each address is used
-less.
-"""
+"""When a limit is found to be the account's, the other nodes need this long to leave it to its sole user."""
 WAITING_S = 1.5
 """For how long a report of mail that a limiter holds back is valid. Waiting mail asks again every second."""
 
@@ -97,8 +91,8 @@ class Limiter:
         self._waiting = 0
         """How many messages this limiter held back at the time `_waiting_at`."""
         self._waiting_at = -math.inf
-        self._has_left_tests = False
-        """Whether another node has tested the closed host for this one since the last attempt."""
+        self.was_on_standby = False
+        """Whether another node has used or tested the host for this one since the last attempt."""
 
     # -- asking --------------------------------------------------------------------------------------------------------
 
@@ -217,7 +211,7 @@ class Limiter:
         if ending in THROTTLED:
             self.throttled_at = now
             self._learn_from_refusal(ending, began, now, sender)
-        self._has_left_tests = False
+        self.was_on_standby = False
         return ending in THROTTLED
 
     def _count_units(self, recipients: int) -> int:
@@ -249,7 +243,7 @@ class Limiter:
             self.rate.keep_quiet(now)
         if self.scope is None or self.rate.paused_at is None:
             return
-        if began <= self.rate.paused_at or self._has_left_tests:
+        if began <= self.rate.paused_at or self.was_on_standby:
             self.scope.refuse(began, self.open_count, now)
         else:
             self.scope.refuse_test(began, self.open_count)
@@ -275,18 +269,6 @@ class Limiter:
         uses = self.scope.advertise() if self.scope is not None else []
         rate_micro = round(self.rate.settled * MICRO)
         return [replace(use, rate_micro=rate_micro, is_closed=self._tests_closed_host(now)) for use in uses]
-
-    def share_tests(self, node_id: str, others: Mapping[str, LimitUse], now: float) -> None:
-        """Put off this node's test messages to a host that throttles all mail (is closed) if another node tests it.
-
-        Of the nodes that have mail for the host, the one with the lowest id tests for all.
-        """
-        testers = [other for other, use in others.items() if use.is_closed]
-        if not testers or self.rate.paused_at is None:
-            return
-        if not self._tests_closed_host(now) or min(testers) < node_id:
-            self.rate.put_off(now + HEAD_START_S)
-            self._has_left_tests = True
 
     def _tests_closed_host(self, now: float) -> bool:
         """Return True if mail waits here for a closed host. After too long a pause, each node tests for itself."""

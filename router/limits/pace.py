@@ -59,6 +59,13 @@ class Pace:
         self._use = 0.0
         """The cost that this node has sent in a second, as a moving average at the time `_used_at`."""
         self._used_at = 0.0
+        self._accepted = 0.0
+        """The cost that the host has accepted in a second, as a moving average at the time `_accepted_at`."""
+        self._accepted_at = 0.0
+        self._accepted_percent = 0
+        """That average as a share of the limit, in steps of ten, so that it seldom causes an advertisement."""
+        self._senders: set[str] = set()
+        """The other nodes that were using their parts at the last `update_part`."""
         self._started_at = -math.inf
         """When the first message began after a period without any."""
         self._late_s = 0.0
@@ -80,6 +87,11 @@ class Pace:
             self.next_at = max(self.next_at, now - SLACK_S) + cost * self._span_s / self.part
         self._use = self._read_use(now) + cost / self._tau_s
         self._used_at = now
+
+    def accept(self, cost: int, now: float) -> None:
+        """Count a message that the host has accepted."""
+        self._accepted = self._read_accepted(now) + cost / self._tau_s
+        self._accepted_at = now
 
     def note_opening(self, began: float, opening_s: float) -> None:
         """Record that a message has waited for its session for `opening_s`, so that the host has counted it late.
@@ -107,6 +119,7 @@ class Pace:
         """
         count = math.floor(share * self.limit.count)
         users = [node_id, *others]
+        self._accepted_percent = 10 * round(10 * self._read_accepted(now) / self.cluster_mps)
         self._update_demand(waiting, divide(count, node_id, users), now)
         reports = {node: use for node, use in others.items() if use is not None}
         silent_parts = sum(divide(count, node, users) for node in others if node not in reports)
@@ -122,6 +135,9 @@ class Pace:
         part = min(fair_part, max(self.part, min(unclaimed, agreed_part)))
         has_spare_turns = bool(reports) and sum(use.demand for use in reports.values()) + part <= available
         self._set_part(part, now, has_spare_turns=has_spare_turns)
+        # A node that has gone on standby, or away, no longer waits out the gap after its last message.
+        self.next_at += len(self._senders - reports.keys()) / self.cluster_mps
+        self._senders = {node for node, use in reports.items() if use.part and use.accepted_percent}
 
     def _update_demand(self, waiting: int, equal_part: int, now: float) -> None:
         """Set the demand to what this node has sent lately, plus what waits, in messages for each period.
@@ -134,7 +150,7 @@ class Pace:
             demand = max(demand, 1)
         if self.next_at > now:  # the gap after the last message is still to be paid from this node's part
             demand = max(demand, min(self.part, equal_part))
-        self._demand = min(demand, max(self.limit.count, BUSY_MESSAGES * period_s))
+        self._demand = min(demand, compute_demand_max(self.limit))
 
     def give_up_part(self, now: float) -> None:
         """Use none of the limit until the next `update_part`."""
@@ -143,7 +159,14 @@ class Pace:
     def advertise(self) -> LimitUse:
         """Return this node's demand and part, for the other nodes."""
         self._advertised_demand = self._demand
-        return LimitUse(self.key, demand=self._demand, part=self.part)
+        return self.describe_use()
+
+    def describe_use(self) -> LimitUse:
+        """Return what `advertise` would, as of the last `update_part`."""
+        return LimitUse(self.key, demand=self._demand, part=self.part, accepted_percent=self._accepted_percent)
+
+    def _read_accepted(self, now: float) -> float:
+        return self._accepted * decay(now - self._accepted_at, self._tau_s)
 
     def _read_use(self, now: float) -> float:
         return self._use * decay(now - self._used_at, self._tau_s)
@@ -161,6 +184,11 @@ class Pace:
             left_s = self.next_at - now
             self.next_at = now + max(left_s * self.part / part, min(left_s, HANDOVER_S))
         self.part = part
+
+
+def compute_demand_max(limit: Limit) -> int:
+    """Return the demand that a node reports if it has a backlog, however large that is."""
+    return max(limit.count, BUSY_MESSAGES * limit.period_s)
 
 
 def divide(total: int, node_id: str, users: Collection[str]) -> int:

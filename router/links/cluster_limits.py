@@ -15,13 +15,14 @@ from typing import NamedTuple
 
 from gossip.linkstate import NO_LIMITS, LimitUse, NodeRecord, RevealedLimits, Snapshot
 from router.decision import CANCELLED, AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, RoutingChanges
-from router.limits.direct_users import count_users, rank_learners
+from router.limits.direct_users import count_users
 from router.limits.limit import Limit
 from router.limits.limiter import THROTTLED, Ending, Limiter, describe_rate
 from router.limits.pace import BUSY_MESSAGES, Pace, divide
 from router.limits.presence import WHOLE
 from router.limits.quota import Quota
 from router.limits.scope import RateScope
+from router.limits.sole_user import SoleUser
 from router.links.adjacency import Adjacency
 from router.links.endings import is_surplus_connection, read_ending
 from router.links.limit_reports import LimitReports
@@ -40,6 +41,8 @@ With a lower value, a provider sees more refusals during a partition.
 """
 TAKEOVER_S = 3.0
 """A refusal this soon after a member went away may be due to the change of the direct user, and does not count."""
+THROTTLED_S = 5.0
+"""A node counts as throttled for this long after a refusal, in which the reports of the others arrive."""
 MILLI = 1000
 RECIPIENTS_KEPT_S = 86_400.0
 """A learned limit on recipients is forgotten after this time, because the provider may have raised it."""
@@ -68,6 +71,7 @@ class ClusterLimits:
         self._reported: dict[Hop, Sequence[Limit]] = {}
         """The limits that providers have reported for their accounts. They apply in addition to the configured ones."""
         self._recipients: dict[Hop, LearnedRecipients] = {}
+        self._sole_users: dict[Hop, SoleUser] = {}
         self._shared_windows: list[ExitHop] = []
         """The exits whose limit on connections is for all nodes together."""
         self._reports = LimitReports(node_id, Snapshot(""))
@@ -99,6 +103,7 @@ class ClusterLimits:
         self._exits = {item.hop: item for item in exits}
         self._shared_windows = [item for item in exits if item.shared_window]
         self._recipients = {}
+        self._sole_users = {}
         self.warm_start.configure(exits)
         self._replace_limiters(now)
         self._end_removed_quotas(now)
@@ -309,25 +314,30 @@ class ClusterLimits:
         beat = int(now // BEAT_S) if uses and len(self._reports.snapshot.nodes) > 1 else 0
         return tuple(uses), beat
 
-    def count_users(self, hop: Hop, *, is_awaited: bool = True) -> int | None:
-        """Return how many direct users suit the known limits of an exit, or None if any number does."""
-        return count_users(self._list_limits(self._exits[hop]), self.get_connections_max(hop), is_awaited=is_awaited)
-
-    def rank_learners(self, hop: Hop, now: float) -> list[str]:
-        """Rank the members that a host has throttled, to choose the one that sends to it for the whole cluster.
-
-        The list is empty unless the learned rate is small, and applies to the whole account.
-        """
-        uses = self._reports.map_uses(_name_scope(hop), now)
-        if uses and hop in self.limiters and not self._is_on_standby(hop):
-            for use in self.limiters[hop].advertise_scope(now):
-                uses[self._node_id] = use
-        return rank_learners(uses)
-
-    def get_connections_max(self, hop: Hop) -> int | None:
-        """Return how many connections an exit allows the whole cluster, or None if it has no such limit."""
+    def count_users(self, hop: Hop) -> int | None:
+        """Return how many direct users suit the limits of an exit, or None if any number does."""
         item = self._exits[hop]
-        return item.window_max if item.shared_window else None
+        return count_users(self._list_limits(item), item.window_max if item.shared_window else None)
+
+    def find_sole_user(self, hop: Hop, now: float) -> str | None:
+        """Return the member that should send all mail to a smart host because its rate is reached, or None."""
+        limiter = self.limiters.get(hop)
+        if limiter is None and not self._is_on_standby(hop):
+            return None
+        limiter = limiter or Limiter(hop.id)
+        sole_user = self._sole_users.setdefault(hop, SoleUser(self._node_id))
+        scopes = self._collect_uses(hop, _name_scope(hop), limiter.advertise_scope(now), now)
+        sole_user.follow_learned(scopes, now, is_throttled=now < limiter.throttled_at + THROTTLED_S)
+        for pace in limiter.paces:
+            sole_user.follow_configured(pace.limit, self._collect_uses(hop, pace.key, [pace.describe_use()], now), now)
+        return sole_user.find(now)
+
+    def _collect_uses(self, hop: Hop, key: str, own: Sequence[LimitUse], now: float) -> dict[str, LimitUse]:
+        """Return the others' reports on the limit `key` by node id, and this node's `own` unless it is on standby."""
+        uses = self._reports.map_uses(key, now)
+        if own and not self._is_on_standby(hop):
+            uses[self._node_id] = own[0]
+        return uses
 
     def divide(self, now: float) -> None:
         """Work out this node's part of each rate, quota and shared limit on connections."""
@@ -444,7 +454,7 @@ class ClusterLimits:
             limiter.rate.merge_reports(self._reports.list_uses(hop.id, now), now, is_of_account=limiter.is_of_account)
         if limiter.scope is not None:
             limiter.judge_scope(self._reports.group_uses_by_machine(limiter.scope.key, now), now)
-            limiter.share_tests(self._node_id, self._reports.map_uses(limiter.scope.key, now), now)
+        limiter.was_on_standby |= link.is_on_standby
         if not (limiter.paces or limiter.quotas or limiter.remembers(now)):
             link.limiter = None
             del self.limiters[hop]
@@ -499,6 +509,7 @@ def _end_attempt(
     """
     if ending is Ending.ACCEPTED:
         for pace in limiter.paces:
+            pace.accept(pace.limit.cost(outcome.recipients, limiter.recipients_max), now)
             pace.note_opening(outcome.began, now - outcome.began - outcome.latency_s)
     if limiter.end(ending, outcome.began, now, outcome.recipients, outcome.sender, outcome.recipients_refused):
         return True

@@ -6,11 +6,8 @@ from collections import Counter
 
 import pytest
 
-from gossip.linkstate import LimitUse
-from router.decision import Hop
-from router.limits.direct_users import count_users, find_group, rank_learners, rank_users
+from router.limits.direct_users import count_users, rank_users
 from router.limits.limit import parse_limit
-from router.policy import RouteRule
 
 RELAYS = {f"relay{number}": f"machine{number}" for number in range(20)}
 
@@ -20,12 +17,12 @@ RELAYS = {f"relay{number}": f"machine{number}" for number in range(20)}
     [
         ([], None, None),
         (["50000/day"], None, None),
-        (["50/second"], None, 1),
-        (["30/minute"], 3, 1),
-        (["51/second"], None, 5),
+        (["14/second"], None, 3),
+        (["30/minute"], 3, 3),
+        (["2/second"], None, 2),
         (["200/second"], None, 20),
         (["200/second"], 4, 4),
-        (["200/second", "600/minute"], None, 1),
+        (["200/second", "600/minute"], None, 3),
         ([], 1, 1),
     ],
 )
@@ -47,18 +44,3 @@ def test_a_user_that_leaves_changes_no_other():
 def test_many_accounts_are_spread_over_the_members():
     first_users = Counter(rank_users(f"host:account{number}", RELAYS)[0] for number in range(200))
     assert first_users.keys() == RELAYS.keys()
-
-
-def test_three_hosts_of_a_route_have_the_same_users():
-    rules = [RouteRule("default", ("*",), tuple("abcde"))]
-    groups = [find_group(Hop.parse(f"host:{name}"), rules) for name in "abcdex"]
-    assert groups == [f"host:{name}" for name in "aaaddx"]
-
-
-@pytest.mark.parametrize(("rate_mps", "is_of_account", "users"), [(25, True, "ba"), (26, True, ""), (25, False, "")])
-def test_the_busiest_member_is_the_user_of_a_small_learned_rate(rate_mps, is_of_account, users):
-    uses = {
-        "a": LimitUse("key", rate_micro=rate_mps * 10**6, accepted_most=(1, 2), is_of_account=is_of_account),
-        "b": LimitUse("key", rate_micro=rate_mps * 10**6, accepted_most=(1, 30)),
-    }
-    assert rank_learners(uses) == list(users)

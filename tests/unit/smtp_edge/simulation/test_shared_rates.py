@@ -3,7 +3,7 @@
 import pytest
 
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.simulation import Mesh
+from smtp_edge.simulation import HostReply, Mesh
 
 pytestmark = pytest.mark.slow
 
@@ -46,9 +46,10 @@ def list_users(mesh, host="main"):
 def test_a_code_gets_the_next_turn_at_any_node_and_backlogs_stay_where_they_are(mesh):
     mesh.host("main", limits=["30/minute"], connections_max=3)
     start(mesh, "main")
-    send_news(mesh, NODES, 45)
+    send_news(mesh, NODES, 60)
+    mesh.run(15)
     assert max(time_message(mesh, node) for node in NODES) < 2.5
-    assert mesh.ledger.transfers < 15
+    assert mesh.ledger.transfers < 20
     assert not mesh.throttled("main")
 
 
@@ -86,24 +87,34 @@ def test_mail_overflows_by_its_age_in_the_cluster(mesh, key):
     assert mesh.ledger.transfers < mesh.delivered
 
 
-def test_the_limited_hosts_of_a_route_have_the_same_user(mesh):
-    hosts = ["main", "second", "third"]
-    for host in hosts:
-        mesh.host(host, limits=["14/second"])
-    start(mesh, *hosts)
-    assert len({user for host in hosts for user in list_users(mesh, host)}) == 1
-
-
-def test_all_nodes_balance_between_a_limited_host_and_an_equal_one_without_a_limit(mesh):
-    mesh.host("main", limits=["14/second"])
-    mesh.host("second")
-    start(mesh, "main", "second")
-    assert list_users(mesh) == list(NODES)
-
-
-def test_the_mail_of_a_table_waits_for_no_turn_at_an_idle_host(mesh):
-    mesh.host("main", limits=["30/minute"])
-    mesh.sink("transport", tables="inline:{staff.test=named:}", hosts={"named:": ["main"]})
+def test_each_node_uses_its_own_link_before_and_after_a_backlog(mesh):
+    mesh.host("main", limits=["6/second"])
     start(mesh, "main")
-    for node in NODES:
-        assert time_message(mesh.run(10), node, "staff.test") < 2
+    assert list_users(mesh) == list(NODES)
+    send_news(mesh, "b", 60)
+    assert list_users(mesh.run(2)) == ["b"]
+    assert list_users(mesh.run(12)) == list(NODES)
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze", "cut off", "block", "block peer"])
+def test_mail_goes_on_when_the_sole_user_fails(mesh, fault):
+    mesh.host("main", limits=["3/second"])
+    start(mesh, "main")
+    send_news(mesh, "b", 60)
+    assert list_users(mesh.run(3)) == ["b"]
+    {
+        "kill": lambda: mesh.kill("b"),
+        "freeze": lambda: mesh.freeze("b", for_s=60),
+        "cut off": lambda: mesh.partition(["b"], ["a", "c"]),
+        "block": lambda: mesh.block("b", "main"),
+        "block peer": lambda: mesh.block("a", "b"),
+    }[fault]()
+    assert time_message(mesh.run(4), "a") < 4
+    assert not mesh.lost
+
+
+def test_health_warns_for_as_long_as_the_only_host_throttles_all_mail(mesh):
+    mesh.host("main", replies=[HostReply("450 4.7.1 Rate limit exceeded", "mail")])
+    mesh.relay("a", ["main"])
+    send_news(mesh, "a", 8)
+    assert "throttled" in [finding.cause for finding in mesh.run(150).health()]

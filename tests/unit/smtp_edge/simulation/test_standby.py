@@ -27,14 +27,14 @@ def load_all(mesh, names, total_mps):
         mesh.load(name, total_mps / len(names), since=mesh.now, even=True)
 
 
-def test_one_user_carries_the_whole_rate(mesh):
+def test_three_users_carry_the_whole_rate(mesh):
     share_account(mesh)
     mesh.run(3)
     load_all(mesh, NAMES, total_mps=18)
     refused_while_connecting = mesh.run(4).throttled("ses")
     mesh.run(8)
     assert [name for name in NAMES if mesh.taken(name, "ses")] == list_users(mesh)
-    assert len(list_users(mesh)) == 1
+    assert len(list_users(mesh)) == 3
     assert mesh.throughput_mps(7, 15) > 0.88 * 14
     assert mesh.throttled("ses") == refused_while_connecting
     assert not [finding for finding in mesh.health() if "exit" in finding.cause]
@@ -66,7 +66,7 @@ def test_another_member_takes_the_place_of_a_user(mesh, fault):
         "drain": lambda: mesh.drain(user),
     }[fault]()
     mesh.run(10)
-    assert len(list_users(mesh, others)) == 1
+    assert len(list_users(mesh, others)) == 3
     mesh.run(5)
     assert mesh.throughput_mps(16, 21) > 0.8 * 14
     assert not mesh.lost

@@ -1,0 +1,45 @@
+"""One member sends for an account only while its rate, and nothing else, holds the mail back."""
+
+import pytest
+
+from gossip.linkstate import LimitUse
+from router.limits.limit import parse_limit
+from router.limits.sole_user import SoleUser
+
+
+@pytest.mark.parametrize(
+    ("limit", "percents", "demand", "users"),
+    [
+        pytest.param("14/second", (0, 90, 0), 5, ["b", "b"], id="the backlog of another member"),
+        pytest.param("14/second", (30, 40, 30), 14, [None, "a"], id="equal parts with many turns"),
+        pytest.param("30/minute", (30, 40, 30), 30, ["a", "a"], id="equal parts with few turns"),
+        pytest.param("30/minute", (30, 40, 30), 12, [None, None], id="no backlog"),
+        pytest.param("14/second", (0, 30, 0), 14, [None, None], id="the host is slow or fails"),
+        pytest.param("14/second", (10, 80, 0), 14, ["b", "b"], id="the first member has a bad link"),
+        pytest.param("51/second", (0, 90, 0), 51, [None, None], id="a high rate"),
+    ],
+)
+def test_the_user_of_a_configured_rate_at_once_and_after_ten_seconds(limit, percents, demand, users):
+    uses = {name: LimitUse("key", demand, accepted_percent=it) for name, it in zip("abc", percents, strict=True)}
+    sole_user = SoleUser("c")
+    for now, user in zip((0, 10), users, strict=True):
+        sole_user.follow_configured(parse_limit(limit), uses, now)
+        assert sole_user.find(now) == user
+    assert sole_user.find(now=30) is None
+
+
+@pytest.mark.parametrize(
+    ("of_a", "is_throttled", "user"),
+    [
+        ({"is_of_account": True}, True, "b"),
+        ({"is_of_account": True, "rate_micro": 51_000_000}, True, None),
+        ({"is_of_account": True, "is_closed": True}, False, None),
+        ({"is_closed": True}, True, "a"),
+        ({}, True, None),
+    ],
+)
+def test_the_user_of_a_learned_rate(of_a, is_throttled, user):
+    uses = {"a": LimitUse("key", accepted_most=(1, 2), **of_a), "b": LimitUse("key", accepted_most=(1, 30))}
+    sole_user = SoleUser("c")
+    sole_user.follow_learned(uses, now=0, is_throttled=is_throttled)
+    assert sole_user.find(now=1) == user
