@@ -243,6 +243,10 @@ class LearnedRate:
                 self._quiet_s = 0.0 if is_last_test_due else length_s
                 return
 
+    def note_open_elsewhere(self, now: float) -> None:
+        """Record that the host takes mail from the node that sends for this one, so the pause is not a long one."""
+        self._refusing_since = max(self._refusing_since, now - CLOSED_S)
+
     def wait(self, seconds: float, now: float) -> None:
         """Let no message begin for as long as the host has asked (`Retry-After`)."""
         self._not_before = max(self._not_before, now + seconds)

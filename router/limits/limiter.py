@@ -268,7 +268,9 @@ class Limiter:
         """Return this node's evidence on whom a learned rate applies to, or nothing if it was never refused."""
         uses = self.scope.advertise() if self.scope is not None else []
         rate_micro = round(self.rate.settled * MICRO)
-        return [replace(use, rate_micro=rate_micro, is_closed=self._tests_closed_host(now)) for use in uses]
+        paused = self.rate.is_closed(now)
+        is_tester = self._tests_closed_host(now)
+        return [replace(use, rate_micro=rate_micro, paused=paused, is_tester=is_tester) for use in uses]
 
     def _tests_closed_host(self, now: float) -> bool:
         """Return True if mail waits here for a closed host. After too long a pause, each node tests for itself."""

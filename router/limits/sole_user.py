@@ -30,13 +30,14 @@ BRISK_MPS = 2
 LASTING_S = 10.0
 """Such a member gives up its part only in a backlog of this length, because turns are lost while parts move."""
 KEPT_S = 4.0
-"""A member stays the sole user for this long after its reason has gone.
-
-That bridges the gaps between messages to groups. It also gives the tester of a closed host a head start when the host
-opens: if the others are still refused afterwards, the limit is the account's.
-"""
+"""A member stays the sole user for this long after its reason has gone, as in the gap after a message to a group."""
 KEPT_TURNS = 8
 """At a low configured rate it stays for this many turns, which it needs to reach the rate by itself."""
+HEAD_START_S = 2.5
+"""The tester of a closed host has it to itself for this long after it opens, which is less than it takes to close.
+
+If the others are still refused afterwards, the limit is the account's.
+"""
 Uses = Mapping[str, LimitUse]
 """The reports on one limit of the members that are not on standby, by node id."""
 
@@ -82,8 +83,8 @@ class SoleUser:
         if is_small and any(use.is_of_account for use in uses.values()):
             busiest = max(sorted(uses), key=lambda node_id: max(uses[node_id].accepted_most, default=0))
             self._name(busiest, now + KEPT_S)
-        elif testers := [node_id for node_id, use in uses.items() if use.is_closed]:
-            self._name(min(testers), now + KEPT_S)
+        elif testers := [node_id for node_id, use in uses.items() if use.is_tester]:
+            self._name(min(testers), now + HEAD_START_S)
 
     def _name(self, node_id: str, until: float) -> None:
         self._user = node_id

@@ -454,7 +454,8 @@ class ClusterLimits:
             limiter.rate.merge_reports(self._reports.list_uses(hop.id, now), now, is_of_account=limiter.is_of_account)
         if limiter.scope is not None:
             limiter.judge_scope(self._reports.group_uses_by_machine(limiter.scope.key, now), now)
-        limiter.was_on_standby |= link.is_on_standby
+        if link.is_on_standby:
+            self._follow_sole_user(hop, limiter, now)
         if not (limiter.paces or limiter.quotas or limiter.remembers(now)):
             link.limiter = None
             del self.limiters[hop]
@@ -466,6 +467,14 @@ class ClusterLimits:
             rate_milli, limiter.connections.taken, before.recipients_max, is_of_account, counts_recipients
         )
         return link.revealed != before
+
+    def _follow_sole_user(self, hop: Hop, limiter: Limiter, now: float) -> None:
+        """Tell the limiter of a link on standby whether the host takes mail from the sole user."""
+        limiter.was_on_standby = True
+        user = self._sole_users[hop].find(now) if hop in self._sole_users else None
+        report = self._reports.map_uses(_name_scope(hop), now).get(user) if user else None
+        if report is not None and not report.paused:
+            limiter.rate.note_open_elsewhere(now)
 
     # -- showing -------------------------------------------------------------------------------------------------------
 

@@ -1273,7 +1273,7 @@ class LimitUsePayload(_message.Message):
     ACCEPTED_MOST_FIELD_NUMBER: _builtins.int
     IS_FINAL_FIELD_NUMBER: _builtins.int
     IS_OF_ACCOUNT_FIELD_NUMBER: _builtins.int
-    IS_CLOSED_FIELD_NUMBER: _builtins.int
+    IS_TESTER_FIELD_NUMBER: _builtins.int
     ACCEPTED_PERCENT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     demand: _builtins.int
@@ -1290,7 +1290,7 @@ class LimitUsePayload(_message.Message):
     """a quota: the origin stops, and sends nothing until it has heard of the others again"""
     is_of_account: _builtins.bool
     """with those counts: the origin has found the rate to be the account's"""
-    is_closed: _builtins.bool
+    is_tester: _builtins.bool
     """with those counts: the host has refused all mail for seconds, and the origin tests it"""
     accepted_percent: _builtins.int
     """a configured rate: how much of it the host has lately accepted from the origin"""
@@ -1323,12 +1323,12 @@ class LimitUsePayload(_message.Message):
         accepted_most: _abc.Iterable[_builtins.int] | None = ...,
         is_final: _builtins.bool = ...,
         is_of_account: _builtins.bool = ...,
-        is_closed: _builtins.bool = ...,
+        is_tester: _builtins.bool = ...,
         accepted_percent: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_most", b"accepted_most", "accepted_percent", b"accepted_percent", "counts", b"counts", "demand", b"demand", "is_closed", b"is_closed", "is_final", b"is_final", "is_of_account", b"is_of_account", "key", b"key", "part", b"part", "paused", b"paused", "pending", b"pending", "rate_micro", b"rate_micro", "refused_after", b"refused_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_most", b"accepted_most", "accepted_percent", b"accepted_percent", "counts", b"counts", "demand", b"demand", "is_final", b"is_final", "is_of_account", b"is_of_account", "is_tester", b"is_tester", "key", b"key", "part", b"part", "paused", b"paused", "pending", b"pending", "rate_micro", b"rate_micro", "refused_after", b"refused_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

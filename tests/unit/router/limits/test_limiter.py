@@ -280,3 +280,11 @@ def test_the_first_period_of_a_burst_is_longer_by_its_slowest_opening_of_a_sessi
     for began, opening_s in [(5.0, 0.215), (5.1, 0.315), (5.2, 0.1), (7.0, 0.9)]:
         pace.note_opening(began, opening_s)
     assert pace.next_at - before == pytest.approx(0.3)
+
+
+def test_a_pause_does_not_count_as_long_if_the_host_has_taken_mail_from_the_sole_user() -> None:
+    limiter = Limiter("host")
+    limiter.end(Ending.RATE, began=0.0, now=0.0)
+    limiter.rate.note_open_elsewhere(now=65.0)
+    limiter.end(Ending.RATE, began=130.0, now=130.0)
+    assert not limiter.is_used_up

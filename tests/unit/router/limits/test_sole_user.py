@@ -33,8 +33,8 @@ def test_the_user_of_a_configured_rate_at_once_and_after_ten_seconds(limit, perc
     [
         ({"is_of_account": True}, True, "b"),
         ({"is_of_account": True, "rate_micro": 51_000_000}, True, None),
-        ({"is_of_account": True, "is_closed": True}, False, None),
-        ({"is_closed": True}, True, "a"),
+        ({"is_of_account": True, "is_tester": True}, False, None),
+        ({"is_tester": True}, True, "a"),
         ({}, True, None),
     ],
 )

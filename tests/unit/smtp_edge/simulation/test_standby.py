@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
+from tests.long_form import for_release
 
 pytestmark = pytest.mark.slow
 
@@ -22,9 +25,9 @@ def list_users(mesh, names=NAMES):
     return [name for name in names if mesh.relays[name].edge_state("host:ses") != "standby"]
 
 
-def load_all(mesh, names, total_mps):
+def load_all(mesh, names, total_mps, until=math.inf):
     for name in names:
-        mesh.load(name, total_mps / len(names), since=mesh.now, even=True)
+        mesh.load(name, total_mps / len(names), since=mesh.now, until=until, even=True)
 
 
 def test_three_users_carry_the_whole_rate(mesh):
@@ -49,13 +52,13 @@ def test_the_cluster_opens_no_more_connections_than_allowed(mesh):
     assert not mesh.throttled("ses")
 
 
-@pytest.mark.parametrize("fault", ["kill", "stop", "freeze", "cut off", "block", "drain"])
+@pytest.mark.parametrize("fault", ["kill", "drain", *for_release("stop", "freeze", "cut off", "block")])
 def test_another_member_takes_the_place_of_a_user(mesh, fault):
     share_account(mesh, limits=["14/second", "1000/day"])
     mesh.run(3)
     user = list_users(mesh)[0]
     others = [name for name in NAMES if name != user]
-    load_all(mesh, others, total_mps=16)
+    load_all(mesh, others, total_mps=16, until=22)
     mesh.run(3)
     {
         "kill": lambda: mesh.kill(user),
@@ -65,10 +68,9 @@ def test_another_member_takes_the_place_of_a_user(mesh, fault):
         "block": lambda: mesh.block(user, "ses"),
         "drain": lambda: mesh.drain(user),
     }[fault]()
-    mesh.run(10)
-    assert len(list_users(mesh, others)) == 3
-    mesh.run(5)
-    assert mesh.throughput_mps(16, 21) > 0.8 * 14
+    mesh.run(19)
+    assert mesh.throughput_mps(16, 25) > 0.8 * 14
+    assert mesh.run_until(lambda: len(list_users(mesh, others)) == 3, 20)  # the backlog has had a sole user
     assert not mesh.lost
 
 
