@@ -270,7 +270,11 @@ class Limiter:
         rate_micro = round(self.rate.settled * MICRO)
         paused = self.rate.is_closed(now)
         is_tester = self._tests_closed_host(now)
-        return [replace(use, rate_micro=rate_micro, paused=paused, is_tester=is_tester) for use in uses]
+        is_of_account = self.is_of_account and not self.paces  # a configured rate has its own rule for a sole user
+        return [
+            replace(use, rate_micro=rate_micro, paused=paused, is_tester=is_tester, is_of_account=is_of_account)
+            for use in uses
+        ]
 
     def _tests_closed_host(self, now: float) -> bool:
         """Return True if mail waits here for a closed host. After too long a pause, each node tests for itself."""

@@ -70,9 +70,7 @@ class RateScope:
 
     def advertise(self) -> list[LimitUse]:
         """Return the counts for the other nodes, or nothing if the host has not refused this one."""
-        if not self._fewest:
-            return []
-        return [LimitUse(self.key, refused_after=self._fewest, accepted_most=self._most, is_of_account=self.is_account)]
+        return [LimitUse(self.key, refused_after=self._fewest, accepted_most=self._most)] if self._fewest else []
 
     def judge(self, machines: Iterable[Sequence[LimitUse]], now: float) -> bool:
         """Return True if the nodes' counts have just shown that a host limits the whole account, not each address.

@@ -75,10 +75,13 @@ class SoleUser:
     def follow_learned(self, uses: Uses, now: float, *, is_throttled: bool) -> None:
         """Name a sole user from the reports of the members that the host has throttled.
 
-        This member follows only once it `is_throttled` itself, because the host may object to the others' addresses.
+        This member follows only once it `is_throttled` itself, and follows a member for which the host is closed only
+        if it is closed here too. The host may object to the others' addresses.
         """
         if not (is_throttled or self.find(now)):
             return
+        if self._node_id in uses and not uses[self._node_id].paused:
+            uses = {node_id: use for node_id, use in uses.items() if not use.paused}
         is_small = sum(use.rate_micro for use in uses.values()) <= SMALL_MPS * MICRO
         if is_small and any(use.is_of_account for use in uses.values()):
             busiest = max(sorted(uses), key=lambda node_id: max(uses[node_id].accepted_most, default=0))

@@ -43,3 +43,14 @@ def test_the_user_of_a_learned_rate(of_a, is_throttled, user):
     sole_user = SoleUser("c")
     sole_user.follow_learned(uses, now=0, is_throttled=is_throttled)
     assert sole_user.find(now=1) == user
+
+
+@pytest.mark.parametrize(("is_closed_here", "user"), [(False, None), (True, "a")])
+def test_a_member_whose_mail_is_accepted_does_not_follow_one_whose_address_is_throttled(is_closed_here, user):
+    uses = {
+        "a": LimitUse("key", accepted_most=(30,), is_of_account=True, paused=True, is_tester=True),
+        "c": LimitUse("key", accepted_most=(2,), paused=is_closed_here),
+    }
+    sole_user = SoleUser("c")
+    sole_user.follow_learned(uses, now=0, is_throttled=True)
+    assert sole_user.find(now=1) == user
