@@ -111,6 +111,8 @@ class LearnedRate:
         """The messages a second that the host was last seen to accept; 0 if there is no learned rate."""
         self.next_at = -math.inf
         """When the next message may begin."""
+        self.is_paced = False
+        """Whether a configured rate spaces the messages too, so that tests and the restart need not begin slowly."""
         self._began_at = -math.inf
         """When the last message began."""
         self._relays = 1
@@ -203,7 +205,7 @@ class LearnedRate:
             self._measuring &= had_waiting_mail
             if self.rate < math.inf:
                 self.next_at = max(self.next_at, now - SLACK_S) + cost / self.rate
-            elif (resumed_s := now - self._resumed_at) < MEASURE_S:
+            elif (resumed_s := now - self._resumed_at) < MEASURE_S and not self.is_paced:
                 rate = RESTART_MPS * 2 ** (resumed_s / RESTART_DOUBLING_S)
                 self.next_at = max(self.next_at, now - SLACK_S) + 1 / rate
 
@@ -398,7 +400,7 @@ class LearnedRate:
         """
         usual_s = 1 / (self.rate * self._relays)
         shortest_s = max(TRIAL_MIN_S, usual_s * math.sqrt(self._relays) / 4)
-        if not self._is_for_one_sender:  # the mail of other senders would wait for nothing
+        if not (self.is_paced or self._is_for_one_sender):  # the mail of other senders would wait for nothing
             shortest_s = max(shortest_s, min(1 / self.rate, TRIAL_FIRST_S) if self.settled else TRIAL_FIRST_S)
         by_pause_s = min(self._refusing_s * self._relays / 4, max(TRIAL_SOON_S, self._refusing_s / 15), TRIAL_MAX_S)
         return max(shortest_s, by_pause_s)

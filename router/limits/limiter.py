@@ -176,6 +176,7 @@ class Limiter:
 
     def begin(self, now: float, recipients: int = 1) -> None:
         """Count an attempt that begins."""
+        self.rate.is_paced = bool(self.paces)
         self.rate.begin(now, 0.0 if self.open_count else now - self._ended_at, self._count_units(recipients))
         self.open_count += 1
         self._waiting = max(0, self._waiting - 1)
