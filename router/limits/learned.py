@@ -300,6 +300,10 @@ class LearnedRate:
         self.next_at = -math.inf
         self._not_before = -math.inf
         self._lockout_s = 0.0
+        self.drop()
+
+    def drop(self) -> None:
+        """Drop the learned rate and the running measurement. A pause goes on."""
         self.rate = math.inf
         self.settled = 0.0
         self._measuring = False

@@ -89,7 +89,7 @@ class Pace:
         self._used_at = now
 
     def accept(self, cost: int, now: float) -> None:
-        """Count a message that the host has accepted."""
+        """Count a message that the host has accepted, or refused for good. Either has made use of its turn."""
         self._accepted = self._read_accepted(now) + cost / self._tau_s
         self._accepted_at = now
 
@@ -111,11 +111,11 @@ class Pace:
         now: float,
         wall: float,
         share: Fraction = WHOLE,
-    ) -> None:
+    ) -> bool:
         """Update this node's demand and its part of the limit. `waiting` messages are held back here.
 
         `others` has the latest report of each other node that uses the limit, or None if there is no recent one.
-        Together they may use this `share` of the limit.
+        Together they may use this `share` of the limit. Return True if a node that was sending has left its part.
         """
         count = math.floor(share * self.limit.count)
         users = [node_id, *others]
@@ -136,8 +136,10 @@ class Pace:
         has_spare_turns = bool(reports) and sum(use.demand for use in reports.values()) + part <= available
         self._set_part(part, now, has_spare_turns=has_spare_turns)
         # A node that has gone on standby, or away, no longer waits out the gap after its last message.
-        self.next_at += len(self._senders - reports.keys()) / self.cluster_mps
+        departed = self._senders - reports.keys()
+        self.next_at += len(departed) / self.cluster_mps
         self._senders = {node for node, use in reports.items() if use.part and use.accepted_percent}
+        return bool(departed)
 
     def _update_demand(self, waiting: int, equal_part: int, now: float) -> None:
         """Set the demand to what this node has sent lately, plus what waits, in messages for each period.

@@ -360,7 +360,8 @@ class ClusterLimits:
             return
         others = self._reports.list_users(hop.id, pace.key, now)
         share = self._compute_share(hop, now)
-        pace.update_part(self._node_id, others, limiter.count_waiting(now), now, now + self._wall_offset_s, share)
+        if pace.update_part(self._node_id, others, limiter.count_waiting(now), now, now + self._wall_offset_s, share):
+            limiter.rate.drop()  # it was measured while this node had a smaller part
 
     def _divide_connections(self, item: ExitHop, now: float) -> int:
         """Return this node's part of the connections that an exit allows the whole cluster."""
@@ -516,9 +517,11 @@ def _end_attempt(
 
     `is_surplus` says that the host has turned this connection away while serving others, which shows such a limit.
     """
-    if ending is Ending.ACCEPTED:
-        for pace in limiter.paces:
+    is_refused_for_good = ending is Ending.OTHER and outcome.reading is not None and outcome.reading.permanent
+    for pace in limiter.paces:
+        if ending is Ending.ACCEPTED or is_refused_for_good:
             pace.accept(pace.limit.cost(outcome.recipients, limiter.recipients_max), now)
+        if ending is Ending.ACCEPTED:
             pace.note_opening(outcome.began, now - outcome.began - outcome.latency_s)
     if limiter.end(ending, outcome.began, now, outcome.recipients, outcome.sender, outcome.recipients_refused):
         return True

@@ -118,3 +118,14 @@ def test_health_warns_for_as_long_as_the_only_host_throttles_all_mail(mesh):
     mesh.relay("a", ["main"])
     send_news(mesh, "a", 8)
     assert "throttled" in [finding.cause for finding in mesh.run(150).health()]
+
+
+def test_a_new_sole_user_does_not_take_its_earlier_part_for_the_rate_of_the_host(mesh):
+    mesh.host("main", limits=["9/second"])
+    start(mesh, "main")
+    for second in (7, 15):
+        mesh.answer("main", HostReply("454 Sending rate exceeded", "mail"), at=second)
+        mesh.answer("main", at=second + 0.5)
+    send_news(mesh, NODES, 300)
+    mesh.run(7)
+    assert mesh.throughput_mps(mesh.now - 6) > 0.8 * 9
