@@ -79,7 +79,10 @@ class Credits:
         tiers = view.list_tiers_in_use(BACKUP_COST - 1)
         exits = [link for tier in tiers for link in tier.list_exits(query.trace) if link.in_service]
         exit_mps = sum(link.speed_mps(now) for link in exits if link.hop not in query.refused_by)
-        return max(waiting, self._backlogs.count_waiting(query.class_id)) / exit_mps if exit_mps else math.inf
+        ahead = max(waiting, self._backlogs.count_waiting(query.class_id))
+        if any(link.is_paced(now) for link in exits):  # the peer takes turns at the rate with other peers and clients
+            ahead = min(ahead, waiting * (1 + len(view.peers)))
+        return ahead / exit_mps if exit_mps else math.inf
 
     # -- using credit --------------------------------------------------------------------------------------------------
 

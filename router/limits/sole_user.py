@@ -55,8 +55,11 @@ class SoleUser:
         """Return the node id of the sole user, or None if there is none."""
         return self._user if now < self._until else None
 
-    def follow_configured(self, limit: Limit, uses: Uses, now: float) -> None:
-        """Name a sole user if a configured rate is small, and is what holds the mail back."""
+    def follow_configured(self, limit: Limit, uses: Uses, now: float, *, has_urgent_route: bool) -> None:
+        """Name a sole user if a configured rate is small, and is what holds the mail back.
+
+        A member that has many turns of its own gives them up only if the host `has_urgent_route`, which may need them.
+        """
         rate_mps = limit.count / limit.period_s
         if rate_mps > SMALL_MPS or sum(use.accepted_percent for use in uses.values()) < REACHED_PERCENT:
             self._reached_since.pop(limit, None)
@@ -65,7 +68,8 @@ class SoleUser:
         if (own := uses.get(self._node_id)) is not None:
             has_backlog = sum(use.demand for use in uses.values()) >= min(2 * limit.count, compute_demand_max(limit))
             is_brisk = rate_mps * own.accepted_percent / 100 >= BRISK_MPS
-            if not has_backlog or (is_brisk and reached_s < LASTING_S):
+            is_worth_moving = has_urgent_route and reached_s >= LASTING_S
+            if not has_backlog or (is_brisk and not is_worth_moving):
                 return
         # Members with about equal parts would each see another one ahead, so the node id decides among them.
         most = max(use.accepted_percent for use in uses.values())

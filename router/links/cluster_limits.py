@@ -329,7 +329,8 @@ class ClusterLimits:
         scopes = self._collect_uses(hop, _name_scope(hop), limiter.advertise_scope(now), now)
         sole_user.follow_learned(scopes, now, is_throttled=now < limiter.throttled_at + THROTTLED_S)
         for pace in limiter.paces:
-            sole_user.follow_configured(pace.limit, self._collect_uses(hop, pace.key, [pace.describe_use()], now), now)
+            uses = self._collect_uses(hop, pace.key, [pace.describe_use()], now)
+            sole_user.follow_configured(pace.limit, uses, now, has_urgent_route=self._exits[hop].urgent_reserve > 0)
         return sole_user.find(now)
 
     def _collect_uses(self, hop: Hop, key: str, own: Sequence[LimitUse], now: float) -> dict[str, LimitUse]:

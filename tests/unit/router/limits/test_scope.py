@@ -204,3 +204,13 @@ def test_the_finding_lasts_while_the_host_locks_the_account_out() -> None:
         limiter.end(Ending.RATE, began=NOW + second, now=NOW + second)
     limiter.judge_scope([[]], now=NOW + 700)
     assert limiter.is_of_account
+
+
+def test_a_node_that_inherits_the_parts_of_others_drops_the_rate_that_it_has_learned_beside_them() -> None:
+    engine = build(limited("30/second"))
+    rate = learn(taken=20)
+    engine.limits.limiters[A].rate = rate
+    receive_uses(engine, [LimitUse("host:a 30/second", demand=30, part=20, accepted_percent=70)], now=5.0)
+    assert rate.active
+    receive_uses(engine, [], now=6.0)
+    assert not rate.active

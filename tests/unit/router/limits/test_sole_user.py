@@ -23,7 +23,7 @@ def test_the_user_of_a_configured_rate_at_once_and_after_ten_seconds(limit, perc
     uses = {name: LimitUse("key", demand, accepted_percent=it) for name, it in zip("abc", percents, strict=True)}
     sole_user = SoleUser("c")
     for now, user in zip((0, 10), users, strict=True):
-        sole_user.follow_configured(parse_limit(limit), uses, now)
+        sole_user.follow_configured(parse_limit(limit), uses, now, has_urgent_route=True)
         assert sole_user.find(now) == user
     assert sole_user.find(now=30) is None
 
@@ -54,3 +54,11 @@ def test_a_member_whose_mail_is_accepted_does_not_follow_one_whose_address_is_th
     sole_user = SoleUser("c")
     sole_user.follow_learned(uses, now=0, is_throttled=True)
     assert sole_user.find(now=1) == user
+
+
+def test_busy_members_keep_their_parts_if_no_mail_is_urgent():
+    uses = dict.fromkeys("abc", LimitUse("key", demand=14, accepted_percent=30))
+    sole_user = SoleUser("c")
+    for now in (0, 60):
+        sole_user.follow_configured(parse_limit("14/second"), uses, now, has_urgent_route=False)
+    assert sole_user.find(now=60) is None

@@ -120,12 +120,11 @@ def test_health_warns_for_as_long_as_the_only_host_throttles_all_mail(mesh):
     assert "throttled" in [finding.cause for finding in mesh.run(150).health()]
 
 
-def test_a_new_sole_user_does_not_take_its_earlier_part_for_the_rate_of_the_host(mesh):
-    mesh.host("main", limits=["9/second"])
+def test_single_messages_of_other_nodes_do_not_wait_for_the_backlog_of_the_sole_user(mesh):
+    mesh.host("main", limits=["10/second"])
     start(mesh, "main")
-    for second in (7, 15):
-        mesh.answer("main", HostReply("454 Sending rate exceeded", "mail"), at=second)
-        mesh.answer("main", at=second + 0.5)
-    send_news(mesh, NODES, 300)
-    mesh.run(7)
-    assert mesh.throughput_mps(mesh.now - 6) > 0.8 * 9
+    send_news(mesh, "b", 120)
+    assert list_users(mesh) == ["b"]
+    for _ in range(2):
+        mesh.send("a", ["ann@shop.test"])
+    assert time_message(mesh.run(0.2), "a", "shop.test") < 1
