@@ -273,7 +273,8 @@ class LearnedRate:
             self.paused_at = None
             self._resume_seen_at = now
             self._refusing_s = 0.0
-            self._lockout_s = self._quiet_s
+            # A longer quiet time would keep mail from the backups, and has more likely ended an outage or a quota.
+            self._lockout_s = self._quiet_s if self._quiet_s < LONG_PAUSE_S else 0.0
             # A test after a long gap may have needed a new session, so that the host has counted it late.
             self.next_at = (now if was_closed else self._began_at) + cost / self.rate
 

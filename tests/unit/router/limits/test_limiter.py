@@ -293,3 +293,8 @@ def test_a_pause_does_not_count_as_long_if_the_host_has_taken_mail_from_the_sole
 def test_a_configured_rate_is_used_at_once_after_a_stray_refusal() -> None:
     relays = Relays(lambda now: now > 0.1, limit="50/second", step_s=0.01).run(seconds=0.7)
     assert len(relays.taken) > 18
+
+
+def test_a_long_outage_is_not_remembered_as_a_lock_out() -> None:
+    relays = Relays(lambda now: 700 < now < 950 or now > 960, step_s=0.5).run(seconds=970)
+    assert relays.count_since(since=960)[0] > 0
