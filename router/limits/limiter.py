@@ -32,6 +32,8 @@ IN_MEMORY_MAX_S = 3600.0
 """After a host has refused mail for this long, its mail is deferred, so that delay notices and expiry take place."""
 DRAIN_S = 1.0
 """When a limit is found to be the account's, the other nodes need this long to leave it to its sole user."""
+FAILURES_MAX = 3
+"""After this many failures in a row for other reasons, a learned rate is no longer what holds the mail back."""
 WAITING_S = 1.5
 """For how long a report of mail that a limiter holds back is valid. Waiting mail asks again every second."""
 
@@ -83,6 +85,8 @@ class Limiter:
         """When the host last refused a message or a session because of a limit."""
         self._unexplained = 0
         """The deferrals in a row that have named no reason."""
+        self._failures = 0
+        """The attempts in a row that have failed for another reason than a limit."""
         self._names_its_rate = False
         """Whether a refusal has said that it is about the rate."""
         self._ended_at = -math.inf
@@ -194,6 +198,7 @@ class Limiter:
         """
         self.open_count = max(0, self.open_count - 1)
         self._ended_at = now
+        self._failures = self._failures + 1 if ending is Ending.OTHER else 0
         for quota in self.quotas:
             self._end_in_quota(quota, ending, recipients, refused, now)
         if ending is Ending.ACCEPTED:
@@ -271,7 +276,8 @@ class Limiter:
         rate_micro = round(self.rate.settled * MICRO)
         paused = self.rate.is_closed(now)
         is_tester = self._tests_closed_host(now)
-        is_of_account = self.is_of_account and not self.paces  # a configured rate has its own rule for a sole user
+        # The finding makes others stand by. A configured rate has its own rule for that.
+        is_of_account = self.is_of_account and not self.paces and self._failures < FAILURES_MAX
         return [
             replace(use, rate_micro=rate_micro, paused=paused, is_tester=is_tester, is_of_account=is_of_account)
             for use in uses

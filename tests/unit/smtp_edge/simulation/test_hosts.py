@@ -179,7 +179,9 @@ def test_relays_keep_to_the_limit_of_a_host_together() -> None:
             mesh.load(relay, 1, until=40, even=True)
         mesh.run(60)
         assert 25 <= mesh.delivered <= 30
-        assert mesh.ledger.attempts <= mesh.delivered + 2, "nobody runs into 450 again and again"
+        assert mesh.ledger.attempts - mesh.ledger.transfers <= mesh.delivered + 2, (
+            "nobody runs into 450 again and again"
+        )
 
 
 def test_a_slow_step_costs_its_time_in_each_session_or_message() -> None:
