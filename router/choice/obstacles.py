@@ -111,7 +111,7 @@ def _is_paced(case: Case, link: MeasuredLink) -> bool:
         return False
     if link.hop in case.bars and not case.is_barred(link.hop, *gate.OF_QUOTAS):
         return False
-    is_delayed = case.now < limiter.next_at or case.is_barred(link.hop, gate.QUOTA_UNCONFIRMED, gate.QUOTA_BY_TURNS)
+    is_delayed = link.is_paced(case.now) or case.is_barred(link.hop, gate.QUOTA_UNCONFIRMED, gate.QUOTA_BY_TURNS)
     return is_delayed and limiter.is_worth_waiting(case.query.recipients, case.now, urgent=case.query.urgent)
 
 

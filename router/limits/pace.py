@@ -63,13 +63,13 @@ class Pace:
         """The cost that the host has accepted in a second, as a moving average at the time `_accepted_at`."""
         self._accepted_at = 0.0
         self._accepted_percent = 0
-        """That average as a share of the limit, in steps of ten, so that it seldom causes an advertisement."""
+        """The share of the limit that the host accepts from this node, in steps of ten to save gossip."""
         self._senders: set[str] = set()
         """The other nodes that were using their parts at the last `update_part`."""
         self._started_at = -math.inf
         """When the first message began after a period without any."""
         self._late_s = 0.0
-        """By how much `note_opening` has delayed the messages since then."""
+        """By how much `note_opening` has delayed the messages of the current burst."""
         self._span_s = limit.period_s * (1 + MARGIN_SHARE) + MARGIN_S
         self._tau_s = max(USE_TAU_S, USE_TAU_GAPS * limit.period_s / limit.count)
 

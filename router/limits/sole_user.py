@@ -28,11 +28,11 @@ REACHED_PERCENT = 70
 BRISK_MPS = 2
 """A member that sends this many messages a second has enough turns of its own for single urgent messages."""
 LASTING_S = 10.0
-"""Such a member gives up its part only in a backlog of this length, because turns are lost while parts move."""
+"""A busy member gives up its part of a rate only in a backlog of this length, because the hand-over loses turns."""
 KEPT_S = 4.0
 """A member stays the sole user for this long after its reason has gone, as in the gap after a message to a group."""
 KEPT_TURNS = 8
-"""At a low configured rate it stays for this many turns, which it needs to reach the rate by itself."""
+"""At a low configured rate, a sole user is kept for this many messages, which it needs to reach the rate alone."""
 HEAD_START_S = 2.5
 """The tester of a closed host has it to itself for this long after it opens, which is less than it takes to close.
 
