@@ -46,6 +46,8 @@ The factor is above 2 because that number lags behind, and because new connectio
 """
 CHECK_REPLIES_MIN = 8
 """The least number of replies from which a new baseline is measured. With more, the window stays halved for longer."""
+CHECK_LONG_S = 8.0
+"""After this time, one round of replies is enough. Otherwise a slow host would long get one message at a time."""
 CHECK_SLOW_S = 30.0
 """The time between two checks of the baseline while slow replies limit the window.
 
@@ -155,7 +157,7 @@ class CongestionWindow:
         began_at = wall_s - latency_s
         self._count_reply(log_latency)
         if self._size_before_check:
-            self._continue_check(log_latency, began_at)
+            self._continue_check(log_latency, began_at, wall_s)
             return
         if wall_s >= self._check_at:
             self._begin_check(wall_s)
@@ -290,7 +292,7 @@ class CongestionWindow:
         self._check_at = wall_s
         self._begin_round()
 
-    def _continue_check(self, log_latency: float, began_at: float) -> None:
+    def _continue_check(self, log_latency: float, began_at: float, wall_s: float) -> None:
         """Count a reply while the window is halved to measure the latency without a queue (the baseline).
 
         After enough replies, they become the new baseline and the window gets its size back.
@@ -298,7 +300,8 @@ class CongestionWindow:
         if began_at < self._check_at:
             return
         self._round.add(log_latency)
-        if self._round.count >= max(self._size_before_check, CHECK_REPLIES_MIN):
+        has_enough = self._round.count >= CHECK_REPLIES_MIN or wall_s >= self._check_at + CHECK_LONG_S
+        if has_enough and self._round.count >= self._size_before_check:
             self._baseline = self._round
             self._restart_at(self._size_before_check)
 

@@ -167,3 +167,11 @@ def test_a_window_that_is_far_too_large_takes_no_new_baseline_from_its_own_queue
     answer(window, latency_s=0.2, count=30)
     keep_busy(window, lambda: 0.2 * window.size, until=50, now=15)  # the host works on one message at a time
     assert window.baseline_s == pytest.approx(0.2)
+
+
+def test_a_host_that_has_become_slow_is_not_long_left_with_one_message_at_a_time() -> None:
+    window = build(size=5)
+    answer(window, latency_s=0.2, count=30, filled=False)
+    sizes = keep_busy(window, lambda: 4.0, until=90)
+    assert sizes.count(1) <= 3
+    assert window.baseline_s == pytest.approx(4.0)
