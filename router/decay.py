@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from math import exp
+from dataclasses import dataclass
+from math import exp, inf
 
 
 def decay(elapsed_s: float, tau_s: float) -> float:
@@ -11,3 +12,20 @@ def decay(elapsed_s: float, tau_s: float) -> float:
     A negative time counts as 0.
     """
     return exp(-elapsed_s / tau_s) if elapsed_s > 0 else 1.0
+
+
+@dataclass(slots=True)
+class MovingRate:
+    """A moving average of an amount per second, with the time constant `tau_s`."""
+
+    tau_s: float
+    updated_at: float = -inf
+    _per_s: float = 0.0
+
+    def add(self, amount: float, now: float) -> None:
+        self._per_s = self.read(now) + amount / self.tau_s
+        self.updated_at = now
+
+    def read(self, now: float) -> float:
+        """Return the amount per second at the time `now`."""
+        return self._per_s * decay(now - self.updated_at, self.tau_s)

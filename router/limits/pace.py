@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping
 from fractions import Fraction
 
 from gossip.linkstate import LimitUse
-from router.decay import decay
+from router.decay import MovingRate
 from router.limits.limit import Limit
 from router.limits.presence import WHOLE
 
@@ -56,12 +56,11 @@ class Pace:
         self._demand = 0
         """How much of the limit's count this node could use in each period."""
         self._advertised_demand = 0
-        self._use = 0.0
-        """The cost that this node has sent in a second, as a moving average at the time `_used_at`."""
-        self._used_at = 0.0
-        self._accepted = 0.0
-        """The cost that the host has accepted in a second, as a moving average at the time `_accepted_at`."""
-        self._accepted_at = 0.0
+        tau_s = max(USE_TAU_S, USE_TAU_GAPS * limit.period_s / limit.count)
+        self._sent = MovingRate(tau_s)
+        """The cost that this node sends in a second."""
+        self._accepted = MovingRate(tau_s)
+        """The cost that the host accepts in a second."""
         self._accepted_percent = 0
         """The share of the limit that the host accepts from this node, in steps of ten to save gossip."""
         self._senders: set[str] = set()
@@ -71,7 +70,6 @@ class Pace:
         self._late_s = 0.0
         """By how much `note_opening` has delayed the messages of the current burst."""
         self._span_s = limit.period_s * (1 + MARGIN_SHARE) + MARGIN_S
-        self._tau_s = max(USE_TAU_S, USE_TAU_GAPS * limit.period_s / limit.count)
 
     @property
     def cluster_mps(self) -> float:
@@ -80,18 +78,24 @@ class Pace:
 
     def spend(self, cost: int, now: float) -> None:
         """Count a message that begins now, and delay the next one in proportion to `cost`."""
-        if not self._use or now > self._used_at + self._span_s:
+        if now > self._sent.updated_at + self._span_s:
             self._started_at = now
             self._late_s = 0.0
         if self.part:
             self.next_at = max(self.next_at, now - SLACK_S) + cost * self._span_s / self.part
-        self._use = self._read_use(now) + cost / self._tau_s
-        self._used_at = now
+        self._sent.add(cost, now)
 
     def accept(self, cost: int, now: float) -> None:
         """Count a message that the host has accepted, or refused for good. Either has made use of its turn."""
-        self._accepted = self._read_accepted(now) + cost / self._tau_s
-        self._accepted_at = now
+        self._accepted.add(cost, now)
+
+    def step_aside(self) -> None:
+        """Delay the next message by half a turn, because the host has refused one although the limit was kept.
+
+        Nodes with equal parts send in step, so a host that allows no burst would refuse the same node every time.
+        """
+        if self.part < self.limit.count:
+            self.next_at += 0.5 / self.cluster_mps
 
     def note_opening(self, began: float, opening_s: float) -> None:
         """Record that a message has waited for its session for `opening_s`, so that the host has counted it late.
@@ -119,7 +123,7 @@ class Pace:
         """
         count = math.floor(share * self.limit.count)
         users = [node_id, *others]
-        self._accepted_percent = 10 * round(10 * self._read_accepted(now) / self.cluster_mps)
+        self._accepted_percent = 10 * round(10 * self._accepted.read(now) / self.cluster_mps)
         self._update_demand(waiting, divide(count, node_id, users), now)
         reports = {node: use for node, use in others.items() if use is not None}
         silent_parts = sum(divide(count, node, users) for node in others if node not in reports)
@@ -147,7 +151,7 @@ class Pace:
         The nodes divide a shared rate limit according to their demands.
         """
         period_s = self.limit.period_s
-        demand = round((self._read_use(now) + waiting / self._tau_s) * period_s)
+        demand = round((self._sent.read(now) + waiting / self._sent.tau_s) * period_s)
         if waiting:  # a single message must not be rounded away, or it would never get a part
             demand = max(demand, 1)
         if self.next_at > now:  # the gap after the last message is still to be paid from this node's part
@@ -166,12 +170,6 @@ class Pace:
     def describe_use(self) -> LimitUse:
         """Return what `advertise` would, as of the last `update_part`."""
         return LimitUse(self.key, demand=self._demand, part=self.part, accepted_percent=self._accepted_percent)
-
-    def _read_accepted(self, now: float) -> float:
-        return self._accepted * decay(now - self._accepted_at, self._tau_s)
-
-    def _read_use(self, now: float) -> float:
-        return self._use * decay(now - self._used_at, self._tau_s)
 
     def _set_part(self, part: int, now: float, *, has_spare_turns: bool = False) -> None:
         """Set how many messages of each period this node may send, and rescale the wait for its next message.

@@ -298,3 +298,25 @@ def test_a_configured_rate_is_used_at_once_after_a_stray_refusal() -> None:
 def test_a_long_outage_is_not_remembered_as_a_lock_out() -> None:
     relays = Relays(lambda now: 700 < now < 950 or now > 960, step_s=0.5).run(seconds=970)
     assert relays.count_since(since=960)[0] > 0
+
+
+@pytest.mark.parametrize(("their_demand", "waits"), [(0, False), (10, True)])
+def test_the_first_message_of_a_new_part_waits_only_if_others_use_the_whole_rate(their_demand, waits) -> None:
+    pace = Pace("key", parse_limit("10/second"))
+    pace.give_up_part(now=0.0)
+    others = {"b": LimitUse("key", demand=their_demand, part=5)}
+    for _ in range(2):
+        pace.update_part("a", others, waiting=3, now=1.0, wall=1.0)
+        pace.advertise()
+    assert pace.part
+    assert (pace.next_at > 1.0) == waits
+
+
+@pytest.mark.parametrize(("others", "turns"), [({}, 0.0), ({"b": None}, 0.5)])
+def test_a_refused_node_falls_out_of_step_with_those_that_share_its_rate(others, turns) -> None:
+    pace = Pace("key", parse_limit("2/second"))
+    pace.update_part("a", others, waiting=3, now=0.0, wall=0.0)
+    pace.spend(1, now=0.0)
+    before = pace.next_at
+    pace.step_aside()
+    assert (pace.next_at - before) * pace.cluster_mps == pytest.approx(turns)
