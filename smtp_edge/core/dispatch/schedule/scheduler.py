@@ -276,6 +276,8 @@ class Scheduler:
         if waiting in queue:
             queue.remove(waiting)
             self._committer.fail(waiting, error)
+        else:
+            log.exception("dispatcher.bug")
 
     # -- deliveries that get no hop ------------------------------------------------------------------------------------
 
