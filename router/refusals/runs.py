@@ -36,6 +36,10 @@ RUN_MIN = 3
 """How many refusals in a row show that a host takes nothing. With a higher value, more mail bounces before that."""
 TRIAL_FIRST_S = 1.0
 """The first pause between two messages that test a suspended exit. Each further pause is twice as long."""
+TRIAL_SOON_S = 10.0
+"""If all mail is suspended, the pause stops growing here at first, so that the end of a short fault is soon noticed."""
+TRIAL_AGE_SHARE = 1 / 6
+"""That pause later grows to this share of the suspension's age. With a lower value, a host refuses more tests."""
 TRIAL_MAX_S = 40.0
 """The longest such pause. A higher value would leave an exit unused for over a minute after it has recovered."""
 RUN_MAX = 16
@@ -178,9 +182,13 @@ class Run:
         self.cause = cause
         self.firm = self.firm or is_firm(cause.reading)
 
-    def begin_trial(self, now: float) -> None:
-        """Record that a message tests the suspended exit, and double the pause before the next one."""
-        self.pause.double(now, TRIAL_FIRST_S, TRIAL_MAX_S)
+    def begin_trial(self, now: float, *, is_for_everybody: bool = False) -> None:
+        """Record that a message tests the suspended exit, and double the pause before the next one.
+
+        Tests for one sender or domain soon become rare, because they use up the rate that other mail needs.
+        """
+        longest_s = max(TRIAL_SOON_S, TRIAL_AGE_SHARE * (now - self.since)) if is_for_everybody else TRIAL_MAX_S
+        self.pause.double(now, TRIAL_FIRST_S, min(longest_s, TRIAL_MAX_S))
 
     def release(self) -> None:
         """End the exit's suspension, and forget the consecutive refusals that led to it.

@@ -210,8 +210,9 @@ class Suspensions:
         run = self.find(hop, class_id, mail.sender)
         if run is None or not run.pause.is_over(now):
             return NO_CHANGES
-        run.begin_trial(now)
-        if not self.refuses(hop, class_id):
+        is_for_everybody = self.refuses(hop, class_id)
+        run.begin_trial(now, is_for_everybody=is_for_everybody)
+        if not is_for_everybody:
             self._watched_until[class_id] = now + WATCH_S
             return NO_CHANGES
         was_advertised = self._phases[class_id][hop] is Phase.ADVERTISED

@@ -6,7 +6,12 @@ from tests.laws.laws import LAWS, check
 
 pytestmark = pytest.mark.slow
 
-SEEDS = {"provider": (2, 3, 7, 99, 325), "node": (2, 3, 7, 55), "mail": (2, 3, 7, 13), "fault": (2, 9, 22)}
+SEEDS = {
+    "provider": (2, 3, 7, 99, 325, 1006, 1015),
+    "node": (2, 3, 7, 55),
+    "mail": (2, 3, 7, 13, 1004),
+    "fault": (2, 9, 22),
+}
 PAIRS = [(law, seed) for law in LAWS for seed in SEEDS[law]]
 
 

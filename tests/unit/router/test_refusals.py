@@ -175,19 +175,19 @@ def test_the_memory_for_senders_is_bounded() -> None:
     assert len(seen.senders) == SENDERS_MAX
 
 
-def test_trials_are_single_messages_at_pauses_that_double_and_only_an_acceptance_ends_the_hold() -> None:
+def test_trials_are_single_messages_at_pauses_that_grow_and_only_an_acceptance_ends_the_hold() -> None:
     engine, trials = build_engine(1), []
     refuse(engine, "a")
-    for now in range(150):
+    for now in range(360):
         engine.on_timer(now)
         while pick_hop(engine, RouteQuery(CLASS, sender="bob"), now) == A:
             engine.begin_trial(A, CLASS, Addressing("bob"), now)
             trials.append(now)
-    assert trials == [1, 3, 7, 15, 31, 63, 103, 143]
-    assert str(engine.pick(RouteQuery(CLASS), now=150)) == "hold: refused: host:a said: 550 no (about account)"
-    changes = engine.note_accepted(A, CLASS, Addressing("bob"), began=150, now=150)
+    assert trials == [1, 3, 7, 15, 25, 35, 45, 55, 65, 76, 89, 104, 122, 143, 167, 195, 228, 266, 306, 346]
+    assert str(engine.pick(RouteQuery(CLASS), now=360)) == "hold: refused: host:a said: 550 no (about account)"
+    changes = engine.note_accepted(A, CLASS, Addressing("bob"), began=360, now=360)
     assert (changes.woken, changes.refusals[0].refusing) == ((CLASS,), False)
-    assert pick_hop(engine, RouteQuery(CLASS), now=150) == A
+    assert pick_hop(engine, RouteQuery(CLASS), now=360) == A
 
 
 def test_a_held_exit_is_advertised_again_when_no_local_mail_tests_it() -> None:
